@@ -1,4 +1,4 @@
-//! What work costs on one kind of machine: measured by `globalfs bench calibrate`, read from a file with units.
+//! What work costs on one kind of machine, read from a file with units.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,9 +30,8 @@ pub struct Calibration {
     pub network: Network,
 }
 
-/// Where and when it was measured.
+/// Where and when it was measured. Files of older versions say more of the machine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Machine {
     /// Processor, system, memory.
     pub name: String,
@@ -43,26 +42,6 @@ pub struct Machine {
     /// The share of its work that a thread of a node or a mount does after it has handed on what others wait for.
     #[serde(default)]
     pub ahead: f64,
-    /// The share of a CPU up to which the kernel leaves threads on it that wake each other, though another one is idle. Zero: it
-    /// does not. Only where all is emulated on one machine.
-    #[serde(default)]
-    pub packs: f64,
-    /// How long work of programs and of the mounts' threads towards the kernel takes where processors have been at another region's
-    /// processes in between, and their caches have got cold, by what it takes without. Only where all is emulated on one machine.
-    #[serde(default = "one")]
-    pub beside: Weight,
-    /// … and what replicas' and logs' threads do each time that they are woken. Among many applications it also makes up for threads of networks that
-    /// the lab wakes too often, and comes out below one. What they do for each update takes as long as ever, and so does
-    /// all that networks' threads do.
-    #[serde(default = "one")]
-    pub beside_replicas: Weight,
-    /// What the piece of work of [`crate::pace`] took meanwhile, in microseconds; zero: that is not known.
-    #[serde(default)]
-    pub pace: f64,
-}
-
-fn one() -> Weight {
-    Weight::ONE
 }
 
 /// CPU time per piece of work.
@@ -154,36 +133,31 @@ impl Cpu {
         self.weights.get(&op).copied().unwrap_or(Weight::ONE).of(applications)
     }
 
-    /// What programs, the kernel and the mounts' threads towards it do.
-    fn towards_kernel_mut(&mut self) -> [&mut f64; 4] {
-        [&mut self.fuse, &mut self.fuse_cold, &mut self.fuse_call, &mut self.lent]
-    }
-
-    /// What replicas' and logs' threads do each time that they are woken.
-    fn of_woken_replicas_mut(&mut self) -> [&mut f64; 3] {
-        [&mut self.turn, &mut self.store_batch, &mut self.log_batch]
-    }
-
     /// Calls it with every cost, but for the weights.
-    fn each_mut(&mut self, mut change: impl FnMut(&mut f64)) {
-        let others = [
+    pub(crate) fn each_mut(&mut self, change: impl FnMut(&mut f64)) {
+        let all = [
             &mut self.wake,
             &mut self.switch,
             &mut self.packet,
             &mut self.frame,
             &mut self.request,
+            &mut self.turn,
             &mut self.message,
             &mut self.order,
             &mut self.execute,
+            &mut self.store_batch,
             &mut self.store_update,
             &mut self.read,
+            &mut self.log_batch,
+            &mut self.fuse,
             &mut self.fuse_idle,
+            &mut self.fuse_cold,
+            &mut self.fuse_call,
             &mut self.mount_call,
+            &mut self.lent,
             &mut self.hold,
         ];
-        others.into_iter().chain(self.store_updates.values_mut()).for_each(&mut change);
-        self.towards_kernel_mut().into_iter().for_each(&mut change);
-        self.of_woken_replicas_mut().into_iter().for_each(change);
+        all.into_iter().chain(self.store_updates.values_mut()).for_each(change);
     }
 }
 
@@ -239,33 +213,6 @@ impl Calibration {
         Ok(costs)
     }
 
-    /// What work costs where the processes of several regions share a machine, with so many applications of each mount at it at the same time: as
-    /// it does with [`crate::fit::NEIGHBOURING`] of them.
-    #[must_use]
-    pub fn beside_others(&self, regions: usize, applications: usize) -> Calibration {
-        let mut costs = self.clone();
-        if regions > 1 {
-            let (kernel, replicas) =
-                (self.machine.beside.of(applications), self.machine.beside_replicas.of(applications));
-            let cpu = &mut costs.cpu_us;
-            cpu.towards_kernel_mut().into_iter().for_each(|cost| *cost *= kernel);
-            cpu.of_woken_replicas_mut().into_iter().for_each(|cost| *cost *= replicas);
-        }
-        costs
-    }
-
-    /// What work costs while processors have another pace ([`crate::pace`]): all that is work takes as much longer or shorter as the piece does, if
-    /// both are known.
-    #[must_use]
-    pub fn at_pace(&self, pace: f64) -> Calibration {
-        let mut costs = self.clone();
-        if pace > 0.0 && self.machine.pace > 0.0 {
-            costs.machine.pace = pace;
-            costs.cpu_us.each_mut(|cost| *cost *= pace / self.machine.pace);
-        }
-        costs
-    }
-
     fn check(&self) -> std::result::Result<(), String> {
         let mut cpu = self.cpu_us.clone();
         let others = [
@@ -275,7 +222,6 @@ impl Calibration {
             self.disk.flush_beside_us,
             self.network.path_us,
             self.network.hold_late_us,
-            self.machine.pace,
         ];
         let is_off = |cost: f64| !cost.is_finite() || !(0.0..=1e7).contains(&cost);
         let mut any_off = others.into_iter().any(is_off);
@@ -286,11 +232,7 @@ impl Calibration {
         if !(0.0..=AHEAD_MAX).contains(&self.machine.ahead) {
             return Err(format!("`ahead` is a share, from 0 to {AHEAD_MAX}"));
         }
-        if !(0.0..=1.0).contains(&self.machine.packs) {
-            return Err("`packs` is a share, from 0 to 1".into());
-        }
-        let weights = cpu.weights.values().chain([&self.machine.beside, &self.machine.beside_replicas]);
-        let mut weights = weights.flat_map(|weight| [weight.alone, weight.among]);
+        let mut weights = cpu.weights.values().flat_map(|weight| [weight.alone, weight.among]);
         if !weights.all(|weight| (1.0 / WEIGHT_MAX..=WEIGHT_MAX).contains(&weight)) {
             return Err(format!("weights are from {} to {WEIGHT_MAX}", 1.0 / WEIGHT_MAX));
         }
@@ -305,7 +247,6 @@ impl Calibration {
     pub fn round(&mut self) {
         let rounded = |value: f64| (value * 100.0).round() / 100.0;
         self.machine.ahead = rounded(self.machine.ahead);
-        self.machine.packs = rounded(self.machine.packs);
         let (cpu, disk, network) = (&mut self.cpu_us, &mut self.disk, &mut self.network);
         let others = [
             &mut disk.flush_us,
@@ -314,12 +255,10 @@ impl Calibration {
             &mut disk.flush_beside_us,
             &mut network.path_us,
             &mut network.hold_late_us,
-            &mut self.machine.pace,
         ];
         others.into_iter().for_each(|value| *value = rounded(*value));
         cpu.each_mut(|value| *value = rounded(*value));
-        let beside = [&mut self.machine.beside, &mut self.machine.beside_replicas];
-        for weight in cpu.weights.values_mut().chain(beside) {
+        for weight in cpu.weights.values_mut() {
             *weight = Weight { alone: rounded(weight.alone), among: rounded(weight.among) };
         }
     }
@@ -331,7 +270,7 @@ impl Calibration {
     pub fn to_text(&self) -> Result<String> {
         let body = toml::to_string(self).map_err(|error| Error::Invalid(error.to_string()))?;
         Ok(format!(
-            "# What work costs on this machine, measured by `globalfs bench calibrate`.\n\
+            "# What work costs on this machine.\n\
              # CPU and flushes in microseconds, bandwidths as named. Used by `globalfs bench geo --calibration FILE`.\n\n{body}"
         ))
     }
@@ -357,27 +296,13 @@ mod tests {
     }
 
     #[test]
-    fn other_pace_makes_all_work_longer_if_both_are_known() {
-        let mut costs = Calibration::checked_in();
-        costs.machine.pace = 0.0;
-        assert_eq!(costs.at_pace(150.0), costs);
-        costs.machine.pace = 100.0;
-        assert_eq!(costs.at_pace(0.0), costs);
-        let slower = costs.at_pace(150.0);
-        assert_eq!((slower.machine.pace, slower.cpu_us.turn), (150.0, 1.5 * costs.cpu_us.turn));
-        assert_eq!(slower.cpu_us.store_updates[&Op::Unlink], 1.5 * costs.cpu_us.store_updates[&Op::Unlink]);
-        assert_eq!((slower.disk, slower.cpu_us.weights), (costs.disk, costs.cpu_us.weights));
-    }
-
-    #[test]
-    fn neighbours_make_work_longer_and_one_region_has_none() {
-        let mut costs = Calibration::checked_in();
-        costs.machine.beside = Weight { alone: 1.0, among: 1.5 };
-        costs.machine.beside_replicas = Weight { alone: 1.0, among: 2.0 };
-        assert_eq!(costs.beside_others(1, AMONG), costs);
-        assert_eq!(costs.beside_others(3, 1), costs);
-        let (beside, cpu) = (costs.beside_others(3, AMONG).cpu_us, &costs.cpu_us);
-        assert_eq!((beside.wake, beside.turn, beside.fuse), (cpu.wake, 2.0 * cpu.turn, 1.5 * cpu.fuse));
-        assert_eq!((beside.execute, beside.packet), (cpu.execute, cpu.packet));
+    fn file_of_an_older_version_is_read() {
+        let text = Calibration::checked_in().to_text().unwrap();
+        let older = text.replace(
+            "[cpu_us]",
+            "packs = 0.9\npace = 136.42\n\n[machine.beside]\nalone = 1.21\namong = 0.97\n\n[cpu_us]",
+        );
+        assert_ne!(older, text);
+        assert_eq!(toml::from_str::<Calibration>(&older).unwrap(), Calibration::checked_in());
     }
 }

@@ -8,7 +8,6 @@ pub mod costs;
 pub mod distances;
 pub mod error;
 pub mod experiments;
-pub mod fit;
 pub mod merge;
 pub mod multicast;
 pub mod pace;

@@ -40,7 +40,7 @@ pub struct Watch {
 
 /// What the host has made of the processors while something was measured.
 #[derive(Clone, Copy, Debug)]
-pub struct Mood {
+pub struct HostNoise {
     /// What the piece of work has taken on average, in microseconds; `None` if it was never done.
     pub pace_us: Option<f64>,
     /// Which share of all processors' time the host has taken away ("steal" in proc(5)).
@@ -64,7 +64,7 @@ impl Watch {
 
     /// What was seen.
     #[must_use]
-    pub fn end(mut self) -> Mood {
+    pub fn end(mut self) -> HostNoise {
         let passed: Vec<f64> =
             cpu_times_us().iter().zip(&self.times_before).map(|(now, before)| now - before).collect();
         let taken = passed.get(7).copied().unwrap_or(0.0) / passed.iter().sum::<f64>().max(1.0);
@@ -74,7 +74,7 @@ impl Watch {
         let most = INTERRUPTED * median(pieces.iter().copied());
         let usual: Vec<f64> = pieces.into_iter().filter(|&piece| piece <= most).collect();
         let pace_us = (!usual.is_empty()).then(|| usual.iter().sum::<f64>() / usual.len() as f64);
-        Mood { pace_us, taken }
+        HostNoise { pace_us, taken }
     }
 }
 
@@ -106,26 +106,8 @@ fn watch(processor: usize, over: &AtomicBool) -> Vec<f64> {
     }
 }
 
-/// So much of the processors' time may the host take away before a measurement counts only where there is no better one. Then threads wait for
-/// processors, which nothing in a measurement tells from their own doing.
-const TAKEN_MAX: f64 = 0.05;
-
-/// True if the host took too much away meanwhile. `taken`: which share of all processors' time.
-#[must_use]
-pub fn is_disturbed(taken: f64) -> bool {
-    taken > TAKEN_MAX
-}
-
-/// Leaves out what was measured while the host took too much away, unless that is true of all. `taken`: see [`is_disturbed`].
-pub fn leave_out_disturbed<T>(found: &mut Vec<T>, taken: impl Fn(&T) -> f64) {
-    if found.iter().any(|one| !is_disturbed(taken(one))) {
-        found.retain(|one| !is_disturbed(taken(one)));
-    }
-}
-
 /// Times of all processors since the start: user, nice, system, idle, iowait, irq, softirq, steal.
-#[must_use]
-pub fn cpu_times_us() -> Vec<f64> {
+fn cpu_times_us() -> Vec<f64> {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
     let each_us = 1e6 / rustix::param::clock_ticks_per_second() as f64;
@@ -179,20 +161,10 @@ mod tests {
         for lasts in [0, 10] {
             let watch = Watch::start();
             std::thread::sleep(lasts * INTERVAL);
-            let mood = watch.end();
-            assert!(mood.pace_us.is_some_and(|pace| (1.0..100_000.0).contains(&pace)), "{mood:?}");
-            assert!((0.0..=1.0).contains(&mood.taken), "{mood:?}");
+            let noise = watch.end();
+            assert!(noise.pace_us.is_some_and(|pace| (1.0..100_000.0).contains(&pace)), "{noise:?}");
+            assert!((0.0..=1.0).contains(&noise.taken), "{noise:?}");
         }
-    }
-
-    #[test]
-    fn what_was_disturbed_is_left_out_unless_there_is_nothing_else() {
-        for (taken, left) in [(&[0.2, 0.01, 0.0][..], &[0.01, 0.0][..]), (&[0.2, 0.3], &[0.2, 0.3]), (&[], &[])] {
-            let mut found = taken.to_vec();
-            leave_out_disturbed(&mut found, |taken| *taken);
-            assert_eq!(found, left);
-        }
-        assert_eq!(cpu_times_us().len(), 8);
     }
 
     #[test]

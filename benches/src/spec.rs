@@ -251,18 +251,6 @@ impl Point {
         if op == Op::Unlink { 5_000 } else { 1_000 }
     }
 
-    /// How many applications of a mount are at work at the same time: those that change names of one folder take turns, and those that move files
-    /// between two. A new file changes names only when its first content is there.
-    #[must_use]
-    pub fn at_once(&self) -> usize {
-        let takes_turns = |op: &Op| match op {
-            Op::Move => true,
-            Op::Mkdir | Op::Rename | Op::Unlink => self.one_folder,
-            Op::Create | Op::Write | Op::Chmod | Op::Read | Op::Reread | Op::Stat => false,
-        };
-        if self.ops.iter().all(takes_turns) { 1 } else { self.clients.div_ceil(self.mounts) }
-    }
-
     /// The point in a few words.
     #[must_use]
     pub fn label(&self) -> String {

@@ -15,8 +15,6 @@ use crate::world;
 pub struct Settings<'a> {
     /// What work costs.
     pub costs: &'a Calibration,
-    /// At which pace of the processors each point is played ([`Calibration::at_pace`]); those behind the last one as the costs are.
-    pub paces: &'a [f64],
     /// The seed of every point.
     pub seed: u64,
     /// Points at a time.
@@ -38,8 +36,7 @@ pub fn run(
     let work = || {
         while !stop.load(Atomic::Relaxed) {
             let Some(&at) = order.get(next.fetch_add(1, Atomic::Relaxed)) else { return };
-            let costs = settings.costs.at_pace(settings.paces.get(at).copied().unwrap_or(0.0));
-            let outcome = one(&points[at], &costs, settings.seed, &|| stop.load(Atomic::Relaxed));
+            let outcome = one(&points[at], settings.costs, settings.seed, &|| stop.load(Atomic::Relaxed));
             if let Ok(mut found) = found.lock() {
                 found[at] = Some(outcome);
             }

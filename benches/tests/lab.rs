@@ -26,7 +26,7 @@ fn same_seed_gives_the_same_bytes_with_any_number_of_threads() {
     let points = experiment.points().unwrap();
     let (costs, stop) = (Calibration::checked_in(), AtomicBool::new(false));
     let bytes = |threads, seed| {
-        let settings = Settings { costs: &costs, paces: &[], seed, threads };
+        let settings = Settings { costs: &costs, seed, threads };
         let played: Vec<_> = run(&points, settings, &stop, &|_| {}).into_iter().map(|played| played.unwrap()).collect();
         serde_json::to_string(&played).unwrap()
     };

@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::FmtSpan;
 
 use crate::args::LogFormat;
 use crate::output;
@@ -13,6 +14,8 @@ pub fn init(format: LogFormat, default: &str) {
     // A log that cannot be written, on a full disk perhaps, must not end a node: told to complain, the library panics.
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
+    // Whoever has spans logged wants to know how long they took.
+    let builder = builder.with_span_events(FmtSpan::CLOSE);
     // A second start (never in the binary) keeps the first.
     let _ = match format {
         LogFormat::Text => builder.with_ansi(output::colored() && std::io::stderr().is_terminal()).try_init(),

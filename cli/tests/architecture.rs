@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const OURS: [&str; 8] =
-    ["multicast", "metadata", "replica", "net", "partition-replica", "datastore", "fs-client", "cli"];
-const PURE: [&str; 3] = ["multicast", "metadata", "replica"];
+const OURS: [&str; 9] =
+    ["multicast", "metadata", "replica", "net", "partition-replica", "datastore", "client-core", "fs-client", "cli"];
+const PURE: [&str; 4] = ["multicast", "metadata", "replica", "client-core"];
 const TOUCHES_THE_WORLD: [&str; 6] = ["tokio", "quinn", "rocksdb", "fuser", "object_store", "rand"];
 
 fn root() -> PathBuf {
@@ -64,7 +64,8 @@ fn crates_depend_only_along_the_arrows() {
         ("net", &[][..]),
         ("datastore", &[][..]),
         ("partition-replica", &["multicast", "metadata", "replica", "net"][..]),
-        ("fs-client", &["multicast", "metadata", "net", "datastore"][..]),
+        ("client-core", &["multicast", "metadata"][..]),
+        ("fs-client", &["multicast", "metadata", "client-core", "net", "datastore"][..]),
     ]);
     let dependencies = dependencies();
     for (name, allowed) in allowed {

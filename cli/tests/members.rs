@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use common::cluster::{Cluster, Options, Part, binary, eventually, objects_with};
+use common::cluster::{Cluster, Options, Part, binary, eventually, objects_with, succeeded};
 use common::files::{create, exists, names, text};
 
 /// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region.
@@ -510,8 +510,20 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     let (code, why) = refused(&cluster, &["group", "delete", "sa"]);
     assert!(code == 9 && why.contains("/sa is placed on group sa"), "{code} {why}");
     cluster.globalfs_ok(&["place", "set", "/sa", "--group", "eu"]);
-    cluster.globalfs_ok(&["group", "delete", "sa"]);
-    assert_eq!((replica(&cluster, "sa-1", "sa"), replica(&cluster, "us-1", "sa")), (None, None));
+    // Killed at one moment after another: the group is what it was once it is created again, until it is gone.
+    let mut patience = Duration::from_millis(250);
+    while cluster.globalfs_within(patience, &["group", "delete", "sa"]).status.code().is_none() {
+        let again = cluster.globalfs(&["group", "create", "sa", "--on", "sa-1,us-1"]);
+        if again.status.code() == Some(9) {
+            break;
+        }
+        succeeded(&["group", "create"], &again);
+        assert_eq!(members(&cluster, "sa"), roles(&[("sa-1", "voter"), ("us-1", "voter")]));
+        patience += Duration::from_millis(250);
+    }
+    eventually(Duration::from_secs(15), "the group to be gone", || {
+        ["sa-1", "us-1"].iter().all(|node| replica(&cluster, node, "sa").is_none()).then_some(())
+    });
     let (code, why) = refused(&cluster, &["region", "remove", "sa"]);
     assert!(code == 9 && why.contains("sa-1"), "{code} {why}");
     cluster.globalfs_ok(&["node", "remove", "sa-1"]);
@@ -521,6 +533,10 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     let (old, copy) = (cluster.path("eu", "sa/long"), cluster.path("eu", "sa/copy"));
     create(&copy, &fs::read(&old).unwrap()).unwrap();
     fs::rename(&copy, &old).unwrap();
+    // Killed while the region's mounts end. Given again, the command goes on.
+    let killed = cluster.globalfs_within(Duration::from_secs(8), &["region", "remove", "sa"]);
+    assert_eq!(killed.status.code(), None, "it was to be waiting still");
+    assert!(cluster.globalfs_ok(&["region", "list"]).contains("sa (being removed)"));
     cluster.globalfs_ok(&["region", "remove", "sa"]);
     assert!(!exists(&new), "its mounts have ended");
     fs::remove_dir_all(cluster.data().join("buckets/sa")).unwrap();

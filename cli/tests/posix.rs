@@ -743,6 +743,42 @@ fn mapped_files_are_written_and_read() {
     }
 }
 
+/// The kernel is told how long a file has become elsewhere, a little later. By then a program may have written there.
+#[test]
+fn mapped_bytes_stay_where_a_file_has_just_grown() {
+    let cluster = Cluster::up(Options::default());
+    let places = places(&cluster, "grown");
+    let files: Vec<File> = places
+        .iter()
+        .map(|place| {
+            create(&place.here.join("f"), b"-").unwrap();
+            open_flags(&place.here.join("f"), 0).unwrap()
+        })
+        .collect();
+    for round in 1..=4 {
+        let len = 1000 * usize::from(round);
+        let mut maps = Vec::new();
+        for (place, file) in places.iter().zip(&files) {
+            // Somebody may wait at the end for more.
+            file.read_at(&mut [0; 10], len as u64 - 1000).unwrap();
+            let other = File::options().write(true).open(place.there("f")).unwrap();
+            other.set_len(len as u64).unwrap();
+            other.sync_all().unwrap();
+            // Once it can be read, the kernel knows of it, too.
+            eventually(Duration::from_secs(5), "the new end", || {
+                (file.read_at(&mut [0], len as u64 - 1).unwrap() == 1).then_some(())
+            });
+            let mut map = SharedMap::new(file, len).unwrap();
+            map.bytes()[len - 1] = round;
+            maps.push(map);
+        }
+        std::thread::sleep(Duration::from_millis(500));
+        for (place, map) in places.iter().zip(&mut maps) {
+            assert_eq!(map.bytes()[len - 1], round, "{}: the last of {len} bytes", place.what);
+        }
+    }
+}
+
 #[test]
 fn owners_and_modes_follow_posix() {
     let cluster = Cluster::up(Options::default());

@@ -119,7 +119,7 @@ impl Shared {
             Err(_) if self.has_heard_of(blob.id.origin, deadline).await => self.fetch_verified(blob, deadline).await?,
             fetched => fetched?,
         };
-        if let Some(place) = self.places.get(&blob.id.origin) {
+        if let Some(place) = self.places.get(blob.id.origin) {
             place.ahead.arrived(blob.len_bytes, started.elapsed());
         }
         self.keep(blob, &data, true).await;
@@ -128,14 +128,14 @@ impl Shared {
 
     /// A region may be so new that this process has not heard of it: true once it has. False if it knew the region before.
     async fn has_heard_of(&self, origin: Region, deadline: Instant) -> bool {
-        if self.places.contains_key(&origin) || self.is_unusable(origin) {
+        if self.places.has(origin) || self.is_unusable(origin) {
             return false;
         }
         let until = deadline.min(Instant::now() + NEWS_PATIENCE);
-        while !self.places.contains_key(&origin) && !self.is_unusable(origin) && Instant::now() < until {
+        while !self.places.has(origin) && !self.is_unusable(origin) && Instant::now() < until {
             sleep_until(Instant::now() + NEWS_PAUSE).await;
         }
-        self.places.contains_key(&origin)
+        self.places.has(origin)
     }
 
     /// Asks the buckets in order, again and again while one of them may yet answer.
@@ -147,7 +147,8 @@ impl Shared {
             let mut asked = false;
             let mut wait_until: Option<Instant> = None;
             for source in sources.iter_mut().filter(|source| source.hopeful()) {
-                let permit = match source.place.breaker.admit() {
+                let place = source.place.clone();
+                let permit = match place.breaker.admit() {
                     Admission::Go(permit) => permit,
                     Admission::Wait(until) => {
                         source.paused();
@@ -157,9 +158,9 @@ impl Shared {
                 };
                 asked = true;
                 source.attempts += 1;
-                let attempt = self.fetch_once(source.place, &path, blob);
+                let attempt = self.fetch_once(&place, &path, blob);
                 let len = blob.len_bytes as usize;
-                match self.request_admitted(source.place, permit, deadline, len, attempt).await {
+                match self.request_admitted(&place, permit, deadline, len, attempt).await {
                     Ok(data) => return Ok(data),
                     Err(failure) => source.failed(blob, failure),
                 }
@@ -195,11 +196,11 @@ impl Shared {
     }
 
     /// All buckets: ours first, then the origin's, then the others.
-    fn sources(&self, origin: Region) -> Vec<Source<'_>> {
-        let first = [self.local, origin];
-        let named = first.iter().enumerate().filter(|(at, region)| !first[..*at].contains(region)).map(|(_, r)| r);
-        let others = self.places.keys().filter(|region| !first.contains(region));
-        named.chain(others).filter_map(|region| self.places.get(region)).map(Source::new).collect()
+    fn sources(&self, origin: Region) -> Vec<Source> {
+        let mut places = self.places.all();
+        // Stable: the others stay as they are.
+        places.sort_by_key(|place| (place.region != self.local, place.region != origin));
+        places.into_iter().map(Source::new).collect()
     }
 }
 
@@ -216,15 +217,15 @@ impl Drop for Landing {
 }
 
 /// One bucket in the course of a fetch.
-struct Source<'a> {
-    place: &'a Place,
+struct Source {
+    place: Arc<Place>,
     attempts: u32,
     corrupt: u32,
     last: Option<Failure>,
 }
 
-impl<'a> Source<'a> {
-    fn new(place: &'a Place) -> Source<'a> {
+impl Source {
+    fn new(place: Arc<Place>) -> Source {
         Source { place, attempts: 0, corrupt: 0, last: None }
     }
 
@@ -266,7 +267,7 @@ impl<'a> Source<'a> {
     }
 }
 
-fn get_error(blob: &BlobRef, sources: &[Source<'_>]) -> Error {
+fn get_error(blob: &BlobRef, sources: &[Source]) -> Error {
     let tried = sources.iter().map(|source| Tried {
         region: source.place.region,
         url: source.place.bucket.url().to_owned(),

@@ -50,7 +50,7 @@ struct Listing {
 impl Listing {
     async fn next(mut self) -> Option<(Result<Listed>, Option<Listing>)> {
         let shared = self.store.shared.clone();
-        let (place, limits) = (shared.places.get(&self.region)?, &shared.limits);
+        let (place, limits) = (&*shared.places.get(self.region)?, &shared.limits);
         let deadline = Instant::now() + limits.deadline;
         let mut backoff = Backoff::new(limits.pause_first, limits.pause_max);
         loop {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::path::Path;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -19,7 +19,7 @@ use crate::failure::{Failure, FailureKind};
 use crate::fetch::Flights;
 use crate::lru::Lru;
 use crate::pace::Pace;
-use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Growing, Link, Region, Result};
+use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result};
 
 /// How often data that is not what was expected is asked for again at one bucket: the line may have changed it.
 pub(crate) const CORRUPT_ATTEMPTS_MAX: u32 = 2;
@@ -99,7 +99,7 @@ pub struct BlobStore {
 
 pub(crate) struct Shared {
     pub(crate) local: Region,
-    pub(crate) places: Growing<Region, Place>,
+    pub(crate) places: Places,
     /// Regions of which this process knows that it cannot use their buckets.
     unusable: Mutex<BTreeSet<Region>>,
     pub(crate) cache: Option<Cache>,
@@ -108,6 +108,35 @@ pub(crate) struct Shared {
     pub(crate) flights: Flights,
     pub(crate) fetch_budget: Semaphore,
     pub(crate) memory: Mutex<Memory>,
+}
+
+/// The regions' buckets. More come while the store works.
+#[derive(Default)]
+pub(crate) struct Places(RwLock<BTreeMap<Region, Arc<Place>>>);
+
+impl Places {
+    pub(crate) fn get(&self, region: Region) -> Option<Arc<Place>> {
+        self.0.read().get(&region).cloned()
+    }
+
+    pub(crate) fn has(&self, region: Region) -> bool {
+        self.0.read().contains_key(&region)
+    }
+
+    /// False, and nothing happens, if the region has a bucket.
+    fn add(&self, place: Place) -> bool {
+        let mut places = self.0.write();
+        let is_new = !places.contains_key(&place.region);
+        if is_new {
+            places.insert(place.region, Arc::new(place));
+        }
+        is_new
+    }
+
+    /// All, by region.
+    pub(crate) fn all(&self) -> Vec<Arc<Place>> {
+        self.0.read().values().cloned().collect()
+    }
 }
 
 /// A bucket with what is known of its health.
@@ -159,9 +188,11 @@ impl BlobStore {
         link: Arc<dyn Link>,
         limits: StoreLimits,
     ) -> Result<BlobStore> {
-        let place = |(region, bucket)| (region, Place::new(region, bucket, &limits));
-        let places: Growing<Region, Place> = buckets.into_iter().map(place).collect();
-        if !places.contains_key(&local) {
+        let places = Places::default();
+        for (region, bucket) in buckets {
+            places.add(Place::new(region, bucket, &limits));
+        }
+        if !places.has(local) {
             return Err(Error::NoBucket { region: local });
         }
         // One blob must always fit, or it would wait for ever.
@@ -190,12 +221,12 @@ impl BlobStore {
     /// Whether a region's bucket is known here.
     #[must_use]
     pub fn knows(&self, region: Region) -> bool {
-        self.shared.places.contains_key(&region)
+        self.shared.places.has(region)
     }
 
     /// From now on a region's bucket is known, too. False, and nothing happens, if it has one.
     pub fn add(&self, region: Region, bucket: Bucket) -> bool {
-        self.shared.places.add(region, Place::new(region, bucket, &self.shared.limits))
+        self.shared.places.add(Place::new(region, bucket, &self.shared.limits))
     }
 
     /// There is such a region, and its bucket cannot be used from here: nobody need wait until it is known.
@@ -212,14 +243,14 @@ impl BlobStore {
     /// How the buckets are doing, by region.
     #[must_use]
     pub fn status(&self) -> Vec<BucketStatus> {
-        let status = |place: &Place| BucketStatus {
+        let status = |place: Arc<Place>| BucketStatus {
             region: place.region,
             url: place.bucket.url().to_owned(),
             failures: place.breaker.failures(),
             paused: place.breaker.is_closed_off(),
             last_failure: place.last_failure.lock().clone(),
         };
-        self.shared.places.values().map(status).collect()
+        self.shared.places.all().into_iter().map(status).collect()
     }
 
     /// Puts a blob into the local region's bucket; it is durable when this returns its checksum. Putting the same blob
@@ -258,7 +289,7 @@ impl BlobStore {
             return Ok(data);
         }
         if self.shared.is_flying(blob)
-            && let Some(place) = self.shared.places.get(&blob.id.origin)
+            && let Some(place) = self.shared.places.get(blob.id.origin)
         {
             place.ahead.waited();
         }
@@ -290,7 +321,7 @@ impl BlobStore {
     /// None if that is zero.
     #[must_use]
     pub fn ahead(&self, blob: &BlobRef, least: usize) -> usize {
-        let place = self.shared.places.get(&blob.id.origin).filter(|_| least > 0);
+        let place = self.shared.places.get(blob.id.origin).filter(|_| least > 0);
         place.map_or(least, |place| place.ahead.blobs(least))
     }
 
@@ -315,9 +346,9 @@ impl BlobStore {
                 tracing::debug!("the cache was not cleaned: the runtime is shutting down");
             }
         }
-        for place in self.shared.places.values() {
+        for place in self.shared.places.all() {
             for batch in ids.chunks(DELETE_BATCH) {
-                for (id, error) in self.shared.delete_batch(place, batch).await {
+                for (id, error) in self.shared.delete_batch(&place, batch).await {
                     failed.entry(id).or_insert(error);
                 }
             }
@@ -340,7 +371,7 @@ impl BlobStore {
 
 impl Shared {
     async fn put(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
-        let place = self.places.get(&self.local).ok_or(Error::NoBucket { region: self.local })?;
+        let place = &*self.places.get(self.local).ok_or(Error::NoBucket { region: self.local })?;
         let started = Instant::now();
         let path = Path::from(blob.id.object_path());
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);

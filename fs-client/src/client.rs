@@ -170,7 +170,7 @@ impl Client {
         Ok(self.fs.remove(parent, &name, attr.kind == FileKind::Directory).await?)
     }
 
-    /// Places a directory on a group: what is created below it from now on lives there. With `move_content` what is
+    /// DirectoryAliases a directory on a group: what is created below it from now on lives there. With `move_content` what is
     /// there already follows before this returns, the directory itself included; how many inodes were moved.
     pub async fn set_placement(&self, path: &str, group: GroupId, move_content: bool) -> Result<u64> {
         let (node, attr) = self.walk(path).await?;

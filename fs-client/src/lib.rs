@@ -2,7 +2,7 @@
 //!
 //! * [`Mount`]: a tree behind a mount point. [`Client`]: the same tree by paths, without FUSE.
 //! * `session`: who is asked, in which order, again and again until the deadline; clocks and streams.
-//! * `cache`: what may be answered without asking.
+//! * `client_core`: what may be answered without asking, and what a session knows; the simulator drives it, too.
 //! * `fs`: POSIX operations over inodes. `fuse` is the only module that names fuser.
 
 pub mod config;
@@ -10,16 +10,9 @@ pub mod errno;
 pub mod error;
 
 pub(crate) mod buffer;
-pub(crate) mod cache;
-pub(crate) mod content;
 mod counts;
 pub(crate) mod fs;
 mod fuse;
-/// Under the name by which the simulator has it, which knows no buckets.
-mod growing {
-    pub(crate) use datastore::Growing;
-}
-pub(crate) mod listings;
 pub(crate) mod session;
 mod signals;
 pub(crate) mod table;

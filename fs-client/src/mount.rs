@@ -26,7 +26,7 @@ const LET_GO_PATIENCE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Mount {
     client: Client,
-    face: Mounted,
+    filesystem: Mounted,
 }
 
 /// The kernel's side of a mount.
@@ -49,8 +49,8 @@ impl Mount {
     ) -> Result<Mount> {
         check_mountpoint(mountpoint)?;
         let client = Client::connect(config.client, endpoint, Some(store))?;
-        let face = Mounted::start(client.fs().clone(), &config.options, mountpoint).await?;
-        Ok(Mount { client, face })
+        let filesystem = Mounted::start(client.fs().clone(), &config.options, mountpoint).await?;
+        Ok(Mount { client, filesystem })
     }
 
     /// The client behind it.
@@ -62,12 +62,12 @@ impl Mount {
     /// What does not work on this mount as its user may expect, because of the kernel.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
-        &self.face.served.warnings
+        &self.filesystem.served.warnings
     }
 
     /// Waits until the kernel has let go of the mount: someone called `umount`, or [`Mount::unmount`] did.
     pub async fn wait(&self) -> Result<()> {
-        self.face.wait().await;
+        self.filesystem.wait().await;
         Ok(())
     }
 
@@ -75,7 +75,7 @@ impl Mount {
     pub async fn unmount(self) -> Result<()> {
         // While the mount still answers: what is unmounted first flushes under the kernel's eyes.
         let flushed = self.client.flush().await;
-        let unmounted = self.face.unmount().await;
+        let unmounted = self.filesystem.unmount().await;
         let closed = self.client.close().await;
         flushed.and(unmounted).and(closed)
     }

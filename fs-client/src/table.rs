@@ -182,7 +182,7 @@ impl Table {
         entry.opens += 1;
         if entry.file.is_none() && kind == FileKind::File {
             let file = Arc::new(OpenFile::new(ino));
-            file.kept.note_size(entry.size);
+            file.kernel_view.note_size(entry.size);
             entry.file = Some(file.clone());
             self.open_keys.lock().insert(key_inode(ino), file);
         }
@@ -194,7 +194,7 @@ impl Table {
     pub fn keep_pages(&self, ino: InodeId, version: Option<u64>) -> bool {
         let mut shard = self.shard(ino);
         let Some(entry) = shard.get_mut(&ino.0) else { return false };
-        let is_written = entry.file.as_ref().is_none_or(|file| file.kept.note_open());
+        let is_written = entry.file.as_ref().is_none_or(|file| file.kernel_view.note_open());
         let before = std::mem::replace(&mut entry.pages_of, version);
         !is_written && version.is_some() && before == version
     }
@@ -217,7 +217,7 @@ impl Table {
         let stood_for = entry.stands_for.take();
         if let Some(file) = entry.file.take() {
             self.open_keys.lock().remove(&key_inode(ino));
-            entry.pages_of = entry.pages_of.filter(|_| !file.kept.is_written());
+            entry.pages_of = entry.pages_of.filter(|_| !file.kernel_view.is_written());
         }
         if entry.is_unused() {
             shard.remove(&ino.0);
@@ -336,13 +336,13 @@ mod tests {
         assert!(!open(Some(1)), "nobody knows what the kernel has");
         assert!(open(Some(1)) && !open(Some(2)) && open(Some(2)));
         assert!(!open(None) && !open(Some(2)), "it may have been another one in between");
-        table.file(ino).unwrap().kept.note_write();
+        table.file(ino).unwrap().kernel_view.note_write();
         assert!(!open(Some(2)) && open(Some(2)));
         for _ in 0..8 {
             table.close(ino);
         }
         assert!(open(Some(2)), "also when it was closed");
-        table.file(ino).unwrap().kept.note_write();
+        table.file(ino).unwrap().kernel_view.note_write();
         table.close(ino);
         assert!(!open(Some(2)), "what was written may have been lost");
     }

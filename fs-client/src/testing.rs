@@ -9,6 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use client_core::cache::Cache;
+use client_core::fill;
+use client_core::pending::Sent;
+use client_core::progress::{Progress, StreamId};
+use client_core::window::{SequenceWindow, Turn};
 use metadata::namespace::{Genesis, genesis, read};
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
@@ -21,15 +26,10 @@ use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use parking_lot::Mutex;
 
-use crate::cache::Cache;
 use crate::config::{ClientConfig, Consistency, Creation, GroupInfo, NodeInfo};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::Fs;
-use crate::session::fill;
-use crate::session::pending::Sent;
-use crate::session::progress::{Progress, StreamId};
-use crate::session::window::{SequenceWindow, Turn};
 use crate::volume::{BoxFuture, OrphanBox, Update, Volume};
 
 /// The groups' states and the clients that listen.
@@ -278,7 +278,7 @@ impl MemVolume {
         if fate == Fate::AnswerLost {
             return Err(timeout());
         }
-        let kept = fill::Kept::Noted(self.streams[&group]);
+        let kept = fill::Validity::Noted(self.streams[&group]);
         fill::update(&self.cache, group, &update.destinations, &update.op, &outcome, index, kept);
         self.progress.see(group, index);
         Ok(outcome)

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use client_core::cache::Cache;
+pub use client_core::pending::Update;
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
@@ -17,9 +19,7 @@ use multicast::ids::{GroupId, Level, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cache::Cache;
 use crate::error::Result;
-pub use crate::session::pending::Update;
 
 /// A boxed future: remote operations are too slow for one allocation to matter.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

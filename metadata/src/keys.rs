@@ -24,7 +24,7 @@
 //! | 13 | retired | writer, origin | [`Retired`](crate::rows::Retired) |
 //! | 14 | moves | | [`Moves`](crate::rows::Moves) |
 //! | 15 | unfinished | | [`Unfinished`](crate::rows::Unfinished); there if anything goes in steps |
-//! | 16 | grave | ino | [`Grave`](crate::rows::Grave) |
+//! | 16 | grave | ino | [`DeferredDelete`](crate::rows::DeferredDelete) |
 //! | 17 | closing session | session | the first inode whose holders were not looked at |
 //! | 18 | departing directory | ino | [`Departing`](crate::rows::Departing) |
 //! | 19 | stale copy | directory, cookie | |
@@ -64,7 +64,7 @@ pub(crate) const DOUBTFUL: u8 = 0x10;
 pub(crate) const FORWARD: u8 = 0x11;
 pub(crate) const BIRTHS: u8 = 0x12;
 pub(crate) const RETIRED: u8 = 0x13;
-pub(crate) const GRAVE: u8 = 0x16;
+pub(crate) const DEFERRED_DELETE: u8 = 0x16;
 pub(crate) const CLOSING: u8 = 0x17;
 pub(crate) const DEPARTING: u8 = 0x18;
 pub(crate) const STALE_COPY: u8 = 0x19;

@@ -16,6 +16,7 @@ pub mod op;
 pub mod operate;
 mod ops;
 pub mod outcome;
+pub mod outline;
 pub mod protocol;
 pub mod read;
 pub mod rows;

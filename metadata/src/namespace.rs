@@ -209,7 +209,7 @@ impl<S: StoreMut> Namespace<S> {
         let is_known = op.level() <= self.level;
         let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
             return Ok(Err(OpError::Errno(Errno::Malformed)));
-        } else if !is_joint(&op) {
+        } else if !op.outline().is_joint {
             (self.run_alone(now, session, &op)?, false)
         } else if command.is_multi_group() {
             let knows = |part: &Contribution| op.level() <= part.level;
@@ -238,9 +238,8 @@ impl<S: StoreMut> Namespace<S> {
 
     /// The directories of this group whose entries an update is about to change.
     fn changing_directories(&self, op: &FsOp) -> Result<Vec<InodeRow>, Error> {
-        let here = op.entry_changes().into_iter().map(|(dir, ..)| dir).filter(|dir| dir.home == self.group);
         let mut rows: Vec<InodeRow> = Vec::new();
-        for dir in here {
+        for dir in op.outline().names_in(self.group).map(|name| name.parent) {
             if rows.iter().all(|row| row.attr.ino != dir.ino) {
                 rows.extend(self.inode(dir.ino)?);
             }
@@ -250,15 +249,14 @@ impl<S: StoreMut> Namespace<S> {
 
     /// What becomes of the directories that another group has told of.
     fn far_directories(&self, now: TimeNs, op: &FsOp, part: &Contribution) -> Vec<Attr> {
+        let outline = op.outline();
         let told = part.facts.directories.iter().filter(|row| row.attr.home != self.group);
         let after = |row: &InodeRow| {
-            let mut row = row.clone();
-            for (dir, change, links) in op.entry_changes() {
-                if dir.ino == row.attr.ino {
-                    change.make(&mut row, links, now);
-                }
+            let mut changed = row.clone();
+            for name in outline.names.iter().filter(|name| name.parent.ino == row.attr.ino) {
+                name.change.make(&mut changed, name.links, now);
             }
-            row.attr
+            changed.attr
         };
         told.map(after).collect()
     }
@@ -266,7 +264,7 @@ impl<S: StoreMut> Namespace<S> {
     /// The directories that an update which has executed may have changed, as they are now.
     fn directories_of(&self, op: &FsOp) -> Result<Vec<Attr>, Error> {
         let mut found: Vec<Attr> = Vec::new();
-        for node in op.directories() {
+        for node in op.outline().directories() {
             if node.home == self.group
                 && found.iter().all(|attr| attr.ino != node.ino)
                 && let Some(row) = self.inode(node.ino)?
@@ -306,20 +304,8 @@ impl<S: StoreMut> Namespace<S> {
                 return Ok((self.apply_move(*parent, name, *node, *to, &joint)?, false));
             }
             FsOp::StageMove { .. } => self.apply_stage(op, &joint)?,
-            FsOp::SetAttr { .. }
-            | FsOp::Write { .. }
-            | FsOp::SetXattr { .. }
-            | FsOp::RemoveXattr { .. }
-            | FsOp::Lock { .. }
-            | FsOp::ReleaseOrphans { .. }
-            | FsOp::SetPlacement { .. }
-            | FsOp::CancelMove { .. }
-            | FsOp::ReserveNumbers { .. }
-            | FsOp::CreateWritten { .. }
-            | FsOp::CreateNameless { .. }
-            | FsOp::Accessed { .. }
-            | FsOp::SetTopology { .. }
-            | FsOp::Collected { .. } => None,
+            // Those that `run_alone` executes.
+            _ => None,
         };
         // A contribution that lacks what its group owes can only come from a group that disagrees on the rules.
         Ok((done.ok_or(OpError::Errno(Errno::Malformed)), false))
@@ -336,20 +322,8 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::Rename { .. } => self.check_rename(op, &mut part)?,
             FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
             FsOp::StageMove { .. } => self.check_stage(op, &mut part)?,
-            FsOp::SetAttr { .. }
-            | FsOp::Write { .. }
-            | FsOp::SetXattr { .. }
-            | FsOp::RemoveXattr { .. }
-            | FsOp::Lock { .. }
-            | FsOp::ReleaseOrphans { .. }
-            | FsOp::SetPlacement { .. }
-            | FsOp::CancelMove { .. }
-            | FsOp::ReserveNumbers { .. }
-            | FsOp::CreateWritten { .. }
-            | FsOp::CreateNameless { .. }
-            | FsOp::Accessed { .. }
-            | FsOp::SetTopology { .. }
-            | FsOp::Collected { .. } => {}
+            // Those that `run_alone` executes.
+            _ => {}
         }
         if !part.refusals.is_empty() {
             part.facts = verdict::Facts::default();
@@ -552,33 +526,6 @@ fn admit(command: &Command) -> Result<FsOp, Errno> {
 fn received(command: &Command, contributions: &Contributions) -> Option<Vec<Contribution>> {
     let decode = |group| codec::decode_contribution(contributions.get(group)?).ok();
     command.groups().map(decode).collect()
-}
-
-/// True for updates that may have several destinations.
-fn is_joint(op: &FsOp) -> bool {
-    match op {
-        FsOp::Create { .. }
-        | FsOp::Link { .. }
-        | FsOp::Unlink { .. }
-        | FsOp::Rmdir { .. }
-        | FsOp::Rename { .. }
-        | FsOp::StageMove { .. }
-        | FsOp::MoveInode { .. } => true,
-        FsOp::SetAttr { .. }
-        | FsOp::Write { .. }
-        | FsOp::SetXattr { .. }
-        | FsOp::RemoveXattr { .. }
-        | FsOp::Lock { .. }
-        | FsOp::ReleaseOrphans { .. }
-        | FsOp::SetPlacement { .. }
-        | FsOp::CancelMove { .. }
-        | FsOp::ReserveNumbers { .. }
-        | FsOp::CreateWritten { .. }
-        | FsOp::CreateNameless { .. }
-        | FsOp::Accessed { .. }
-        | FsOp::SetTopology { .. }
-        | FsOp::Collected { .. } => false,
-    }
 }
 
 /// Marks a change of anything.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
-use crate::types::{BlobRange, Extent, FileKind, InodeId, NodeRef, TimeNs};
+use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
 /// What a new inode is to be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -446,88 +446,6 @@ impl FsOp {
             | FsOp::CancelMove { .. }
             | FsOp::ReserveNumbers { .. }
             | FsOp::CreateWritten { .. } => Level::FIRST,
-        }
-    }
-
-    /// What it does to the entries of directories: which, what, and the links that the directory gains.
-    pub(crate) fn entry_changes(&self) -> Vec<(NodeRef, EntryChange, i32)> {
-        let link = |node: &NodeRef| i32::from(node.kind == FileKind::Directory);
-        match self {
-            FsOp::Create { parent, node, .. } => {
-                let links = i32::from(matches!(node, NewNode::Directory { .. }));
-                vec![(*parent, EntryChange::Insert, links)]
-            }
-            FsOp::Link { parent, .. } | FsOp::CreateWritten { parent, .. } => vec![(*parent, EntryChange::Insert, 0)],
-            FsOp::Unlink { parent, .. } => vec![(*parent, EntryChange::Remove, 0)],
-            FsOp::Rmdir { parent, .. } => vec![(*parent, EntryChange::Remove, -1)],
-            FsOp::Rename { from_parent, source, to_parent, target, mode, .. } => {
-                let (moves, target) = (from_parent.ino != to_parent.ino, target.as_ref());
-                let arrives = if moves { link(source) } else { 0 };
-                let left = if matches!(mode, RenameMode::Whiteout { .. }) {
-                    EntryChange::Replace
-                } else {
-                    EntryChange::Remove
-                };
-                match (mode, target) {
-                    (RenameMode::Exchange, target) => {
-                        let links = if moves { link(source) - target.map_or(0, link) } else { 0 };
-                        vec![(*from_parent, EntryChange::Replace, -links), (*to_parent, EntryChange::Replace, links)]
-                    }
-                    (RenameMode::Replace | RenameMode::Whiteout { .. }, Some(target)) => {
-                        vec![(*from_parent, left, -arrives), (*to_parent, EntryChange::Replace, arrives - link(target))]
-                    }
-                    (RenameMode::Replace | RenameMode::Whiteout { .. }, None) | (RenameMode::NoReplace, _) => {
-                        vec![(*from_parent, left, -arrives), (*to_parent, EntryChange::Insert, arrives)]
-                    }
-                }
-            }
-            FsOp::SetAttr { .. }
-            | FsOp::Write { .. }
-            | FsOp::SetXattr { .. }
-            | FsOp::RemoveXattr { .. }
-            | FsOp::Lock { .. }
-            | FsOp::ReleaseOrphans { .. }
-            | FsOp::SetPlacement { .. }
-            | FsOp::MoveInode { .. }
-            | FsOp::StageMove { .. }
-            | FsOp::CancelMove { .. }
-            | FsOp::ReserveNumbers { .. }
-            | FsOp::CreateNameless { .. }
-            | FsOp::Accessed { .. }
-            | FsOp::SetTopology { .. }
-            | FsOp::Collected { .. } => Vec::new(),
-        }
-    }
-
-    /// The directories whose entries or place it changes, and that outlive it.
-    pub(crate) fn directories(&self) -> Vec<NodeRef> {
-        match self {
-            FsOp::Create { parent, .. }
-            | FsOp::CreateWritten { parent, .. }
-            | FsOp::Link { parent, .. }
-            | FsOp::Unlink { parent, .. }
-            | FsOp::Rmdir { parent, .. } => vec![*parent],
-            FsOp::Rename { from_parent, source, to_parent, target, mode, .. } => {
-                let exchanged = target.filter(|_| *mode == RenameMode::Exchange);
-                let moved = [Some(*source), exchanged].into_iter().flatten();
-                let moved = moved.filter(|node| node.kind == FileKind::Directory);
-                [*from_parent, *to_parent].into_iter().chain(moved).collect()
-            }
-            FsOp::SetAttr { .. }
-            | FsOp::Write { .. }
-            | FsOp::SetXattr { .. }
-            | FsOp::RemoveXattr { .. }
-            | FsOp::Lock { .. }
-            | FsOp::ReleaseOrphans { .. }
-            | FsOp::SetPlacement { .. }
-            | FsOp::MoveInode { .. }
-            | FsOp::StageMove { .. }
-            | FsOp::CancelMove { .. }
-            | FsOp::ReserveNumbers { .. }
-            | FsOp::CreateNameless { .. }
-            | FsOp::Accessed { .. }
-            | FsOp::SetTopology { .. }
-            | FsOp::Collected { .. } => Vec::new(),
         }
     }
 }

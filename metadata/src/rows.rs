@@ -155,7 +155,7 @@ pub struct Moves {
 
 /// What is left of something that is gone, and goes in steps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Grave {
+pub enum DeferredDelete {
     /// A deleted inode's content and xattrs.
     Inode(Box<InodeRow>),
     /// A file's content behind this offset, which was cut off.

@@ -120,7 +120,7 @@ pub(crate) struct Facts {
     /// The inodes that the command is about, as they are before it.
     pub(crate) nodes: Vec<Attr>,
     /// All there is of inodes that may move.
-    pub(crate) freight: Vec<Freight>,
+    pub(crate) bundle: Vec<InodeBundle>,
     /// Entries of a directory that are copied ahead of it.
     pub(crate) chunk: Option<Chunk>,
     /// How far a directory's entries have arrived ahead of it.
@@ -148,7 +148,7 @@ pub(crate) struct ParentFacts {
 
 /// All rows of an inode that may move to another group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Freight {
+pub(crate) struct InodeBundle {
     pub(crate) row: InodeRow,
     /// By their ends.
     pub(crate) extents: Vec<(u64, ExtentRow)>,
@@ -171,8 +171,8 @@ impl Facts {
         self.parents.iter().find(|parent| parent.ino == ino)
     }
 
-    pub(crate) fn freight(&self, ino: InodeId) -> Option<&Freight> {
-        self.freight.iter().find(|freight| freight.row.attr.ino == ino)
+    pub(crate) fn bundle(&self, ino: InodeId) -> Option<&InodeBundle> {
+        self.bundle.iter().find(|bundle| bundle.row.attr.ino == ino)
     }
 
     fn extend(&mut self, other: Facts) {
@@ -180,7 +180,7 @@ impl Facts {
         self.parents.extend(other.parents);
         self.directories.extend(other.directories);
         self.nodes.extend(other.nodes);
-        self.freight.extend(other.freight);
+        self.bundle.extend(other.bundle);
         self.chunk = self.chunk.take().or(other.chunk);
         self.ahead = self.ahead.or(other.ahead);
     }

@@ -21,8 +21,8 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     ChannelKind, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, Result, Role,
     channel::ChannelLimits,
+    handshake_limiter::{HandshakeLimiter, HandshakePermit, Rate},
     hello::{self, HELLO_LEN},
-    newcomers::{Newcomers, Rate, Turn},
     pki,
     reset::{RandomIds, ResetKey},
     socket::{self, WanSocket},
@@ -468,7 +468,7 @@ pub struct Incoming {
 async fn accept_connections(shared: Arc<Shared>, accepted: mpsc::Sender<Incoming>, mut ended: watch::Receiver<()>) {
     let limits = &shared.limits;
     let mut rate = Rate::new(limits.handshakes_per_s_max.into());
-    let newcomers = Newcomers::new(limits.handshakes_max, limits.handshakes_per_s_max);
+    let limiter = HandshakeLimiter::new(limits.handshakes_max, limits.handshakes_per_s_max);
     loop {
         let incoming = tokio::select! {
             incoming = shared.quic.accept() => incoming,
@@ -485,7 +485,7 @@ async fn accept_connections(shared: Arc<Shared>, accepted: mpsc::Sender<Incoming
             incoming.refuse();
         } else if strained && incoming.may_retry() && !incoming.remote_address_validated() {
             let _ = incoming.retry();
-        } else if let Some(turn) = newcomers.admit(incoming.remote_address()).filter(|_| rate.take()) {
+        } else if let Some(turn) = limiter.admit(incoming.remote_address()).filter(|_| rate.take()) {
             // Counted here: many may come before the first task runs.
             shared.handshakes.fetch_add(1, Ordering::Relaxed);
             tokio::spawn(serve(shared.clone(), (incoming, turn), accepted.clone(), ended.clone()));
@@ -515,7 +515,7 @@ impl Drop for Counted<'_> {
 /// One accepted connection, from handshake to end.
 async fn serve(
     shared: Arc<Shared>,
-    (incoming, turn): (quinn::Incoming, Turn),
+    (incoming, turn): (quinn::Incoming, HandshakePermit),
     accepted: mpsc::Sender<Incoming>,
     mut ended: watch::Receiver<()>,
 ) {

@@ -6,12 +6,12 @@
 //! * `group`: one thread per replica that owns the ordering core and the namespace.
 //! * `server`: peers' and clients' channels, sessions, reads, invalidation streams.
 
-pub mod bare;
 pub mod config;
 mod copy;
+pub mod disk_inventory;
 pub mod error;
-pub mod evidence;
 pub mod inspect;
+pub mod ordering_only;
 pub mod status;
 
 mod clock;
@@ -27,8 +27,8 @@ mod storage;
 
 pub use collector::{BlobDeleter, CollectorTimes, Deleted};
 pub use config::{FirstStart, Founded, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
+pub use disk_inventory::DiskInventory;
 pub use error::{Error, ErrorClass, Result, STATE_IS_DAMAGED};
-pub use evidence::Evidence;
 pub use node::Node;
 pub use status::{
     BucketStatus, CollectorStatus, CopyStatus, GroupStatus, MemberStatus, NodeStatus, PeerStatus, SilentGroup,

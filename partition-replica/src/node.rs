@@ -30,7 +30,7 @@ use crate::replicas::{Group, Replicas};
 use crate::server::accept;
 use crate::server::client::Clients;
 use crate::server::peers::{KNOCK_CHANNEL, PEER_CHANNEL, Router};
-use crate::server::whom::Whom;
+use crate::server::session_labels::SessionLabels;
 use crate::status::{BucketStatus, CollectorStatus, GroupStatus, NodeStatus, PeerStatus, StorageStatus, why_kept};
 use crate::storage::folder::DataFolder;
 use crate::storage::hosting::Hosting;
@@ -94,7 +94,7 @@ pub(crate) struct Shared {
     /// When sessions were last heard of, for whichever replicas are primaries.
     pub leases: Arc<Mutex<Leases>>,
     /// Whose the sessions are.
-    pub whom: Whom,
+    pub labels: SessionLabels,
     pub wal: Arc<Wal>,
     pub state: StateDb,
     pub clock: Clock,
@@ -166,7 +166,7 @@ impl Node {
             copy_way,
             hosting: Mutex::new(hosting),
             leases: Arc::new(Mutex::new(Leases::default())),
-            whom: Whom::default(),
+            labels: SessionLabels::default(),
             wal,
             state,
             clock: Clock::start(),
@@ -384,8 +384,8 @@ impl Shared {
         };
         let mut groups: Vec<GroupStatus> = reports.into_iter().filter_map(timely).collect();
         for group in &mut groups {
-            self.whom.name(&mut group.unfinished);
-            self.whom.name(&mut group.held);
+            self.labels.name(&mut group.unfinished);
+            self.labels.name(&mut group.held);
         }
         let storage = self.storage_status(&groups);
         let is_late = |replica: &&Arc<Group>| groups.iter().all(|group| group.group != replica.id.0);

@@ -8,7 +8,7 @@ use metadata::namespace::{genesis, volume};
 use multicast::core::{Core, Durable};
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::{Entry, OrderState};
-use replica::Front;
+use replica::StateHeader;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -27,7 +27,7 @@ pub struct Replica {
     /// Its ordering core.
     pub core: Core,
     /// What readers see.
-    pub front: Front,
+    pub header: StateHeader,
 }
 
 /// Whose data this node's are.
@@ -99,13 +99,13 @@ pub fn open_replica(
     if order.applied() != applied {
         return Err(state.damaged(format!("order at index {}, rows at {applied}", order.applied())));
     }
-    let mut front = Front::of(&order);
-    front.is_quarantined = !is_member(&order, info, (config.number, incarnation));
+    let mut header = StateHeader::of(&order);
+    header.is_quarantined = !is_member(&order, info, (config.number, incarnation));
     let durable = durable(info.id, applied, wal)?;
     let mut core = Core::new(clock.now(), core_config(config, info.id, incarnation), durable, order)
         .map_err(|error| state.damaged(error.to_string()))?;
     core.restore_committed(wal.state(info.id).committed);
-    Ok(Replica { state, core, front })
+    Ok(Replica { state, core, header })
 }
 
 /// True if the replica is a member of its group, as of that state. Before that it may be empty, and nobody reads it.

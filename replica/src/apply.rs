@@ -5,7 +5,7 @@ use metadata::{Namespace, Overlay, Store, WriteSet};
 use multicast::ids::LogIndex;
 use multicast::{Applied, Change, Core, Time};
 
-use crate::taught::BatchKeys;
+use crate::cacheable::BatchKeys;
 
 /// How one entry is executed. Nodes do it the [`Plain`] way; a simulator looks on, and plants its bugs here.
 pub trait Apply {

@@ -15,13 +15,13 @@ use multicast::{
 };
 
 use crate::apply::{Apply, Batch, Step, changes_locks};
+use crate::cacheable;
 use crate::client::{Tell, Ticket};
 use crate::digests::{Digests, Divergence};
-use crate::front::{Front, PendingRead, locked_keys};
-use crate::interest::{Interest, PROGRESS_PAUSE_MS};
 use crate::leases::Leases;
-use crate::replies::{StepEnd, Waiting};
-use crate::taught;
+use crate::reads::{PendingRead, StateHeader, locked_keys};
+use crate::replies::{PendingRequests, StepEnd};
+use crate::subscriptions::{PROGRESS_PAUSE_MS, Subscriptions};
 
 /// Members compare their states at multiples of this index.
 pub const DIGEST_INTERVAL: u64 = 1000;
@@ -104,13 +104,13 @@ pub enum Note {
 ///
 /// A turn of its driver: hand in all inputs (`handle_*`), then [`ReplicaCore::handle_turn`]; do what
 /// [`ReplicaCore::poll_output`] says; [`ReplicaCore::execute`] a batch, and if there was one, write its [`Step`], move the
-/// readers' [`Front`] on with [`ReplicaCore::publish`], and before anybody reads it tell clients what
+/// readers' [`StateHeader`] on with [`ReplicaCore::publish`], and before anybody reads it tell clients what
 /// [`ReplicaCore::poll_tell`] says; until nothing is left. Time never goes back.
 #[derive(Debug)]
 pub struct ReplicaCore<T: Ticket> {
     config: ReplicaConfig,
     ordering: Core,
-    waiting: Waiting<T>,
+    waiting: PendingRequests<T>,
     /// Reads of this turn that must see everything executed before they came.
     linearize: Vec<PendingRead<T>>,
     /// Reads that wait for a record appended after they came to be applied in the same reign.
@@ -138,7 +138,7 @@ impl<T: Ticket> ReplicaCore<T> {
         ReplicaCore {
             config,
             ordering,
-            waiting: Waiting::new(config.group),
+            waiting: PendingRequests::new(config.group),
             linearize: Vec::new(),
             barriers: VecDeque::new(),
             outputs: VecDeque::new(),
@@ -214,18 +214,23 @@ impl<T: Ticket> ReplicaCore<T> {
     ///
     /// # Errors
     /// If it was not taken over. Nothing was changed here.
-    pub fn install_snapshot(&mut self, now: Time, order: OrderState, front: &mut Front) -> Result<(), InstallRefused> {
+    pub fn install_snapshot(
+        &mut self,
+        now: Time,
+        order: OrderState,
+        header: &mut StateHeader,
+    ) -> Result<(), InstallRefused> {
         self.ordering.install_snapshot(now, order)?;
         // It is the group's state again.
         self.quarantine = None;
         self.digests.begin_anew();
-        front.is_quarantined = false;
+        header.is_quarantined = false;
         let order = self.ordering.order();
-        front.applied = order.applied();
-        front.dependencies.clone_from(order.depends_on());
-        front.settled = order.executed_through();
-        front.level = order.level();
-        front.locked = Arc::new(locked_keys(order));
+        header.applied = order.applied();
+        header.dependencies.clone_from(order.depends_on());
+        header.settled = order.executed_through();
+        header.level = order.level();
+        header.locked = Arc::new(locked_keys(order));
         self.tick_soon(now);
         Ok(())
     }
@@ -451,49 +456,54 @@ impl<T: Ticket> ReplicaCore<T> {
 
     /// Moves what readers see on to a step that is written, and tells clients: events first, then replies. Nobody reads the
     /// state meanwhile, or before they are told. Returns the keys in which the state differs.
-    pub fn publish(&mut self, step: Step, front: &mut Front, interest: &mut Interest<T::Client>) -> Vec<Key> {
+    pub fn publish(
+        &mut self,
+        step: Step,
+        header: &mut StateHeader,
+        subscriptions: &mut Subscriptions<T::Client>,
+    ) -> Vec<Key> {
         let Batch { entries, changed, orphans } = step.batch;
         let order = self.ordering.order();
-        front.applied = step.applied;
-        front.dependencies.clone_from(order.depends_on());
-        front.settled = order.executed_through();
-        front.level = order.level();
-        front.primary = self.ordering.primary();
-        self.told_primary = front.primary;
+        header.applied = step.applied;
+        header.dependencies.clone_from(order.depends_on());
+        header.settled = order.executed_through();
+        header.level = order.level();
+        header.primary = self.ordering.primary();
+        self.told_primary = header.primary;
         if changes_locks(&entries) {
-            front.locked = Arc::new(locked_keys(order));
+            header.locked = Arc::new(locked_keys(order));
         }
         let waiting = &mut self.waiting;
         let mut foreseen = Vec::new();
         for (at, (applied, end)) in entries.iter().enumerate() {
             match &applied.change {
-                Change::Locked(command) => interest.expect(command.id.session),
-                Change::Executed(command) => interest.tell_next(command.id.session),
+                Change::Locked(command) => subscriptions.expect(command.id.session),
+                Change::Executed(command) => subscriptions.tell_next(command.id.session),
                 // Its client may hear of the outcome by another group, long before it executes here.
-                Change::Committed(id) if interest.has_stream(id.session) => {
+                Change::Committed(id) if subscriptions.has_stream(id.session) => {
                     let finished = || entries[at..].iter().find_map(|(later, _)| executed(later, *id));
                     if let Some(command) = order.unfinished(*id).or_else(finished) {
-                        let keys = taught::foretold(self.config.group, command).into_iter();
+                        let keys = cacheable::announced(self.config.group, command).into_iter();
                         // What has changed behind it is told with this step, what has changed before it is not meant.
                         let (told, kept): (Vec<Key>, Vec<Key>) =
                             keys.partition(|&key| changed.is_changed_behind(*end, key));
                         let tell = &mut |client: &_, event| waiting.tell(client, event);
-                        interest.foresee(id.session, &told, front.applied, tell);
+                        subscriptions.announce(id.session, &told, header.applied, tell);
                         foreseen.push((id.session, kept));
                     }
                 }
                 _ => {}
             }
         }
-        let learned = waiting.learned(&entries, &changed, (front, interest));
+        let learned = waiting.learned(&entries, &changed, (header, subscriptions));
         let tell = &mut |client: &_, event| waiting.tell(client, event);
-        interest.publish(front, changed.all(), &orphans, learned, tell);
+        subscriptions.publish(header, changed.all(), &orphans, learned, tell);
         for (session, keys) in foreseen {
-            interest.foresee(session, &keys, front.applied, tell);
+            subscriptions.announce(session, &keys, header.applied, tell);
         }
         for (applied, end) in entries {
             let is_changed = |key| changed.is_changed_behind(end, key);
-            self.settle(applied, StepEnd { front, interest, is_changed: &is_changed });
+            self.settle(applied, StepEnd { header, subscriptions, is_changed: &is_changed });
         }
         while self.barriers.front().is_some_and(|&(index, _)| index <= step.applied) {
             let Some((index, read)) = self.barriers.pop_front() else { break };
@@ -503,13 +513,13 @@ impl<T: Ticket> ReplicaCore<T> {
     }
 
     /// Tells clients that ask nothing how far the state is. Nobody reads meanwhile, as in [`ReplicaCore::publish`].
-    pub fn tell_progress(&mut self, front: &Front, interest: &mut Interest<T::Client>) {
+    pub fn tell_progress(&mut self, header: &StateHeader, subscriptions: &mut Subscriptions<T::Client>) {
         let waiting = &mut self.waiting;
-        interest.tell_progress(front, &mut |client, event| waiting.tell(client, event));
+        subscriptions.tell_progress(header, &mut |client, event| waiting.tell(client, event));
     }
 
     fn settle(&mut self, applied: Applied, mut end: StepEnd<'_, T>) {
-        let dependencies = &end.front.dependencies;
+        let dependencies = &end.header.dependencies;
         match &applied.change {
             Change::Executed(_) => self.executed += 1,
             Change::SessionOpened(session) => self.waiting.settle_session(*session, applied.index, dependencies),

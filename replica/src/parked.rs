@@ -8,7 +8,7 @@ use multicast::command::Key;
 use multicast::ids::LogIndex;
 
 use crate::client::{Connection, Tell, Ticket};
-use crate::front::{Front, PendingRead};
+use crate::reads::{PendingRead, StateHeader};
 
 /// Keys remembered of what changes during one read; beyond, everything counts as changed.
 const WATCHED_KEYS_MAX: usize = 100_000;
@@ -40,9 +40,9 @@ impl<T: Ticket> Parked<T> {
     }
 
     /// Lets a read wait; without room its client hears that this replica is behind.
-    pub fn park(&mut self, read: PendingRead<T>, front: &Front) -> Option<Tell<T>> {
+    pub fn park(&mut self, read: PendingRead<T>, header: &StateHeader) -> Option<Tell<T>> {
         if self.reads.len() >= self.reads_max {
-            return Some(behind(read, front.applied));
+            return Some(behind(read, header.applied));
         }
         self.reads.push(read);
         None
@@ -121,12 +121,12 @@ mod tests {
 
     #[test]
     fn parked_read_is_tried_when_its_index_is_reached_and_answered_behind_at_its_deadline_or_beyond_the_bound() {
-        let front = Front { applied: LogIndex(3), ..Front::default() };
+        let header = StateHeader { applied: LogIndex(3), ..StateHeader::default() };
         let mut parked = Parked::new(3);
         for read in [read(1, 1, 5, 50), read(1, 2, 4, 90), read(0, 3, 4, 90)] {
-            assert!(parked.park(read, &front).is_none());
+            assert!(parked.park(read, &header).is_none());
         }
-        let refused = parked.park(read(1, 4, 9, 90), &front);
+        let refused = parked.park(read(1, 4, 9, 90), &header);
         assert!(matches!(refused, Some(Tell::Reply(Asked(_, 4), Reply::Behind { applied: LogIndex(3) }))));
         assert_eq!((parked.len(), parked.deadline()), (3, Some(Time(50))));
         let mut told = Vec::new();

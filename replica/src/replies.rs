@@ -11,17 +11,17 @@ use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, VectorClock};
 use multicast::record::Rejection;
 use multicast::{Applied, Change, Decline, Refusal, Time};
 
+use crate::cacheable::{self, BatchKeys};
 use crate::client::{Connection, Tell, Ticket};
-use crate::front::Front;
-use crate::interest::{Interest, Learned};
-use crate::taught::{self, BatchKeys};
+use crate::reads::StateHeader;
+use crate::subscriptions::{Learned, Subscriptions};
 
 /// So long a request waits before its client must ask again: longer than the client waits for an answer.
 const TICKET_AGE_MAX_MS: u64 = 10_000;
 
 /// Requests under way in one group, of clients that are connected here, and what to tell them.
 #[derive(Debug)]
-pub struct Waiting<T: Ticket> {
+pub struct PendingRequests<T: Ticket> {
     group: GroupId,
     updates: BTreeMap<CommandId, Place<T>>,
     sessions: BTreeMap<SessionId, Vec<Place<T>>>,
@@ -36,15 +36,15 @@ struct Place<T> {
 
 /// Where a batch of entries has led to. `is_changed`: an entry behind the one that is settled has changed that key, too.
 pub struct StepEnd<'a, T: Ticket> {
-    pub front: &'a Front,
-    pub interest: &'a mut Interest<T::Client>,
+    pub header: &'a StateHeader,
+    pub subscriptions: &'a mut Subscriptions<T::Client>,
     pub is_changed: &'a dyn Fn(Key) -> bool,
 }
 
-impl<T: Ticket> Waiting<T> {
+impl<T: Ticket> PendingRequests<T> {
     /// Nobody.
-    pub fn new(group: GroupId) -> Waiting<T> {
-        Waiting { group, updates: BTreeMap::new(), sessions: BTreeMap::new(), tells: VecDeque::new() }
+    pub fn new(group: GroupId) -> PendingRequests<T> {
+        PendingRequests { group, updates: BTreeMap::new(), sessions: BTreeMap::new(), tells: VecDeque::new() }
     }
 
     /// What to tell next.
@@ -83,22 +83,22 @@ impl<T: Ticket> Waiting<T> {
     /// it may what it has read there.
     pub fn settle_executed(&mut self, reply: multicast::Reply, command: &Command, step: &mut StepEnd<'_, T>) {
         let Some(Place { ticket, .. }) = self.updates.remove(&reply.id) else { return };
-        let StepEnd { front, interest, is_changed } = step;
+        let StepEnd { header, subscriptions, is_changed } = step;
         let (group, index, session, elsewhere) = (self.group, reply.index, command.id.session, reply.elsewhere.clone());
         let client = ticket.client();
         let tells = &mut self.tells;
         let mut tell = |client: &T::Client, event| tells.push_back(Tell::Event(client.clone(), event));
         let body = updated(reply, |mut outcome| {
-            let is_noted = interest.is_subscribed(session, client)
+            let is_noted = subscriptions.is_subscribed(session, client)
                 && match &mut outcome {
                     // Nothing was changed, and nothing is taught.
                     Err(_) => true,
-                    Ok(done) => lasting(group, command, done, front, is_changed)
-                        .is_some_and(|keys| interest.note(session, client, &keys, front.applied, &mut tell)),
+                    Ok(done) => lasting(group, command, done, header, is_changed)
+                        .is_some_and(|keys| subscriptions.note(session, client, &keys, header.applied, &mut tell)),
                 };
             // What is noted is as of the step's end.
-            let index = if is_noted { front.applied } else { index };
-            Reply::Updated { outcome, position: front.position_at(index), is_noted, elsewhere }
+            let index = if is_noted { header.applied } else { index };
+            Reply::Updated { outcome, position: header.position_at(index), is_noted, elsewhere }
         });
         self.reply(ticket, body);
     }
@@ -109,18 +109,18 @@ impl<T: Ticket> Waiting<T> {
         &self,
         entries: &[(Applied, usize)],
         changed: &BatchKeys,
-        (front, interest): (&Front, &Interest<T::Client>),
+        (header, subscriptions): (&StateHeader, &Subscriptions<T::Client>),
     ) -> Vec<Learned> {
         let learned = entries.iter().filter_map(|(applied, end)| {
             let (Change::Executed(command), Some(reply)) = (&applied.change, &applied.reply) else { return None };
             let CommandId { session, sequence } = command.id;
             let is_answered = self.updates.contains_key(&command.id);
-            if !command.is_multi_group() || is_answered || !interest.has_stream(session) {
+            if !command.is_multi_group() || is_answered || !subscriptions.has_stream(session) {
                 return None;
             }
             let mut done = codec::decode_outcome(reply.result.as_ref().ok()?).ok()?.ok()?;
             let is_changed = |key| changed.is_changed_behind(*end, key);
-            let keys = lasting(self.group, command, &mut done, front, &is_changed)?;
+            let keys = lasting(self.group, command, &mut done, header, &is_changed)?;
             Some(Learned { session, executed: Executed { sequence, done }, keys })
         });
         learned.collect()
@@ -186,18 +186,18 @@ fn lasting(
     group: GroupId,
     command: &Command,
     done: &mut Done,
-    front: &Front,
+    header: &StateHeader,
     is_changed: &dyn Fn(Key) -> bool,
 ) -> Option<Vec<Key>> {
     let op = codec::decode_op(&command.payload).ok()?;
-    let is_settled = |&key: &Key| !is_changed(key) && !front.locked.contains_key(&key);
+    let is_settled = |&key: &Key| !is_changed(key) && !header.locked.contains_key(&key);
     let directories = |done: &Done| -> Vec<Key> {
         done.directories().iter().filter(|attr| attr.home == group).map(|attr| key_inode(attr.ino)).collect()
     };
     if !directories(done).iter().all(is_settled) {
-        taught::forget_directories(done);
+        cacheable::forget_directories(done);
     }
-    let mut keys = taught::keys(group, &op, done);
+    let mut keys = cacheable::keys(group, &op, done);
     keys.extend(directories(done));
     keys.iter().all(is_settled).then_some(keys)
 }
@@ -269,9 +269,9 @@ mod tests {
         changed: &[Key],
         locked: &[Key],
     ) -> ((bool, LogIndex, usize), usize) {
-        let (client, mut interest) = (Peer(1), Interest::new(GROUP, 100));
+        let (client, mut subscriptions) = (Peer(1), Subscriptions::new(GROUP, 100));
         if is_subscribed {
-            interest.subscribe(SESSION, client);
+            subscriptions.subscribe(SESSION, client);
         }
         let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GROUP };
         let op =
@@ -284,14 +284,15 @@ mod tests {
             destinations: op.destinations(),
             payload: codec::encode_op(&op),
         };
-        let mut waiting = Waiting::new(GROUP);
+        let mut waiting = PendingRequests::new(GROUP);
         waiting.add_update(Time(1), id, Asked(client, 2));
         let locked = locked.iter().map(|&key| (key, LogIndex(3))).collect();
-        let front = Front { applied: LogIndex(9), locked: std::sync::Arc::new(locked), ..Front::default() };
+        let header =
+            StateHeader { applied: LogIndex(9), locked: std::sync::Arc::new(locked), ..StateHeader::default() };
         let result = Ok(codec::encode_outcome(outcome));
         let reply = multicast::Reply { id, index: LogIndex(5), result, elsewhere: Vec::new() };
         let is_changed = |key| changed.contains(&key);
-        let mut end = StepEnd { front: &front, interest: &mut interest, is_changed: &is_changed };
+        let mut end = StepEnd { header: &header, subscriptions: &mut subscriptions, is_changed: &is_changed };
         waiting.settle_executed(reply, &command, &mut end);
         let told = match waiting.poll_tell() {
             Some(Tell::Reply(Asked(_, 2), Reply::Updated { outcome, position, is_noted, .. })) => {
@@ -299,7 +300,7 @@ mod tests {
             }
             other => panic!("{other:?}"),
         };
-        (told, interest.keys())
+        (told, subscriptions.keys())
     }
 
     #[test]
@@ -329,7 +330,7 @@ mod tests {
 
     #[test]
     fn request_that_has_waited_for_too_long_is_answered_and_so_is_that_of_a_client_that_is_gone() {
-        let mut waiting = Waiting::new(GROUP);
+        let mut waiting = PendingRequests::new(GROUP);
         let id = |sequence| CommandId { session: SESSION, sequence };
         waiting.add_update(Time(0), id(1), Asked(Peer(1), 1));
         waiting.add_update(Time(0).after_ms(1), id(2), Asked(Peer(1), 2));

@@ -12,10 +12,10 @@ use metadata::op::FsOp;
 use multicast::command::{Command, Destination};
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 
-use crate::desk::{Ask, AskId, Desk, Hands};
-use crate::kept::Kept;
+use crate::cached_answers::CachedAnswers;
 use crate::planted::Bug;
 use crate::rng::Rnd;
+use crate::task_queue::{Ask, AskId, TaskContext, TaskQueue};
 use crate::workload::Application;
 
 /// A connection to one node.
@@ -93,14 +93,14 @@ pub struct Client {
     /// A group has forgotten its session at least once.
     pub was_expired: bool,
     /// What it may answer by itself.
-    pub kept: Kept,
+    pub cached: CachedAnswers,
     /// Who is primary, as far as it knows.
     pub primaries: BTreeMap<GroupId, ReplicaId>,
     /// Where it reads.
     pub readers: BTreeMap<GroupId, ReplicaId>,
     /// By node.
     pub connections: BTreeMap<ReplicaId, Connection>,
-    /// Requests under way: what each is for, and on which connection.
+    /// TaskQueue under way: what each is for, and on which connection.
     pub requests: BTreeMap<u64, (Expect, ReplicaId, u64)>,
     /// The next request's number.
     pub next_request: u64,
@@ -111,7 +111,7 @@ pub struct Client {
     /// Operations that it will still begin.
     pub left: u64,
     /// Its desk.
-    pub desk: Rc<RefCell<Desk>>,
+    pub task_queue: Rc<RefCell<TaskQueue>>,
     /// Its applications.
     pub application: Application,
     tasks: Vec<Task>,
@@ -126,11 +126,11 @@ impl Client {
         rnd: Rnd,
         operations: u64,
         (groups, bug): (&[GroupId], Option<Bug>),
-        application: impl Fn(Hands) -> Application,
+        application: impl Fn(TaskContext) -> Application,
     ) -> Client {
         let rnd = Rc::new(RefCell::new(rnd));
-        let desk: Rc<RefCell<Desk>> = Rc::default();
-        let hands = Hands { desk: Rc::clone(&desk), rnd };
+        let task_queue: Rc<RefCell<TaskQueue>> = Rc::default();
+        let hands = TaskContext { task_queue: Rc::clone(&task_queue), rnd };
         Client {
             number,
             session,
@@ -139,7 +139,7 @@ impl Client {
             open_sequences: BTreeSet::new(),
             registered: BTreeSet::new(),
             was_expired: false,
-            kept: Kept::new(session, groups.iter().copied(), bug),
+            cached: CachedAnswers::new(session, groups.iter().copied(), bug),
             primaries: BTreeMap::new(),
             readers: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -148,7 +148,7 @@ impl Client {
             pending: BTreeMap::new(),
             next_blob: 1,
             left: operations,
-            desk,
+            task_queue,
             application: application(hands),
             tasks: Vec::new(),
         }

@@ -11,13 +11,13 @@ use multicast::Elsewhere;
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, LogIndex, ReplicaId};
 
+use crate::cached_answers::Answered;
 use crate::checks::ledger::{How, Seen};
 use crate::client::{Connection, Expect, Pending};
-use crate::desk::{Answer, Ask, AskId};
-use crate::kept::Answered;
 use crate::network::End;
 use crate::options::MS;
 use crate::planted::Bug;
+use crate::task_queue::{Answer, Ask, AskId};
 use crate::world::{Event, World};
 
 impl World {
@@ -59,7 +59,7 @@ impl World {
             self.clients[number].poll();
             let mut any = false;
             loop {
-                let next = self.clients[number].desk.borrow_mut().take();
+                let next = self.clients[number].task_queue.borrow_mut().take();
                 let Some((id, ask)) = next else { break };
                 any = true;
                 self.ask(number, id, ask);
@@ -72,7 +72,7 @@ impl World {
 
     fn answer(&mut self, number: usize, id: AskId, answer: Answer) {
         self.clients[number].pending.remove(&id);
-        self.clients[number].desk.borrow_mut().answer(id, answer);
+        self.clients[number].task_queue.borrow_mut().answer(id, answer);
     }
 
     fn ask(&mut self, number: usize, id: AskId, ask: Ask) {
@@ -119,7 +119,7 @@ impl World {
     fn cached(&mut self, number: usize, id: AskId, ask: &Ask) -> Option<Answer> {
         let Ask::Read { group, op, linearizable: false } = ask else { return None };
         let client = &self.clients[number];
-        let (op, answer) = client.kept.answer(*group, op)?;
+        let (op, answer) = client.cached.answer(*group, op)?;
         if self.rnd.chance(200) {
             return None;
         }
@@ -127,7 +127,7 @@ impl World {
         self.trace.line(self.now, || format!("c{number} answers itself, of {group}: {op:?}: {result:?}"));
         // As of when, the answers of the group's states will tell.
         let (since, group, index) = (self.now, *group, self.ledger.last(*group));
-        let how = How::Kept { told: self.clients[number].kept.position(group) };
+        let how = How::Kept { told: self.clients[number].cached.position(group) };
         let seen = Seen::Read { ask: id, since, client: number, group, op, result: result.clone(), index, how };
         self.ledger.seen.push(seen);
         Some(Answer::Read(result))
@@ -200,10 +200,10 @@ impl World {
     fn subscribe(&mut self, number: usize, node: ReplicaId, group: GroupId) {
         let connection = self.connection(number, node);
         let client = &mut self.clients[number];
-        if client.kept.listens(group, (node, connection)) {
+        if client.cached.listens(group, (node, connection)) {
             return;
         }
-        client.kept.ask_stream(group, (node, connection));
+        client.cached.ask_stream(group, (node, connection));
         self.ask_stream(number, node, group);
     }
 
@@ -238,7 +238,7 @@ impl World {
             pending.command = Some(command.clone());
         }
         if let Some(op) = op.map(std::sync::Arc::new) {
-            client.kept.expect(&command, &op);
+            client.cached.expect(&command, &op);
             self.ledger.seen.push(Seen::Submitted { client: number, update: id, id: command.id, op });
         }
         command
@@ -320,7 +320,7 @@ impl World {
             return;
         }
         client.connections.remove(&node);
-        client.kept.lose((node, connection));
+        client.cached.lose((node, connection));
         client.primaries.retain(|_, primary| *primary != node);
         client.readers.retain(|_, reader| *reader != node);
         let (lost, kept) = std::mem::take(&mut client.requests)
@@ -415,9 +415,9 @@ impl World {
         found.up = true;
         match message {
             ToClient::Event(event) => {
-                client.kept.apply((node, connection), &event);
-                client.clock.merge(&client.kept.clock());
-                if event.invalidate_all && client.kept.listens(event.group, (node, connection)) {
+                client.cached.apply((node, connection), &event);
+                client.clock.merge(&client.cached.clock());
+                if event.invalidate_all && client.cached.listens(event.group, (node, connection)) {
                     self.ask_stream(number, node, event.group);
                 }
             }
@@ -426,7 +426,7 @@ impl World {
             ToClient::Reply { request, body } => {
                 let Some((expect, _, _)) = client.requests.remove(&request) else { return };
                 if let (Some(group), Reply::Session(position)) = (expect.subscribes, &body) {
-                    return client.kept.begin_stream(group, (node, connection), position);
+                    return client.cached.begin_stream(group, (node, connection), position);
                 }
                 let current = client.pending.get(&expect.ask).is_some_and(|found| found.attempt == expect.attempt);
                 if current {
@@ -508,9 +508,9 @@ impl World {
         clock.merge(&position.dependencies);
         clock.advance(group, position.index);
         let client = &mut self.clients[number];
-        client.kept.see(group, position);
+        client.cached.see(group, position);
         // What it has told of own updates.
-        client.clock.merge(&client.kept.clock());
+        client.clock.merge(&client.cached.clock());
     }
 
     fn fill(&mut self, number: usize, node: ReplicaId, expect: Expect, result: &ReadResult, position: &Position) {
@@ -518,7 +518,7 @@ impl World {
         let Some(connection) = client.connections.get(&node).map(|found| found.number) else { return };
         let Some(pending) = client.pending.get(&expect.ask) else { return };
         let Some((op, false)) = read_of(&pending.ask) else { return };
-        client.kept.read((node, connection), (pending.group, &op, expect.effects), result, position.index);
+        client.cached.read((node, connection), (pending.group, &op, expect.effects), result, position.index);
     }
 
     /// What an own update's answer means for what is cached.
@@ -534,7 +534,7 @@ impl World {
         let (Some(op), Some(command)) = (pending.update(), &pending.command) else { return };
         let Some(connection) = client.connections.get(&node).map(|found| found.number) else { return };
         let update = Answered { group: pending.group, op, command, outcome, position, is_noted, elsewhere };
-        client.kept.updated((node, connection), &update);
+        client.cached.updated((node, connection), &update);
     }
 
     fn updated(&mut self, number: usize, node: ReplicaId, ask: AskId, outcome: Outcome, position: &Position) {

@@ -14,7 +14,7 @@ use crate::network::End;
 use crate::options::MS;
 use crate::planted::Bug;
 use crate::replica::{Act, Replica};
-use crate::shelf::Shelf;
+use crate::row_store::RowStore;
 use crate::world::{Address, Event, World};
 
 /// A state on its way.
@@ -27,7 +27,7 @@ pub struct Copy {
 
 /// A copy and where it goes.
 #[derive(Debug)]
-pub struct Parcel {
+pub struct StateTransfer {
     from: Address,
     life: u64,
     /// To that node.
@@ -79,7 +79,7 @@ impl Replica {
         if self.bug != Some(Bug::Diverge) {
             ledger.installed(group, loaded.applied(), digest, loaded.digest());
         }
-        let mut shelf = Shelf::default();
+        let mut shelf = RowStore::default();
         shelf.rows = store;
         // The step: from here on a start begins with the copy.
         self.saved.place(shelf, order);
@@ -96,7 +96,7 @@ impl Replica {
         live.unflushed_order.clear();
         live.flushed = index;
         live.view.cut_off(&mut live.acts);
-        if let Err(refused) = live.core.install_snapshot(time, order, &mut live.view.front) {
+        if let Err(refused) = live.core.install_snapshot(time, order, &mut live.view.header) {
             // The disk has it already.
             live.acts.push(Act::Violation(format!("a copy took the place of the state, but {refused}")));
         }
@@ -122,16 +122,16 @@ impl World {
             Some(copy) => {
                 self.operator.copies_sent += 1;
                 self.trace.line(self.now, || format!("{}/{} sends {to} a copy of its state", from.0, from.1));
-                let parcel = Box::new(Parcel { from, life, to, incarnation, copy });
-                self.after(delay, Event::CopyArrives(parcel));
+                let transfer = Box::new(StateTransfer { from, life, to, incarnation, copy });
+                self.after(delay, Event::CopyArrives(transfer));
             }
             None => self.after(delay, Event::CopySent { from, life, to, installed: None }),
         }
     }
 
     /// A copy is complete at its receiver.
-    pub(crate) fn copy_arrives(&mut self, parcel: Parcel) {
-        let Parcel { from, life, to, incarnation, copy } = parcel;
+    pub(crate) fn copy_arrives(&mut self, transfer: StateTransfer) {
+        let StateTransfer { from, life, to, incarnation, copy } = transfer;
         let (a, b) = (End::Node(from.1), End::Node(to));
         let is_cut = self.network.is_cut(a, b) || self.network.is_cut(b, a);
         let installed = if is_cut { None } else { self.install_copy((from.0, to), incarnation, copy) };

@@ -2,32 +2,19 @@
 //!
 //! A run is a function of its seed. [`run::run`] plays one.
 
-#[path = "../../fs-client/src/cache.rs"]
-#[allow(dead_code, reason = "the client's cache as it ships, of which not all is simulated; its crate needs sockets")]
-mod cache;
+mod cached_answers;
 pub mod campaign;
 pub mod checks;
 mod client;
 mod clients;
 mod clock;
-#[path = "../../fs-client/src/content.rs"]
-#[allow(dead_code, reason = "see above")]
-mod content;
 mod copies;
+mod corrupted_replies;
 mod damage;
-mod desk;
 mod directory;
 mod disk;
 mod executor;
 mod faults;
-mod forgery;
-#[path = "../../datastore/src/growing.rs"]
-#[allow(dead_code, reason = "see above")]
-mod growing;
-mod kept;
-#[path = "../../fs-client/src/listings.rs"]
-#[allow(dead_code, reason = "see above")]
-mod listings;
 mod network;
 mod nodes;
 mod operator;
@@ -35,10 +22,9 @@ pub mod options;
 pub mod planted;
 mod replica;
 mod rng;
+mod row_store;
 pub mod run;
-#[allow(dead_code, reason = "see above")]
-mod session;
-mod shelf;
+mod task_queue;
 mod trace;
 mod view;
 mod workload;

@@ -368,7 +368,7 @@ impl World {
         }
         node.connections.remove(&client);
         for live in node.replicas.values_mut().filter_map(|replica| replica.live.as_mut()) {
-            live.view.interest.unsubscribe(connection);
+            live.view.subscriptions.unsubscribe(connection);
         }
     }
 

@@ -22,7 +22,7 @@ use crate::disk::Disk;
 use crate::executor::Watched;
 use crate::options::Options;
 use crate::planted::Bug;
-use crate::shelf::Shelf;
+use crate::row_store::RowStore;
 use crate::view::{Link, View, said};
 
 /// Entries applied in one write of the store.
@@ -71,7 +71,7 @@ pub enum Act {
 #[derive(Debug, Default)]
 pub struct Saved {
     /// The namespace's rows.
-    pub store: Shelf,
+    pub store: RowStore,
     /// The ordering's.
     pub order: BTreeMap<Vec<u8>, Vec<u8>>,
     quarantine: Option<String>,
@@ -107,7 +107,7 @@ pub struct Live {
     /// What decides.
     pub core: ReplicaCore<Ticket>,
     /// The state.
-    pub store: Shelf,
+    pub store: RowStore,
     /// Its rows that are not on disk.
     pub unflushed: WriteSet,
     /// The ordering's.
@@ -137,7 +137,7 @@ pub struct Live {
 
 impl Saved {
     /// Another state takes the place of this one, in one step.
-    pub fn place(&mut self, store: Shelf, order: BTreeMap<Vec<u8>, Vec<u8>>) {
+    pub fn place(&mut self, store: RowStore, order: BTreeMap<Vec<u8>, Vec<u8>>) {
         *self = Saved { store, order, quarantine: None };
     }
 }
@@ -228,7 +228,7 @@ impl Replica {
         let mut view = View::new(group, &order, self.bug);
         let flushed = order.applied();
         let is_outsider = !is_member(&self.config, &order);
-        view.front.is_quarantined = is_outsider;
+        view.header.is_quarantined = is_outsider;
         let core = Core::new(now, self.config.clone(), durable, order);
         let mut core = core.map_err(|error| senseless(&error))?;
         core.restore_committed(image.committed);
@@ -241,7 +241,7 @@ impl Replica {
         let mut core = ReplicaCore::new(config, core);
         if let Some(why) = &self.saved.quarantine {
             core.restore_quarantine(why.clone());
-            view.front.is_quarantined = true;
+            view.header.is_quarantined = true;
         }
         self.live = Some(Live {
             core,
@@ -376,7 +376,7 @@ fn is_member(config: &Config, order: &OrderState) -> bool {
 }
 
 /// The first rows of a group: the same on all its replicas.
-fn first_rows(store: &Shelf, group: GroupId) -> Result<WriteSet, metadata::Error> {
+fn first_rows(store: &RowStore, group: GroupId) -> Result<WriteSet, metadata::Error> {
     let mut overlay = Overlay::new(store)?;
     let start = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
     genesis(&mut overlay, group, &start)?;
@@ -412,7 +412,7 @@ impl Live {
         if is_outsider {
             self.view.close(&mut self.acts);
         } else {
-            self.view.front.is_quarantined = false;
+            self.view.header.is_quarantined = false;
         }
         self.acts.push(Act::Note(format!("is a member: {}", !is_outsider)));
     }
@@ -432,8 +432,8 @@ impl Live {
                 Output::ReadLog { from, bytes_max } => self.acts.push(Act::ReadLog(from, bytes_max)),
                 Output::SendSnapshot { to, incarnation } => self.acts.push(Act::SendCopy(to, incarnation)),
                 Output::Serve(read) => self.view.serve(&self.store, read, &mut self.acts),
-                Output::Primary(primary) => self.view.front.primary = primary,
-                Output::Progress => self.core.tell_progress(&self.view.front, &mut self.view.interest),
+                Output::Primary(primary) => self.view.header.primary = primary,
+                Output::Progress => self.core.tell_progress(&self.view.header, &mut self.view.subscriptions),
                 Output::Quarantine(why) => quarantine = Some(why),
                 Output::Note(note) => self.note(group, &note),
             }
@@ -494,7 +494,7 @@ impl Live {
         self.unflushed.extend(writes.clone());
         self.store.apply(writes);
         self.unflushed_order.extend(std::mem::take(&mut step.order_rows));
-        self.core.publish(step, &mut self.view.front, &mut self.view.interest);
+        self.core.publish(step, &mut self.view.header, &mut self.view.subscriptions);
         self.tell(watched.bug);
         self.view.serve_parked(time, &self.store, &mut self.acts);
         true

@@ -137,8 +137,8 @@ impl World {
                 && of(&member.replica).is_some_and(has_all)
         };
         let is_readable = |replica: &&Replica| {
-            let front = replica.live.as_ref().map(|live| &live.view.front);
-            front.is_some_and(|front| !front.is_quarantined)
+            let header = replica.live.as_ref().map(|live| &live.view.header);
+            header.is_some_and(|header| !header.is_quarantined)
         };
         primary.unfinished().is_empty()
             && primary.order().changing_locks().next().is_none()
@@ -181,7 +181,7 @@ impl World {
                 status.last.0,
                 status.membership.version,
                 if status.is_expelled { ", expelled" } else { "" },
-                if live.view.front.is_quarantined { ", closed" } else { "" }
+                if live.view.header.is_quarantined { ", closed" } else { "" }
             );
             for unfinished in live.ordering().unfinished() {
                 text += &format!(" {} waits for {:?}", unfinished.id, unfinished.waits_for);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use ::replica::{Connection, Front, Interest, Parked, PendingRead, Tell, Verdict};
+use ::replica::{Connection, Parked, PendingRead, StateHeader, Subscriptions, Tell, Verdict};
 use metadata::protocol::{Reply, ToClient};
 use metadata::read::{ReadAnswer, ReadOp};
 use multicast::ids::{GroupId, LogIndex, SessionId};
@@ -11,7 +11,7 @@ use multicast::{OrderState, Time};
 
 use crate::planted::Bug;
 use crate::replica::{Act, Ticket, tell};
-use crate::shelf::Shelf;
+use crate::row_store::RowStore;
 
 /// Keys noted of all sessions; few enough that some runs come to the bound.
 const INTEREST_KEYS_MAX: usize = 40;
@@ -49,9 +49,9 @@ impl ::replica::Ticket for Ticket {
 pub struct View {
     group: GroupId,
     /// See there.
-    pub front: Front,
+    pub header: StateHeader,
     /// See there.
-    pub interest: Interest<Link>,
+    pub subscriptions: Subscriptions<Link>,
     parked: Parked<Ticket>,
     bug: Option<Bug>,
 }
@@ -60,16 +60,16 @@ impl View {
     /// Of a replica that starts.
     #[must_use]
     pub fn new(group: GroupId, order: &OrderState, bug: Option<Bug>) -> View {
-        let interest = Interest::new(group, INTEREST_KEYS_MAX);
-        View { group, front: Front::of(order), interest, parked: Parked::new(PARKED_READS_MAX), bug }
+        let subscriptions = Subscriptions::new(group, INTEREST_KEYS_MAX);
+        View { group, header: StateHeader::of(order), subscriptions, parked: Parked::new(PARKED_READS_MAX), bug }
     }
 
     /// Starts a session's stream.
     pub fn subscribe(&mut self, session: SessionId, ticket: Ticket, acts: &mut Vec<Act>) {
-        let body = if let Some(refusal) = self.front.refusal(self.group) {
+        let body = if let Some(refusal) = self.header.refusal(self.group) {
             refusal
-        } else if self.interest.subscribe(session, ticket.link) {
-            Reply::Session(self.front.position())
+        } else if self.subscriptions.subscribe(session, ticket.link) {
+            Reply::Session(self.header.position())
         } else {
             Reply::Unavailable { group: self.group, why: "the connection has too many streams".into() }
         };
@@ -78,41 +78,46 @@ impl View {
 
     /// Nobody may read the state any more.
     pub fn close(&mut self, acts: &mut Vec<Act>) {
-        (self.front.is_quarantined, self.front.primary) = (true, None);
-        self.interest.end(self.front.applied, &mut |link, event| acts.push(said(Tell::Event(*link, event))));
+        (self.header.is_quarantined, self.header.primary) = (true, None);
+        self.subscriptions.end(self.header.applied, &mut |link, event| acts.push(said(Tell::Event(*link, event))));
     }
 
     /// Another state takes this one's place: clients that follow it come back later.
     pub fn cut_off(&mut self, acts: &mut Vec<Act>) {
-        self.interest.end(self.front.applied, &mut |link, _| acts.push(Act::CutOff(*link)));
+        self.subscriptions.end(self.header.applied, &mut |link, _| acts.push(Act::CutOff(*link)));
     }
 
     /// Answers a read, or parks it.
-    pub fn serve(&mut self, store: &Shelf, mut read: PendingRead<Ticket>, acts: &mut Vec<Act>) {
+    pub fn serve(&mut self, store: &RowStore, mut read: PendingRead<Ticket>, acts: &mut Vec<Act>) {
         if self.bug == Some(Bug::ReadBehindClock) {
             read.index = LogIndex::ZERO;
         }
         if let Some(read) = self.answer(store, read, acts) {
-            acts.extend(self.parked.park(read, &self.front).map(said));
+            acts.extend(self.parked.park(read, &self.header).map(said));
         }
     }
 
     /// Answers what can be answered now, and what has waited for too long.
-    pub fn serve_parked(&mut self, time: Time, store: &Shelf, acts: &mut Vec<Act>) {
-        let ready = self.parked.take_ready(time, self.front.applied, &mut |told| acts.push(said(told)));
+    pub fn serve_parked(&mut self, time: Time, store: &RowStore, acts: &mut Vec<Act>) {
+        let ready = self.parked.take_ready(time, self.header.applied, &mut |told| acts.push(said(told)));
         for read in ready {
             self.serve(store, read, acts);
         }
     }
 
-    fn answer(&mut self, store: &Shelf, read: PendingRead<Ticket>, acts: &mut Vec<Act>) -> Option<PendingRead<Ticket>> {
-        if let Some(refusal) = self.front.refusal(self.group) {
+    fn answer(
+        &mut self,
+        store: &RowStore,
+        read: PendingRead<Ticket>,
+        acts: &mut Vec<Act>,
+    ) -> Option<PendingRead<Ticket>> {
+        if let Some(refusal) = self.header.refusal(self.group) {
             acts.push(tell(read.ticket, refusal));
             return None;
         }
-        let front = self.shown();
+        let header = self.shown();
         let keys = read.op.keys();
-        if front.holds_back(&read, &keys) {
+        if header.holds_back(&read, &keys) {
             return Some(read);
         }
         let from = self.beginning(store, &read.op);
@@ -124,10 +129,10 @@ impl View {
                 return None;
             }
         };
-        let verdict = read.conclude(self.group, (&front, &front), |_| false, keys, result);
+        let verdict = read.conclude(self.group, (&header, &header), |_| false, keys, result);
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
         let keys = noted.unwrap_or_default();
-        self.interest.note(read.session, &read.ticket.link, &keys, front.applied, &mut |link, event| {
+        self.subscriptions.note(read.session, &read.ticket.link, &keys, header.applied, &mut |link, event| {
             acts.push(said(Tell::Event(*link, event)));
         });
         acts.push(tell(read.ticket, body));
@@ -135,7 +140,7 @@ impl View {
     }
 
     /// The question, or, with the planted bug, one that forgets where a listing was.
-    fn beginning(&self, store: &Shelf, op: &ReadOp) -> ReadOp {
+    fn beginning(&self, store: &RowStore, op: &ReadOp) -> ReadOp {
         let mut op = op.clone();
         if let (Some(Bug::ListAnew), ReadOp::ReadDir { dir, after, .. }) = (self.bug, &mut op) {
             let all = ReadOp::ReadDir { dir: *dir, after: 0, limit: 1000, plus: false };
@@ -148,12 +153,12 @@ impl View {
         op
     }
 
-    fn shown(&self) -> Front {
-        let mut front = self.front.clone();
+    fn shown(&self) -> StateHeader {
+        let mut header = self.header.clone();
         if matches!(self.bug, Some(Bug::ReadPastLocks | Bug::ReadBehindClock)) {
-            front.locked = Arc::default();
+            header.locked = Arc::default();
         }
-        front
+        header
     }
 }
 

@@ -13,8 +13,8 @@ use metadata::types::{Attr, BlobRange, Dirent, FileKind, InodeId, NodeRef, TimeN
 use multicast::Level;
 use multicast::ids::GroupId;
 
-use crate::desk::{Hands, Listed};
 use crate::options::Mix;
+use crate::task_queue::{Listed, TaskContext};
 
 /// Tries of one operation on moving ground.
 const TRIES_MAX: usize = 8;
@@ -77,7 +77,7 @@ impl Memory {
 /// A client's applications.
 #[derive(Clone, Debug)]
 pub struct Application {
-    hands: Hands,
+    hands: TaskContext,
     memory: Rc<RefCell<Memory>>,
     mix: Mix,
     groups: u16,
@@ -88,7 +88,7 @@ pub struct Application {
 impl Application {
     /// With nothing known but the root.
     #[must_use]
-    pub fn new(hands: Hands, mix: Mix, groups: u16, level: Level) -> Application {
+    pub fn new(hands: TaskContext, mix: Mix, groups: u16, level: Level) -> Application {
         Application { hands, memory: Rc::default(), mix, groups, level }
     }
 

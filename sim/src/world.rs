@@ -9,8 +9,7 @@ use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId, SessionId};
 use crate::checks::ledger::Ledger;
 use crate::client::Client;
 use crate::clock::NodeClock;
-use crate::copies::Parcel;
-use crate::desk::AskId;
+use crate::copies::StateTransfer;
 use crate::directory::Directory;
 use crate::disk::Disk;
 use crate::network::{End, Network};
@@ -19,6 +18,7 @@ use crate::options::{MS, Options};
 use crate::planted::Bug;
 use crate::replica::Replica;
 use crate::rng::Rnd;
+use crate::task_queue::AskId;
 use crate::trace::Trace;
 use crate::workload::Application;
 
@@ -68,7 +68,7 @@ pub enum Event {
     /// An operator looks after disks.
     Maintain,
     /// A copy of a state is complete at its receiver.
-    CopyArrives(Box<Parcel>),
+    CopyArrives(Box<StateTransfer>),
     /// Its sender hears what became of it.
     CopySent { from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex> },
     /// Some fault begins.
@@ -314,7 +314,7 @@ impl World {
             | Event::StoreFlushed { node, .. }
             | Event::Stopping { node, .. }
             | Event::Housekeep { node, .. } => *node,
-            Event::CopyArrives(parcel) => parcel.to,
+            Event::CopyArrives(transfer) => transfer.to,
             Event::CopySent { from, .. } => from.1,
             Event::Connected { .. }
             | Event::ToClient { .. }
@@ -351,7 +351,7 @@ impl World {
             Event::Crash { node, life } => self.crash_again(node, life),
             Event::Stopping { node, life, until } => self.stopping(node, life, until),
             Event::Maintain => self.maintain(),
-            Event::CopyArrives(parcel) => self.copy_arrives(*parcel),
+            Event::CopyArrives(transfer) => self.copy_arrives(*transfer),
             Event::CopySent { from, life, to, installed } => self.copy_sent(from, life, to, installed),
             Event::Fault(kind) => self.fault(kind),
             Event::Heal { from, to } => {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
-use partition_replica::bare::Clients;
+use partition_replica::ordering_only::Clients;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{Point, Report};

@@ -11,7 +11,7 @@ use metadata::types::TimeNs;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::Identity;
 use net::wan::{Matrix, Wan};
-use partition_replica::bare::{BareConfig, run_bare};
+use partition_replica::ordering_only::{OrderingConfig, run_ordering};
 use partition_replica::{FirstStart, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
 
 use super::load::{Load, Told};
@@ -48,9 +48,9 @@ pub fn run_member() -> Result<()> {
     });
     let node = node_config(&plan)?;
     let sessions = (0..plan.point.groups).map(Load::session).collect();
-    let config = BareConfig { node, flush: plan.point.flush, contributions: plan.point.contributions, sessions };
+    let config = OrderingConfig { node, flush: plan.point.flush, contributions: plan.point.contributions, sessions };
     let load = Load::new(plan.point.clone(), group_of(&plan.point, plan.number), go, tell);
-    run_bare(config, load).map_err(|error| Error::Invalid(error.to_string()))
+    run_ordering(config, load).map_err(|error| Error::Invalid(error.to_string()))
 }
 
 pub(super) fn name_of(number: u32) -> String {

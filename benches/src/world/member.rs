@@ -16,8 +16,8 @@ use multicast::core::{Core, Durable, SessionChange, Unhurried};
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::{Applied, Change, Config, Entry, Message, OrderState, Time, Writes};
 use replica::{
-    Apply, Connection, DIGEST_INTERVAL, Front, Interest, Note, Output, Parked, PendingRead, ReplicaConfig, ReplicaCore,
-    Tell, Verdict,
+    Apply, Connection, DIGEST_INTERVAL, Note, Output, Parked, PendingRead, ReplicaConfig, ReplicaCore, StateHeader,
+    Subscriptions, Tell, Verdict,
 };
 
 use crate::costs::Cpu;
@@ -52,7 +52,7 @@ impl Connection for Link {
     }
 }
 
-/// Whom to answer.
+/// SessionLabels to answer.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     /// The mount.
@@ -207,8 +207,8 @@ pub struct Member {
     /// What decides.
     pub core: ReplicaCore<Ticket>,
     store: MemStore,
-    front: Front,
-    interest: Interest<Link>,
+    header: StateHeader,
+    subscriptions: Subscriptions<Link>,
     parked: Parked<Ticket>,
     log: VecDeque<Entry>,
     mailbox: Mailbox,
@@ -239,10 +239,10 @@ impl Member {
         };
         Ok(Member {
             group,
-            front: Front::of(core.order()),
+            header: StateHeader::of(core.order()),
             core: ReplicaCore::new(config, core),
             store,
-            interest: Interest::new(group, INTEREST_KEYS_MAX),
+            subscriptions: Subscriptions::new(group, INTEREST_KEYS_MAX),
             parked: Parked::new(PARKED_READS_MAX),
             log: VecDeque::new(),
             mailbox: Mailbox::default(),
@@ -259,7 +259,7 @@ impl Member {
     /// The log has been applied up to here.
     #[must_use]
     pub fn applied(&self) -> LogIndex {
-        self.front.applied
+        self.header.applied
     }
 
     /// Puts something into the mailbox.
@@ -348,8 +348,8 @@ impl Member {
                     return Err(Error::Broken(format!("{to} of {} lacks a log that nobody cut", self.group)));
                 }
                 Output::Serve(read) => self.serve(read)?,
-                Output::Primary(primary) => self.front.primary = primary,
-                Output::Progress => self.core.tell_progress(&self.front, &mut self.interest),
+                Output::Primary(primary) => self.header.primary = primary,
+                Output::Progress => self.core.tell_progress(&self.header, &mut self.subscriptions),
                 Output::Quarantine(why) => return Err(Error::Broken(format!("{}: {why}", self.group))),
                 Output::Note(note) => self.note(note)?,
             }
@@ -427,15 +427,15 @@ impl Member {
         let mut executed = Executed::default();
         let step = self.core.execute(now, &self.store, &mut executed);
         let Some(mut step) = step.map_err(|error| Error::Broken(error.to_string()))? else { return Ok(executed) };
-        let before = self.front.applied;
+        let before = self.header.applied;
         self.store.apply(std::mem::take(&mut step.writes));
-        self.core.publish(step, &mut self.front, &mut self.interest);
+        self.core.publish(step, &mut self.header, &mut self.subscriptions);
         self.tell();
-        let ready = self.parked.take_ready(now, self.front.applied, &mut |told| say(&mut self.out, told));
+        let ready = self.parked.take_ready(now, self.header.applied, &mut |told| say(&mut self.out, told));
         for read in ready {
             self.serve(read)?;
         }
-        executed.entries = usize::try_from(self.front.applied.0 - before.0).unwrap_or(usize::MAX);
+        executed.entries = usize::try_from(self.header.applied.0 - before.0).unwrap_or(usize::MAX);
         Ok(executed)
     }
 
@@ -473,20 +473,20 @@ impl Member {
 
     fn answer(&mut self, read: PendingRead<Ticket>, out: &mut Vec<(usize, ToClient)>) -> Result<()> {
         let keys = read.op.keys();
-        let verdict = if self.front.holds_back(&read, &keys) {
+        let verdict = if self.header.holds_back(&read, &keys) {
             Verdict::Wait
         } else {
             let result = metadata::answer::read(&self.store, self.group, &read.op);
             let result = result.map_err(|error| Error::Broken(error.to_string()))?;
-            read.conclude(self.group, (&self.front, &self.front), |_| false, keys, result)
+            read.conclude(self.group, (&self.header, &self.header), |_| false, keys, result)
         };
         let Verdict::Answer(body, noted) = verdict else {
-            let behind = self.parked.park(read, &self.front);
+            let behind = self.parked.park(read, &self.header);
             return behind.map_or(Ok(()), |_| Err(Error::Broken("too many reads wait".into())));
         };
         if let Some(keys) = noted {
             let tell = &mut |link: &Link, event: Event| out.push((link.0, ToClient::Event(event)));
-            self.interest.note(read.session, &read.ticket.mount, &keys, self.front.applied, tell);
+            self.subscriptions.note(read.session, &read.ticket.mount, &keys, self.header.applied, tell);
         }
         out.push((read.ticket.mount.0, reply(read.ticket, body)));
         Ok(())
@@ -494,12 +494,12 @@ impl Member {
 
     /// Starts a session's stream.
     pub fn subscribe(&mut self, session: SessionId, mount: usize) {
-        self.interest.subscribe(session, Link(mount));
+        self.subscriptions.subscribe(session, Link(mount));
     }
 
     /// Forgets the log that nobody needs.
     pub fn housekeep(&mut self) {
-        let keep = self.core.log_needed_from(self.front.applied, false);
+        let keep = self.core.log_needed_from(self.header.applied, false);
         let holds = |entry: Option<&Entry>| entry.map(|entry| entry.index);
         let (first, last) = (holds(self.log.front()), holds(self.log.back()));
         if first.is_some_and(|first| first < keep) && last.is_some_and(|last| last >= keep) {

@@ -70,8 +70,6 @@ pub(crate) struct Frame {
     from: End,
     to: End,
     load: Load,
-    /// The sender's thread, if nothing is between it and the receiver.
-    waker: Option<ThreadId>,
 }
 
 /// What a thread does.
@@ -215,8 +213,6 @@ pub struct World<'a> {
     scheduled: u64,
     random: Random,
     machines: Machines<Job>,
-    /// The thread that does what happens now.
-    waker: Option<ThreadId>,
     nodes: Vec<Node>,
     /// Flushes that each is at.
     disks: Vec<usize>,
@@ -262,16 +258,13 @@ pub struct World<'a> {
 /// If the point makes no sense, or the cores broke a promise; `Ok(None)` if it was stopped.
 pub fn play(point: &Point, costs: &Calibration, seed: u64, stop: &dyn Fn() -> bool) -> Result<Option<Outcome>> {
     point.check()?;
-    let costs = if point.one_machine { costs.beside_others(point.regions, point.at_once()) } else { costs.clone() };
-    let world = World::new(point, &costs, seed)?;
-    world.run(stop)
+    World::new(point, costs, seed)?.run(stop)
 }
 
 impl World<'_> {
     fn run(mut self, stop: &dyn Fn() -> bool) -> Result<Option<Outcome>> {
         while let Some(Scheduled { at, event, .. }) = self.queue.pop() {
             self.now = at;
-            self.waker = None;
             self.happen(event);
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
@@ -306,7 +299,6 @@ impl World<'_> {
     fn happen(&mut self, event: Event) {
         match event {
             Event::Done(thread, job) => {
-                self.waker = Some(thread);
                 let end = self.network_of(&job);
                 self.complete(job);
                 if let Some(end) = end
@@ -320,10 +312,7 @@ impl World<'_> {
                 self.dispatch(thread);
             }
             Event::Arrive(frame) => self.arrive(frame),
-            Event::Leave(node, round) => {
-                self.waker = Some(self.member_at[round.from].1);
-                self.leave(node, round);
-            }
+            Event::Leave(node, round) => self.leave(node, round),
             Event::Flushed(node) => self.end_flush(node),
             Event::FlushedHere(member) => self.flushed_here(member),
             Event::Timer(member) => self.wake_for_timer(member),
@@ -346,7 +335,7 @@ impl World<'_> {
 
     /// Gives a thread a job, and begins whatever its machine has a CPU for.
     pub(crate) fn submit(&mut self, thread: ThreadId, job: Job) {
-        self.machines.submit(self.now, thread, job, self.waker);
+        self.machines.submit(thread, job);
         self.dispatch(thread);
     }
 
@@ -484,7 +473,6 @@ impl World<'_> {
         let sent = self.sent_until.entry(from).or_default();
         *sent = (*sent).max(self.now) + wire;
         let mut at = *sent + ns(self.costs.network.path_us);
-        let nearest = at;
         at += match self.emulation {
             None => self.distances.one_way_ns(a, b),
             Some(thread) => {
@@ -502,12 +490,10 @@ impl World<'_> {
         let last = self.arrived.entry((from, to)).or_default();
         *last = at.max(*last);
         let delay = *last - self.now;
-        let waker = self.waker.filter(|_| at == nearest);
-        self.after(delay, Event::Arrive(Box::new(Frame { from, to, load, waker })));
+        self.after(delay, Event::Arrive(Box::new(Frame { from, to, load })));
     }
 
     fn arrive(&mut self, frame: Box<Frame>) {
-        self.waker = frame.waker;
         let thread = match frame.to {
             End::Node(node) if !self.nodes[node].up => return,
             End::Node(node) => self.nodes[node].net,

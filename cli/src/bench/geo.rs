@@ -51,7 +51,7 @@ pub fn run(plan: &GeoPlan) -> Result<Report> {
     for (experiment, points) in sweeps {
         let bar = bar(points.len(), plan.progress);
         bar.set_message(experiment.title.clone());
-        let settings = Settings { costs: &plan.costs, paces: &[], seed: plan.seed, threads: plan.threads };
+        let settings = Settings { costs: &plan.costs, seed: plan.seed, threads: plan.threads };
         let done = |point: &geo_bench::spec::Point| {
             bar.set_message(format!("{}: {}", experiment.name, point.label()));
             bar.inc(1);

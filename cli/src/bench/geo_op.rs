@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 
 use geo_bench::spec::Op;
 
-use super::turns::at_once;
 use super::workload::write_small;
 
 /// Threads that make files.
@@ -42,6 +41,23 @@ pub fn perform(op: Op, at: &Path, fresh: &Path, (number, bytes): (usize, &[u8]))
         Op::Rename | Op::Move => fs::rename(at, fresh)?,
     }
     Ok(())
+}
+
+/// Does it to each on a thread of its own; results in their order.
+///
+/// # Errors
+/// The first that there is, when all have ended.
+pub fn at_once<T: Send, R: Send, E: From<io::Error> + Send>(
+    all: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> Result<R, E> + Sync,
+) -> Result<Vec<R>, E> {
+    std::thread::scope(|scope| {
+        let work = &work;
+        let threads: Vec<_> = all.into_iter().map(|one| scope.spawn(move || work(one))).collect();
+        let died = |_| Err(io::Error::other("a thread panicked").into());
+        let ends: Vec<Result<R, E>> = threads.into_iter().map(|thread| thread.join().unwrap_or_else(died)).collect();
+        ends.into_iter().collect()
+    })
 }
 
 /// Makes files of this size, several at a time.

@@ -9,17 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use geo_bench::costs::Calibration;
-use geo_bench::pace::{Mood, Watch};
 use geo_bench::random::Random;
 use geo_bench::report::{Checked, Report};
 use geo_bench::spec::{Op, Scope};
 use geo_bench::stats::Ways;
 
 use super::geo;
-use super::geo_calibrate::Samples;
 use super::geo_checked::{Measurements, Real, Work};
-use super::geo_op::{MAKERS, make_all, needs_another_author, perform};
-use super::turns::{at_once, in_turns};
+use super::geo_op::{MAKERS, at_once, make_all, needs_another_author, perform};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::tell;
 
@@ -65,8 +62,8 @@ pub struct RealPlan {
     pub time: Duration,
     /// Bytes of a file.
     pub size: usize,
-    /// What work costs, if that is known better than by the calibration that comes with the program.
-    pub calibration: Option<Calibration>,
+    /// What work costs in the simulation.
+    pub calibration: Calibration,
     /// The report's folder, which is there.
     pub out: PathBuf,
     /// How often everything is measured.
@@ -82,16 +79,9 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = super::run::watch_interrupt(stop.clone())?;
     let names = names(plan)?;
-    let (mut works, begun) = (works(plan), Instant::now());
+    let (works, begun) = (works(plan), Instant::now());
     let mut found = Measurements::new(plan.mounts.len(), &plan.rtt, plan.voters, plan.size);
-    // Then as often again what the host has disturbed each time.
-    for round in 0..2 * plan.rounds {
-        if round >= plan.rounds {
-            works = found.disturbed();
-        }
-        if works.is_empty() {
-            break;
-        }
+    for round in 0..plan.rounds {
         let mut real = Vec::new();
         let outcome = one_round(plan, (&names, &works), round, &mut real, &stop);
         // What was found until then stays, also for who wants to simulate it again.
@@ -106,61 +96,34 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
     }
     // Who had enough meanwhile still gets what was measured.
     let interrupted = stop.swap(false, Ordering::Relaxed);
-    let mut report = simulate(vec![found], plan.calibration.clone(), plan.seed, &stop, plan.progress)?;
+    let mut report = simulate(&[found], &plan.calibration, plan.seed, &stop)?;
     report.conditions.interrupted |= interrupted;
     report.conditions.took_s = begun.elapsed().as_secs_f64();
     Ok(report)
 }
 
-/// Simulates once more what several runs have measured. What work costs depends on no distance: all of them tell of it. `calibration`:
-/// with these costs, not with those that were measured then.
-pub fn again(found: Vec<Measurements>, calibration: Option<Calibration>, seed: u64, progress: bool) -> Result<Report> {
-    Measurements::agree(&found)?;
+/// Simulates once more what several runs have measured.
+pub fn again(found: &[Measurements], calibration: &Calibration, seed: u64) -> Result<Report> {
+    let how = |run: &Measurements| (run.regions, run.voters, run.size);
+    if found.iter().any(|run| how(run) != how(&found[0])) {
+        return Err(Failure::new(Exit::Usage, "--measured: runs with other regions, voters or sizes"));
+    }
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = super::run::watch_interrupt(stop.clone())?;
-    simulate(Measurements::joined(found), calibration, seed, &stop, progress)
+    simulate(found, calibration, seed, &stop)
 }
 
-fn simulate(
-    mut found: Vec<Measurements>,
-    calibration: Option<Calibration>,
-    seed: u64,
-    stop: &AtomicBool,
-    progress: bool,
-) -> Result<Report> {
+fn simulate(found: &[Measurements], calibration: &Calibration, seed: u64, stop: &AtomicBool) -> Result<Report> {
     let begun = Instant::now();
-    let say = |what: String| say_progress(progress, || what);
-    let mut samples = Samples::default();
-    found.iter_mut().for_each(|run| samples.add(std::mem::take(&mut run.samples)));
-    let costs = match calibration {
-        Some(costs) => costs,
-        None if samples.is_empty() || found.iter().all(|run| run.rounds.is_empty()) => Calibration::checked_in(),
-        None => {
-            say("finding out what work costs".into());
-            let calibrated = samples.costs()?;
-            calibrated.missing.iter().for_each(|note| tell!("globalfs: {note}"));
-            calibrated.checks.into_iter().for_each(say);
-            calibrated.costs
-        }
-    };
-    let mut report = geo::empty(costs, seed, false);
-    let (mut checked, mut rounds) = (Vec::new(), 0);
-    for run in &found {
-        // Who shares a processor with whom is chance, there as here: no two rounds have the same.
-        let seed = seed.wrapping_add(rounds);
-        checked.extend(run.compared(&report.conditions.calibration, seed, stop, &say)?);
-        rounds += run.rounds.len() as u64;
+    let mut report = geo::empty(calibration.clone(), seed, false);
+    let mut checked = Vec::new();
+    for run in found {
+        checked.extend(run.compared(calibration, seed, stop)?);
     }
     report.validation = Checked::medians(&checked);
     report.conditions.interrupted = stop.load(Ordering::Relaxed);
     report.conditions.took_s = begun.elapsed().as_secs_f64();
     Ok(report)
-}
-
-fn say_progress(progress: bool, what: impl FnOnce() -> String) {
-    if progress {
-        tell!("{}", what());
-    }
 }
 
 /// Measures all workloads on the mounts.
@@ -171,11 +134,11 @@ fn one_round(
     real: &mut Vec<Real>,
     stop: &AtomicBool,
 ) -> Result<()> {
-    let name = match round < plan.rounds {
-        true => format!("round {} of {}", round + 1, plan.rounds),
-        false => "once more".into(),
+    let say = |what: String| {
+        if plan.progress {
+            tell!("round {} of {}: {what}", round + 1, plan.rounds);
+        }
     };
-    let say = |what: String| say_progress(plan.progress, || format!("{name}: {what}"));
     let site = Site::prepare(plan, (names, works), round)?;
     // Each mount has been everywhere.
     let mut last = Scope::Cross;
@@ -189,15 +152,10 @@ fn one_round(
         let settles = last != scope || needs_another_author(op);
         last = scope;
         let settle = if is_alone && settles { QUIET } else { SETTLE };
-        let (ways, per_second, Mood { pace_us, taken }) = site.measure(work, settle)?;
-        let pace = pace_us.unwrap_or(0.0);
+        let (ways, per_second) = site.measure(work, settle)?;
         let typical_ms = ways.typical_ms();
-        let what = format!("{} {} x{clients}", op.name(), scope.name());
-        say(format!(
-            "{what}: {typical_ms:.2} ms, {per_second:.0}/s; {pace:.0} µs for the piece of work that tells processors' pace, {:.0} % taken by the host",
-            100.0 * taken
-        ));
-        real.push(Real { work, typical_ms, per_second, pace, taken });
+        say(format!("{} {} x{clients}: {typical_ms:.2} ms, {per_second:.0}/s", op.name(), scope.name()));
+        real.push(Real { work, typical_ms, per_second });
     }
     Ok(())
 }
@@ -321,7 +279,7 @@ impl<'a> Site<'a> {
     }
 
     /// `settle`: how long everything rests between what is made for it and the work itself.
-    fn measure(&self, work: Work, settle: Duration) -> Result<(Ways, f64, Mood)> {
+    fn measure(&self, work: Work, settle: Duration) -> Result<(Ways, f64)> {
         let Work { op, scope, clients, .. } = work;
         let count = self.names.len() * clients;
         let is_afar = clients > 1 && scope == Scope::Remote;
@@ -330,15 +288,13 @@ impl<'a> Site<'a> {
         let failed = |error: io::Error| anyhow!("{} {}: {error}", op.name(), scope.name());
         let mut workers = at_once(0..count, |number| Worker::prepare(self, work, (number, count))).map_err(failed)?;
         std::thread::sleep(settle);
-        let watch = Watch::start();
-        in_turns(op, time, &mut workers, |worker, time| worker.work(time, &over)).map_err(failed)?;
-        let mood = watch.end();
+        at_once(workers.iter_mut(), |worker| worker.work(time, &over)).map_err(failed)?;
         let (mut all, mut rate) = (Ways::default(), 0.0);
         for worker in workers {
             rate += worker.latencies.count() as f64 / worker.took.as_secs_f64().max(1e-6);
             all.add(&worker.latencies);
         }
-        Ok((all, rate, mood))
+        Ok((all, rate))
     }
 }
 

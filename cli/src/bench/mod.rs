@@ -1,19 +1,16 @@
 //! Measures file systems through their system calls, on threads of their own.
 
 pub mod geo;
-pub mod geo_calibrate;
 pub mod geo_checked;
-mod geo_cluster;
 mod geo_op;
 pub mod geo_real;
 mod run;
-mod turns;
 mod workload;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use geo_bench::pace::Mood;
+use geo_bench::pace::HostNoise;
 
 pub use run::run;
 pub(crate) use run::watch_interrupt;
@@ -34,6 +31,8 @@ pub struct Plan {
     pub size: u64,
     /// What.
     pub workloads: Vec<Workload>,
+    /// In all directories at the same time, not in one after the other.
+    pub together: bool,
     /// Show a bar on stderr.
     pub progress: bool,
 }
@@ -58,7 +57,7 @@ pub struct Row {
     /// Latency that one in a hundred exceeds.
     pub p99_us: u64,
     /// What the host has made of the processors meanwhile.
-    pub mood: Option<Mood>,
+    pub noise: Option<HostNoise>,
 }
 
 impl Row {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use geo_bench::pace::{Mood, Watch};
+use geo_bench::pace::{HostNoise, Watch};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -32,7 +32,7 @@ struct Measured {
     started: Instant,
     ended: Instant,
     /// What the host has made of the processors meanwhile; one of the threads has watched it.
-    mood: Option<Mood>,
+    noise: Option<HostNoise>,
 }
 
 /// Measures everything planned. What cannot be measured is told and passed over.
@@ -41,36 +41,66 @@ pub fn run(plan: &Plan) -> Result<Report> {
     let _watch = watch_interrupt(interrupted.clone())?;
     let bar = progress_bar(plan);
     let mut report = Report { dirs: plan.dirs.clone(), ..Report::default() };
-    for (at, dir) in plan.dirs.iter().enumerate() {
-        let homes = Home::make(dir).and_then(|home| Ok((home, Home::make(&plan.dirs[(at + 1) % plan.dirs.len()])?)));
-        let (home, across) = match homes {
-            Ok(homes) => homes,
-            Err(error) => {
-                report.problems.push(format!("{error:#}"));
-                continue;
+    let all: Vec<usize> = (0..plan.dirs.len()).collect();
+    for together in all.chunks(if plan.together { all.len().max(1) } else { 1 }) {
+        let mut homes = Vec::new();
+        for &at in together {
+            let (dir, next) = (&plan.dirs[at], &plan.dirs[(at + 1) % plan.dirs.len()]);
+            match Home::make(dir).and_then(|home| Ok((home, Home::make(next)?))) {
+                Ok((home, across)) => homes.push((dir, home, across)),
+                Err(error) => report.problems.push(format!("{error:#}")),
             }
-        };
-        let site = Site { plan, dir, home: &home.path, across: &across.path, interrupted: &interrupted, bar: &bar };
+        }
+        let site = |(dir, home, across)| Site { plan, dir, home, across, interrupted: &interrupted, bar: &bar };
+        let sites: Vec<Site<'_>> =
+            homes.iter().map(|(dir, home, across)| site((dir, &home.path, &across.path))).collect();
         for &workload in &plan.workloads {
             for (turn, &threads) in plan.threads.iter().enumerate() {
                 let threads = if workload.single_threaded() { 1 } else { threads };
                 let pointless = (workload.single_threaded() && turn > 0) || skipped(plan, workload);
                 if !pointless && !interrupted.load(Ordering::Relaxed) {
-                    bar.set_message(format!("{} {} x{threads}", dir.display(), workload.name()));
-                    match site.measure(workload, threads) {
-                        Ok(row) => report.rows.push(row),
-                        // Between file systems nothing is renamed.
-                        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
-                        Err(error) => report.problems.push(format!("{}: {}: {error}", dir.display(), workload.name())),
+                    for (site, measured) in sites.iter().zip(measure(&sites, workload, threads)) {
+                        match measured {
+                            Ok(row) => report.rows.push(row),
+                            // Between file systems nothing is renamed.
+                            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
+                            Err(error) => {
+                                report.problems.push(format!("{}: {}: {error}", site.dir.display(), workload.name()));
+                            }
+                        }
                     }
                 }
-                bar.inc(1);
+                bar.inc(together.len() as u64);
             }
         }
     }
     bar.finish_and_clear();
     report.interrupted = interrupted.load(Ordering::Relaxed);
     Ok(report)
+}
+
+/// All at the same time; results in their order.
+fn measure(sites: &[Site<'_>], workload: Workload, threads: usize) -> Vec<io::Result<Row>> {
+    let prepared: Vec<_> = sites.iter().map(|site| site.prepare(workload, threads)).collect();
+    let workers = prepared.iter().flatten().map(|(_, workers)| workers.len()).sum();
+    // Nobody begins before all are ready.
+    let ready = Barrier::new(workers);
+    std::thread::scope(|scope| {
+        let ready = &ready;
+        let begin = |(site, prepared): (_, io::Result<(Vec<Cleaned>, Vec<Worker>)>)| {
+            let site: &Site<'_> = site;
+            prepared.map(|(folders, workers)| {
+                scope.spawn(move || {
+                    let measured = site.on_threads(workload, workers, ready);
+                    drop(folders);
+                    merge(site.dir, workload, threads, &measured?)
+                })
+            })
+        };
+        let running: Vec<_> = sites.iter().zip(prepared).map(begin).collect();
+        let died = |_| Err(io::Error::other("a thread panicked"));
+        running.into_iter().map(|one| one.and_then(|thread| thread.join().unwrap_or_else(died))).collect()
+    })
 }
 
 /// Across needs somewhere else to go.
@@ -91,41 +121,40 @@ struct Site<'a> {
 }
 
 impl Site<'_> {
-    fn measure(&self, workload: Workload, threads: usize) -> io::Result<Row> {
-        let mut cleaned = Vec::new();
-        let mut workers = Vec::new();
+    /// The folders of a workload's threads, and their work there.
+    fn prepare(&self, workload: Workload, threads: usize) -> io::Result<(Vec<Cleaned>, Vec<Worker>)> {
+        self.bar.set_message(format!("{} {} x{threads}", self.dir.display(), workload.name()));
+        let (mut folders, mut workers) = (Vec::new(), Vec::new());
         for thread in 0..threads {
             let folder = self.home.join(format!("{}-{thread}", workload.name()));
             let other = self.across.join(format!("{}-{thread}-across", workload.name()));
             fs::create_dir(&folder)?;
-            cleaned.push(Cleaned(folder.clone()));
+            folders.push(Cleaned(folder.clone()));
             if workload == Workload::RenameAcross {
                 fs::create_dir(&other)?;
-                cleaned.push(Cleaned(other.clone()));
+                folders.push(Cleaned(other.clone()));
             }
             let count = if workload.moves_bytes() { u64::MAX } else { self.plan.count };
             workers.push(Worker::new(workload, folder, other, count, self.plan.size));
         }
-        let measured = self.on_threads(workload, workers)?;
-        merge(self.dir, workload, threads, &measured)
+        Ok((folders, workers))
     }
 
-    fn on_threads(&self, workload: Workload, workers: Vec<Worker>) -> io::Result<Vec<Measured>> {
+    fn on_threads(&self, workload: Workload, workers: Vec<Worker>, ready: &Barrier) -> io::Result<Vec<Measured>> {
         let done = AtomicU64::new(0);
-        let barrier = Barrier::new(workers.len());
         let threads = workers.len();
         std::thread::scope(|scope| {
             let start = |(number, mut worker): (usize, Worker)| {
-                let (barrier, done, interrupted, time) = (&barrier, &done, self.interrupted, self.plan.time);
+                let (done, interrupted, time) = (&done, self.interrupted, self.plan.time);
                 scope.spawn(move || {
                     let until = Instant::now() + time;
                     let prepared = worker.prepare(|| Instant::now() < until && !interrupted.load(Ordering::Relaxed));
                     // Also after a failure: the others wait here.
-                    barrier.wait();
+                    ready.wait();
                     prepared?;
                     let watch = (number == 0).then(Watch::start);
                     let mut measured = work(&mut worker, time, interrupted, done)?;
-                    measured.mood = watch.map(Watch::end);
+                    measured.noise = watch.map(Watch::end);
                     Ok(measured)
                 })
             };
@@ -145,7 +174,7 @@ impl Site<'_> {
 fn work(worker: &mut Worker, time: Duration, interrupted: &AtomicBool, done: &AtomicU64) -> io::Result<Measured> {
     let latencies = Histogram::new_with_bounds(1, LATENCY_US_MAX, LATENCY_DIGITS).map_err(io::Error::other)?;
     let started = Instant::now();
-    let mut measured = Measured { latencies, ops: 0, bytes: 0, started, ended: started, mood: None };
+    let mut measured = Measured { latencies, ops: 0, bytes: 0, started, ended: started, noise: None };
     while measured.ended - started < time && measured.ops < worker.count() && !interrupted.load(Ordering::Relaxed) {
         let begun = measured.ended;
         let Some(bytes) = worker.step(measured.ops)? else { break };
@@ -180,7 +209,7 @@ fn merge(dir: &Path, workload: Workload, threads: usize, measured: &[Measured]) 
         elapsed,
         p50_us: latencies.value_at_quantile(0.5),
         p99_us: latencies.value_at_quantile(0.99),
-        mood: measured.iter().find_map(|one| one.mood),
+        noise: measured.iter().find_map(|one| one.noise),
     })
 }
 
@@ -259,6 +288,7 @@ mod tests {
             count: 7,
             size: (2 << 20) + 5,
             workloads: Workload::ALL.to_vec(),
+            together: false,
             progress: false,
         }
     }
@@ -268,12 +298,14 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let dirs = ["a", "b"].map(|name| folder.path().join(name));
         dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        let report = run(&plan(dirs.to_vec())).unwrap();
-        assert_eq!(report.problems, Vec::<String>::new());
-        // Two directories; nine workloads with one and with three threads, two with one only.
-        assert_eq!(report.rows.len(), 2 * (9 * 2 + 2));
-        for row in &report.rows {
-            assert!(row.ops > 0 && row.mood.and_then(|mood| mood.pace_us).is_some_and(|pace| pace > 0.0), "{row:?}");
+        let reports = [false, true].map(|together| run(&Plan { together, ..plan(dirs.to_vec()) }).unwrap());
+        for report in &reports {
+            assert_eq!(report.problems, Vec::<String>::new());
+            // Two directories; nine workloads with one and with three threads, two with one only.
+            assert_eq!(report.rows.len(), 2 * (9 * 2 + 2));
+        }
+        for row in reports.iter().flat_map(|report| &report.rows) {
+            assert!(row.ops > 0 && row.noise.and_then(|noise| noise.pace_us).is_some_and(|pace| pace > 0.0), "{row:?}");
             assert!(row.workload.moves_bytes() || row.ops <= 7 * row.threads as u64, "{row:?}");
             if row.workload.moves_bytes() {
                 assert_eq!(row.bytes, (2 << 20) + 5);

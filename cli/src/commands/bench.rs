@@ -46,6 +46,7 @@ enum Action {
 #[command(after_help = format!("Examples:
   globalfs bench fs /mnt/globalfs/eu
   globalfs bench fs ./globalfs-data/mnt/us/us ./globalfs-data/mnt/us/eu /var/tmp    side by side
+  globalfs bench fs ./globalfs-data/mnt/us/us ./globalfs-data/mnt/eu/eu --together     two regions at work
   globalfs bench fs /mnt/globalfs/eu --only create,stat --threads 8 --time 10s --json
 
 Each workload runs in a directory of its own, once for each number of threads, until its time or its count is used up, \
@@ -74,6 +75,9 @@ struct FsArgs {
     /// Only these workloads
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     only: Vec<String>,
+    /// In all directories at the same time, as regions work beside each other
+    #[arg(long)]
+    together: bool,
     /// One JSON object
     #[arg(long)]
     json: bool,
@@ -142,6 +146,7 @@ fn plan(args: &FsArgs) -> Result<Plan> {
         count: args.count,
         size: args.size.0.max(1),
         workloads,
+        together: args.together,
         progress: !args.quiet && !args.json && std::io::stderr().is_terminal(),
     })
 }
@@ -160,8 +165,8 @@ fn as_text(report: &bench::Report) -> String {
                 row.p50_us.to_string(),
                 row.p99_us.to_string(),
                 row.mib_per_s().map(rounded).unwrap_or_default(),
-                row.mood.and_then(|mood| mood.pace_us).map(rounded).unwrap_or_default(),
-                row.mood.map(|mood| format!("{:.0}", 100.0 * mood.taken)).unwrap_or_default(),
+                row.noise.and_then(|noise| noise.pace_us).map(rounded).unwrap_or_default(),
+                row.noise.map(|noise| format!("{:.0}", 100.0 * noise.taken)).unwrap_or_default(),
             ]);
         }
         text.push_str(&format!("{}\n{}\n", bold(&dir.display().to_string()), table.render()));
@@ -187,7 +192,7 @@ fn as_json(args: &FsArgs, report: &bench::Report) -> serde_json::Value {
                 "dir": row.dir, "workload": row.workload.name(), "threads": row.threads, "ops": row.ops,
                 "seconds": row.elapsed.as_secs_f64(), "ops_per_s": row.ops_per_s(), "p50_us": row.p50_us,
                 "p99_us": row.p99_us, "bytes": row.bytes, "mib_per_s": row.mib_per_s(),
-                "pace_us": row.mood.and_then(|mood| mood.pace_us), "taken": row.mood.map(|mood| mood.taken),
+                "pace_us": row.noise.and_then(|noise| noise.pace_us), "taken": row.noise.map(|noise| noise.taken),
             })
         })
         .collect();

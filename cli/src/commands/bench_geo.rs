@@ -3,17 +3,18 @@
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering as Atomic};
 
 use clap::Args;
+use geo_bench::calibrate::Sample;
 use geo_bench::costs::Calibration;
 use geo_bench::experiments;
 use geo_bench::report::{Checked, MEDIAN_TOLERANCE, Report, compare};
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 
 use crate::bench::geo::{self, GeoPlan};
-use crate::bench::geo_checked::Measurements;
-use crate::bench::{geo_calibrate, geo_real, watch_interrupt};
+use crate::bench::geo_checked::{FILE, Measurements};
+use crate::bench::{geo_real, watch_interrupt};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::hint;
 use crate::output::{Table, say, say_all, tell};
@@ -34,6 +35,8 @@ const EXPERIMENTS_SAY: [&str; 12] = [
     "duration",
     "real",
 ];
+/// What `bench calibrate --keep` writes into its folder.
+const COSTS: &str = "calibration.toml";
 /// What mounts have no use for.
 const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_group", "classic", "clients", "threads"];
 
@@ -45,8 +48,8 @@ const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_gr
   globalfs bench geo --regions 1,3 --ops create --rtt 80ms --locality 1,0.9 --out mine
   globalfs bench geo --experiment my.toml --out mine
   globalfs bench geo --real ./globalfs-data/mnt/us,./globalfs-data/mnt/eu,./globalfs-data/mnt/ap --rtt geo3 --voters 1 \
---rounds 3 --calibrate --out checked
-  globalfs bench geo --measured checked --out again
+--out checked
+  globalfs bench geo --measured checked --calibration calibration.toml --out again
 
 Experiments: a throughput by operation, b regions, c latency by distance, d multi-group commands, e faults, f far readers, \
 g what crosses the wide area, small. A simulation runs the real ordering and namespace code in virtual time; the same seed \
@@ -104,8 +107,8 @@ pub struct GeoArgs {
     /// With --real: everything so often, in turns; medians count
     #[arg(long, default_value_t = 1, value_name = "N", requires = "real", value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Simulate again what earlier runs with --real have measured, with the costs that `globalfs bench calibrate --keep` has measured
-    /// between them, if it has: the folders of all of them
+    /// Simulate again what earlier runs with --real have measured: their folders, and that of `globalfs bench calibrate --keep` if its costs
+    /// are to be used
     #[arg(long, value_delimiter = ',', value_name = "DIR,DIR", conflicts_with_all = EXPERIMENTS_SAY, conflicts_with_all = ["experiment", "threads"])]
     measured: Vec<PathBuf>,
     /// Where report.html, report.json and report.csv go, and with --real what was measured
@@ -121,8 +124,8 @@ pub struct GeoArgs {
 #[command(
     after_help = "Examples:\n  globalfs bench calibrate --out calibration.toml\n  globalfs bench calibrate --rounds 1 --keep costs
 
-Measures the cores, the codecs, messages, disk flushes and, if this machine can mount, a small cluster, thread by \
-thread. Takes three to four minutes. The machine should be idle."
+Measures the cores, the codecs, messages and disk flushes. Costs of mounts and stores are those that come with the program, \
+made as much longer or shorter as the cores are here. Takes a few seconds. The machine should be idle."
 )]
 pub struct CalibrateArgs {
     /// Where the figures go
@@ -131,13 +134,13 @@ pub struct CalibrateArgs {
     /// A folder on the disk that will hold logs
     #[arg(long, value_name = "DIR", default_value = ".")]
     disk: PathBuf,
-    /// Do not start a cluster: keep what was measured elsewhere for mounts and stores
-    #[arg(long)]
+    /// Without meaning: no cluster is started
+    #[arg(long, hide = true)]
     no_mount: bool,
     /// Everything so often; medians count
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Keep all that was measured in this folder, for `globalfs bench geo --measured`, instead of telling what follows from it
+    /// Write calibration.toml into this folder, for `globalfs bench geo --measured`
     #[arg(long, value_name = "DIR", conflicts_with = "out")]
     keep: Option<PathBuf>,
 }
@@ -157,19 +160,33 @@ pub struct ReportArgs {
 
 /// Runs experiments and writes the report.
 pub fn run(args: &GeoArgs) -> Result<Exit> {
-    let calibration =
-        args.calibration.as_ref().map(|path| Calibration::load(path).or_exit(Exit::Config)).transpose()?;
+    let kept = args.measured.iter().map(|folder| folder.join(COSTS)).rfind(|file| file.is_file());
+    let calibration = match args.calibration.clone().or(kept) {
+        Some(path) => Calibration::load(&path).or_exit(Exit::Config)?,
+        None => Calibration::checked_in(),
+    };
     let progress = !args.quiet && std::io::stderr().is_terminal();
     let report = if !args.measured.is_empty() {
-        let found = args.measured.iter().map(|folder| Measurements::load(folder)).collect::<Result<_>>()?;
-        let report = geo_real::again(found, calibration, args.seed, progress)?;
+        // Folders that `bench calibrate --keep` has written may have nothing else.
+        let measured = args.measured.iter().filter(|at| at.join(FILE).is_file() || !at.join(COSTS).is_file());
+        let found = measured.map(|at| Measurements::load(at)).collect::<Result<Vec<_>>>()?;
+        let (found, of_costs): (Vec<_>, Vec<_>) = found.into_iter().partition(|run| run.regions > 0);
+        if !of_costs.is_empty() {
+            tell!(
+                "globalfs: costs that an older version has kept are not used: measure them again with `globalfs bench calibrate`"
+            );
+        }
+        if found.is_empty() {
+            return Err(Failure::new(Exit::Usage, "--measured: only costs, and nothing to compare with them"));
+        }
+        let report = geo_real::again(&found, &calibration, args.seed)?;
         geo::save(&report, &args.out)?;
         report
     } else if args.real.is_empty() {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let plan = GeoPlan {
             experiments: experiments(args)?,
-            costs: calibration.unwrap_or_else(Calibration::checked_in),
+            costs: calibration,
             seed: args.seed,
             threads: args.threads.unwrap_or(cpus),
             out: args.out.clone(),
@@ -325,24 +342,28 @@ fn as_text(report: &Report) -> String {
 pub fn calibrate(args: &CalibrateArgs) -> Result<Exit> {
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = watch_interrupt(stop.clone())?;
-    let mut samples = geo_calibrate::Samples::default();
-    samples.take(&args.disk, usize::from(args.rounds), !args.no_mount, &stop)?;
-    if let Some(folder) = &args.keep {
-        geo::make_folder(folder)?;
-        let found = Measurements::of_costs(samples);
-        found.save(folder)?;
-        let problem = found.samples.problem();
-        problem.iter().for_each(|problem| tell!("globalfs: what mounts and stores cost is not among it: {problem}"));
-        return Ok(if problem.is_none() { Exit::Done } else { Exit::Partly });
+    let mut samples = Vec::new();
+    for _ in 0..args.rounds {
+        samples.push(Sample::take(&args.disk).or_exit(Exit::Failed)?);
+        if stop.load(Atomic::Relaxed) {
+            return Err(Failure::new(Exit::Interrupted, "interrupted"));
+        }
     }
-    let found = samples.costs()?;
-    let text = found.costs.to_text().or_exit(Exit::Failed)?;
-    std::fs::write(&args.out, &text).map_err(|error| anyhow::anyhow!("{}: {error}", args.out.display()))?;
+    let mut costs = Sample::costs(&samples);
+    costs.machine.name = geo::machine();
+    costs.machine.date = geo::now();
+    costs.machine.cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let text = costs.to_text().or_exit(Exit::Failed)?;
+    let out = match &args.keep {
+        Some(folder) => {
+            geo::make_folder(folder)?;
+            folder.join(COSTS)
+        }
+        None => args.out.clone(),
+    };
+    std::fs::write(&out, &text).map_err(|error| anyhow::anyhow!("{}: {error}", out.display()))?;
     say_all(&text);
-    for note in found.missing.iter().chain(&found.checks) {
-        tell!("globalfs: {note}");
-    }
-    Ok(if found.missing.is_empty() { Exit::Done } else { Exit::Partly })
+    Ok(Exit::Done)
 }
 
 /// Compares two runs.

@@ -26,7 +26,7 @@ const KEEP_ALIVES_PER_SESSION: u32 = 5;
 
 /// What a client may differ in from the configuration.
 #[derive(Clone, Debug)]
-pub struct Wishes {
+pub struct ClientOptions {
     /// Where it runs.
     pub region: String,
     /// Whose certificate it shows.
@@ -53,14 +53,14 @@ pub struct Wishes {
     pub emulated: bool,
 }
 
-impl Wishes {
+impl ClientOptions {
     /// A tool's: no disk cache, little memory.
-    pub fn tool(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<Wishes> {
+    pub fn tool(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
         let region = match region {
             Some(name) => cluster.region(name)?.name.clone(),
             None => cluster.regions[0].name.clone(),
         };
-        Ok(Wishes {
+        Ok(ClientOptions {
             region,
             identity: TOOL_CLIENT.into(),
             role: Role::Client,
@@ -77,14 +77,14 @@ impl Wishes {
     }
 
     /// The same for one that changes nothing: any client's certificate will do.
-    pub fn looking(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<Wishes> {
-        let wishes = Wishes::tool(cluster, region, deadline)?;
-        Ok(Wishes { identity: cluster.looker(&wishes.region), ..wishes })
+    pub fn looking(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
+        let client_options = ClientOptions::tool(cluster, region, deadline)?;
+        Ok(ClientOptions { identity: cluster.looker(&client_options.region), ..client_options })
     }
 
     /// A node's that asks the others something, as what `part` of it: it shows its own certificate.
-    pub fn of_node(node: &Node, part: &str, deadline: Duration) -> Wishes {
-        Wishes {
+    pub fn of_node(node: &Node, part: &str, deadline: Duration) -> ClientOptions {
+        ClientOptions {
             region: node.region.clone(),
             identity: node.name.clone(),
             role: Role::Node,
@@ -102,16 +102,16 @@ impl Wishes {
 }
 
 /// A socket in the client's region. Must be called inside a runtime.
-pub fn endpoint(cluster: &Cluster, wishes: &Wishes) -> Result<(Endpoint, Option<Arc<Wan>>)> {
-    let identity = cluster.identity(wishes.role, &wishes.identity)?;
+pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(Endpoint, Option<Arc<Wan>>)> {
+    let identity = cluster.identity(client_options.role, &client_options.identity)?;
     let mut config = EndpointConfig::client(identity);
-    let wan = if wishes.emulated { node::wan(cluster)? } else { None };
+    let wan = if client_options.emulated { node::wan(cluster)? } else { None };
     if let Some(wan) = &wan {
         let mut nodes = Vec::new();
         for node in &cluster.nodes {
             nodes.push((node.resolve()?, node.region.clone()));
         }
-        config.wan = Some(WanSide::client(wan.clone(), wishes.region.clone(), nodes));
+        config.wan = Some(WanSide::client(wan.clone(), client_options.region.clone(), nodes));
     }
     if cluster.nodes.iter().filter_map(|node| node.resolve().ok()).any(|address| address.is_ipv6()) {
         config.bind = (std::net::Ipv6Addr::UNSPECIFIED, 0).into();
@@ -120,13 +120,13 @@ pub fn endpoint(cluster: &Cluster, wishes: &Wishes) -> Result<(Endpoint, Option<
 }
 
 /// A client for tools: paths and placement, no file contents.
-pub fn connect(cluster: &Cluster, wishes: &Wishes) -> Result<Client> {
-    let (endpoint, _) = endpoint(cluster, wishes)?;
-    Client::connect(client_config(cluster, wishes), endpoint, None).map_err(client_failure)
+pub fn connect(cluster: &Cluster, client_options: &ClientOptions) -> Result<Client> {
+    let (endpoint, _) = endpoint(cluster, client_options)?;
+    Client::connect(client_config(cluster, client_options), endpoint, None).map_err(client_failure)
 }
 
 /// The client's view of the cluster.
-pub fn client_config(cluster: &Cluster, wishes: &Wishes) -> ClientConfig {
+pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> ClientConfig {
     let nodes = cluster.nodes.iter().map(|node| NodeInfo {
         number: node.id,
         name: node.name.clone(),
@@ -139,10 +139,10 @@ pub fn client_config(cluster: &Cluster, wishes: &Wishes) -> ClientConfig {
         voters: cluster.voters(group).map(|voter| voter.id).collect(),
     });
     let (default_limits, default_times) = (Limits::default(), Timeouts::default());
-    let dirty = (wishes.memory.0 / 4).clamp(8 << 20, 256 << 20);
-    let entries = (wishes.memory.0 / 4 / CACHE_ENTRY_BYTES).clamp(1_000, 10_000_000);
+    let dirty = (client_options.memory.0 / 4).clamp(8 << 20, 256 << 20);
+    let entries = (client_options.memory.0 / 4 / CACHE_ENTRY_BYTES).clamp(1_000, 10_000_000);
     ClientConfig {
-        label: wishes.label.clone(),
+        label: client_options.label.clone(),
         limits: Limits {
             dirty_bytes_max: usize::try_from(dirty).unwrap_or(usize::MAX),
             cache_entries_max: usize::try_from(entries).unwrap_or(usize::MAX),
@@ -150,17 +150,17 @@ pub fn client_config(cluster: &Cluster, wishes: &Wishes) -> ClientConfig {
             ..default_limits
         },
         timeouts: Timeouts {
-            deadline: wishes.deadline,
-            attempt: default_times.attempt.min(wishes.deadline),
+            deadline: client_options.deadline,
+            attempt: default_times.attempt.min(client_options.deadline),
             keep_alive: cluster.timeouts.session / KEEP_ALIVES_PER_SESSION,
             close: CLOSE_TIMEOUT,
             ..default_times
         },
-        on_cut: wishes.on_cut,
-        consistency: wishes.consistency,
-        creation: wishes.creation,
-        access_times: wishes.access_times,
-        ..ClientConfig::new(wishes.region.clone(), nodes.collect(), groups.collect())
+        on_cut: client_options.on_cut,
+        consistency: client_options.consistency,
+        creation: client_options.creation,
+        access_times: client_options.access_times,
+        ..ClientConfig::new(client_options.region.clone(), nodes.collect(), groups.collect())
     }
 }
 
@@ -174,20 +174,25 @@ pub async fn open_bucket(cluster: &Cluster, region: &config::Region) -> Result<B
 }
 
 /// The regions' buckets as a client sees them. Its own must be usable now; others may be out of reach.
-pub async fn store(cluster: &Cluster, wishes: &Wishes, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
-    let own = open_bucket(cluster, cluster.region(&wishes.region)?).await?;
-    store_with(cluster, wishes, wan, Some(own))
+pub async fn store(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
+    let own = open_bucket(cluster, cluster.region(&client_options.region)?).await?;
+    store_with(cluster, client_options, wan, Some(own))
 }
 
 /// As [`store`], of buckets that may all be out of reach just now.
-pub fn store_unchecked(cluster: &Cluster, wishes: &Wishes, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
-    store_with(cluster, wishes, wan, None)
+pub fn store_unchecked(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
+    store_with(cluster, client_options, wan, None)
 }
 
-fn store_with(cluster: &Cluster, wishes: &Wishes, wan: Option<Arc<Wan>>, mut own: Option<Bucket>) -> Result<BlobStore> {
+fn store_with(
+    cluster: &Cluster,
+    client_options: &ClientOptions,
+    wan: Option<Arc<Wan>>,
+    mut own: Option<Bucket>,
+) -> Result<BlobStore> {
     let (mut buckets, mut unusable) = (Vec::new(), Vec::new());
     for region in &cluster.regions {
-        let bucket = match own.take_if(|_| region.name == wishes.region) {
+        let bucket = match own.take_if(|_| region.name == client_options.region) {
             Some(own) => Ok(own),
             None => configure(cluster, region)?,
         };
@@ -199,7 +204,7 @@ fn store_with(cluster: &Cluster, wishes: &Wishes, wan: Option<Arc<Wan>>, mut own
             }
         }
     }
-    let cache = match &wishes.cache {
+    let cache = match &client_options.cache {
         Some((folder, size)) if size.0 > 0 => {
             let config = CacheConfig { bytes_max: size.0, ..CacheConfig::new(folder) };
             let cache = Cache::open(config);
@@ -211,16 +216,16 @@ fn store_with(cluster: &Cluster, wishes: &Wishes, wan: Option<Arc<Wan>>, mut own
         Some(wan) => Arc::new(EmulatedLink { wan, cluster: cluster.clone() }),
         None => Arc::new(Direct),
     };
-    let memory = usize::try_from(wishes.memory.0).unwrap_or(usize::MAX);
+    let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
     // Without a disk cache what was fetched has to stay in memory until it is read, in every piece that the kernel asks for.
     let (fetched, kept) = if cache.is_some() { (memory / 4, memory / 16) } else { (memory / 8, memory / 16 * 3) };
     let limits = StoreLimits {
-        deadline: wishes.deadline,
+        deadline: client_options.deadline,
         fetch_bytes_max: fetched.clamp(8 << 20, 256 << 20),
         memory_bytes_max: kept,
         ..StoreLimits::default()
     };
-    let local = Region(cluster.region_number(&wishes.region));
+    let local = Region(cluster.region_number(&client_options.region));
     let store = BlobStore::new(local, buckets, cache, link, limits).or_exit(Exit::Config)?;
     unusable.into_iter().for_each(|region| store.note_unusable(region));
     Ok(store)

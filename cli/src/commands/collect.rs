@@ -23,7 +23,7 @@ use net::wan::Wan;
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
 
-use super::client::{self, Wishes};
+use super::client::{self, ClientOptions};
 use super::node;
 use crate::config::topology::Topology;
 use crate::config::{self, Cluster, Node};
@@ -52,7 +52,7 @@ pub struct Deleter {
     cluster: Cluster,
     /// Of a node: there it keeps what the cluster has said last.
     data: Option<PathBuf>,
-    wishes: Wishes,
+    client_options: ClientOptions,
     runtime: Handle,
     strays: AtomicU64,
     /// The last session, if nobody uses it now.
@@ -64,16 +64,16 @@ pub struct Deleter {
 impl Deleter {
     /// For a node; it shows the node's own certificate to the others.
     pub fn new(cluster: &Cluster, node: &Node, data: &Path, runtime: Handle) -> Arc<Deleter> {
-        let wishes = Wishes::of_node(node, "collector", DEADLINE);
-        Arc::new(Deleter { data: Some(data.into()), ..Deleter::tool(cluster, wishes, runtime) })
+        let client_options = ClientOptions::of_node(node, "collector", DEADLINE);
+        Arc::new(Deleter { data: Some(data.into()), ..Deleter::tool(cluster, client_options, runtime) })
     }
 
     /// For whoever looks after the cluster, as a client.
-    pub fn tool(cluster: &Cluster, wishes: Wishes, runtime: Handle) -> Deleter {
+    pub fn tool(cluster: &Cluster, client_options: ClientOptions, runtime: Handle) -> Deleter {
         Deleter {
             cluster: cluster.clone(),
             data: None,
-            wishes,
+            client_options,
             runtime,
             strays: AtomicU64::new(0),
             past: Mutex::default(),
@@ -88,7 +88,7 @@ impl Deleter {
             client::learn_regions(cluster, &store);
             return Ok(store);
         }
-        let store = client::store_unchecked(cluster, &self.wishes, wan)?;
+        let store = client::store_unchecked(cluster, &self.client_options, wan)?;
         if let Ok(mut kept) = self.store.lock() {
             *kept = Some(store.clone());
         }
@@ -114,9 +114,9 @@ impl Deleter {
     /// garbage, if one does. Returns those that are gone.
     async fn delete_free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Outcome> {
         let cluster = &self.present();
-        let (endpoint, wan) = client::endpoint(cluster, &self.wishes)?;
+        let (endpoint, wan) = client::endpoint(cluster, &self.client_options)?;
         let store = self.store(cluster, wan)?;
-        let mut config = client::client_config(cluster, &self.wishes);
+        let mut config = client::client_config(cluster, &self.client_options);
         config.past = self.past.lock().ok().and_then(|mut past| past.take());
         let client = Client::connect(config, endpoint, None).map_err(client::client_failure)?;
         let freed = Groups::of(&client, cluster).await.free(garbage_of, blobs).await;

@@ -11,7 +11,7 @@ use net::wan;
 use serde_json::{Value, json};
 
 use self::cost::{Distances, Price};
-use super::client::{self, Wishes};
+use super::client::{self, ClientOptions};
 use super::members::Members;
 use super::place::{self, Target};
 use super::service;
@@ -43,9 +43,9 @@ pub struct ExplainArgs {
 /// Asks the cluster about the path, then counts.
 pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
-    let wishes = Wishes::looking(&target.cluster, target.region.as_deref(), args.deadline.0)?;
+    let client_options = ClientOptions::looking(&target.cluster, target.region.as_deref(), args.deadline.0)?;
     let runtime = service::runtime()?;
-    runtime.block_on(place::with_client(&target.cluster, &wishes, async |client| {
+    runtime.block_on(place::with_client(&target.cluster, &client_options, async |client| {
         target.await_seen(client).await;
         let facts = client.explain(&target.path).await.map_err(|error| client::path_failure(&target.path, error))?;
         let members = Members::ask(client, &target.cluster).await;

@@ -366,7 +366,7 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
 fn new_authority(cluster: &Cluster) -> Result<Exit> {
     let file = cluster.authority_file();
     let ca = ClusterCa::succeed(trust(cluster)?).or_exit(Exit::Failed)?;
-    // Whom members believe goes first: with the key alone nothing could be issued any more.
+    // SessionLabels members believe goes first: with the key alone nothing could be issued any more.
     ca.trust().save_authorities(&file).or_exit(Exit::Failed)?;
     ca.replace_key(&cluster.tls.join("ca.key")).or_exit(Exit::Failed)?;
     say!("{} has a new authority, beside the old one. Now:", file.display());

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use datastore::{BlobStore, BucketConfig};
 use fs_client::{Client, Mount, MountConfig, MountOptions};
 use serde_json::json;
 use tokio::sync::Notify;
 
-use super::client::{self, Wishes};
+use super::client::{self, ClientOptions};
 use super::mount_host::{self, default_log, open_log};
-use super::mount_options::{Consistency, Creation, OnCut, OptionList};
+use super::mount_options::{OptionList, Settings};
 use super::renewal::Renewal;
 use super::service::{self, Parent};
 use super::topology;
@@ -28,7 +28,6 @@ use crate::config::topology::Topology;
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::tell;
-use crate::units::{ByteSize, TimeSpan};
 use crate::{mounts, telemetry};
 
 /// Flushing, unmounting and saying goodbye must not take longer.
@@ -54,9 +53,8 @@ const START_GRACE: Duration = Duration::from_secs(15);
 In /etc/fstab (with a link from /sbin/mount.globalfs to this program):
   eu@/etc/globalfs/cluster.toml  /mnt/globalfs  globalfs  _netdev,nofail  0 0
 
-Options of -o: region=, config=, identity= (client certificate, the region's name by default), deadline=, on_cut=, \
-consistency=, create=, memory=, cache_dir=, cache_size=, log=FILE, threads=, kernel_cache=, ro, noatime, nodev, nosuid, noexec, nosymfollow, \
-sync, dirsync, only_me; those of mount(8) are accepted.
+After -o there may be each option from above that has a value, written with `_`: on_cut=block; also config=FILE, ro, noatime, nodev, nosuid, \
+noexec, nosymfollow, sync, dirsync, only_me. Those of mount(8) are accepted.
 
 only_me: only the user who mounts may use it. `private` means the same here, but not in /etc/fstab: there it is an option of mount(8) itself.
 
@@ -83,42 +81,17 @@ elsewhere: what is mounted on top of directories in this mount is unmounted then
 pub struct MountArgs {
     /// Where to mount: an empty directory
     mountpoint: PathBuf,
-    /// The region where this machine is
-    #[arg(long, env = "GLOBALFS_REGION", hide_env_values = true)]
-    region: Option<String>,
+    #[command(flatten)]
+    settings: Settings,
     /// Options, separated by commas
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Stay in the foreground and log to stderr
     #[arg(long, short = 'f')]
     foreground: bool,
-    /// How long a call may wait for nodes or buckets [default: timeouts.deadline of the configuration]
-    #[arg(long, value_name = "TIME", env = "GLOBALFS_DEADLINE", hide_env_values = true)]
-    deadline: Option<TimeSpan>,
-    /// What becomes of calls that need a region that cannot be reached [default: error]
-    #[arg(long, value_enum, env = "GLOBALFS_ON_CUT", hide_env_values = true)]
-    on_cut: Option<OnCut>,
-    /// How new answers must be [default: causal]
-    #[arg(long, value_enum, env = "GLOBALFS_CONSISTENCY", hide_env_values = true)]
-    consistency: Option<Consistency>,
-    /// When new files come into being [default: deferred]
-    #[arg(long, value_enum, env = "GLOBALFS_CREATE", hide_env_values = true)]
-    create: Option<Creation>,
-    /// Memory for caches and buffers [default: limits.client_memory of the configuration]
-    #[arg(long, value_name = "SIZE", env = "GLOBALFS_MEMORY", hide_env_values = true)]
-    memory: Option<ByteSize>,
-    /// Where to keep blobs on local disk; no disk cache without it
-    #[arg(long, value_name = "DIR", env = "GLOBALFS_CACHE_DIR", hide_env_values = true)]
-    cache_dir: Option<PathBuf>,
-    /// How much to keep there [default: limits.cache of the configuration]
-    #[arg(long, value_name = "SIZE", env = "GLOBALFS_CACHE_SIZE", hide_env_values = true)]
-    cache_size: Option<ByteSize>,
-    /// Whose client certificate to show [default: the region's]
-    #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
-    identity: Option<String>,
-    /// This is the background process of a mount
-    #[arg(long, hide = true)]
-    detached: bool,
+    /// This is the background process of a mount, with all that was said about it, as JSON
+    #[arg(long, hide = true, value_name = "JSON")]
+    detached: Option<String>,
     #[command(flatten)]
     parent: Parent,
 }
@@ -129,36 +102,47 @@ struct Plan {
     /// As the file describes it.
     file: Cluster,
     cluster: Cluster,
-    wishes: Wishes,
+    client_options: ClientOptions,
     options: MountOptions,
     point: PathBuf,
-    log: Option<PathBuf>,
+    /// What all this was made of.
+    list: OptionList,
 }
 
 /// Mounts; without `--foreground` returns when the mount answers.
 pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     args.parent.bind()?;
-    if args.detached {
+    if args.detached.is_some() {
         // A session of its own: no terminal's Ctrl-C reaches it.
         rustix::process::setsid().context("leaving the terminal")?;
     }
     let plan = plan(globals, args)?;
     fs_client::check_mountpoint(&plan.point).map_err(client::client_failure)?;
-    if args.foreground || args.detached {
-        return serve(plan, args.detached);
+    if args.foreground || args.detached.is_some() {
+        return serve(plan, args.detached.is_some());
     }
-    background(globals, args, &plan)
+    background(globals, &plan)
 }
 
-fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
-    let mut list = OptionList::default();
+/// What the command line, the environment and `-o` say together.
+fn all_options(args: &MountArgs) -> Result<OptionList> {
+    if let Some(said) = &args.detached {
+        return Ok(serde_json::from_str(said).context("--detached")?);
+    }
+    // What -o says goes first: an option beside it may be the environment's.
+    let mut list = OptionList { settings: args.settings.clone(), ..OptionList::default() };
     for options in &args.options {
         list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
     }
-    // What -o says goes first: an option beside it may be the environment's.
+    Ok(list)
+}
+
+fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
+    let list = all_options(args)?;
+    let settings = list.settings.clone();
     let config = list.config.clone().or_else(|| globals.config.clone());
     let file = find::cluster(config.as_deref(), None)?;
-    let Some(region) = list.region.or_else(|| args.region.clone()) else {
+    let Some(region) = settings.region else {
         let regions = file.region_names().join(", ");
         return Err(Failure::new(Exit::Usage, format!("--region is missing; there are {regions}")));
     };
@@ -169,34 +153,34 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     };
     let region = cluster.region(&region)?.name.clone();
     let point = mounts::absolute(&args.mountpoint);
-    let cache_size = list.cache_size.or(args.cache_size).unwrap_or(cluster.limits.cache);
+    let cache_size = settings.cache_size.unwrap_or(cluster.limits.cache);
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let deadline = list.deadline.or(args.deadline).map_or(cluster.timeouts.deadline, |span| span.0);
+    let deadline = settings.deadline.map_or(cluster.timeouts.deadline, |span| span.0);
     if deadline < DEADLINE_MIN {
         return Err(Failure::new(Exit::Usage, format!("a deadline of at least {DEADLINE_MIN:?} is possible")));
     }
-    let wishes = Wishes {
+    let client_options = ClientOptions {
         role: net::Role::Client,
-        identity: list.identity.or_else(|| args.identity.clone()).unwrap_or_else(|| region.clone()),
+        identity: settings.identity.unwrap_or_else(|| region.clone()),
         label: format!("{host}:{} pid {}", point.display(), std::process::id()),
         deadline,
-        on_cut: list.on_cut.or(args.on_cut).map(Into::into).unwrap_or_default(),
-        consistency: list.consistency.or(args.consistency).map(Into::into).unwrap_or_default(),
-        creation: match list.create.or(args.create) {
+        on_cut: settings.on_cut.map(Into::into).unwrap_or_default(),
+        consistency: settings.consistency.map(Into::into).unwrap_or_default(),
+        creation: match settings.create {
             Some(create) => create.into(),
             // What open(2) has made is there.
             None if list.sync || list.dirsync => fs_client::Creation::Immediate,
             None => fs_client::Creation::default(),
         },
         access_times: !list.read_only && !list.no_atime,
-        memory: list.memory.or(args.memory).unwrap_or(cluster.limits.client_memory),
-        cache: list.cache_dir.or_else(|| args.cache_dir.clone()).map(|folder| (folder, cache_size)),
+        memory: settings.memory.unwrap_or(cluster.limits.client_memory),
+        cache: settings.cache_dir.map(|folder| (folder, cache_size)),
         region,
         emulated: true,
     };
     let default = MountOptions::default();
     let options = MountOptions {
-        source: mounts::source(&wishes.region, &cluster.file),
+        source: mounts::source(&client_options.region, &cluster.file),
         allow_other: !list.only_me,
         read_only: list.read_only,
         dev: !list.no_dev,
@@ -204,10 +188,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         exec: !list.no_exec,
         symlinks: !list.no_symlinks,
         synchronous: list.sync,
-        threads: list.threads.unwrap_or(default.threads),
-        kernel_cache: list.kernel_cache.unwrap_or(default.kernel_cache),
+        threads: settings.threads.map_or(default.threads, usize::from),
+        kernel_cache: settings.kernel_cache.map_or(default.kernel_cache, Into::into),
     };
-    Ok(Plan { file, cluster, wishes, options, point, log: list.log })
+    Ok(Plan { file, cluster, client_options, options, point, list })
 }
 
 /// Mounts and serves until a signal or an unmount.
@@ -236,7 +220,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         let mut warnings = [mount.warnings(), &mount_host::warnings()].concat();
         warnings.extend(log.trouble());
-        let (region, pid) = (&plan.wishes.region, std::process::id());
+        let (region, pid) = (&plan.client_options.region, std::process::id());
         let mut details = json!({ "mount": point, "region": region, "pid": pid });
         if !warnings.is_empty() {
             details["warnings"] = warnings.clone().into();
@@ -247,7 +231,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             log.reopen();
         }
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        tracing::info!(region = plan.wishes.region, point, "ready");
+        tracing::info!(region = plan.client_options.region, point, "ready");
         let is_removed = follow(&plan, mount.client().clone(), store);
         tokio::select! {
             signal = ended => tracing::info!(signal, "unmounting"),
@@ -270,7 +254,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
 fn follow(plan: &Plan, client: Client, store: BlobStore) -> Arc<Notify> {
     let is_removed = Arc::new(Notify::new());
     let (live, told) = (Live::new(plan.file.clone(), Topology::default()), is_removed.clone());
-    let (own, asked) = (plan.wishes.region.clone(), client.clone());
+    let (own, asked) = (plan.client_options.region.clone(), client.clone());
     let changed = move |live: &Live| {
         let cluster = live.cluster();
         client::learn_regions(&cluster, &store);
@@ -294,10 +278,11 @@ struct Log {
 impl Log {
     /// Fails if the file that the options name cannot be written.
     fn of(plan: &Plan, detached: bool) -> Result<Log> {
-        if let Some(path) = plan.log.as_deref().filter(|_| detached) {
+        if let Some(path) = plan.list.settings.log.as_deref().filter(|_| detached) {
             open_log(path).with_context(|| path.display().to_string())?;
         }
-        let path = plan.log.clone().or_else(|| default_log(&plan.wishes.region)).filter(|_| detached);
+        let path =
+            plan.list.settings.log.clone().or_else(|| default_log(&plan.client_options.region)).filter(|_| detached);
         Ok(Log { path, is_used: Cell::new(false) })
     }
 
@@ -318,12 +303,14 @@ impl Log {
 }
 
 async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
-    let certificates = Renewal::watch(&plan.cluster, plan.wishes.role, &plan.wishes.identity);
-    let (endpoint, wan) = client::endpoint(&plan.cluster, &plan.wishes)?;
+    let certificates = Renewal::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
+    let (endpoint, wan) = client::endpoint(&plan.cluster, &plan.client_options)?;
     certificates.follow(endpoint.clone())?;
-    let store = client::store(&plan.cluster, &plan.wishes, wan).await?;
-    let config =
-        MountConfig { client: client::client_config(&plan.cluster, &plan.wishes), options: plan.options.clone() };
+    let store = client::store(&plan.cluster, &plan.client_options, wan).await?;
+    let config = MountConfig {
+        client: client::client_config(&plan.cluster, &plan.client_options),
+        options: plan.options.clone(),
+    };
     let mount = Mount::start(config, endpoint, store.clone(), &plan.point).await.map_err(client::client_failure)?;
     if let Err(error) = mount.client().ready().await {
         let failure = client::unless_unheard(mount.client(), client::client_failure(error));
@@ -341,40 +328,22 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
 }
 
 /// Starts this program again as the mount's process and waits until the mount answers.
-fn background(globals: &Globals, args: &MountArgs, plan: &Plan) -> Result<Exit> {
+fn background(globals: &Globals, plan: &Plan) -> Result<Exit> {
+    let said = serde_json::to_string(&plan.list).or_exit_with(Exit::Usage, || "an option of the mount")?;
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0("globalfs")
         .arg("mount")
         .arg("--detached")
+        .arg(said)
         .args(Parent::options())
         .arg("--config")
         .arg(&plan.cluster.file);
-    command.arg("--region").arg(&plan.wishes.region);
-    command.arg("--identity").arg(&plan.wishes.identity);
-    command.arg("--deadline").arg(TimeSpan(plan.wishes.deadline).to_string());
-    // What -o says of these goes along.
-    if let Some(on_cut) = args.on_cut.and_then(|on_cut| on_cut.to_possible_value()) {
-        command.arg("--on-cut").arg(on_cut.get_name());
-    }
-    if let Some(consistency) = args.consistency.and_then(|consistency| consistency.to_possible_value()) {
-        command.arg("--consistency").arg(consistency.get_name());
-    }
-    if let Some(create) = args.create.and_then(|create| create.to_possible_value()) {
-        command.arg("--create").arg(create.get_name());
-    }
-    command.arg("--memory").arg(format!("{}B", plan.wishes.memory.0));
-    if let Some((folder, size)) = &plan.wishes.cache {
-        command.arg("--cache-dir").arg(folder).arg("--cache-size").arg(format!("{}B", size.0));
-    }
     if globals.log_format == LogFormat::Json {
         command.args(["--log-format", "json"]);
     }
-    for options in &args.options {
-        command.arg("-o").arg(options);
-    }
     command.arg(&plan.point);
-    let patience = plan.wishes.deadline + START_GRACE;
+    let patience = plan.client_options.deadline + START_GRACE;
     await_ready(command, patience)
 }
 
@@ -518,18 +487,10 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     let known = call.options.iter().map(|options| only_known(options)).collect();
     let args = MountArgs {
         mountpoint: call.dir.clone(),
-        region,
+        settings: Settings { region, ..Settings::default() },
         options: known,
         foreground: false,
-        deadline: None,
-        on_cut: None,
-        consistency: None,
-        create: None,
-        memory: None,
-        cache_dir: None,
-        cache_size: None,
-        identity: None,
-        detached: false,
+        detached: None,
         parent: Parent::default(),
     };
     run(&globals, &args).or_else(|failure| Err(failure.error).or_exit(failure.exit))

@@ -1,15 +1,18 @@
-//! `-o` options, as mount(8) and fstab write them.
+//! What can be said about a mount. What has a value is defined once, in [`Settings`], for all ways in which people say it: `--on-cut block`,
+//! `GLOBALFS_ON_CUT=block`, and `on_cut=block` after `-o`, as mount(8) and fstab write it.
 
+use std::error::Error as _;
 use std::path::PathBuf;
 
-use clap::ValueEnum;
-use fs_client::KernelCache;
+use clap::error::{ContextKind, ContextValue};
+use clap::{Args, Command, FromArgMatches, ValueEnum};
+use serde::{Deserialize, Serialize};
 
 use crate::hint;
 use crate::units::{ByteSize, TimeSpan};
 
 /// What becomes of calls that need a region that cannot be reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub enum OnCut {
     /// They wait until it is back, or until Ctrl-C
     Block,
@@ -27,7 +30,7 @@ impl From<OnCut> for fs_client::OnCut {
 }
 
 /// How new answers must be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub enum Consistency {
     /// They have all that this mount has seen, and what led to it
     Causal,
@@ -48,7 +51,7 @@ impl From<Consistency> for fs_client::Consistency {
 }
 
 /// When a new file that is opened to be written comes into being.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub enum Creation {
     /// Before it is open
     Immediate,
@@ -65,35 +68,106 @@ impl From<Creation> for fs_client::Creation {
     }
 }
 
-/// What `-o` may say.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OptionList {
-    /// `region=NAME`.
+/// What the kernel may answer without asking the mount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+pub enum KernelCache {
+    /// Pages and attributes
+    On,
+    /// Pages only
+    Off,
+    /// Names, too (Linux 6.16 or newer)
+    Names,
+}
+
+impl From<KernelCache> for fs_client::KernelCache {
+    fn from(cache: KernelCache) -> fs_client::KernelCache {
+        match cache {
+            KernelCache::On => fs_client::KernelCache::Attributes,
+            KernelCache::Off => fs_client::KernelCache::Off,
+            KernelCache::Names => fs_client::KernelCache::Names,
+        }
+    }
+}
+
+/// What has a value. A field is an option of the command line, a variable of the environment, and a name after `-o`.
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// The region where this machine is
+    #[arg(long, env = "GLOBALFS_REGION", hide_env_values = true)]
     pub region: Option<String>,
-    /// `config=FILE`.
-    pub config: Option<PathBuf>,
-    /// `identity=NAME`: which client certificate to show.
-    pub identity: Option<String>,
-    /// `deadline=30s`.
+    /// How long a call may wait for nodes or buckets [default: timeouts.deadline of the configuration]
+    #[arg(long, value_name = "TIME", env = "GLOBALFS_DEADLINE", hide_env_values = true)]
     pub deadline: Option<TimeSpan>,
-    /// `on_cut=error`.
+    /// What becomes of calls that need a region that cannot be reached [default: error]
+    #[arg(long, value_enum, env = "GLOBALFS_ON_CUT", hide_env_values = true)]
     pub on_cut: Option<OnCut>,
-    /// `consistency=causal`.
+    /// How new answers must be [default: causal]
+    #[arg(long, value_enum, env = "GLOBALFS_CONSISTENCY", hide_env_values = true)]
     pub consistency: Option<Consistency>,
-    /// `create=deferred`.
+    /// When new files come into being [default: deferred]
+    #[arg(long, value_enum, env = "GLOBALFS_CREATE", hide_env_values = true)]
     pub create: Option<Creation>,
-    /// `memory=256MiB`.
+    /// Memory for caches and buffers [default: limits.client_memory of the configuration]
+    #[arg(long, value_name = "SIZE", env = "GLOBALFS_MEMORY", hide_env_values = true)]
     pub memory: Option<ByteSize>,
-    /// `cache_dir=DIR`.
+    /// Where to keep blobs on local disk; no disk cache without it
+    #[arg(long, value_name = "DIR", env = "GLOBALFS_CACHE_DIR", hide_env_values = true)]
     pub cache_dir: Option<PathBuf>,
-    /// `cache_size=1GiB`.
+    /// How much to keep there [default: limits.cache of the configuration]
+    #[arg(long, value_name = "SIZE", env = "GLOBALFS_CACHE_SIZE", hide_env_values = true)]
     pub cache_size: Option<ByteSize>,
-    /// `log=FILE`.
+    /// Whose client certificate to show [default: the region's]
+    #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
+    pub identity: Option<String>,
+    /// Where a mount in the background logs to
+    #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
-    /// `threads=2`.
-    pub threads: Option<usize>,
-    /// `kernel_cache=on`.
+    /// Threads that take requests from the kernel [default: 2]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub threads: Option<u16>,
+    /// What the kernel may answer without asking the mount [default: on]
+    #[arg(long, value_enum)]
     pub kernel_cache: Option<KernelCache>,
+}
+
+impl Settings {
+    /// Reads them one at a time; what the environment says of others is none of its business.
+    fn command() -> Command {
+        let command = Command::new("mount").no_binary_name(true).disable_help_flag(true);
+        Settings::augment_args(command).mut_args(|setting| setting.env(None))
+    }
+
+    /// As they are written after `-o`.
+    fn names() -> Vec<String> {
+        Settings::command().get_arguments().map(|setting| setting.get_id().to_string()).collect()
+    }
+
+    fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
+        let option = format!("--{}={value}", name.replace('_', "-"));
+        let matches = Settings::command().try_get_matches_from([option]).map_err(|error| why(&error))?;
+        self.update_from_arg_matches(&matches).map_err(|error| why(&error))
+    }
+}
+
+/// In one line, without the option that nobody has written so.
+fn why(error: &clap::Error) -> String {
+    match (error.get(ContextKind::ValidValue), error.source()) {
+        (Some(ContextValue::Strings(possible)), _) if !possible.is_empty() => {
+            let (last, others) = possible.split_last().unwrap_or((&possible[0], &[]));
+            format!("{} and {last} are possible", others.join(", "))
+        }
+        (_, Some(source)) => source.to_string(),
+        _ => error.kind().to_string(),
+    }
+}
+
+/// Everything that `-o` may say.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OptionList {
+    /// What has a value.
+    pub settings: Settings,
+    /// `config=FILE`: a setting of all commands.
+    pub config: Option<PathBuf>,
     /// `ro`.
     pub read_only: bool,
     /// `nodev`.
@@ -114,23 +188,6 @@ pub struct OptionList {
     pub no_atime: bool,
 }
 
-const THREADS_MAX: usize = 64;
-/// With a value.
-const VALUED: [&str; 13] = [
-    "region",
-    "config",
-    "identity",
-    "deadline",
-    "on_cut",
-    "consistency",
-    "create",
-    "memory",
-    "cache_dir",
-    "cache_size",
-    "log",
-    "threads",
-    "kernel_cache",
-];
 /// Without.
 const FLAGS: [&str; 17] = [
     "ro",
@@ -185,9 +242,15 @@ impl OptionList {
     }
 
     fn set(&mut self, key: &str, value: Option<&str>, sloppy: bool) -> Result<(), String> {
-        if VALUED.contains(&key) {
+        let mut valued = Settings::names();
+        valued.push("config".into());
+        if valued.iter().any(|name| name == key) {
             let value = value.filter(|value| !value.is_empty()).ok_or("a value is missing")?;
-            return self.set_value(key, value);
+            if key == "config" {
+                self.config = Some(value.into());
+                return Ok(());
+            }
+            return self.settings.set(key, value);
         }
         if FLAGS.contains(&key) && value.is_none() {
             self.set_flag(key);
@@ -203,44 +266,7 @@ impl OptionList {
         if IGNORED.contains(&key) || key.starts_with("x-") || key == "comment" || sloppy {
             return Ok(());
         }
-        Err(format!("not known{}", hint::suggestion(key, VALUED.iter().chain(&FLAGS).copied())))
-    }
-
-    fn set_value(&mut self, key: &str, value: &str) -> Result<(), String> {
-        let size = || value.parse::<ByteSize>().map_err(|error| error.to_string());
-        match key {
-            "region" => self.region = Some(value.into()),
-            "config" => self.config = Some(value.into()),
-            "identity" => self.identity = Some(value.into()),
-            "deadline" => self.deadline = Some(value.parse::<TimeSpan>().map_err(|error| error.to_string())?),
-            "on_cut" => self.on_cut = Some(OnCut::from_str(value, false).map_err(|_| "block and error are possible")?),
-            "consistency" => {
-                let known = Consistency::from_str(value, false);
-                self.consistency = Some(known.map_err(|_| "causal, close-to-open and linearizable are possible")?);
-            }
-            "create" => {
-                let known = Creation::from_str(value, false);
-                self.create = Some(known.map_err(|_| "immediate and deferred are possible")?);
-            }
-            "memory" => self.memory = Some(size()?),
-            "cache_dir" => self.cache_dir = Some(value.into()),
-            "cache_size" => self.cache_size = Some(size()?),
-            "log" => self.log = Some(value.into()),
-            "threads" => {
-                let threads = value.parse().ok().filter(|threads| (1..=THREADS_MAX).contains(threads));
-                self.threads = Some(threads.ok_or_else(|| format!("1 to {THREADS_MAX} are possible"))?);
-            }
-            "kernel_cache" => {
-                self.kernel_cache = Some(match value {
-                    "off" => KernelCache::Off,
-                    "on" => KernelCache::Attributes,
-                    "names" => KernelCache::Names,
-                    _ => return Err("on, off and names are possible".into()),
-                });
-            }
-            _ => return Err("not known".into()),
-        }
-        Ok(())
+        Err(format!("not known{}", hint::suggestion(key, valued.iter().map(String::as_str).chain(FLAGS))))
     }
 
     /// The last one counts, as everywhere in fstab.
@@ -283,16 +309,16 @@ mod tests {
     fn fstab_options_are_read_or_ignored() {
         let options =
             parse("rw,_netdev,nofail,x-systemd.requires=net,region=eu,deadline=10s,nosuid,cache_size=2GiB").unwrap();
-        assert_eq!(options.region.as_deref(), Some("eu"));
-        assert_eq!(options.deadline.unwrap().to_string(), "10s");
-        assert_eq!(options.cache_size, Some(ByteSize(2 << 30)));
+        assert_eq!(options.settings.region.as_deref(), Some("eu"));
+        assert_eq!(options.settings.deadline.unwrap().to_string(), "10s");
+        assert_eq!(options.settings.cache_size, Some(ByteSize(2 << 30)));
         assert!(options.no_suid && !options.read_only);
-        assert_eq!(parse("kernel_cache=names").unwrap().kernel_cache, Some(KernelCache::Names));
-        let options = parse("on_cut=block,consistency=linearizable").unwrap();
+        assert_eq!(parse("kernel_cache=names").unwrap().settings.kernel_cache, Some(KernelCache::Names));
+        let options = parse("on_cut=block,consistency=linearizable").unwrap().settings;
         assert_eq!((options.on_cut, options.consistency), (Some(OnCut::Block), Some(Consistency::Linearizable)));
-        assert_eq!(parse("consistency=close-to-open").unwrap().consistency, Some(Consistency::CloseToOpen));
+        assert_eq!(parse("consistency=close-to-open").unwrap().settings.consistency, Some(Consistency::CloseToOpen));
         assert!(parse("noatime").unwrap().no_atime && !parse("noatime,relatime").unwrap().no_atime);
-        assert_eq!(parse("create=deferred").unwrap().create, Some(Creation::Deferred));
+        assert_eq!(parse("create=deferred").unwrap().settings.create, Some(Creation::Deferred));
         assert!(parse("create=late").unwrap_err().contains("immediate and deferred"));
         assert!(parse("on_cut=wait").unwrap_err().contains("block and error"));
         assert!(parse("consistency=strong").unwrap_err().contains("close-to-open and linearizable"));
@@ -329,7 +355,7 @@ mod tests {
         assert!(parse("deadline=10").unwrap_err().contains("no unit"));
         assert!(parse("deadline").unwrap_err().contains("a value is missing"));
         assert!(parse("remount,ro").unwrap_err().contains("unmount it"));
-        assert!(parse("threads=0").unwrap_err().contains("1 to 64"));
+        assert!(parse("threads=0").unwrap_err().contains("1..=64"));
         let mut options = OptionList::default();
         options.add("whatever=1", true).unwrap();
         assert_eq!(options, OptionList::default());

@@ -18,7 +18,7 @@ use partition_replica::{FirstStart, GroupInfo, Limits, Node, NodeConfig, NodeInf
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::client::{self, Wishes};
+use super::client::{self, ClientOptions};
 use super::collect::{self, Deleter, Sweep};
 use super::node_admin::{self, NodeAction};
 use super::rebuild::{self, Started};
@@ -161,8 +161,12 @@ fn configuration(file: Cluster, args: &NodeArgs) -> Result<Live> {
     if args.found || region.is_ok_and(|region| region.bucket.url != BucketConfig::UNCHOSEN) {
         return Ok(Live::new(file, kept));
     }
-    let wishes = Wishes { identity: name.into(), role: Role::Node, ..Wishes::tool(&file, None, QUESTION_TIMEOUT)? };
-    match topology::asked(&file, &wishes) {
+    let client_options = ClientOptions {
+        identity: name.into(),
+        role: Role::Node,
+        ..ClientOptions::tool(&file, None, QUESTION_TIMEOUT)?
+    };
+    match topology::asked(&file, &client_options) {
         Ok(topology) => Ok(Live::new(file, topology)),
         Err(failure) => {
             tracing::warn!(
@@ -181,10 +185,10 @@ fn follow(
     me: &config::Node,
     runtime: &Runtime,
 ) -> Result<(Receiver<(Cluster, Topology)>, Endpoint)> {
-    let wishes = Wishes::of_node(me, "configuration", QUESTION_TIMEOUT);
+    let client_options = ClientOptions::of_node(me, "configuration", QUESTION_TIMEOUT);
     let _inside = runtime.enter();
-    let (endpoint, _) = client::endpoint(cluster, &wishes)?;
-    let config = client::client_config(cluster, &wishes);
+    let (endpoint, _) = client::endpoint(cluster, &client_options)?;
+    let config = client::client_config(cluster, &client_options);
     let client = Client::connect(config, endpoint.clone(), None).map_err(client::client_failure)?;
     let (sender, news) = channel();
     let changed = move |live: &Live| _ = sender.send((live.cluster(), live.topology().clone()));

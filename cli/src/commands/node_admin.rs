@@ -13,8 +13,8 @@ use multicast::{Member, MemberRole};
 use net::{ClusterCa, Role};
 use serde_json::json;
 
-use super::client::Wishes;
-use super::group::desk::Desk;
+use super::client::ClientOptions;
+use super::group::operator::Operator;
 use super::{place, service, topology};
 use crate::args::Globals;
 use crate::config::topology::Topology;
@@ -113,10 +113,12 @@ pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
             tell_cluster(&file)?;
             Ok(done)
         }
-        NodeAction::Drain(args) => with_desk(&cluster, args.timeout, !args.json, async |desk| drain(desk, args).await),
+        NodeAction::Drain(args) => {
+            with_desk(&cluster, args.timeout, !args.json, async |operator| drain(operator, args).await)
+        }
         NodeAction::Remove(args) => {
             let timeout = TimeSpan(ANSWER_TIMEOUT);
-            with_desk(&cluster, timeout, !args.json, async |desk| remove(desk, &file, args).await)
+            with_desk(&cluster, timeout, !args.json, async |operator| remove(operator, &file, args).await)
         }
     }
 }
@@ -125,20 +127,20 @@ fn with_desk(
     cluster: &Cluster,
     timeout: TimeSpan,
     is_chatty: bool,
-    work: impl AsyncFnOnce(&Desk<'_>) -> Result<Exit>,
+    work: impl AsyncFnOnce(&Operator<'_>) -> Result<Exit>,
 ) -> Result<Exit> {
-    let wishes = Wishes { emulated: false, ..Wishes::tool(cluster, None, ANSWER_TIMEOUT)? };
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, ANSWER_TIMEOUT)? };
     let runtime = service::runtime()?;
-    runtime.block_on(place::with_client(cluster, &wishes, async |client| {
-        work(&Desk { cluster, client, timeout: timeout.0, is_chatty }).await
+    runtime.block_on(place::with_client(cluster, &client_options, async |client| {
+        work(&Operator { cluster, client, timeout: timeout.0, is_chatty }).await
     }))
 }
 
 /// What a command has written into the file. If the cluster does not answer, it can be told later.
 fn tell_cluster(file: &Cluster) -> Result {
     let file = Cluster::load(&file.file)?;
-    let wishes = Wishes { emulated: false, ..Wishes::tool(&file, None, NEWS_TIMEOUT)? };
-    let telling = place::with_client(&file, &wishes, async |client| {
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, NEWS_TIMEOUT)? };
+    let telling = place::with_client(&file, &client_options, async |client| {
         if topology::is_kept(client).await? {
             topology::change(client, &file, |_, _| Ok(())).await?;
         }
@@ -210,18 +212,18 @@ fn entry(args: &AddArgs, number: u32) -> String {
     text
 }
 
-async fn drain(desk: &Desk<'_>, args: &DrainArgs) -> Result<Exit> {
-    let node = desk.cluster.node(&args.node)?;
+async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
+    let node = operator.cluster.node(&args.node)?;
     let mut targets = Vec::new();
     for name in &args.to {
-        targets.push(desk.cluster.node(name)?);
+        targets.push(operator.cluster.node(name)?);
     }
     let mut moved = Vec::new();
-    for group in &desk.cluster.groups {
-        let done = drain_group(desk, group, node, &targets, args.shrink).await;
+    for group in &operator.cluster.groups {
+        let done = drain_group(operator, group, node, &targets, args.shrink).await;
         match done {
             Ok(Some(what)) => {
-                if desk.is_chatty {
+                if operator.is_chatty {
                     tell!("{what}");
                 }
                 moved.push(json!({ "group": group.name, "done": what }));
@@ -242,22 +244,22 @@ async fn drain(desk: &Desk<'_>, args: &DrainArgs) -> Result<Exit> {
 }
 
 async fn drain_group(
-    desk: &Desk<'_>,
+    operator: &Operator<'_>,
     group: &Group,
     node: &Node,
     targets: &[&Node],
     shrink: bool,
 ) -> Result<Option<String>> {
-    let members = desk.members(group).await?;
+    let members = operator.members(group).await?;
     let Some(member) = members.member(node.id) else {
         // What an earlier command has left.
-        return match desk.replica(group.id, node.id).await {
-            Some(_) => desk.unhost(group, node.id, members).await.map(|_| Some(format!("{}: deleted", group.name))),
+        return match operator.replica(group.id, node.id).await {
+            Some(_) => operator.unhost(group, node.id, members).await.map(|_| Some(format!("{}: deleted", group.name))),
             None => Ok(None),
         };
     };
     if member.role == MemberRole::Learner {
-        desk.remove(group, node.id).await?;
+        operator.remove(group, node.id).await?;
         return Ok(Some(format!("{}: {} follows no more", group.name, node.name)));
     }
     // An earlier command was interrupted: then there is, or will be, one voter more than there was. Two may have been founded as two.
@@ -273,7 +275,7 @@ async fn drain_group(
     let is_spare = one_too_many && voters == to_be;
     let successor = targets.iter().find(votes).filter(|_| is_spare);
     if targets.is_empty() && is_spare && (voters >= 4 || group.voters.len() == 1) {
-        desk.remove(group, node.id).await?;
+        operator.remove(group, node.id).await?;
         let rest = match voters {
             2 => "the other one is left, as the group began with one",
             _ => "the others are as safe without it",
@@ -281,13 +283,13 @@ async fn drain_group(
         return Ok(Some(format!("{}: {} votes no more; {rest}", group.name, node.name)));
     }
     if let Some(successor) = successor {
-        desk.remove(group, node.id).await?;
+        operator.remove(group, node.id).await?;
         return Ok(Some(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)));
     }
     let is_joining = |id| members.member(id).is_some_and(|member| member.role == MemberRole::Joining);
-    let Some(target) = target(desk, node, targets, &taken, is_joining).await else {
+    let Some(target) = target(operator, node, targets, &taken, is_joining).await else {
         if shrink {
-            desk.remove(group, node.id).await?;
+            operator.remove(group, node.id).await?;
             return Ok(Some(format!("{}: goes on with one voter less", group.name)));
         }
         let problem = format!(
@@ -297,39 +299,39 @@ async fn drain_group(
         );
         return Err(Failure::new(Exit::Unavailable, problem));
     };
-    desk.replace(group, node.id, target).await?;
+    operator.replace(group, node.id, target).await?;
     Ok(Some(format!("{}: {} votes in place of {}", group.name, target.name, node.name)))
 }
 
 /// One that is up and no voter: of those named, else whoever is about to vote, which an interrupted command has left, then one of the
 /// node's region before others, and the least busy before others.
 async fn target<'a>(
-    desk: &Desk<'a>,
+    operator: &Operator<'a>,
     node: &Node,
     named: &[&'a Node],
     taken: &BTreeSet<ReplicaId>,
     is_joining: impl Fn(ReplicaId) -> bool,
 ) -> Option<&'a Node> {
-    let up = desk.statuses().await;
+    let up = operator.statuses().await;
     let replicas = |id: ReplicaId| up.iter().find(|(found, _)| *found == id).map(|(_, status)| status.groups.len());
     let is_free = |candidate: &&&Node| !taken.contains(&candidate.id) && replicas(candidate.id).is_some();
     if !named.is_empty() {
         return named.iter().find(is_free).copied();
     }
-    let all: Vec<&Node> = desk.cluster.nodes.iter().collect();
+    let all: Vec<&Node> = operator.cluster.nodes.iter().collect();
     let order = |free: &&&Node| (!is_joining(free.id), free.region != node.region, replicas(free.id), free.id);
     all.iter().filter(is_free).min_by_key(order).copied()
 }
 
-async fn remove(desk: &Desk<'_>, file: &Cluster, args: &RemoveArgs) -> Result<Exit> {
-    let node = desk.cluster.node(&args.node)?;
-    for group in &desk.cluster.groups {
-        if desk.members(group).await?.member(node.id).is_some() {
+async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> Result<Exit> {
+    let node = operator.cluster.node(&args.node)?;
+    for group in &operator.cluster.groups {
+        if operator.members(group).await?.member(node.id).is_some() {
             let problem = format!("{} is a member of group {}: drain it first", node.name, group.name);
             return Err(Failure::new(Exit::Exists, problem));
         }
     }
-    match desk.node_status(node.id).await {
+    match operator.node_status(node.id).await {
         Some(status) if !status.groups.is_empty() => {
             let names: Vec<&str> = status.groups.iter().map(|group| group.name.as_str()).collect();
             let problem = format!("{} hosts replicas of {}: drain it first", node.name, names.join(", "));
@@ -345,12 +347,12 @@ async fn remove(desk: &Desk<'_>, file: &Cluster, args: &RemoveArgs) -> Result<Ex
             return Err(Failure::new(Exit::Unavailable, problem));
         }
     }
-    if topology::is_kept(desk.client).await? {
+    if topology::is_kept(operator.client).await? {
         let mark = |next: &mut Topology, _| {
             next.nodes.iter_mut().filter(|known| known.name == node.name).for_each(|known| known.removed = true);
             Ok(())
         };
-        topology::change(desk.client, file, mark).await?;
+        topology::change(operator.client, file, mark).await?;
     }
     let _lock = lock(&file.file)?;
     let text = read(&file.file)?;
@@ -365,7 +367,7 @@ async fn remove(desk: &Desk<'_>, file: &Cluster, args: &RemoveArgs) -> Result<Ex
         replace(&file.file, &text)?;
     }
     match args.json {
-        true => say!("{}", json!({ "schema": 1, "node": node.name, "config": desk.cluster.file })),
+        true => say!("{}", json!({ "schema": 1, "node": node.name, "config": operator.cluster.file })),
         false => say!("{} is no node of the cluster any more: end its process", node.name),
     }
     Ok(Exit::Done)

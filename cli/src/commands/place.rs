@@ -9,8 +9,8 @@ use fs_client::{Client, Errno, Error};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::client::{self, Wishes};
-use super::group::desk::Desk;
+use super::client::{self, ClientOptions};
+use super::group::operator::Operator;
 use super::members::Members;
 use super::service::{self, Parent};
 use super::topology;
@@ -97,8 +97,8 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
                                created in it from now on lives on that group";
                 return Err(Failure::new(Exit::Usage, problem));
             }
-            let wishes = Wishes::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
-            runtime.block_on(with_client(&target.cluster, &wishes, async |client| {
+            let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
+            runtime.block_on(with_client(&target.cluster, &client_options, async |client| {
                 target.await_seen(client).await;
                 let moved = client.set_placement(&target.path, group.id, !no_move).await;
                 let moved = moved.map_err(|error| client::path_failure(&target.path, error))?;
@@ -113,14 +113,16 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
         }
         Action::List { depth, json } => {
             let (cluster, region) = topology::find(globals)?;
-            let wishes = Wishes::looking(&cluster, region.as_deref(), args.deadline.0)?;
-            runtime.block_on(with_client(&cluster, &wishes, async |client| list(client, &cluster, *depth, *json).await))
+            let client_options = ClientOptions::looking(&cluster, region.as_deref(), args.deadline.0)?;
+            runtime.block_on(with_client(&cluster, &client_options, async |client| {
+                list(client, &cluster, *depth, *json).await
+            }))
         }
         Action::Apply { parent } => {
             parent.bind()?;
             let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
-            let wishes = Wishes::tool(&file, region.as_deref(), args.deadline.0)?;
-            runtime.block_on(with_client(&file, &wishes, async |client| {
+            let client_options = ClientOptions::tool(&file, region.as_deref(), args.deadline.0)?;
+            runtime.block_on(with_client(&file, &client_options, async |client| {
                 let cluster = match topology::is_kept(client).await? {
                     true => file.clone().joined(&topology::change(client, &file, |_, _| Ok(())).await?),
                     false => file.clone(),
@@ -137,10 +139,10 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
 /// Connects, works, says goodbye.
 pub async fn with_client(
     cluster: &Cluster,
-    wishes: &Wishes,
+    client_options: &ClientOptions,
     work: impl AsyncFnOnce(&Client) -> Result<Exit>,
 ) -> Result<Exit> {
-    let client = client::connect(cluster, wishes)?;
+    let client = client::connect(cluster, client_options)?;
     let done = work(&client).await.map_err(|failure| client::unless_unheard(&client, failure));
     if let Err(error) = client.close().await {
         tracing::debug!(%error, "closing the client");
@@ -213,7 +215,7 @@ async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadli
     }
     if let Some(group) = cluster.groups.iter().find(|group| group.id == placement.group) {
         // One that is new is being founded.
-        Desk { cluster, client, timeout: deadline, is_chatty: false }.primary(group).await?;
+        Operator { cluster, client, timeout: deadline, is_chatty: false }.primary(group).await?;
     }
     let created = client.mkdir(&placement.path, DIRECTORY_MODE, Some(placement.group)).await;
     match created {

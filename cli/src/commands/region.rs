@@ -8,8 +8,8 @@ use datastore::BucketConfig;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::client::{self, Wishes};
-use super::group::desk::Desk;
+use super::client::{self, ClientOptions};
+use super::group::operator::Operator;
 use super::stored::{self, Place};
 use super::{place, service, topology};
 use crate::args::Globals;
@@ -86,18 +86,18 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     if let Action::List { json } = args.action {
         return Ok(list(&cluster, json));
     }
-    let wishes = Wishes { emulated: false, ..Wishes::tool(&cluster, None, ANSWER_TIMEOUT)? };
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
     let work = async |client: &fs_client::Client| match &args.action {
         Action::List { .. } => Ok(Exit::Done),
         Action::Add { region, bucket, no_check, json } => {
             add(client, (&file, &cluster), (region, bucket), !no_check, *json).await
         }
         Action::Remove { region, json } => {
-            let desk = Desk { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, is_chatty: !json };
-            remove(&desk, &file, &wishes, region, *json).await
+            let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, is_chatty: !json };
+            remove(&operator, &file, &client_options, region, *json).await
         }
     };
-    service::runtime()?.block_on(place::with_client(&cluster, &wishes, work))
+    service::runtime()?.block_on(place::with_client(&cluster, &client_options, work))
 }
 
 fn list(cluster: &Cluster, json: bool) -> Exit {
@@ -182,19 +182,25 @@ async fn add(
     Ok(Exit::Done)
 }
 
-async fn remove(desk: &Desk<'_>, file: &Cluster, wishes: &Wishes, name: &str, json: bool) -> Result<Exit> {
-    let region = desk.cluster.region(name)?;
+async fn remove(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    client_options: &ClientOptions,
+    name: &str,
+    json: bool,
+) -> Result<Exit> {
+    let region = operator.cluster.region(name)?;
     let nodes: Vec<&str> =
-        desk.cluster.nodes.iter().filter(|node| node.region == name).map(|node| &*node.name).collect();
+        operator.cluster.nodes.iter().filter(|node| node.region == name).map(|node| &*node.name).collect();
     if !nodes.is_empty() {
         let problem = format!("region {name} has the nodes {}: drain and remove them first", nodes.join(", "));
         return Err(Failure::new(Exit::Exists, problem));
     }
-    if desk.cluster.regions.len() == 1 {
+    if operator.cluster.regions.len() == 1 {
         return Err(Failure::new(Exit::Exists, format!("{name} is the cluster's last region")));
     }
     let is_needed = async || {
-        let stored = stored::look(desk, wishes, Place::Bucket(region.number)).await?;
+        let stored = stored::look(operator, client_options, Place::Bucket(region.number)).await?;
         let remedy = "on a mount of another region `cp -a --reflink=never FILE NEW && mv NEW FILE` stores a file there";
         let what = format!("the bucket of region {name} alone has the contents of");
         if stored.count > 0 { Err(stored.refuse(&what, remedy)) } else { Ok(()) }
@@ -205,12 +211,12 @@ async fn remove(desk: &Desk<'_>, file: &Cluster, wishes: &Wishes, name: &str, js
             mine.for_each(|known| (known.closing, known.removed) = (closing, removed));
             Ok(())
         };
-        topology::change(desk.client, file, mark).await
+        topology::change(operator.client, file, mark).await
     };
     let emptied = async || {
         is_needed().await?;
         mark(true, false).await?;
-        if desk.is_chatty {
+        if operator.is_chatty {
             tell!("its mounts are given {} s to write what they have, and to end", GRACE.as_secs());
         }
         tokio::time::sleep(GRACE).await;

@@ -12,7 +12,7 @@ use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, MemberStatus, NodeStatus, UnfinishedStatus};
 use serde_json::json;
 
-use super::client::Wishes;
+use super::client::ClientOptions;
 use super::{place, service, topology};
 use crate::args::Globals;
 use crate::config::{Cluster, Group};
@@ -90,9 +90,10 @@ struct View<'a> {
 pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     let (cluster, region) = topology::find(globals)?;
     // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
-    let wishes = Wishes { emulated: false, ..Wishes::looking(&cluster, region.as_deref(), args.timeout.0)? };
+    let client_options =
+        ClientOptions { emulated: false, ..ClientOptions::looking(&cluster, region.as_deref(), args.timeout.0)? };
     let runtime = service::runtime()?;
-    runtime.block_on(place::with_client(&cluster, &wishes, async |client| {
+    runtime.block_on(place::with_client(&cluster, &client_options, async |client| {
         let nodes = ask(client, &cluster, args.timeout.0).await;
         let groups: Vec<View> = cluster.groups.iter().map(|group| view(&cluster, group, &nodes)).collect();
         match (args.json, args.metrics) {

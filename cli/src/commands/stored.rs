@@ -8,9 +8,9 @@ use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use partition_replica::inspect;
 
-use super::client::{self, Wishes};
+use super::client::{self, ClientOptions};
 use super::fsck::spill::Spill;
-use super::group::desk::Desk;
+use super::group::operator::Operator;
 use crate::exit::{Exit, Failure, Result};
 use crate::output::say;
 
@@ -54,19 +54,19 @@ impl Stored {
 }
 
 /// Looks through all groups, in the primary of each: others may not know yet what was written last.
-pub async fn look(desk: &Desk<'_>, wishes: &Wishes, place: Place) -> Result<Stored> {
-    let (endpoint, _) = client::endpoint(desk.cluster, wishes)?;
+pub async fn look(operator: &Operator<'_>, client_options: &ClientOptions, place: Place) -> Result<Stored> {
+    let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
     let (mut cross, mut count) = (Cross::new(Spill::default()), 0);
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
     let mut last = None;
-    for group in &desk.cluster.groups {
+    for group in &operator.cluster.groups {
         let unseen = |why: &str| {
             let problem =
                 format!("group {} cannot be looked through, and may need it: {why}; nothing was removed", group.name);
             Failure::new(Exit::Unavailable, problem)
         };
-        let primary = desk.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
-        let node = desk.cluster.nodes.iter().find(|node| node.id == primary.node);
+        let primary = operator.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
+        let node = operator.cluster.nodes.iter().find(|node| node.id == primary.node);
         let node = node.ok_or_else(|| unseen("its primary is no node of the cluster"))?;
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
         let connection = connecting.map_err(|_| unseen("no answer"))?.map_err(|error| unseen(&error.to_string()))?;

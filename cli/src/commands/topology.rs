@@ -9,7 +9,7 @@ use metadata::outcome::{Errno, OpError};
 use multicast::Level;
 use multicast::ids::GroupId;
 
-use super::client::{self, Wishes};
+use super::client::{self, ClientOptions};
 use super::{place, service};
 use crate::config::live::Live;
 use crate::config::topology::Topology;
@@ -31,8 +31,9 @@ pub fn find(globals: &crate::args::Globals) -> Result<(Cluster, Option<String>)>
 
 /// The cluster of a file, as it is now. If it does not answer soon, what this machine's nodes knew last counts.
 pub fn present(file: Cluster) -> Cluster {
-    let wishes = Wishes::looking(&file, None, PATIENCE).map(|wishes| Wishes { emulated: false, ..wishes });
-    match wishes.and_then(|wishes| asked(&file, &wishes)) {
+    let client_options = ClientOptions::looking(&file, None, PATIENCE)
+        .map(|client_options| ClientOptions { emulated: false, ..client_options });
+    match client_options.and_then(|client_options| asked(&file, &client_options)) {
         Ok(topology) => file.joined(&topology),
         Err(failure) => {
             tracing::debug!(problem = failure.message(), "the cluster does not say what there is");
@@ -44,9 +45,9 @@ pub fn present(file: Cluster) -> Cluster {
 }
 
 /// As [`present`], for who shows that certificate and can do nothing without an answer.
-pub fn asked(file: &Cluster, wishes: &Wishes) -> Result<Topology> {
+pub fn asked(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
     let mut found = Topology::default();
-    let asking = place::with_client(file, wishes, async |client| {
+    let asking = place::with_client(file, client_options, async |client| {
         found = soon(client).await?;
         Ok(Exit::Done)
     });

@@ -24,7 +24,7 @@ use crate::output::{Table, bold, green, say, tell};
 use crate::supervise::child::{self, Kind, Spec};
 use crate::supervise::layout::Layout;
 use crate::supervise::lock::DataLock;
-use crate::supervise::{Hopeless, Supervisor, leftovers};
+use crate::supervise::{NotRestartable, Supervisor, leftovers};
 
 const REGIONS_DEFAULT: &str = "us,eu,ap";
 /// Mounts wait for all nodes, but not for ever: a majority is enough to work.
@@ -110,12 +110,13 @@ fn check_options(options: &[String]) -> Result {
     for options in options {
         list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
     }
+    let settings = &list.settings;
     let own = [
-        ("region", list.region.is_some()),
+        ("region", settings.region.is_some()),
         ("config", list.config.is_some()),
-        ("identity", list.identity.is_some()),
-        ("cache_dir", list.cache_dir.is_some()),
-        ("log", list.log.is_some()),
+        ("identity", settings.identity.is_some()),
+        ("cache_dir", settings.cache_dir.is_some()),
+        ("log", settings.log.is_some()),
     ];
     match own.into_iter().find(|(_, is_said)| *is_said) {
         Some((option, _)) => {
@@ -257,11 +258,11 @@ async fn bring_up_and_keep(
     pump_until(supervisor, see_all(layout, cluster)).await?;
     announce(supervisor, args, layout, cluster)?;
     loop {
-        supervisor.next().await.or_else(hopeless)?;
+        supervisor.next().await.or_else(not_restartable)?;
     }
 }
 
-fn hopeless(child: Hopeless) -> Result {
+fn not_restartable(child: NotRestartable) -> Result {
     Err(Failure::new(child.exit, format!("{}: {}", child.name, child.complaint)))
 }
 
@@ -275,7 +276,7 @@ async fn wait_ready(
     let mut reminder = tokio::time::interval_at(Instant::now() + REMINDER, REMINDER);
     while !supervisor.all_ready(&kind) {
         tokio::select! {
-            next = supervisor.next() => next.or_else(hopeless)?,
+            next = supervisor.next() => next.or_else(not_restartable)?,
             () = sleep_until(until) => return Ok(false),
             _ = reminder.tick() => {
                 let missing = supervisor.children().iter().filter(|child| kind(&child.spec.kind) && !child.ready);
@@ -300,7 +301,7 @@ async fn pump_until(supervisor: &mut Supervisor, work: impl Future<Output = Resu
     loop {
         tokio::select! {
             done = &mut work => return done,
-            next = supervisor.next() => next.or_else(hopeless)?,
+            next = supervisor.next() => next.or_else(not_restartable)?,
         }
     }
 }

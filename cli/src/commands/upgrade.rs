@@ -12,8 +12,8 @@ use partition_replica::status::NodeStatus;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::client::Wishes;
-use super::group::desk::{Desk, passes, primary_of};
+use super::client::ClientOptions;
+use super::group::operator::{Operator, passes, primary_of};
 use super::{place, service, topology};
 use crate::args::Globals;
 use crate::config::Group;
@@ -61,27 +61,27 @@ enum Action {
 /// Does one of them.
 pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
     let cluster = topology::find(globals)?.0;
-    let wishes = Wishes { emulated: false, ..Wishes::tool(&cluster, None, ANSWER_TIMEOUT)? };
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
     let runtime = service::runtime()?;
     let work = async |client: &fs_client::Client| {
-        let desk = Desk { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, is_chatty: false };
+        let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, is_chatty: false };
         match args.action {
-            Action::Status { json } => status(&desk, json).await,
-            Action::Finish { json } => finish(&desk, json).await,
+            Action::Status { json } => status(&operator, json).await,
+            Action::Finish { json } => finish(&operator, json).await,
         }
     };
-    runtime.block_on(place::with_client(&cluster, &wishes, work))
+    runtime.block_on(place::with_client(&cluster, &client_options, work))
 }
 
 /// What is known of the cluster.
 struct Survey<'a> {
-    desk: &'a Desk<'a>,
+    operator: &'a Operator<'a>,
     nodes: BTreeMap<ReplicaId, NodeStatus>,
 }
 
 impl<'a> Survey<'a> {
-    async fn make(desk: &'a Desk<'a>) -> Survey<'a> {
-        Survey { desk, nodes: desk.statuses().await.into_iter().collect() }
+    async fn make(operator: &'a Operator<'a>) -> Survey<'a> {
+        Survey { operator, nodes: operator.statuses().await.into_iter().collect() }
     }
 
     /// What a node's program knows; none if it does not answer.
@@ -97,7 +97,7 @@ impl<'a> Survey<'a> {
 
     /// Why the upgrade cannot be finished now, if it cannot.
     fn obstacle(&self) -> Option<Failure> {
-        self.desk.cluster.nodes.iter().find_map(|node| match self.knows(node.id) {
+        self.operator.cluster.nodes.iter().find_map(|node| match self.knows(node.id) {
             None => {
                 let problem = format!(
                     "node {} does not answer, so nobody knows what its program can do: start it, or remove it from the cluster",
@@ -114,13 +114,13 @@ impl<'a> Survey<'a> {
     }
 
     fn is_finished(&self) -> bool {
-        self.desk.cluster.groups.iter().all(|group| self.level(group).is_some_and(|level| level >= Level::NEWEST.0))
+        self.operator.cluster.groups.iter().all(|group| self.level(group).is_some_and(|level| level >= Level::NEWEST.0))
     }
 
     fn to_json(&self) -> Value {
         let nodes =
-            self.desk.cluster.nodes.iter().map(|node| json!({ "name": node.name, "knows": self.knows(node.id) }));
-        let groups = self.desk.cluster.groups.iter();
+            self.operator.cluster.nodes.iter().map(|node| json!({ "name": node.name, "knows": self.knows(node.id) }));
+        let groups = self.operator.cluster.groups.iter();
         let groups = groups.map(|group| json!({ "name": group.name, "level": self.level(group) }));
         json!({
             "schema": 1,
@@ -140,11 +140,11 @@ impl<'a> Survey<'a> {
             None => red(none),
         };
         let mut nodes = Table::new(["NODE", "KNOWS LEVEL"]);
-        for node in &self.desk.cluster.nodes {
+        for node in &self.operator.cluster.nodes {
             nodes.row(vec![node.name.clone(), cell(self.knows(node.id), "does not answer")]);
         }
         let mut groups = Table::new(["GROUP", "LEVEL"]);
-        for group in &self.desk.cluster.groups {
+        for group in &self.operator.cluster.groups {
             groups.row(vec![group.name.clone(), cell(self.level(group), "no primary")]);
         }
         say_all(&format!("{}\n{}\n", nodes.render(), groups.render()));
@@ -158,8 +158,8 @@ impl<'a> Survey<'a> {
     }
 }
 
-async fn status(desk: &Desk<'_>, json: bool) -> Result<Exit> {
-    let survey = Survey::make(desk).await;
+async fn status(operator: &Operator<'_>, json: bool) -> Result<Exit> {
+    let survey = Survey::make(operator).await;
     match json {
         true => say!("{}", survey.to_json()),
         false => survey.show(),
@@ -167,12 +167,12 @@ async fn status(desk: &Desk<'_>, json: bool) -> Result<Exit> {
     Ok(if survey.nodes.is_empty() { Exit::Unavailable } else { Exit::Done })
 }
 
-async fn finish(desk: &Desk<'_>, json: bool) -> Result<Exit> {
-    if let Some(obstacle) = Survey::make(desk).await.obstacle() {
+async fn finish(operator: &Operator<'_>, json: bool) -> Result<Exit> {
+    if let Some(obstacle) = Survey::make(operator).await.obstacle() {
         return Err(obstacle);
     }
-    for group in &desk.cluster.groups {
-        raise(desk, group).await?;
+    for group in &operator.cluster.groups {
+        raise(operator, group).await?;
     }
     match json {
         true => say!("{}", json!({ "schema": 1, "level": Level::NEWEST.0 })),
@@ -182,11 +182,11 @@ async fn finish(desk: &Desk<'_>, json: bool) -> Result<Exit> {
 }
 
 /// Asks the group's primary until its state says that it is done: what was logged may be undone by another primary.
-async fn raise(desk: &Desk<'_>, group: &Group) -> Result {
+async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
     let until = Instant::now() + PATIENCE;
     let mut problem = String::new();
     loop {
-        let primary = desk.primary(group).await?;
+        let primary = operator.primary(group).await?;
         if primary.status.level >= Level::NEWEST.0 {
             return Ok(());
         }
@@ -196,7 +196,7 @@ async fn raise(desk: &Desk<'_>, group: &Group) -> Result {
             return Err(Failure::new(Exit::Unavailable, problem));
         }
         let operation = Operation::RaiseLevel { group: group.id, level: Level::NEWEST };
-        match desk.client.operate(primary.node, operation).await {
+        match operator.client.operate(primary.node, operation).await {
             Ok(Reply::Operated(Operated::Logged(_))) => "its log has not been committed".clone_into(&mut problem),
             Ok(Reply::Operated(Operated::Refused(Refusal::NotPermitted))) => {
                 return Err(Failure::new(Exit::NotPermitted, Refusal::NotPermitted));

@@ -122,7 +122,7 @@ pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut sto
         }
         again = true;
         pause = if born.elapsed() >= LIFE_LONG { PAUSE_FIRST } else { pause };
-        let happened = obituary(&spec, ended, pause);
+        let happened = exit_report(&spec, ended, pause);
         let _ = events.send(Event { child, happened }).await;
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -210,7 +210,7 @@ fn signal(pid: Pid, wish: Stop) {
     };
 }
 
-fn obituary(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -> Happened {
+fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -> Happened {
     let (how, exit) = match &ended {
         Err(error) => (format!("cannot be started: {error}"), None),
         Ok(status) => match (status.code(), status.signal()) {
@@ -220,12 +220,12 @@ fn obituary(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -> H
     };
     // Who was killed has no last words.
     let failed = exit.is_some_and(|exit| exit != Exit::Done);
-    let complaint = if failed { last_words(&spec.log).unwrap_or_default() } else { String::new() };
+    let complaint = if failed { stderr_tail(&spec.log).unwrap_or_default() } else { String::new() };
     Happened::Ended { how, exit, complaint, retry_in }
 }
 
 /// The last message that was meant for people, if it stands near the log's end.
-fn last_words(log: &Path) -> io::Result<String> {
+fn stderr_tail(log: &Path) -> io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(COMPLAINT_BYTES_MAX)))?;

@@ -51,7 +51,7 @@ pub struct Supervisor {
 
 /// A child that cannot run at all: starting it again would not help.
 #[derive(Clone, Debug)]
-pub struct Hopeless {
+pub struct NotRestartable {
     /// Which.
     pub name: String,
     /// Its exit code.
@@ -99,7 +99,7 @@ impl Supervisor {
     }
 
     /// Takes part in what happens next: keeps the books and tells people. An error is a child without hope.
-    pub async fn next(&mut self) -> Result<(), Hopeless> {
+    pub async fn next(&mut self) -> Result<(), NotRestartable> {
         let Some(Event { child, happened }) = self.events.recv().await else { return Ok(()) };
         let Some(state) = self.children.get_mut(child) else { return Ok(()) };
         let name = state.spec.name.clone();
@@ -114,7 +114,7 @@ impl Supervisor {
             Happened::Ended { how, exit, complaint, retry_in } => {
                 (state.pid, state.ready) = (None, false);
                 if let Some(exit) = exit.filter(|exit| !state.was_ready && is_hopeless(*exit)) {
-                    return Err(Hopeless { name, exit, complaint });
+                    return Err(NotRestartable { name, exit, complaint });
                 }
                 let words = if complaint.is_empty() { String::new() } else { format!(": {complaint}") };
                 let ended = format!("{how}{words}");

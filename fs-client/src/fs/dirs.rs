@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use client_core::cache::pages::Page;
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
@@ -9,7 +10,6 @@ use parking_lot::Mutex;
 
 use super::attrs::FLUSH_PATIENCE;
 use super::{Fs, FsResult};
-use crate::cache::pages::Page;
 use crate::errno::Errno;
 
 /// Entries asked for at once.

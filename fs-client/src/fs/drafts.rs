@@ -95,36 +95,10 @@ impl Draft {
 
     /// True if an update concerns its name, or itself, or moves or removes its directory.
     fn is_touched_by(&self, op: &FsOp) -> bool {
-        let is_name = |parent: &NodeRef, name: &Bytes| parent.ino == self.parent.ino && *name == self.name;
+        let outline = op.outline();
         let is_node = |node: &NodeRef| node.ino == self.attr.ino || node.ino == self.parent.ino;
-        match op {
-            FsOp::Create { parent, name, .. } | FsOp::CreateWritten { parent, name, .. } => is_name(parent, name),
-            FsOp::Link { node, parent, name } => is_node(node) || is_name(parent, name),
-            FsOp::Unlink { parent, name, target, .. } | FsOp::Rmdir { parent, name, target, .. } => {
-                is_node(target) || is_name(parent, name)
-            }
-            FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, .. } => {
-                is_node(source)
-                    || target.as_ref().is_some_and(is_node)
-                    || is_name(from_parent, from_name)
-                    || is_name(to_parent, to_name)
-            }
-            FsOp::MoveInode { node, .. }
-            | FsOp::StageMove { dir: node, .. }
-            | FsOp::SetPlacement { dir: node, .. }
-            | FsOp::SetAttr { node, .. }
-            | FsOp::Write { node, .. }
-            | FsOp::SetXattr { node, .. }
-            | FsOp::RemoveXattr { node, .. }
-            | FsOp::Lock { node, .. }
-            | FsOp::CreateNameless { parent: node, .. } => is_node(node),
-            FsOp::ReleaseOrphans { .. }
-            | FsOp::Accessed { .. }
-            | FsOp::SetTopology { .. }
-            | FsOp::CancelMove { .. }
-            | FsOp::ReserveNumbers { .. }
-            | FsOp::Collected { .. } => false,
-        }
+        outline.names.iter().any(|name| name.parent.ino == self.parent.ino && *name.name == *self.name)
+            || outline.nodes.iter().any(is_node)
     }
 }
 
@@ -388,7 +362,7 @@ impl Fs {
             },
         };
         placed.map_err(|errno| match errno {
-            Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::EIO => Failure::Kept(errno),
+            Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::EIO => Failure::KernelView(errno),
             errno => {
                 let errno = gone(errno);
                 self.end_draft(file);

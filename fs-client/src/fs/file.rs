@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::buffer::{Overlay, WriteBuffer};
 use crate::errno::Errno;
 use crate::fs::drafts::Draft;
-use crate::fs::kept::Kept;
+use crate::fs::kernel_view::KernelView;
 use crate::volume::Update;
 
 /// See the module.
@@ -20,14 +20,14 @@ use crate::volume::Update;
 pub struct OpenFile {
     /// Which inode.
     pub ino: InodeId,
-    /// Held by whoever uploads or flushes: flushes of one file go one after the other.
+    /// LockOwners by whoever uploads or flushes: flushes of one file go one after the other.
     pub work: tokio::sync::Mutex<()>,
     /// Where a sequential reader would go on.
     pub read_next: AtomicU64,
     /// It was made through this handle, and nothing was brought home yet: most such files are written next.
     pub is_new: AtomicBool,
     /// What the kernel may have of it.
-    pub kept: Kept,
+    pub kernel_view: KernelView,
     state: Mutex<Dirty>,
 }
 
@@ -159,7 +159,7 @@ impl OpenFile {
             work: tokio::sync::Mutex::new(()),
             read_next: AtomicU64::new(0),
             is_new: AtomicBool::new(false),
-            kept: Kept::default(),
+            kernel_view: KernelView::default(),
             state: Mutex::default(),
         }
     }

@@ -43,7 +43,7 @@ const NAME_FIRST: Duration = Duration::from_millis(500);
 /// Why a flush failed.
 pub(super) enum Failure {
     /// It may pass: the data stay.
-    Kept(Errno),
+    KernelView(Errno),
     /// It will not: the data are dropped.
     Dropped(Errno),
     /// What the last command named is there or not: it will be asked for again. What comes behind it stays.
@@ -113,7 +113,7 @@ impl Fs {
     /// A flush that nobody waits for.
     pub(super) async fn flush_unasked(self: &Arc<Self>, file: &Arc<OpenFile>) {
         if self.flush_now(file).await.is_err() {
-            // Kept: tried again later.
+            // KernelView: tried again later.
             self.with_dirty(file, |dirty| dirty.since = dirty.is_dirty().then(Instant::now));
         }
     }
@@ -170,7 +170,7 @@ impl Fs {
         if forget {
             self.abandon(blobs_of(&delivery.segments));
         }
-        let result = if forget { Ok(()) } else { Err(Failure::Kept(Errno::EIO)) };
+        let result = if forget { Ok(()) } else { Err(Failure::KernelView(Errno::EIO)) };
         let _ = self.conclude(file, delivery, result);
     }
 
@@ -235,18 +235,18 @@ impl Fs {
                 Ok(())
             }
             // It goes out again, and is dealt with then.
-            Ok(Err(_)) if file.draft().is_some() => Err(Failure::Kept(Errno::EIO)),
+            Ok(Err(_)) if file.draft().is_some() => Err(Failure::KernelView(Errno::EIO)),
             Ok(Err(error @ (OpError::Stale(_) | OpError::Moved { .. }))) => {
                 // Nothing was done: it goes out again with the rest.
                 let learned = Facts::new(self.timeouts.deadline).learn(&self.table, error).await;
-                Err(Failure::Kept(learned.err().unwrap_or(Errno::EIO)))
+                Err(Failure::KernelView(learned.err().unwrap_or(Errno::EIO)))
             }
             Ok(Err(error)) => Err(Failure::Dropped(Errno::from(&error))),
             Err(error) => Err(failure(&error, update, *at)),
         };
         let unanswered = match &result {
             Err(Failure::Unsettled(errno, _)) => Err(*errno),
-            Ok(()) | Err(Failure::Kept(_) | Failure::Dropped(_)) => Ok(()),
+            Ok(()) | Err(Failure::KernelView(_) | Failure::Dropped(_)) => Ok(()),
         };
         let delivery = Delivery { sent: segments.len(), segments, at: *at, kill_privileges: *kill_privileges };
         let _ = self.conclude(file, delivery, result);
@@ -278,7 +278,7 @@ impl Fs {
             let changes = delivery.segments[..delivery.sent].iter().filter_map(blob_change).collect();
             match self.commit(file, changes, delivery, &mut facts).await? {
                 Committed::Done => {}
-                Committed::NotInline => return Err(Failure::Kept(Errno::EIO)),
+                Committed::NotInline => return Err(Failure::KernelView(Errno::EIO)),
                 Committed::BlobGone(gone) => {
                     self.take_back(delivery, gone).await?;
                     self.upload(delivery).await?;
@@ -329,7 +329,7 @@ impl Fs {
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await
         };
-        self.note_bucket(uploaded.await).map_err(Failure::Kept)
+        self.note_bucket(uploaded.await).map_err(Failure::KernelView)
     }
 
     /// Remembers whether the bucket takes blobs.
@@ -362,7 +362,7 @@ impl Fs {
             let bytes = match self.blob_bytes(&range, segment.len).await {
                 Ok(bytes) => bytes,
                 Err(Error::Data(error)) if error.class() == datastore::ErrorClass::Retry => {
-                    return Err(Failure::Kept(told(&Error::Data(error))));
+                    return Err(Failure::KernelView(told(&Error::Data(error))));
                 }
                 Err(error) => return Err(Failure::Dropped(told(&error))),
             };
@@ -421,7 +421,7 @@ impl Fs {
                     self.with_dirty(file, |dirty| dirty.is_sent = false);
                     match &draft {
                         Some(draft) => self.place_draft(file, draft, error, facts).await?,
-                        None => facts.learn(&self.table, error).await.map_err(Failure::Kept)?,
+                        None => facts.learn(&self.table, error).await.map_err(Failure::KernelView)?,
                     }
                     if std::mem::take(&mut facts.attr_refused)
                         && changes.iter().any(|change| matches!(change, Change::Inline { .. }))
@@ -505,7 +505,7 @@ fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
         _ if update.is_uncertain() => Failure::Unsettled(errno, update.clone()),
         // Perhaps executed, and nobody will ever know: a second append might be seen twice.
         Error::SessionLost { .. } | Error::Overtaken { .. } if at == WriteAt::End => Failure::Dropped(errno),
-        _ => Failure::Kept(errno),
+        _ => Failure::KernelView(errno),
     }
 }
 
@@ -521,7 +521,7 @@ fn conclude(dirty: &mut Dirty, delivery: Delivery, result: Result<(), Failure>) 
         Ok(()) => return (Vec::new(), Ok(())),
         Err(failure) => failure,
     };
-    let (Failure::Kept(errno) | Failure::Dropped(errno) | Failure::Unsettled(errno, _)) = &failure;
+    let (Failure::KernelView(errno) | Failure::Dropped(errno) | Failure::Unsettled(errno, _)) = &failure;
     let told = Err(*errno);
     if dirty.is_closed {
         return (blobs_of(&segments), told);
@@ -532,13 +532,13 @@ fn conclude(dirty: &mut Dirty, delivery: Delivery, result: Result<(), Failure>) 
             dirty.lost = Some(Lost::new(errno));
             return (blobs_of(&segments), told);
         }
-        (Failure::Kept(_), Some(older)) => {
+        (Failure::KernelView(_), Some(older)) => {
             dropped = blobs_of(&segments);
             let newer = std::mem::take(&mut dirty.appends);
             dirty.appends = [&older[..], &newer].concat();
             dirty.kill_privileges |= kill_privileges;
         }
-        (Failure::Kept(_), None) => {
+        (Failure::KernelView(_), None) => {
             dirty.current.restore(WriteBuffer::from_segments(segments));
             dirty.kill_privileges |= kill_privileges;
         }

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_core::listings::ASKED_MAX;
 use metadata::read::ReadOp;
 use metadata::types::NodeRef;
 
 use super::Fs;
-use crate::listings::ASKED_MAX;
 
 /// It is no use to those who wait longer.
 const PATIENCE: Duration = Duration::from_secs(5);

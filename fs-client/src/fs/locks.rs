@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use super::causes::spawn_for_asker;
 use super::closing::Closing;
 use super::facts::Facts;
-use super::held::{Call, WHOLE, Which};
+use super::lock_owners::{Call, WHOLE, Which};
 use super::{Fs, FsResult, told};
 use crate::errno::Errno;
 use crate::signals::has_signal;
@@ -67,7 +67,7 @@ impl Drop for Untold {
 /// Why a lock was not taken, changed or dropped.
 enum Refused {
     /// Another one is in the way.
-    Held {
+    LockOwners {
         /// It may have been given up by closing the file: flock(2) always locks the whole of it.
         may_be_closed: bool,
     },
@@ -83,7 +83,7 @@ impl From<Errno> for Refused {
 impl From<Refused> for Errno {
     fn from(refused: Refused) -> Errno {
         match refused {
-            Refused::Held { .. } => Errno::EAGAIN,
+            Refused::LockOwners { .. } => Errno::EAGAIN,
             Refused::Errno(errno) => errno,
         }
     }
@@ -144,7 +144,7 @@ impl Fs {
                     untold.number.take().into_iter().for_each(|number| call.note_told(number));
                     return Ok(());
                 }
-                Err(Refused::Held { may_be_closed }) => may_be_closed,
+                Err(Refused::LockOwners { may_be_closed }) => may_be_closed,
                 Err(Refused::Errno(errno)) => return Err(errno),
             };
             let elapsed = refused_since.get_or_insert_with(Instant::now).elapsed();
@@ -203,10 +203,10 @@ impl Fs {
             match answer.map_err(|error| told(&error))? {
                 Ok(_) => return Ok(()),
                 Err(OpError::LockHeld { range, .. }) => {
-                    return Err(Refused::Held { may_be_closed: range == WHOLE });
+                    return Err(Refused::LockOwners { may_be_closed: range == WHOLE });
                 }
                 Err(OpError::Errno(metadata::outcome::Errno::Locked)) => {
-                    return Err(Refused::Held { may_be_closed: false });
+                    return Err(Refused::LockOwners { may_be_closed: false });
                 }
                 Err(error) => facts.learn(&self.table, error).await?,
             }
@@ -306,7 +306,7 @@ mod tests {
     use multicast::ids::GroupId;
 
     use super::*;
-    use crate::fs::held::WHOLE;
+    use crate::fs::lock_owners::WHOLE;
     use crate::fs::{Created, NewEntry};
     use crate::testing::{Fate, MemCluster};
 

@@ -9,12 +9,11 @@ mod closing;
 mod dirs;
 mod drafts;
 mod facts;
-mod flights;
 mod flush;
-mod held;
-mod kept;
+mod kernel_view;
 mod listing;
 mod lists;
+mod lock_owners;
 mod locks;
 mod nameless;
 mod names;
@@ -22,6 +21,7 @@ mod newest;
 mod ranges;
 mod read;
 mod removals;
+mod single_flight;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
@@ -86,9 +86,9 @@ pub struct Fs {
     dirty_bytes: AtomicUsize,
     /// Why the bucket did not take the last blobs; zero if it did.
     bucket_errno: AtomicI32,
-    locks: held::Held,
+    locks: lock_owners::LockOwners,
     closings: Arc<closing::Closings>,
-    attr_flights: flights::Flights,
+    attr_flights: single_flight::SingleFlight,
     unlinked: Mutex<Unlinked>,
     removals: removals::Removals,
     /// Groups that are still asked to register the session, though nobody waits for it any more.
@@ -153,9 +153,9 @@ impl Fs {
             blobs,
             dirty_bytes: AtomicUsize::new(0),
             bucket_errno: AtomicI32::new(0),
-            locks: held::Held::default(),
+            locks: lock_owners::LockOwners::default(),
             closings: Arc::default(),
-            attr_flights: flights::Flights::default(),
+            attr_flights: single_flight::SingleFlight::default(),
             unlinked: Mutex::default(),
             removals: removals::Removals::default(),
             unregistered: Arc::default(),

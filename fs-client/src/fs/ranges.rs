@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use client_core::content::Source;
 use metadata::op::Change;
 use metadata::types::{FILE_BYTES_MAX, NodeRef};
 
 use super::file::OpenFile;
 use super::write::Write;
 use super::{Fs, FsResult};
-use crate::content::Source;
 use crate::errno::Errno;
 
 /// Bytes copied by one call when blobs cannot be shared; the caller asks again for the rest.
@@ -125,7 +125,7 @@ impl Fs {
     /// Changes that share what `from..end` refers to; `None` if there are inline bytes, which cannot be shared.
     fn shared_changes(
         &self,
-        map: &crate::content::FileMap,
+        map: &client_core::content::FileMap,
         from: u64,
         end: u64,
         to: u64,

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client_core::content::{FileMap, Piece, Source};
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
@@ -14,7 +15,6 @@ use super::attrs::FLUSH_PATIENCE;
 use super::file::{OpenFile, Seen};
 use super::{Fs, FsResult, blob_ref, told};
 use crate::buffer::Overlay;
-use crate::content::{FileMap, Piece, Source};
 use crate::errno::Errno;
 use crate::error::Error;
 use crate::waiting;
@@ -35,7 +35,7 @@ impl Fs {
     pub fn read_cached(&self, node: NodeRef, offset: u64, size: u32) -> Option<Bytes> {
         let file = self.table.file(node.ino);
         if let Some(file) = &file {
-            file.kept.note_read();
+            file.kernel_view.note_read();
         }
         let to = offset.saturating_add(u64::from(size));
         let seen = file.as_ref().map(|file| file.seen(offset, to)).unwrap_or_default();

@@ -7,22 +7,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use fuser::{FileAttr, FileHandle, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
 use metadata::types::{Attr, Dirent, FileKind};
+use tracing::Instrument as _;
 
 use super::convert::{file_attr, name as to_name, nothing};
 use super::counts::Asked;
+use super::directory_aliases::DirectoryAliases;
 use super::interrupts::signalled;
-use super::lent::KernelCaches;
-use super::places::Places;
-use super::{Face, errno};
+use super::kernel_cache::KernelCaches;
+use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 use crate::fs::{Created, Fs, FsResult, NewEntry, Thread, asked_by};
 use crate::signals::interrupted;
 
 /// What is not lent is asked for each time.
-pub(super) const NOT_LENT: Duration = Duration::ZERO;
+pub(super) const NO_TTL: Duration = Duration::ZERO;
 /// Inode numbers are never reused.
 pub(super) const GENERATION: Generation = Generation(0);
-impl Face {
+impl FuseFilesystem {
     /// Does the work elsewhere, and answers when all that the kernel keeps agrees with the result.
     pub(super) fn answer<T: Send + 'static>(
         &self,
@@ -30,11 +31,12 @@ impl Face {
         give: impl FnOnce(T) + Send + 'static,
     ) {
         let caches = self.caches.clone();
-        self.runtime.spawn(async move {
+        let answered = async move {
             let result = work.await;
             caches.settle().await;
             give(result);
-        });
+        };
+        self.runtime.spawn(answered.in_current_span());
     }
 
     /// The same for somebody who may be interrupted. What is under way is dropped then: an update may be executed or not.
@@ -92,7 +94,7 @@ impl Face {
 
     /// An operation that creates an inode and shows it to the kernel.
     pub(super) fn make(&self, asker: &Request, parent: INodeNo, name: &OsStr, entry: NewEntry, reply: ReplyEntry) {
-        self.counts.add(Asked::Make);
+        let _span = self.begin(Asked::Make, asker, parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let shown = self.shown(asker, parent, &name);
         let work = async move {
@@ -108,7 +110,7 @@ impl Face {
     }
 
     pub(super) fn remove(&self, asker: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
-        self.counts.add(Asked::Remove);
+        let _span = self.begin(Asked::Remove, asker, parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let work = async move { fs.remove(fs.table.directory(dir), &name, directory).await };
         self.answer_to(asker, work, move |removed| give_empty(removed, reply));
@@ -122,7 +124,7 @@ impl Face {
         fh: Option<FileHandle>,
         give: impl FnOnce(Result<(Duration, FileAttr), Errno>) + Send + 'static,
     ) {
-        self.counts.add(Asked::GetAttr);
+        let _span = self.begin(Asked::GetAttr, req, number);
         let ino = self.ino(number);
         self.fs.note_look(ino, req.pid());
         // With a handle the kernel wants to know whether its pages are good; without, stat(2) asks: that must be exact.
@@ -132,7 +134,7 @@ impl Face {
             && self.is_settled()
         {
             let shown = file_attr(&shown);
-            return give(Ok((lend_attr(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
+            return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
         }
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
         let asker = fs.clone();
@@ -148,21 +150,21 @@ impl Face {
         self.answer_to(req, work, move |seen| {
             give(seen.map(|(attr, shown)| {
                 let shown = file_attr(&shown);
-                (lend_attr(&fs, &caches, number, &attr, &shown, true), shown)
+                (attr_ttl(&fs, &caches, number, &attr, &shown, true), shown)
             }));
         });
     }
 
     pub(super) fn shown(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> Shown {
-        let (fs, places, caches) = (self.fs.clone(), self.places.clone(), self.caches.clone());
-        Shown { fs, places, caches, asker: asker.pid(), parent, name: name.clone() }
+        let (fs, aliases, caches) = (self.fs.clone(), self.aliases.clone(), self.caches.clone());
+        Shown { fs, aliases, caches, asker: asker.pid(), parent, name: name.clone() }
     }
 }
 
 /// A name of which the kernel is told what it stands for.
 pub(super) struct Shown {
     pub(super) fs: Arc<Fs>,
-    pub(super) places: Arc<Places>,
+    pub(super) aliases: Arc<DirectoryAliases>,
     caches: Arc<KernelCaches>,
     asker: Thread,
     /// The directory, by the kernel's number.
@@ -174,7 +176,7 @@ impl Shown {
     /// What was just made. The kernel takes this for the newest, whatever it is told meanwhile, so nothing is lent.
     pub(super) fn give_new(&self, attr: &Attr, reply: ReplyEntry) {
         self.fs.table.remember(attr);
-        reply.entry(&NOT_LENT, &self.attr(attr), GENERATION);
+        reply.entry(&NO_TTL, &self.attr(attr), GENERATION);
     }
 
     /// What was found. `from_cache`: it was at hand.
@@ -182,17 +184,17 @@ impl Shown {
         match found {
             Ok(attr) => {
                 self.fs.note_look(attr.ino, self.asker);
-                self.fs.note_name(self.asker, self.places.inode(self.parent.0), &self.name, &attr);
+                self.fs.note_name(self.asker, self.aliases.inode(self.parent.0), &self.name, &attr);
                 let was_told = self.fs.table.remember(&attr);
                 let shown = self.attr(&attr);
                 let is_known = was_told && shown.ino.0 == attr.ino.0;
-                let attr_ttl = lend_attr(&self.fs, &self.caches, shown.ino, &attr, &shown, is_known);
+                let attr_ttl = attr_ttl(&self.fs, &self.caches, shown.ino, &attr, &shown, is_known);
                 let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
-                reply.entry_with_ttls(&attr_ttl, &self.lend_name(Some(there)), &shown, GENERATION);
+                reply.entry_with_ttls(&attr_ttl, &self.name_ttl(Some(there)), &shown, GENERATION);
             }
             // Most names that are looked up in vain are made next.
             Err(Errno::ENOENT) if from_cache => {
-                let ttl = self.lend_name(None);
+                let ttl = self.name_ttl(None);
                 if ttl.is_zero() {
                     reply.error(errno(Errno::ENOENT));
                 } else {
@@ -200,28 +202,28 @@ impl Shown {
                 }
             }
             Err(error) => match self.unanswered(error) {
-                Some(known) => reply.entry(&NOT_LENT, &known, GENERATION),
+                Some(known) => reply.entry(&NO_TTL, &known, GENERATION),
                 None => reply.error(errno(error)),
             },
         }
     }
 
-    pub(super) fn lend_name(&self, dirent: Option<Dirent>) -> Duration {
-        let dir = self.places.inode(self.parent.0);
-        self.caches.lend_name(self.fs.table.home(dir), dir, &self.name, dirent)
+    pub(super) fn name_ttl(&self, dirent: Option<Dirent>) -> Duration {
+        let dir = self.aliases.inode(self.parent.0);
+        self.caches.name_ttl(self.fs.table.home(dir), dir, &self.name, dirent)
     }
 
     pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
         let mut shown = file_attr(&self.fs.show(attr));
         if attr.kind == FileKind::Directory {
-            shown.ino = INodeNo(self.places.show(attr.ino, self.parent.0, &self.name));
+            shown.ino = INodeNo(self.aliases.show(attr.ino, self.parent.0, &self.name));
         }
         shown
     }
 }
 
 /// How long the kernel may keep an inode's attributes as the metadata have them: not if it is `shown` others, or will be soon.
-pub(super) fn lend_attr(
+pub(super) fn attr_ttl(
     fs: &Fs,
     caches: &KernelCaches,
     number: INodeNo,
@@ -232,9 +234,9 @@ pub(super) fn lend_attr(
     let is_file = attr.kind == FileKind::File;
     let is_changing = || fs.table.file(attr.ino).is_some_and(|file| file.is_about_to_change());
     if is_file && (shown.size != attr.size || is_changing()) {
-        NOT_LENT
+        NO_TTL
     } else {
-        caches.lend_attr(number.0, attr, is_known)
+        caches.attr_ttl(number.0, attr, is_known)
     }
 }
 

@@ -18,17 +18,18 @@ use fuser::{
 use metadata::op::{LockRange, NewNode, RenameMode, SetAttr, XattrCondition};
 use metadata::types::{FileKind, InodeId, NAME_BYTES_MAX, NodeRef};
 
-use super::answers::{GENERATION, NOT_LENT, give_data, give_empty, give_xattr};
+use super::answers::{GENERATION, NO_TTL, give_data, give_empty, give_xattr};
 use super::convert::{
     file_attr, file_type, lock_kind, lock_number, name as to_name, new_entry, new_node, permissions, set_time,
 };
 use super::counts::Asked;
-use super::opening::{Caller, OpenHandle, Opening, create_or_open, kept_by_kernel, may_be_draft, with_pages};
+use super::opening::{
+    Caller, OpenHandle, Opening, create_or_open, kept_by_kernel, may_be_draft, note_closed, note_opened, with_pages,
+};
 use super::writing::Writing;
-use super::{Face, REQUEST_BYTES_MAX, SYNC_ATTRIBUTE, configure, errno};
+use super::{FuseFilesystem, REQUEST_BYTES_MAX, SYNC_ATTRIBUTE, configure, errno};
 use crate::errno::Errno;
-use crate::fs::file::OpenFile;
-use crate::fs::{Fs, LockRequest, Written, asked_by};
+use crate::fs::{Fs, LockRequest, asked_by};
 
 /// The volume has no size of its own; programs want to see one: 1 PiB, 2^32 inodes. Older ones have 32 bits for each figure, and the call fails
 /// if one of them does not fit.
@@ -36,18 +37,7 @@ const VOLUME_BLOCKS: u64 = 1 << 30;
 const VOLUME_INODES: u64 = u32::MAX as u64;
 const STATFS_BLOCK_BYTES: u32 = 1 << 20;
 
-impl Face {
-    fn file(&self, ino: INodeNo) -> Result<Arc<OpenFile>, Errno> {
-        self.fs.table.file(InodeId(ino.0)).ok_or(Errno::EBADF)
-    }
-
-    /// The inode behind the kernel's number of what may be a directory.
-    pub(super) fn ino(&self, number: INodeNo) -> InodeId {
-        self.places.inode(number.0)
-    }
-}
-
-impl Filesystem for Face {
+impl Filesystem for FuseFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
         *self.missing.lock() = configure(config);
         Ok(())
@@ -59,7 +49,7 @@ impl Filesystem for Face {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.counts.add(Asked::Lookup);
+        let _span = self.begin(Asked::Lookup, req, parent);
         if matches!(name.as_bytes(), b"." | b"..") {
             return self.find_by_handle(req, parent, name.as_bytes() == b"..", reply);
         }
@@ -75,10 +65,10 @@ impl Filesystem for Face {
         self.answer_to(req, work, move |found| shown.give(found, false, reply));
     }
 
-    fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
-        self.counts.add(Asked::Forget);
+    fn forget(&self, req: &Request, ino: INodeNo, nlookup: u64) {
+        let _span = self.begin(Asked::Forget, req, ino);
         if ino.0 != InodeId::ROOT.0 {
-            let ino = self.places.forget(ino.0, nlookup);
+            let ino = self.aliases.forget(ino.0, nlookup);
             if let Some(home) = self.fs.table.forget(ino, nlookup) {
                 self.caches.forget(home, ino);
             }
@@ -130,7 +120,7 @@ impl Filesystem for Face {
         drops_privileges: bool,
         reply: ReplyAttr,
     ) {
-        self.counts.add(Asked::SetAttr);
+        let _span = self.begin(Asked::SetAttr, req, ino);
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
         // Set-id bits go when an owner changes, and when someone unprivileged changes the content. Newer kernels say so.
         let owner = node.kind != FileKind::Directory && (uid.is_some() || gid.is_some());
@@ -151,13 +141,13 @@ impl Filesystem for Face {
         };
         self.answer_to(req, work, move |attr| match attr {
             // The kernel takes this for the newest, whatever it is told meanwhile.
-            Ok(attr) => reply.attr(&NOT_LENT, &file_attr(&attr)),
+            Ok(attr) => reply.attr(&NO_TTL, &file_attr(&attr)),
             Err(error) => reply.error(errno(error)),
         });
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
-        self.counts.add(Asked::Other);
+        let _span = self.begin(Asked::Other, req, ino);
         let node = self.fs.node(InodeId(ino.0));
         let fs = self.fs.clone();
         self.answer_to(req, async move { fs.read_link(node).await }, move |target| give_data(target, reply));
@@ -229,7 +219,7 @@ impl Filesystem for Face {
         owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.counts.add(Asked::Rename);
+        let _span = self.begin(Asked::Rename, req, parent);
         let mode = if flags.is_empty() {
             RenameMode::Replace
         } else if flags == RenameFlags::RENAME_NOREPLACE {
@@ -243,19 +233,19 @@ impl Filesystem for Face {
         } else {
             return reply.error(errno(Errno::EINVAL));
         };
-        let (fs, places, name, newname) = (self.fs.clone(), self.places.clone(), to_name(name), to_name(newname));
+        let (fs, aliases, name, newname) = (self.fs.clone(), self.aliases.clone(), to_name(name), to_name(newname));
         let work = async move {
-            let from = (fs.table.directory(places.inode(parent.0)), &name);
-            let to = (fs.table.directory(places.inode(newparent.0)), &newname);
+            let from = (fs.table.directory(aliases.inode(parent.0)), &name);
+            let to = (fs.table.directory(aliases.inode(newparent.0)), &newname);
             fs.rename(from, to, mode).await?;
-            places.renamed((parent.0, &name), (newparent.0, &newname), mode == RenameMode::Exchange);
+            aliases.renamed((parent.0, &name), (newparent.0, &newname), mode == RenameMode::Exchange);
             Ok(())
         };
         self.answer_to(req, work, move |renamed| give_empty(renamed, reply));
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        self.counts.add(Asked::Link);
+        let _span = self.begin(Asked::Link, req, ino);
         let (fs, dir, name) = (self.fs.clone(), self.ino(newparent), to_name(newname));
         let shown = self.shown(req, newparent, &name);
         let work = async move {
@@ -270,20 +260,20 @@ impl Filesystem for Face {
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _drops_privileges: bool, reply: ReplyOpen) {
-        self.counts.add(Asked::Open);
+        let _span = self.begin(Asked::Open, req, ino);
         // Opened and closed by the kernel's number, whatever file that stands for.
         let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
         self.fs.note_look(node.ino, req.pid());
         let kept = kept_by_kernel(flags.0, &self.fs);
         let handle = self.next_handle(flags.0).kept(kept);
-        let opening = Opening::begin(&self.fs, node);
+        let opening = Opening::begin(&self.fs, node, handle);
         let removal = self.fs.removal_of(node.ino);
         if removal.is_none() && self.fs.is_gone(node.ino) {
             // The kernel looks its name up again.
             return reply.error(errno(Errno::ESTALE));
         }
         let asks = self.fs.asks_at_open();
-        if self.fs.volume.is_session_open(node.home) && removal.is_none() && !asks {
+        if self.fs.volume.is_session_open(node.home) && removal.is_none() && !asks && opening.is_settled() {
             opening.end();
             return reply.opened(handle, with_pages(kept, &self.fs, node.ino));
         }
@@ -299,6 +289,7 @@ impl Filesystem for Face {
             };
             // What has been seen by now decides.
             let kept = with_pages(kept, &fs, node.ino);
+            opening.settle().await;
             opening.end();
             opened.map(|()| kept)
         };
@@ -320,7 +311,7 @@ impl Filesystem for Face {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.counts.add(Asked::Create);
+        let _span = self.begin(Asked::Create, req, parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let entry = new_entry(NewNode::File, mode, umask, owner);
         let caller = Caller::of(req).dropping(drops_privileges);
@@ -332,13 +323,14 @@ impl Filesystem for Face {
             && let Some(attr) = self.fs.draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
         {
             self.fs.table.remember(&attr);
-            return reply.created(&NOT_LENT, &file_attr(&attr), GENERATION, handle, kept);
+            note_opened(&self.fs, attr.ino, handle);
+            return reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, kept);
         }
         drop(context);
         let work = async move {
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
             let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
-            let opening = Opening::begin(&fs, node);
+            let opening = Opening::begin(&fs, node, handle);
             if is_new && let Some(file) = fs.table.file(attr.ino) {
                 file.is_new.store(true, Ordering::Relaxed);
             }
@@ -347,6 +339,7 @@ impl Filesystem for Face {
                 None if fs.is_gone(attr.ino) => return Err(Errno::ESTALE),
                 None => Ok(()),
             };
+            opening.settle().await;
             opening.end();
             // The kernel looks again and makes a new one.
             settled.map_err(|_| Errno::ESTALE)?;
@@ -354,7 +347,7 @@ impl Filesystem for Face {
             Ok::<_, Errno>(file_attr(&fs.show(&attr)))
         };
         self.answer_to(req, work, move |shown| match shown {
-            Ok(shown) => reply.created(&NOT_LENT, &shown, GENERATION, handle, kept),
+            Ok(shown) => reply.created(&NO_TTL, &shown, GENERATION, handle, kept),
             Err(error) => reply.error(errno(error)),
         });
     }
@@ -370,7 +363,7 @@ impl Filesystem for Face {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        self.counts.add(Asked::Create);
+        let _span = self.begin(Asked::Create, req, parent);
         self.create_nameless(req, parent, new_entry(NewNode::File, mode, umask, owner), flags, reply);
     }
 
@@ -385,7 +378,7 @@ impl Filesystem for Face {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        self.counts.add(Asked::Read);
+        let _span = self.begin(Asked::Read, req, ino);
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
         self.fs.note_look(ino, req.pid());
         self.fs.note_read(node.ino);
@@ -393,11 +386,7 @@ impl Filesystem for Face {
         // Reading ahead starts tasks, and this is the kernel's thread.
         let _context = self.runtime.enter();
         let at_hand = self.fs.read_cached(node, offset, size);
-        if self.fs.table.file(ino).is_some_and(|file| file.kept.is_behind())
-            && let Some(attr) = self.fs.cached_attr(ino)
-        {
-            self.pages.file_grown(&self.fs, &attr);
-        }
+        self.pages.catch_up(&self.fs, ino);
         if let Some(bytes) = at_hand
             && self.caches.is_settled()
         {
@@ -420,22 +409,20 @@ impl Filesystem for Face {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        self.counts.add(Asked::Write);
+        let _span = self.begin(Asked::Write, req, ino);
         let file = match self.file(ino) {
             Ok(file) => file,
             Err(error) => return reply.error(errno(error)),
         };
         self.fs.note_write(file.ino, req.pid());
-        file.kept.note_write();
-        // Requests are never longer than their buffer.
-        let count = data.len() as u32;
+        file.kernel_view.note_write();
         // What comes from a mapping has its place, whatever the handle's flags are.
         let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         let append = flags.0 & libc::O_APPEND != 0 && !mapped;
         let other = self.fs.table.stands_for(file.ino).and_then(|ino| self.fs.table.file(ino));
         let is_direct = OpenHandle::is_direct(fh) && !mapped;
         // Somebody may have read a page since the kernel has dropped those that are written.
-        let outdated = (is_direct && file.kept.is_being_read()).then(|| self.pages.clone());
+        let outdated = (is_direct && file.kernel_view.is_being_read()).then(|| self.pages.clone());
         let writing = Writing {
             fs: self.fs.clone(),
             file,
@@ -450,27 +437,11 @@ impl Filesystem for Face {
             unseen: self.interrupts.watch(req),
             teller: self.teller(fh),
         };
-        let written = match writing.take_now(data) {
-            Ok(Written::Done) if !writing.is_synchronous && outdated.is_none() => return reply.written(count),
-            Ok(written) => written,
-            Err(error) => return reply.error(errno(error)),
-        };
-        let data = if matches!(written, Written::FlushFirst) { data.to_vec() } else { Vec::new() };
-        let work = async move {
-            let written = writing.finish(written, data).await;
-            if let Some(pages) = outdated {
-                pages.forget_from(InodeId(ino.0), offset).await;
-            }
-            written
-        };
-        self.answer(work, move |written| match written {
-            Ok(()) => reply.written(count),
-            Err(error) => reply.error(errno(error)),
-        });
+        self.give_written(writing, data, outdated, reply);
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
-        self.counts.add(Asked::Flush);
+        let _span = self.begin(Asked::Flush, req, ino);
         let (ino, teller) = (InodeId(ino.0), self.teller(fh));
         let file = self.fs.table.file(ino).filter(|file| file.needs_flush());
         let locks = self.fs.holds_locks(self.fs.node(ino).ino, lock_owner.0);
@@ -510,8 +481,9 @@ impl Filesystem for Face {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        self.counts.add(Asked::Release);
+        let _span = self.begin(Asked::Release, req, ino);
         let ino = InodeId(ino.0);
+        note_closed(&self.fs, ino, fh);
         let file = self.fs.table.file(ino).filter(|file| file.is_unsaved());
         let locked = self.fs.node(ino).ino;
         let mut owners = self.fs.lock_owners(locked, fh.0);
@@ -520,10 +492,13 @@ impl Filesystem for Face {
         owners.extend(flock.filter(|owner| !owners.contains(owner)));
         if file.is_none() && owners.is_empty() {
             self.fs.close_handle(ino);
+            // Others may have the file open still.
+            self.pages.catch_up(&self.fs, ino);
             return reply.ok();
         }
         // Nobody waits for the answer, but the kernel lets only so many of these be under way at once, and reads ahead by none beyond them.
-        let (fs, closing) = (self.fs.clone(), (!owners.is_empty()).then(|| self.fs.begin_closing(locked)));
+        let (fs, pages, closing) =
+            (self.fs.clone(), self.pages.clone(), (!owners.is_empty()).then(|| self.fs.begin_closing(locked)));
         self.runtime.spawn(asked_by(req.pid(), async move {
             if let Some(file) = file
                 && let Err(error) = fs.bring_home(&file).await
@@ -535,12 +510,13 @@ impl Filesystem for Face {
             }
             drop(closing);
             fs.close_handle(ino);
+            pages.catch_up(&fs, ino);
         }));
         reply.ok();
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        self.counts.add(Asked::Fsync);
+        let _span = self.begin(Asked::Fsync, req, ino);
         let Some(file) = self.fs.table.file(InodeId(ino.0)).filter(|file| file.needs_flush()) else {
             return reply.ok();
         };
@@ -551,7 +527,7 @@ impl Filesystem for Face {
     }
 
     fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        self.counts.add(Asked::OpenDir);
+        let _span = self.begin(Asked::OpenDir, req, ino);
         let node = self.fs.table.directory(self.ino(ino));
         if self.fs.asks_at_open() {
             return self.open_newest_dir(req, node, reply);
@@ -560,9 +536,9 @@ impl Filesystem for Face {
         reply.opened(FileHandle(self.open_dir(node.ino)), FopenFlags::empty());
     }
 
-    fn readdir(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
-        self.counts.add(Asked::ReadDir);
+        let _span = self.begin(Asked::ReadDir, req, ino);
         let fs = self.fs.clone();
         self.answer_to(req, async move { fs.read_dir(&dir, offset, false).await }, move |listed| match listed {
             Ok(entries) => {
@@ -580,8 +556,8 @@ impl Filesystem for Face {
 
     fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
         let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
-        self.counts.add(Asked::ReadDir);
-        let (fs, places) = (self.fs.clone(), self.places.clone());
+        let _span = self.begin(Asked::ReadDir, req, ino);
+        let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
         let asker = fs.clone();
         self.answer_to(req, async move { asker.read_dir(&dir, offset, true).await }, move |listed| {
             let entries = match listed {
@@ -594,11 +570,11 @@ impl Filesystem for Face {
                 let dot = entry.attr.is_none();
                 let attr = entry.attr.as_deref().cloned().unwrap_or_else(|| entry.placeholder());
                 let counts = !dot && attr.kind == FileKind::Directory;
-                let number = if counts { places.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
+                let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
                 let shown = FileAttr { ino: INodeNo(number), ..file_attr(&attr) };
-                if reply.add(shown.ino, entry.offset, name, &NOT_LENT, &shown, GENERATION) {
+                if reply.add(shown.ino, entry.offset, name, &NO_TTL, &shown, GENERATION) {
                     if counts {
-                        places.forget(number, 1);
+                        aliases.forget(number, 1);
                     }
                     break;
                 }
@@ -625,7 +601,7 @@ impl Filesystem for Face {
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        self.counts.add(Asked::Other);
+        let _span = self.begin(Asked::Other, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         self.answer_to(req, async move { fs.usage(fs.node(ino)).await }, move |usage| {
             let (inodes, bytes) = match usage {
@@ -650,7 +626,7 @@ impl Filesystem for Face {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        self.counts.add(Asked::Xattr);
+        let _span = self.begin(Asked::Xattr, req, ino);
         let condition = match flags {
             libc::XATTR_CREATE => XattrCondition::Create,
             libc::XATTR_REPLACE => XattrCondition::Replace,
@@ -662,7 +638,7 @@ impl Filesystem for Face {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        self.counts.add(Asked::Xattr);
+        let _span = self.begin(Asked::Xattr, req, ino);
         let ino = self.ino(ino);
         if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {
             return self.catch_up(req, size, reply);
@@ -678,15 +654,15 @@ impl Filesystem for Face {
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let _span = self.begin(Asked::Xattr, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
-        self.counts.add(Asked::Xattr);
         let work = async move { fs.xattr_names(fs.settled_node(ino).await?).await };
         self.answer_to(req, work, move |names| give_xattr(names.map(Bytes::from), size, reply));
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _span = self.begin(Asked::Xattr, req, ino);
         let (fs, ino, name) = (self.fs.clone(), self.ino(ino), to_name(name));
-        self.counts.add(Asked::Xattr);
         let work = async move { fs.remove_xattr(fs.settled_node(ino).await?, name).await };
         self.answer_to(req, work, move |removed| give_empty(removed, reply));
     }
@@ -714,8 +690,8 @@ impl Filesystem for Face {
         };
         let range = LockRange { start, end };
         let request = LockRequest { owner: lock_owner.0, handle: fh.0, pid, range, kind };
+        let _span = self.begin(Asked::Lock, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
-        self.counts.add(Asked::Lock);
         let asker = fs.clone();
         let work = async move { asker.test_lock(asker.settled_node(ino).await?, request).await };
         self.answer_to(req, work, move |found| match found {
@@ -748,8 +724,8 @@ impl Filesystem for Face {
         };
         let range = LockRange { start, end };
         let request = LockRequest { owner: lock_owner.0, handle: fh.0, pid, range, kind };
+        let _span = self.begin(Asked::Lock, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
-        self.counts.add(Asked::Lock);
         let done = move |locked| give_empty(locked, reply);
         if kind.is_none() {
             return self.answer_anyway(req, async move { fs.lock(fs.settled_node(ino).await?, request).await }, done);
@@ -773,7 +749,7 @@ impl Filesystem for Face {
             Err(error) => return reply.error(errno(error)),
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
-        self.counts.add(Asked::Other);
+        let _span = self.begin(Asked::Other, req, ino);
         let work = async move { fs.allocate(&file, offset, length, mode, kill).await };
         self.answer_anyway(req, work, move |allocated| give_empty(allocated, reply));
     }
@@ -787,7 +763,7 @@ impl Filesystem for Face {
         };
         let Ok(offset) = u64::try_from(offset) else { return reply.error(errno(Errno::ENXIO)) };
         let fs = self.fs.clone();
-        self.counts.add(Asked::Other);
+        let _span = self.begin(Asked::Other, req, ino);
         let work = async move { fs.seek(fs.settled_node(InodeId(ino.0)).await?, offset, hole).await };
         self.answer_to(req, work, move |found| match found {
             Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
@@ -813,7 +789,7 @@ impl Filesystem for Face {
             Err(error) => return reply.error(errno(error)),
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
-        self.counts.add(Asked::Other);
+        let _span = self.begin(Asked::Other, req, ino_out);
         let work = async move {
             let source = fs.settled_node(InodeId(ino_in.0)).await?;
             fs.copy_range((source, offset_in), (&target, offset_out), len, kill).await

@@ -30,6 +30,13 @@ const NAMES: [&str; 20] = [
     "flush", "release", "fsync", "opendir", "readdir", "xattr", "lock", "other",
 ];
 
+impl Asked {
+    /// As people read it.
+    pub fn name(self) -> &'static str {
+        NAMES[self as usize]
+    }
+}
+
 /// See the module.
 pub type Counts = crate::counts::Counts<{ NAMES.len() }>;
 

@@ -6,16 +6,16 @@
 use fuser::{INodeNo, ReplyEntry, Request};
 use metadata::types::FileKind;
 
-use super::answers::{GENERATION, NOT_LENT};
+use super::answers::{GENERATION, NO_TTL};
 use super::convert::file_attr;
-use super::{Face, errno};
+use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 
-impl Face {
+impl FuseFilesystem {
     /// Tells the kernel of an inode of which somebody has kept the number, or of the directory that holds it.
     pub(super) fn find_by_handle(&self, req: &Request, number: INodeNo, is_parent: bool, reply: ReplyEntry) {
         // It may be another file system's.
-        let known = self.places.kept_inode(number.0);
+        let known = self.aliases.kept_inode(number.0);
         let Some(ino) = known.filter(|ino| self.fs.volume.groups().contains(&ino.birth_group())) else {
             return reply.error(errno(Errno::ESTALE));
         };
@@ -30,15 +30,15 @@ impl Face {
             let is_held = attr.nlink > 0 || fs.table.is_open(attr.ino);
             if is_held { Ok(attr) } else { Err(Errno::ESTALE) }
         };
-        let (fs, places) = (self.fs.clone(), self.places.clone());
+        let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
         self.answer_to(req, work, move |found| match found {
             Ok(attr) => {
                 fs.table.remember(&attr);
                 let mut shown = file_attr(&fs.show(&attr));
                 if attr.kind == FileKind::Directory {
-                    shown.ino = INodeNo(places.find(attr.ino, (!is_parent).then_some(number.0)));
+                    shown.ino = INodeNo(aliases.find(attr.ino, (!is_parent).then_some(number.0)));
                 }
-                reply.entry(&NOT_LENT, &shown, GENERATION);
+                reply.entry(&NO_TTL, &shown, GENERATION);
             }
             Err(error) => reply.error(errno(error)),
         });

@@ -9,15 +9,15 @@ mod calls;
 mod convert;
 mod counts;
 mod device;
+mod directory_aliases;
 mod handles;
 mod interrupts;
-mod lent;
+mod kernel_cache;
 mod nameless;
 mod newest;
 mod notify;
 mod opening;
 mod pages;
-mod places;
 mod unanswered;
 mod writing;
 
@@ -27,27 +27,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fuser::{FileHandle, InitFlags, KernelConfig, MountOption, Session, SessionACL};
+use fuser::{FileHandle, INodeNo, InitFlags, KernelConfig, MountOption, Request, Session, SessionACL};
 use metadata::types::InodeId;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tracing::span::EnteredSpan;
 
 use crate::config::{KernelCache, MountOptions};
 use crate::errno::Errno;
-use crate::fs::file::Teller;
+use crate::fs::file::{OpenFile, Teller};
 use crate::fs::{Directory, Fs};
 
-#[cfg(test)]
 pub use counts::Asked;
 use counts::Counts;
 use device::Device;
+use directory_aliases::DirectoryAliases;
 use interrupts::Interrupts;
-use lent::KernelCaches;
+use kernel_cache::KernelCaches;
 pub use newest::SYNC_ATTRIBUTE;
 pub use notify::notify_of_changes;
 use opening::OpenHandle;
 use pages::Pages;
-use places::Places;
 
 /// Largest read or write in one request; the kernel's own limit unless raised by `fs.fuse.max_pages_limit`.
 pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
@@ -57,10 +57,10 @@ pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
 const BACKGROUND_MAX: u16 = 4096;
 
 /// What the kernel talks to.
-pub struct Face {
+pub struct FuseFilesystem {
     fs: Arc<Fs>,
     runtime: Handle,
-    places: Arc<Places>,
+    aliases: Arc<DirectoryAliases>,
     caches: Arc<KernelCaches>,
     pages: Arc<Pages>,
     counts: Arc<Counts>,
@@ -91,8 +91,8 @@ pub struct Served {
     pub counts: Arc<Counts>,
 }
 
-impl Face {
-    fn new(fs: Arc<Fs>, runtime: Handle, options: &MountOptions) -> Face {
+impl FuseFilesystem {
+    fn new(fs: Arc<Fs>, runtime: Handle, options: &MountOptions) -> FuseFilesystem {
         // What the kernel answers by itself is never new enough for the one.
         let kernel_cache = match options.kernel_cache {
             _ if fs.is_linearizable() => KernelCache::Off,
@@ -100,12 +100,12 @@ impl Face {
             KernelCache::Names if fs.asks_at_open() => KernelCache::Attributes,
             kernel_cache => kernel_cache,
         };
-        Face {
+        FuseFilesystem {
             caches: KernelCaches::new(kernel_cache, fs.volume.cache().clone()),
             fs,
             pages: Pages::new(runtime.clone()),
             runtime,
-            places: Arc::default(),
+            aliases: Arc::default(),
             counts: Arc::new(counts::counts()),
             interrupts: Arc::default(),
             dirs: Arc::default(),
@@ -123,6 +123,21 @@ impl Face {
     /// A name for a new handle: nobody else's, and greater than those of all older ones.
     fn next_handle(&self, flags: i32) -> OpenHandle {
         OpenHandle::new(self.next_handle.fetch_add(OpenHandle::STEP, Ordering::Relaxed), flags)
+    }
+
+    /// The kernel asks for something. What is logged until the answer belongs to this span.
+    fn begin(&self, asked: Asked, request: &Request, ino: INodeNo) -> EnteredSpan {
+        self.counts.add(asked);
+        tracing::debug_span!("fuse", request = request.request_id().0, op = asked.name(), ino = ino.0).entered()
+    }
+
+    fn file(&self, ino: INodeNo) -> Result<Arc<OpenFile>, Errno> {
+        self.fs.table.file(InodeId(ino.0)).ok_or(Errno::EBADF)
+    }
+
+    /// The inode behind the kernel's number of what may be a directory.
+    fn ino(&self, number: INodeNo) -> InodeId {
+        self.aliases.inode(number.0)
     }
 
     /// Who closes or syncs a file.
@@ -204,18 +219,18 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
     config.clone_fd = true;
-    let face = Face::new(fs.clone(), runtime, options);
-    let missing = face.missing.clone();
-    let (caches, pages, counts) = (face.caches.clone(), face.pages.clone(), face.counts.clone());
+    let filesystem = FuseFilesystem::new(fs.clone(), runtime, options);
+    let missing = filesystem.missing.clone();
+    let (caches, pages, counts) = (filesystem.caches.clone(), filesystem.pages.clone(), filesystem.counts.clone());
     let mut session = match target {
         Target::Device(device) => {
             // As it was mounted.
             config.mount_options = vec![MountOption::DefaultPermissions];
-            Session::from_fd(face, device, config.acl, config)?
+            Session::from_fd(filesystem, device, config.acl, config)?
         }
         Target::Helper(mountpoint) => {
             config.mount_options = helper_options(options);
-            Session::new(face, mountpoint, &config)?
+            Session::new(filesystem, mountpoint, &config)?
         }
     };
     let warnings = warnings(*missing.lock(), &fs);

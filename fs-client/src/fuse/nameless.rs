@@ -4,13 +4,13 @@ use std::sync::atomic::Ordering;
 
 use fuser::{INodeNo, ReplyCreate, Request};
 
-use super::answers::{GENERATION, NOT_LENT};
+use super::answers::{GENERATION, NO_TTL};
 use super::convert::file_attr;
-use super::opening::kept_by_kernel;
-use super::{Face, errno};
+use super::opening::{kept_by_kernel, note_opened};
+use super::{FuseFilesystem, errno};
 use crate::fs::NewEntry;
 
-impl Face {
+impl FuseFilesystem {
     /// Creates and opens a file without a name.
     pub(super) fn create_nameless(
         &self,
@@ -33,7 +33,8 @@ impl Face {
                 if let Some(file) = fs.table.file(attr.ino) {
                     file.is_new.store(true, Ordering::Relaxed);
                 }
-                reply.created(&NOT_LENT, &file_attr(&attr), GENERATION, handle, kept);
+                note_opened(&fs, attr.ino, handle);
+                reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, kept);
             }
             Err(error) => reply.error(errno(error)),
         });

@@ -9,7 +9,7 @@ use metadata::types::NodeRef;
 use parking_lot::Mutex;
 
 use super::answers::give_xattr;
-use super::{Face, errno};
+use super::{FuseFilesystem, errno};
 use crate::fs::{Directory, Fs};
 
 /// Whoever asks for this extended attribute, of anything in the mount, is answered when all that the mount has accepted is committed, and when
@@ -40,7 +40,7 @@ impl Drop for OpeningDir {
     }
 }
 
-impl Face {
+impl FuseFilesystem {
     /// opendir(3) on a mount that asks first what is new.
     pub(super) fn open_newest_dir(&self, req: &Request, node: NodeRef, reply: ReplyOpen) {
         self.fs.table.open(node.ino, node.kind, node.home);

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use client_core::cache::Dropped;
 use crossbeam_channel::{Receiver, TrySendError, bounded};
 use fuser::{INodeNo, Notifier};
 use multicast::ids::GroupId;
 
 use super::pages::Pages;
-use crate::cache::Dropped;
 use crate::fs::Fs;
 
 /// So much later than a change the kernel is told.

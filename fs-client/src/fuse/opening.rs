@@ -8,6 +8,7 @@ use metadata::op::SetAttr;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
 use crate::errno::Errno;
+use crate::fs::file::OpenFile;
 use crate::fs::{Created, Fs, FsResult, NewEntry};
 use crate::signals::user_of;
 
@@ -65,14 +66,20 @@ pub(super) struct OpenHandle {
 impl OpenHandle {
     const MAY_WRITE: u64 = 1;
     const IS_DIRECT: u64 = 2;
+    const MAY_MAP: u64 = 4;
 
     /// Between two numbers: the last bits are free.
-    pub(super) const STEP: u64 = 4;
+    pub(super) const STEP: u64 = 8;
 
     /// By its number, opened with these flags.
     pub(super) fn new(number: u64, flags: i32) -> OpenHandle {
-        let may_write = flags & libc::O_ACCMODE != libc::O_RDONLY;
-        OpenHandle { number: number | if may_write { OpenHandle::MAY_WRITE } else { 0 } }
+        let may = match flags & libc::O_ACCMODE {
+            libc::O_RDONLY => 0,
+            libc::O_WRONLY => OpenHandle::MAY_WRITE,
+            // The kernel maps only what may be read.
+            _ => OpenHandle::MAY_WRITE | OpenHandle::MAY_MAP,
+        };
+        OpenHandle { number: number | may }
     }
 
     /// As the kernel is told of it, which treats it so.
@@ -92,16 +99,52 @@ impl OpenHandle {
     }
 }
 
+/// The open file of this handle, if programs can write to memory that they have mapped through it.
+fn mapped(fs: &Fs, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile>> {
+    if handle.0 & OpenHandle::MAY_MAP == 0 { None } else { fs.table.file(ino) }
+}
+
+/// A handle of a file that nobody else has open is about to be given to the kernel.
+pub(super) fn note_opened(fs: &Fs, ino: InodeId, handle: FileHandle) {
+    if let Some(file) = mapped(fs, ino, handle) {
+        file.kernel_view.add_mapper();
+    }
+}
+
+/// The kernel closes a handle that was opened with [`note_opened`] or by an [`Opening`].
+pub(super) fn note_closed(fs: &Fs, ino: InodeId, handle: FileHandle) {
+    if let Some(file) = mapped(fs, ino, handle) {
+        file.kernel_view.remove_mapper();
+    }
+}
+
 /// A handle that the kernel does not know yet. If whoever opens it is interrupted, nobody else would close it.
 pub(super) struct Opening {
     fs: Arc<Fs>,
     ino: Option<InodeId>,
+    mapped: Option<Arc<OpenFile>>,
 }
 
 impl Opening {
-    pub(super) fn begin(fs: &Arc<Fs>, node: NodeRef) -> Opening {
+    pub(super) fn begin(fs: &Arc<Fs>, node: NodeRef, handle: FileHandle) -> Opening {
         fs.table.open(node.ino, FileKind::File, node.home);
-        Opening { fs: fs.clone(), ino: Some(node.ino) }
+        let mapped = mapped(fs, node.ino, handle);
+        if let Some(file) = &mapped {
+            file.kernel_view.add_mapper();
+        }
+        Opening { fs: fs.clone(), ino: Some(node.ino), mapped }
+    }
+
+    /// True if the kernel may be told of it: nothing else writes to the pages that it gives access to.
+    pub(super) fn is_settled(&self) -> bool {
+        self.mapped.as_ref().is_none_or(|file| !file.kernel_view.is_storing())
+    }
+
+    /// Waits until that is so.
+    pub(super) async fn settle(&self) {
+        if let Some(file) = &self.mapped {
+            file.kernel_view.stored().await;
+        }
     }
 
     /// The kernel is told of it, or it is closed already.
@@ -113,6 +156,9 @@ impl Opening {
 impl Drop for Opening {
     fn drop(&mut self) {
         if let Some(ino) = self.ino {
+            if let Some(file) = &self.mapped {
+                file.kernel_view.remove_mapper();
+            }
             self.fs.close_handle(ino);
         }
     }

@@ -9,6 +9,7 @@
 //! * What is written past the page cache is dropped from there before the writer has his answer: somebody may have read a page in between, which
 //!   ends where the file did.
 //! * A file that has grown elsewhere is made longer for the kernel. It takes the new length from a byte that is stored there, the true last one.
+//!   Not while programs have the file open that may write to mapped memory: what they have written there is newer, and only the kernel knows it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -61,7 +62,7 @@ impl Pages {
     /// Others have changed an open file. Never waits: [`Pages::settle`] does.
     pub fn file_changed(self: &Arc<Self>, file: &OpenFile) {
         // What this mount itself is writing is in the pages already.
-        if file.is_dirty() || !file.kept.take_pages() {
+        if file.is_dirty() || !file.kernel_view.take_pages() {
             return;
         }
         let ino = file.ino;
@@ -121,7 +122,7 @@ impl Pages {
     /// Others may have made an open file longer: whoever waits at its end is to see more.
     pub fn file_grown(self: &Arc<Self>, fs: &Arc<Fs>, attr: &Attr) {
         let Some(file) = fs.table.file(attr.ino) else { return };
-        if attr.size == 0 || file.is_dirty() || !file.kept.take_growth(attr.size) {
+        if attr.size == 0 || file.is_dirty() || !file.kernel_view.take_growth(attr.size) {
             return;
         }
         let (pages, fs, last) = (self.clone(), fs.clone(), attr.size - 1);
@@ -134,14 +135,25 @@ impl Pages {
             };
             let _ = tokio::task::spawn_blocking(move || {
                 let Some(notifier) = pages.notifier.get() else { return };
-                if let Err(error) = notifier.store(INodeNo(node.ino.0), last, &byte) {
-                    tracing::debug!(ino = %node.ino, %error, "the kernel was not told that a file has grown");
-                }
-                // What is behind that byte in its page is not known.
-                pages.forget(node.ino, last);
+                file.kernel_view.store(|| {
+                    if let Err(error) = notifier.store(INodeNo(node.ino.0), last, &byte) {
+                        tracing::debug!(ino = %node.ino, %error, "the kernel was not told that a file has grown");
+                    }
+                    // What is behind that byte in its page is not known.
+                    pages.forget(node.ino, last);
+                });
             })
             .await;
         });
+    }
+
+    /// The same, if the kernel could not be told before.
+    pub fn catch_up(self: &Arc<Self>, fs: &Arc<Fs>, ino: InodeId) {
+        if fs.table.file(ino).is_some_and(|file| file.kernel_view.is_behind())
+            && let Some(attr) = fs.cached_attr(ino)
+        {
+            self.file_grown(fs, &attr);
+        }
     }
 
     /// May wait for reads that are under way.

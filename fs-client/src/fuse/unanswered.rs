@@ -18,14 +18,14 @@ impl Shown {
             return None;
         }
         let (cache, table) = (self.fs.volume.cache(), &self.fs.table);
-        if let Some((ino, number)) = self.places.again(self.parent.0, &self.name) {
+        if let Some((ino, number)) = self.aliases.again(self.parent.0, &self.name) {
             table.remember_again(ino);
             let node = table.directory(ino);
             let known = cache.attr_hint(node.home, ino);
             let shown = known.map_or_else(|| file_attr(&Attr::blank(node)), |known| file_attr(&known));
             return Some(FileAttr { ino: INodeNo(number), ..shown });
         }
-        let dir = self.places.inode(self.parent.0);
+        let dir = self.aliases.inode(self.parent.0);
         let known = cache.dirent_hint(table.home(dir), dir, &self.name)?;
         // The kernel has a directory at its place, or nowhere. And the size of a file must not be made up: its pages hang on that.
         let attr = cache.attr_hint(known.home, known.ino).filter(|attr| attr.kind != FileKind::Directory)?;

@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
+use fuser::ReplyWrite;
+
 use super::interrupts::{Unseen, signalled};
+use super::pages::Pages;
+use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 use crate::fs::file::{OpenFile, Teller};
 use crate::fs::{Fs, FsResult, Write, Written};
@@ -30,6 +34,32 @@ pub(super) struct Writing {
     pub(super) unseen: Option<Unseen>,
     /// Through which handle.
     pub(super) teller: Teller,
+}
+
+impl FuseFilesystem {
+    /// Writes and answers. `outdated`: pages that are to be dropped afterwards, from there on.
+    pub(super) fn give_written(&self, writing: Writing, data: &[u8], outdated: Option<Arc<Pages>>, reply: ReplyWrite) {
+        // Requests are never longer than their buffer.
+        let count = data.len() as u32;
+        let written = match writing.take_now(data) {
+            Ok(Written::Done) if !writing.is_synchronous && outdated.is_none() => return reply.written(count),
+            Ok(written) => written,
+            Err(error) => return reply.error(errno(error)),
+        };
+        let data = if matches!(written, Written::FlushFirst) { data.to_vec() } else { Vec::new() };
+        let (ino, offset) = (writing.file.ino, writing.offset);
+        let work = async move {
+            let written = writing.finish(written, data).await;
+            if let Some(pages) = outdated {
+                pages.forget_from(ino, offset).await;
+            }
+            written
+        };
+        self.answer(work, move |written| match written {
+            Ok(()) => reply.written(count),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
 }
 
 impl Writing {

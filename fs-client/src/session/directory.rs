@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use client_core::route::Seen;
 use metadata::operate::{Directory, GroupMembers, NodeAddress};
 use metadata::protocol::{Reply, Request};
 use metadata::read::ReadOp;
@@ -14,7 +15,6 @@ use parking_lot::RwLock;
 
 use super::Engine;
 use super::link::Link;
-use super::route::Seen;
 use super::shared::{Expect, Group, Shared};
 use crate::config::NodeInfo;
 use crate::error::{Error, Result};

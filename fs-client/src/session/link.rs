@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
+use tracing::Instrument as _;
 
 use crate::config::NodeInfo;
 
@@ -237,6 +238,8 @@ impl<H: Handler> Link<H> {
             self.connected(until).await?;
         }
         let request = self.next_request.fetch_add(1, Ordering::Relaxed);
+        let (op, group) = about(&body);
+        let span = tracing::debug_span!("call", peer = self.node.name, request, op, group);
         let frame = encode_to_node(&ToNode { request, body });
         let (reply, answered) = oneshot::channel();
         let sender = {
@@ -254,7 +257,7 @@ impl<H: Handler> Link<H> {
             send(&sender, frame).await.map_err(|error| CallError::NotConnected(error.to_string()))?;
             answered.await.map_err(|_| CallError::Lost("the connection was lost".into()))
         };
-        match tokio::time::timeout_at(until.into(), answer).await {
+        match tokio::time::timeout_at(until.into(), answer).instrument(span).await {
             Ok(result) => result,
             Err(_) => Err(CallError::Lost("no answer in time".into())),
         }
@@ -275,6 +278,19 @@ impl<H: Handler> Link<H> {
 
     fn not_connected(&self) -> CallError {
         CallError::NotConnected(format!("node {}: {}", self.node.name, self.state.lock().last_error))
+    }
+}
+
+/// What a request is and which group it is for, for those who read logs.
+fn about(request: &Request) -> (&'static str, Option<u16>) {
+    match request {
+        Request::OpenSession { group, .. } => ("open session", Some(group.0)),
+        Request::CloseSession { group, .. } => ("close session", Some(group.0)),
+        Request::Subscribe { group, .. } => ("subscribe", Some(group.0)),
+        Request::Update { group, .. } => ("update", Some(group.0)),
+        Request::Read { group, .. } => ("read", Some(group.0)),
+        Request::Operate(_) => ("operate", None),
+        Request::KeepAlive { .. } | Request::Status | Request::Members => ("ask", None),
     }
 }
 

@@ -5,16 +5,10 @@
 //! once. A read goes to the nearest replica of its group, over the connection whose stream keeps the cache right.
 
 pub mod link;
-pub mod pending;
-pub mod progress;
 pub mod reach;
-pub mod route;
-pub mod window;
 
-pub(crate) mod across;
 mod asked;
 mod directory;
-pub(crate) mod fill;
 mod keeping;
 mod probing;
 mod reads;
@@ -27,6 +21,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client_core::cache::Cache;
+use client_core::pending::{Sent, Update};
+use client_core::progress::Progress;
+use client_core::route::Seen;
+use client_core::window::{SequenceWindow, Turn};
 #[cfg(test)]
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
@@ -39,7 +38,6 @@ use net::Endpoint;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cache::Cache;
 use crate::config::{ClientConfig, Consistency, OnCut, Past};
 use crate::counts::Counts;
 use crate::errno::Errno;
@@ -48,12 +46,8 @@ use crate::volume::{BoxFuture, OrphanBox, Volume};
 use crate::waiting;
 use directory::Links;
 use link::{CallError, Link};
-use pending::{Sent, Update};
-use progress::Progress;
 use reach::{Purpose, Reach};
-use route::Seen;
 use shared::{Expect, Group, Shared, Stream};
-use window::{SequenceWindow, Turn};
 
 /// Pause between attempts: the first few are short, as a primary that is handed over takes some dozens of milliseconds; then they
 /// double up to the second. While a group elects a primary many ask, but nobody shall be late for it.

@@ -5,7 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use datastore::Growing;
+use client_core::across::Across;
+use client_core::cache::Cache;
+use client_core::fill::{self, Validity};
+use client_core::growing::Growing;
+use client_core::progress::{Progress, StreamId};
+use client_core::route::{Route, Seen};
+use client_core::window::SequenceWindow;
 use metadata::op::FsOp;
 use metadata::protocol::{Event, Reply, Request};
 use metadata::read::ReadOp;
@@ -14,15 +20,9 @@ use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use super::across::Across;
 use super::asked;
-use super::fill::{self, Kept};
 use super::keeping::now_ms;
 use super::link::{Generation, Handler, Link};
-use super::progress::{Progress, StreamId};
-use super::route::{Route, Seen};
-use super::window::SequenceWindow;
-use crate::cache::Cache;
 use crate::config::Limits;
 use crate::counts::Counts;
 use crate::volume::OrphanBox;
@@ -246,7 +246,7 @@ impl Handler for Shared {
                 self.learn_served(group, node);
                 self.progress.see_causes(&position.dependencies);
                 let stream = self.source(group, node, generation).filter(|_| *is_noted);
-                let kept = stream.map_or(Kept::Unnoted { asked: clock.effects(group) }, Kept::Noted);
+                let kept = stream.map_or(Validity::Unnoted { asked: clock.effects(group) }, Validity::Noted);
                 if destinations.len() > 1 {
                     let mut across = self.across.lock();
                     let (others, done) = (others(&destinations, group), (&*op, outcome));

@@ -8,8 +8,8 @@ use super::window::{self, Cursor, Tally, next_window};
 use super::{About, Seen};
 use crate::error::Error;
 use crate::rows::{
-    self, BlobRow, COOKIE_RESERVED_MAX, Counters, Departing, DirentRow, ExtentRow, Grave, InodeRow, ListingRow,
-    LockRow, Reserved, Source,
+    self, BlobRow, COOKIE_RESERVED_MAX, Counters, DeferredDelete, Departing, DirentRow, ExtentRow, InodeRow,
+    ListingRow, LockRow, Reserved, Source,
 };
 use crate::store::{Row, Store, stored_digest};
 use crate::types::{Attr, BlobId, FileKind, InodeId};
@@ -31,7 +31,7 @@ struct Common {
 struct Sums {
     inodes: u64,
     bytes: u64,
-    graves: u64,
+    deferred: u64,
     locked: BTreeSet<(SessionId, InodeId, bool)>,
 }
 
@@ -83,11 +83,11 @@ pub(super) fn check<S: Store + ?Sized>(
             see(wrong(format!("session {session} has inode numbers that were never given out")))?;
         }
     }
-    let Sums { inodes, bytes, graves, .. } = sums;
+    let Sums { inodes, bytes, deferred, .. } = sums;
     if (common.counters.inodes, common.counters.bytes) != (inodes, bytes) {
         see(wrong(format!("{:?}, but {inodes} inodes and {bytes} bytes", common.counters)))?;
     }
-    let count = graves + common.closing.len() as u64;
+    let count = deferred + common.closing.len() as u64;
     if common.unfinished != count {
         see(wrong(format!("{} unfinished, but {count}", common.unfinished)))?;
     }
@@ -124,7 +124,7 @@ fn check_window(
             see(unreadable(key, error)?)?;
         }
     }
-    window.bury();
+    window.defer_delete();
     let mut wrong = Vec::new();
     window.check(sums, &mut |about, what| wrong.push(Seen::Wrong { about, what }));
     wrong.into_iter().try_for_each(&mut *see)?;
@@ -195,7 +195,7 @@ struct Window<'c> {
     xattrs: BTreeMap<InodeId, (u32, u32)>,
     orphans: BTreeMap<InodeId, Vec<SessionId>>,
     locks: BTreeMap<(InodeId, bool), Vec<LockRow>>,
-    graves: BTreeMap<InodeId, Grave>,
+    deferred: BTreeMap<InodeId, DeferredDelete>,
     departing: BTreeMap<InodeId, Departing>,
     arriving: BTreeSet<InodeId>,
     stale_copies: BTreeMap<InodeId, u64>,
@@ -215,7 +215,7 @@ impl<'c> Window<'c> {
             xattrs: BTreeMap::new(),
             orphans: BTreeMap::new(),
             locks: BTreeMap::new(),
-            graves: BTreeMap::new(),
+            deferred: BTreeMap::new(),
             departing: BTreeMap::new(),
             arriving: BTreeSet::new(),
             stale_copies: BTreeMap::new(),
@@ -240,7 +240,7 @@ impl<'c> Window<'c> {
             keys::ORPHAN => drop(self.orphans.insert(ino, rows::decode(key, value)?)),
             keys::LOCKS => drop(self.locks.insert((ino, key.last() == Some(&1)), rows::decode(key, value)?)),
             keys::FORWARD => drop(self.forwards.insert(ino, rows::decode(key, value)?)),
-            keys::GRAVE => drop(self.graves.insert(ino, rows::decode(key, value)?)),
+            keys::DEFERRED_DELETE => drop(self.deferred.insert(ino, rows::decode(key, value)?)),
             keys::DEPARTING => drop(self.departing.insert(ino, rows::decode(key, value)?)),
             keys::ARRIVING => drop(self.arriving.insert(ino)),
             keys::STALE_COPY => *self.stale_copies.entry(ino).or_default() += 1,
@@ -250,18 +250,18 @@ impl<'c> Window<'c> {
     }
 
     /// Takes away what goes in steps and nobody sees: rows of inodes that are not here.
-    fn bury(&mut self) {
+    fn defer_delete(&mut self) {
         let unseen: BTreeSet<InodeId> = self
-            .graves
+            .deferred
             .iter()
-            .filter(|(_, grave)| matches!(grave, Grave::Entries))
+            .filter(|(_, deferred)| matches!(deferred, DeferredDelete::Entries))
             .map(|(ino, _)| *ino)
             .chain(self.arriving.iter().copied())
             .collect();
         self.dirents.retain(|(dir, _), _| !unseen.contains(dir));
         self.listings.retain(|(dir, _), _| !unseen.contains(dir));
-        for (ino, grave) in &self.graves {
-            if let Grave::Inode(_) = grave {
+        for (ino, deferred) in &self.deferred {
+            if let DeferredDelete::Inode(_) = deferred {
                 self.xattrs.remove(ino);
             }
         }
@@ -282,13 +282,13 @@ impl<'c> Window<'c> {
     }
 
     fn check_steps(&self, note: &mut impl FnMut(About, String)) {
-        for (ino, grave) in &self.graves {
+        for (ino, deferred) in &self.deferred {
             let is_here = self.inodes.contains_key(ino);
-            if is_here != matches!(grave, Grave::Content { .. } | Grave::StaleCopies) {
-                note(About::Inode(*ino), format!("inode {ino} has the wrong grave {grave:?}"));
+            if is_here != matches!(deferred, DeferredDelete::Content { .. } | DeferredDelete::StaleCopies) {
+                note(About::Inode(*ino), format!("inode {ino} has the wrong deferred delete {deferred:?}"));
             }
             let extents = || self.extents.get(ino).map_or(0, Vec::len) as u64;
-            if let Grave::Inode(row) = grave
+            if let DeferredDelete::Inode(row) = deferred
                 && row.extents != extents()
             {
                 note(About::Inode(*ino), format!("the grave of {ino} miscounts its extents"));
@@ -303,7 +303,7 @@ impl<'c> Window<'c> {
             }
         }
         let noted = self.stale_copies.keys();
-        for ino in noted.filter(|ino| !self.departing.contains_key(ino) && !self.graves.contains_key(ino)) {
+        for ino in noted.filter(|ino| !self.departing.contains_key(ino) && !self.deferred.contains_key(ino)) {
             note(About::Inode(*ino), format!("stale copies of {ino}, which does not depart"));
         }
     }
@@ -380,7 +380,7 @@ impl<'c> Window<'c> {
                     }
                 }
             }
-            let is_cut = matches!(self.graves.get(&ino), Some(Grave::Content { from }) if *end > *from);
+            let is_cut = matches!(self.deferred.get(&ino), Some(DeferredDelete::Content { from }) if *end > *from);
             if matches!(extent.source, Source::Blob(_) | Source::Inline(_)) && *end > row.attr.size && !is_cut {
                 note(format!("inode {ino} has bytes behind its end"));
             }
@@ -423,7 +423,7 @@ impl<'c> Window<'c> {
 
     /// Rows of inodes that are not here.
     fn check_strays(&self, note: &mut impl FnMut(About, String)) {
-        let is_buried = |ino: &&InodeId| matches!(self.graves.get(ino), Some(Grave::Inode(_)));
+        let is_buried = |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_)));
         let of_files = self.extents.keys().filter(|ino| !is_buried(ino));
         let of_any = self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys());
         let locks = self.locks.keys().map(|(ino, _)| ino);
@@ -466,14 +466,14 @@ impl<'c> Window<'c> {
     }
 
     fn add_to(&self, sums: &mut Sums) {
-        let buried = self.graves.values().map(|grave| match grave {
-            Grave::Inode(row) => row.attr.allocated,
-            Grave::Content { .. } | Grave::Entries | Grave::StaleCopies => 0,
+        let buried = self.deferred.values().map(|deferred| match deferred {
+            DeferredDelete::Inode(row) => row.attr.allocated,
+            DeferredDelete::Content { .. } | DeferredDelete::Entries | DeferredDelete::StaleCopies => 0,
         });
         let allocated = self.inodes.values().map(|row| row.attr.allocated).chain(buried);
         sums.bytes = allocated.fold(sums.bytes, u64::wrapping_add);
         sums.inodes += self.inodes.len() as u64;
-        sums.graves += self.graves.len() as u64;
+        sums.deferred += self.deferred.len() as u64;
     }
 }
 

@@ -17,7 +17,7 @@ pub(super) const OF_INODES: [u8; 13] = [
     keys::ORPHAN,
     keys::LOCKS,
     keys::FORWARD,
-    keys::GRAVE,
+    keys::DEFERRED_DELETE,
     keys::DEPARTING,
     keys::STALE_COPY,
     keys::ARRIVING,

@@ -1,12 +1,12 @@
 //! What each family of operations does, one file each. Those that may have several destinations come in two halves: a
 //! check in each group before the verdict, and each group's own part after it.
 
+mod bundle;
 mod collect;
 mod content;
 mod create;
+mod deferred;
 mod entry;
-mod freight;
-mod grave;
 mod link;
 mod lock;
 mod numbers;

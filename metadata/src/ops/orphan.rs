@@ -7,7 +7,7 @@ use crate::error::Error;
 use crate::footprint::{key_home, key_inode, key_locks};
 use crate::namespace::Namespace;
 use crate::outcome::Done;
-use crate::rows::{Grave, InodeRow, LockRow};
+use crate::rows::{DeferredDelete, InodeRow, LockRow};
 use crate::store::StoreMut;
 use crate::types::{FileKind, InodeId};
 use crate::verdict::Step;
@@ -66,8 +66,8 @@ impl<S: StoreMut> Namespace<S> {
             self.remove(&departing)?;
         }
         let rows = row.extents.saturating_add(u64::from(row.attr.xattrs));
-        if was_departing || rows > at_once as u64 || self.grave(ino)?.is_some() {
-            return self.bury(ino, &Grave::Inode(Box::new(row)));
+        if was_departing || rows > at_once as u64 || self.deferred(ino)?.is_some() {
+            return self.defer_delete(ino, &DeferredDelete::Inode(Box::new(row)));
         }
         if row.attr.xattrs > 0 {
             for (key, _) in self.rows_of(keys::XATTR, ino)? {

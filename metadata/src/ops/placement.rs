@@ -45,8 +45,8 @@ impl<S: StoreMut> Namespace<S> {
         if !part.refusals.is_empty() {
             return Ok(());
         }
-        match self.freight(node.ino, to)? {
-            Some(freight) => part.facts.freight.push(freight),
+        match self.bundle(node.ino, to)? {
+            Some(bundle) => part.facts.bundle.push(bundle),
             // It has other names or locks, or is too big to move at once.
             None => {
                 note(&mut part.refusals, Err::<(), _>(Stop::stale(Fact::Attr(Box::new(row.attr)))))?;
@@ -63,12 +63,12 @@ impl<S: StoreMut> Namespace<S> {
         to: GroupId,
         joint: &Joint,
     ) -> Result<Outcome, Error> {
-        let Some(freight) = joint.facts.freight(node.ino) else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
-        if !is_copied_alike(freight, joint.facts.ahead) {
+        let Some(bundle) = joint.facts.bundle(node.ino) else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
+        if !is_copied_alike(bundle, joint.facts.ahead) {
             // Of two transfers, or of one that was given up in one of the groups.
             return Ok(Err(OpError::Errno(Errno::Busy)));
         }
-        let mut attr = freight.row.attr.clone();
+        let mut attr = bundle.row.attr.clone();
         attr.home = to;
         if attr.kind != FileKind::Directory {
             attr.placement = to;
@@ -80,7 +80,7 @@ impl<S: StoreMut> Namespace<S> {
             self.depart(node.ino, to, joint.time)?;
         }
         if to == self.group {
-            self.arrive(freight, attr.clone(), joint.time)?;
+            self.arrive(bundle, attr.clone(), joint.time)?;
         }
         Ok(Ok(Done::node(attr)))
     }

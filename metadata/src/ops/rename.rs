@@ -91,7 +91,7 @@ fn is_directory(node: NodeRef) -> bool {
 /// move at once; else it stays.
 fn new_home(node: NodeRef, parent: NodeRef, facts: &Facts) -> GroupId {
     let wanted = facts.parent(parent.ino).is_some_and(|facts| facts.placement == parent.home);
-    let can = facts.freight(node.ino).is_some();
+    let can = facts.bundle(node.ino).is_some();
     if wanted && can { parent.home } else { node.home }
 }
 
@@ -202,7 +202,7 @@ impl<S: StoreMut> Namespace<S> {
         if to == self.group || is_directory(node) || !part.refusals.is_empty() {
             return Ok(());
         }
-        part.facts.freight.extend(self.freight(node.ino, to)?);
+        part.facts.bundle.extend(self.bundle(node.ino, to)?);
         Ok(())
     }
 
@@ -304,8 +304,8 @@ impl<S: StoreMut> Namespace<S> {
             if node.home == self.group {
                 self.depart(node.ino, attr.home, joint.time)?;
             }
-            if let Some(freight) = joint.facts.freight(node.ino).filter(|_| attr.home == self.group) {
-                self.arrive(freight, attr.clone(), joint.time)?;
+            if let Some(bundle) = joint.facts.bundle(node.ino).filter(|_| attr.home == self.group) {
+                self.arrive(bundle, attr.clone(), joint.time)?;
             }
             return Ok(());
         }

@@ -4,7 +4,7 @@ use super::content::FileEdit;
 use crate::namespace::{Namespace, touch_changed, touch_modified};
 use crate::op::{SetAttr, SetTime};
 use crate::outcome::{Done, Errno};
-use crate::rows::{Grave, InodeRow};
+use crate::rows::{DeferredDelete, InodeRow};
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::verdict::{Rank, Step, Stop};
@@ -69,9 +69,9 @@ impl<S: StoreMut> Namespace<S> {
         let taken = edit.clear_some(size, u64::MAX, limit)?;
         let mut row = edit.finish()?;
         if taken == limit {
-            self.bury(ino, &Grave::Content { from: size })?;
+            self.defer_delete(ino, &DeferredDelete::Content { from: size })?;
         } else {
-            self.unbury(ino)?;
+            self.end_deferred(ino)?;
         }
         row.attr.size = size;
         row.attr.data_version += u64::from(size != before);

@@ -20,10 +20,10 @@ use crate::keys;
 use crate::namespace::Namespace;
 use crate::op::FsOp;
 use crate::outcome::{Done, Errno};
-use crate::rows::{self, Arriving, Copied, Departing, DirentRow, Grave, ListingRow};
+use crate::rows::{self, Arriving, Copied, DeferredDelete, Departing, DirentRow, ListingRow};
 use crate::store::StoreMut;
 use crate::types::{FileKind, InodeId, NodeRef};
-use crate::verdict::{Chunk, Contribution, Freight, Joint, Rank, Step, Stop, note};
+use crate::verdict::{Chunk, Contribution, InodeBundle, Joint, Rank, Step, Stop, note};
 
 /// Most bytes of names in one step.
 pub(super) const STEP_BYTES_MAX: usize = 256 << 10;
@@ -69,7 +69,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         let departing: Option<Departing> = self.read(&keys::of_inode(keys::DEPARTING, stage.dir.ino))?;
         let matches = match departing {
-            None => stage.after == 0 && self.grave(stage.dir.ino)?.is_none(),
+            None => stage.after == 0 && self.deferred(stage.dir.ino)?.is_none(),
             Some(found) => found.copied == stage.copied() && found.to == stage.to,
         };
         if !matches {
@@ -83,7 +83,7 @@ impl<S: StoreMut> Namespace<S> {
         match arriving {
             None if stage.after != 0 => Err(Stop::errno(Rank::Limit, Errno::Busy)),
             // Its entries from an earlier stay are not all gone.
-            None if self.grave(stage.dir.ino)?.is_some() => Err(Stop::again()),
+            None if self.deferred(stage.dir.ino)?.is_some() => Err(Stop::again()),
             None => Ok(()),
             Some(found) if found.copied == stage.copied() => Ok(()),
             Some(_) => Err(Stop::errno(Rank::Limit, Errno::Busy)),
@@ -154,7 +154,7 @@ impl<S: StoreMut> Namespace<S> {
         let key = keys::of_inode(keys::DEPARTING, ino);
         if self.store.get(&key)?.is_some() {
             self.remove(&key)?;
-            self.bury(ino, &Grave::StaleCopies)?;
+            self.defer_delete(ino, &DeferredDelete::StaleCopies)?;
         }
         Ok(())
     }
@@ -163,22 +163,22 @@ impl<S: StoreMut> Namespace<S> {
         let key = keys::of_inode(keys::ARRIVING, ino);
         if self.store.get(&key)?.is_some() {
             self.remove(&key)?;
-            self.bury(ino, &Grave::Entries)?;
+            self.defer_delete(ino, &DeferredDelete::Entries)?;
         }
         Ok(())
     }
 
     /// What a directory has to take with it beyond what was copied ahead. `None` if that is too much.
-    pub(super) fn load_entries(&self, freight: &mut Freight, to: GroupId) -> Result<Option<()>, Error> {
-        let ino = freight.row.attr.ino;
+    pub(super) fn load_entries(&self, bundle: &mut InodeBundle, to: GroupId) -> Result<Option<()>, Error> {
+        let ino = bundle.row.attr.ino;
         let departing: Option<Departing> = self.read(&keys::of_inode(keys::DEPARTING, ino))?;
         let departing = departing.filter(|departing| departing.to == to);
-        freight.copied = departing.map(|departing| departing.copied);
-        let chunk = self.chunk(ino, freight.copied.map_or(0, |copied| copied.upto))?;
+        bundle.copied = departing.map(|departing| departing.copied);
+        let chunk = self.chunk(ino, bundle.copied.map_or(0, |copied| copied.upto))?;
         if !chunk.end {
             return Ok(None);
         }
-        freight.entries = chunk.entries;
+        bundle.entries = chunk.entries;
         if departing.is_none_or(|departing| departing.stale == 0) {
             return Ok(Some(()));
         }
@@ -188,7 +188,7 @@ impl<S: StoreMut> Namespace<S> {
             let key = keys::listing(ino, cookie);
             let now: Option<ListingRow> = self.read(&key)?;
             bytes += now.as_ref().map_or(0, |row| row.name.len());
-            freight.corrected.push((cookie, now.map(|row| (row.name, row.node))));
+            bundle.corrected.push((cookie, now.map(|row| (row.name, row.node))));
         }
         Ok((bytes <= STEP_BYTES_MAX).then_some(()))
     }
@@ -196,16 +196,16 @@ impl<S: StoreMut> Namespace<S> {
     /// What was copied here ahead of a directory, if it is still of use.
     pub(super) fn arrived_ahead(&self, ino: InodeId) -> Step<Option<Copied>> {
         let arriving: Option<Arriving> = self.read(&keys::of_inode(keys::ARRIVING, ino))?;
-        if arriving.is_none() && self.grave(ino)?.is_some() {
+        if arriving.is_none() && self.deferred(ino)?.is_some() {
             return Err(Stop::again());
         }
         Ok(arriving.map(|arriving| arriving.copied))
     }
 
     /// Makes what was copied ahead what it should be, and adds the rest.
-    pub(super) fn unload_entries(&mut self, freight: &Freight) -> Result<(), Error> {
-        let ino = freight.row.attr.ino;
-        for (cookie, now) in &freight.corrected {
+    pub(super) fn unload_entries(&mut self, bundle: &InodeBundle) -> Result<(), Error> {
+        let ino = bundle.row.attr.ino;
+        for (cookie, now) in &bundle.corrected {
             let key = keys::listing(ino, *cookie);
             if let Some(copy) = self.read::<ListingRow>(&key)? {
                 let entry = keys::dirent(ino, &copy.name);
@@ -219,7 +219,7 @@ impl<S: StoreMut> Namespace<S> {
                 self.put_entry(ino, name, DirentRow { node: *node, cookie: *cookie })?;
             }
         }
-        for (name, entry) in &freight.entries {
+        for (name, entry) in &bundle.entries {
             self.put_entry(ino, name, *entry)?;
         }
         self.remove(&keys::of_inode(keys::ARRIVING, ino))
@@ -230,8 +230,8 @@ impl<S: StoreMut> Namespace<S> {
         let key = keys::of_inode(keys::DEPARTING, ino);
         let was_transferred = self.store.get(&key)?.is_some();
         self.remove(&key)?;
-        if was_transferred || count > self.step_rows as u64 || self.grave(ino)?.is_some() {
-            return self.bury(ino, &Grave::Entries);
+        if was_transferred || count > self.step_rows as u64 || self.deferred(ino)?.is_some() {
+            return self.defer_delete(ino, &DeferredDelete::Entries);
         }
         for kind in [keys::DIRENT, keys::LISTING] {
             for (key, _) in self.rows_of(kind, ino)? {
@@ -243,6 +243,6 @@ impl<S: StoreMut> Namespace<S> {
 }
 
 /// True if a directory's transfer got as far in its old home as in its new one.
-pub(super) fn is_copied_alike(freight: &Freight, ahead: Option<Copied>) -> bool {
-    freight.row.attr.kind != FileKind::Directory || freight.copied == ahead
+pub(super) fn is_copied_alike(bundle: &InodeBundle, ahead: Option<Copied>) -> bool {
+    bundle.row.attr.kind != FileKind::Directory || bundle.copied == ahead
 }

@@ -69,7 +69,7 @@ impl<S: StoreMut> Namespace<S> {
         let mut row = edit.finish()?;
         if row.inline_bytes > self.volume.inline_bytes_max {
             // Bytes that were cut off count until they are gone.
-            if self.grave(row.attr.ino)?.is_some() {
+            if self.deferred(row.attr.ino)?.is_some() {
                 return Err(Stop::again());
             }
             return Err(Stop::stale(Fact::Attr(Box::new(row.attr))));

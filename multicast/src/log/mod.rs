@@ -65,7 +65,7 @@ pub(crate) struct Replicator {
     genesis: Arc<Membership>,
     /// The members by which this replica is none any more, as others say.
     expelled: Option<Membership>,
-    /// Later members than this log has, as others say, this replica among them: whom to ask. They never count.
+    /// Later members than this log has, as others say: whom to ask. They never count.
     heard_of: Option<Membership>,
     auto_replace: bool,
     founding_level: Level,

@@ -224,11 +224,11 @@ impl Driver {
                 Output::ReadLog { from, bytes_max } => self.read_log(from, bytes_max)?,
                 Output::SendSnapshot { to, incarnation } => self.send_copy(now, to, incarnation),
                 Output::Serve(read) => self.parts.view.serve(read),
-                Output::Primary(primary) => self.parts.view.advance(|front, _| front.primary = primary),
+                Output::Primary(primary) => self.parts.view.advance(|header, _| header.primary = primary),
                 Output::Progress => {
                     let core = &mut self.parts.core;
-                    self.parts.view.advance(|front, interest| {
-                        core.tell_progress(front, interest);
+                    self.parts.view.advance(|header, subscriptions| {
+                        core.tell_progress(header, subscriptions);
                         while let Some(said) = core.poll_tell() {
                             tell(said);
                         }
@@ -271,19 +271,20 @@ impl Driver {
     /// Applies a batch of what is committed; true if there was anything. Nobody reads while the clients are told and the
     /// state is written. They are told first: it is in the log, whatever becomes of this state, and they wait for it.
     fn apply(&mut self) -> Result<bool> {
-        let DriverParts { core, state, view, clock, .. } = &mut self.parts;
+        let DriverParts { group, core, state, view, clock, .. } = &mut self.parts;
         let Some(mut step) = core.execute(clock.now(), state, &mut Plain).map_err(damaged)? else { return Ok(false) };
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
-        view.advance(|front, interest| {
-            let changed = core.publish(step, front, interest);
+        tracing::debug!(%group, index = %applied, "applied");
+        view.advance(|header, subscriptions| {
+            let changed = core.publish(step, header, subscriptions);
             view.note_changed(&changed);
             while let Some(said) = core.poll_tell() {
                 tell(said);
             }
             let written = state.write(writes, &order_rows, applied);
             // It is not the state that it was said to be.
-            front.is_quarantined |= written.is_err();
+            header.is_quarantined |= written.is_err();
             written
         })?;
         self.look_at_members();
@@ -327,9 +328,9 @@ impl Driver {
             }
             return Ok(Err(refused));
         }
-        view.replace(|front| {
+        view.replace(|header| {
             state.replace_by(&staged)?;
-            let installed = core.install_snapshot(now, order, front);
+            let installed = core.install_snapshot(now, order, header);
             // The disk has it already: the next start begins with it.
             installed.map_err(|refused| state.damaged(format!("a copy took its place, but {refused}")))
         })?;
@@ -359,7 +360,7 @@ impl Driver {
             view.close();
         } else {
             tracing::info!(%group, "this replica is a member of its group now");
-            view.advance(|front, _| front.is_quarantined = false);
+            view.advance(|header, _| header.is_quarantined = false);
         }
     }
 

@@ -40,14 +40,14 @@ pub enum Input {
     Submit {
         /// What.
         command: Arc<Command>,
-        /// Whom to answer.
+        /// SessionLabels to answer.
         ticket: Ticket,
     },
     /// A client's session begins or ends.
     Session {
         /// Which, and how.
         change: SessionChange,
-        /// Whom to answer.
+        /// SessionLabels to answer.
         ticket: Ticket,
     },
     /// A read that must see everything that was executed before now.
@@ -88,7 +88,7 @@ pub enum Input {
     Change {
         /// How.
         change: MemberChange,
-        /// Whom to answer.
+        /// SessionLabels to answer.
         ticket: Ticket,
     },
     /// An operator makes this replica its group's only voter.
@@ -97,21 +97,21 @@ pub enum Input {
         named: (ReplicaId, Incarnation),
         /// Who may follow it.
         keep: Vec<ReplicaId>,
-        /// Whom to answer.
+        /// SessionLabels to answer.
         ticket: Ticket,
     },
     /// An operator wants this replica's state to be replaced by a copy of its group's.
     Rebuild {
         /// The replica that is meant.
         named: (ReplicaId, Incarnation),
-        /// Whom to answer.
+        /// SessionLabels to answer.
         ticket: Ticket,
     },
     /// An operator raises the group's level; all its members know it.
     RaiseLevel {
         /// To this one.
         level: Level,
-        /// Whom to answer.
+        /// SessionLabels to answer.
         ticket: Ticket,
     },
     /// Another replica of this node has learned who belongs to a group.

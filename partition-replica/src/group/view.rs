@@ -11,10 +11,10 @@ use multicast::Time;
 use multicast::command::Key;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use replica::{Front, Interest, Parked, Tell, Verdict};
+use replica::{Parked, StateHeader, Subscriptions, Tell, Verdict};
 use tokio::sync::Notify;
 
-use super::long::{Job, Limited, LongReads, ROWS_AT_ONCE};
+use super::snapshot_reads::{Job, Limited, ROWS_AT_ONCE, SnapshotReads};
 use crate::clock::Clock;
 use crate::config::Limits;
 use crate::error::Error;
@@ -33,40 +33,40 @@ pub struct View {
     group: GroupId,
     state: GroupState,
     clock: Clock,
-    front: RwLock<Front>,
+    header: RwLock<StateHeader>,
     /// Locked only while `front` is.
-    interest: Mutex<Interest<Arc<Client>>>,
+    subscriptions: Mutex<Subscriptions<Arc<Client>>>,
     parked: Mutex<Parked<Ticket>>,
     parked_count: AtomicUsize,
     rows_at_once: usize,
-    pub(super) long: LongReads,
+    pub(super) snapshot_reads: SnapshotReads,
     /// Wakes whoever serves parked reads.
     pub progress: Notify,
 }
 
 impl View {
     /// Of a replica that has applied what `front` says.
-    pub fn new(group: GroupId, state: GroupState, front: Front, limits: &Limits, clock: Clock) -> View {
+    pub fn new(group: GroupId, state: GroupState, header: StateHeader, limits: &Limits, clock: Clock) -> View {
         View {
             group,
             state,
             clock,
-            front: RwLock::new(front),
-            interest: Mutex::new(Interest::new(group, limits.interest_keys_max)),
+            header: RwLock::new(header),
+            subscriptions: Mutex::new(Subscriptions::new(group, limits.interest_keys_max)),
             parked: Mutex::new(Parked::new(limits.parked_reads_max)),
             parked_count: AtomicUsize::new(0),
             rows_at_once: ROWS_AT_ONCE,
-            long: LongReads::new(limits.parked_reads_max),
+            snapshot_reads: SnapshotReads::new(limits.parked_reads_max),
             progress: Notify::new(),
         }
     }
 
     /// Takes a step to a later state: nobody reads meanwhile. What clients must see in the order of steps is sent in it.
     /// Reads that waited for it are served by others.
-    pub fn advance<R>(&self, step: impl FnOnce(&mut Front, &mut Interest<Arc<Client>>) -> R) -> R {
-        let mut front = self.front.write();
-        let result = step(&mut front, &mut self.interest.lock());
-        drop(front);
+    pub fn advance<R>(&self, step: impl FnOnce(&mut StateHeader, &mut Subscriptions<Arc<Client>>) -> R) -> R {
+        let mut header = self.header.write();
+        let result = step(&mut header, &mut self.subscriptions.lock());
+        drop(header);
         if self.parked_count.load(Ordering::Acquire) > 0 {
             self.progress.notify_one();
         }
@@ -75,94 +75,94 @@ impl View {
 
     /// Nobody may read the state any more.
     pub fn close(&self) {
-        self.advance(|front, interest| {
-            (front.is_quarantined, front.primary) = (true, None);
-            interest.end(front.applied, &mut |client, event| client.push(&ToClient::Event(event)));
+        self.advance(|header, subscriptions| {
+            (header.is_quarantined, header.primary) = (true, None);
+            subscriptions.end(header.applied, &mut |client, event| client.push(&ToClient::Event(event)));
         });
     }
 
     /// Another state takes this one's place. Clients that follow it have missed what changed: they are cut off, and come back.
-    pub fn replace<R>(&self, step: impl FnOnce(&mut Front) -> R) -> R {
-        self.advance(|front, interest| {
-            interest.end(front.applied, &mut |client, _| client.end("a copy has taken the place of the state"));
-            self.long.note_all();
-            step(front)
+    pub fn replace<R>(&self, step: impl FnOnce(&mut StateHeader) -> R) -> R {
+        self.advance(|header, subscriptions| {
+            subscriptions.end(header.applied, &mut |client, _| client.end("a copy has taken the place of the state"));
+            self.snapshot_reads.note_all();
+            step(header)
         })
     }
 
     /// True if nobody may read the state.
     pub fn is_closed(&self) -> bool {
-        self.front.read().is_quarantined
+        self.header.read().is_quarantined
     }
 
     /// The next state differs in these keys: long reads are told. Called in a step.
     pub fn note_changed(&self, keys: &[Key]) {
-        self.long.note(keys);
+        self.snapshot_reads.note(keys);
     }
 
     /// What goes with the state.
-    pub fn front(&self) -> Front {
-        self.front.read().clone()
+    pub fn front(&self) -> StateHeader {
+        self.header.read().clone()
     }
 
     /// Who is primary, as far as known.
     pub fn primary(&self) -> Option<ReplicaId> {
-        self.front.read().primary
+        self.header.read().primary
     }
 
     /// Starts a session's stream on a connection. The answer tells the index from which on it is complete. Orphans that the
     /// session holds, and of which an earlier stream may not have told, are told soon.
     pub fn subscribe(&self, session: SessionId, ticket: Ticket) {
-        let front = self.front.read();
-        if let Some(refusal) = front.refusal(self.group) {
+        let header = self.header.read();
+        if let Some(refusal) = header.refusal(self.group) {
             return ticket.reply(refusal);
         }
         let client = ticket.client().clone();
         let busy = |why: &str| Reply::Unavailable { group: self.group, why: why.into() };
-        if !self.long.push(|| Job::Orphans { session, client: client.clone() }) {
+        if !self.snapshot_reads.push(|| Job::Orphans { session, client: client.clone() }) {
             return ticket.reply(busy("too much waits for this replica's readers"));
         }
         self.progress.notify_one();
-        if !self.interest.lock().subscribe(session, client) {
+        if !self.subscriptions.lock().subscribe(session, client) {
             return ticket.reply(busy("the connection has too many streams"));
         }
-        ticket.reply(Reply::Session(front.position()));
+        ticket.reply(Reply::Session(header.position()));
     }
 
     /// Ends the streams of a connection.
     pub fn unsubscribe(&self, client: &Client) {
-        let _front = self.front.read();
-        self.interest.lock().unsubscribe(client.number());
+        let _front = self.header.read();
+        self.subscriptions.lock().unsubscribe(client.number());
     }
 
     /// Answers a read, or parks it until the replica has come so far.
     pub fn serve(&self, mut read: PendingRead) {
-        let front = self.front.read();
-        if front.applied < read.index {
+        let header = self.header.read();
+        if header.applied < read.index {
             read.deadline = read.deadline.min(self.clock.now() + LAG_PATIENCE_NS);
         }
-        if let Some(read) = self.answer(read, &front) {
-            self.park(read, &front);
+        if let Some(read) = self.answer(read, &header) {
+            self.park(read, &header);
             // Its deadline may be the first.
             self.progress.notify_one();
         }
     }
 
     /// Answers a read if it is short, or gives it back if it must wait.
-    fn answer(&self, read: PendingRead, front: &Front) -> Option<PendingRead> {
-        if let Some(refusal) = front.refusal(self.group) {
+    fn answer(&self, read: PendingRead, header: &StateHeader) -> Option<PendingRead> {
+        if let Some(refusal) = header.refusal(self.group) {
             read.ticket.reply(refusal);
             return None;
         }
         let keys = read.op.keys();
-        if front.holds_back(&read, &keys) {
+        if header.holds_back(&read, &keys) {
             return Some(read);
         }
         let rows = Limited::new(&self.state, self.rows_at_once);
         match metadata::answer::read(&rows, self.group, &read.op) {
             Ok(result) => {
-                let verdict = read.conclude(self.group, (front, front), |_| false, keys, result);
-                self.settle(read, front, verdict)
+                let verdict = read.conclude(self.group, (header, header), |_| false, keys, result);
+                self.settle(read, header, verdict)
             }
             Err(_) if rows.is_exhausted() => {
                 self.postpone(read);
@@ -176,18 +176,18 @@ impl View {
     }
 
     /// Answers a read, while `front` is locked, or gives it back if it must wait.
-    pub(super) fn settle(&self, read: PendingRead, front: &Front, verdict: Verdict) -> Option<PendingRead> {
+    pub(super) fn settle(&self, read: PendingRead, header: &StateHeader, verdict: Verdict) -> Option<PendingRead> {
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
-        let body = front.refusal(self.group).unwrap_or(body);
+        let body = header.refusal(self.group).unwrap_or(body);
         let (session, keys) = (read.session, noted.unwrap_or_default());
         let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
         read.ticket.reply_behind(body, |client| {
-            let mut interest = self.interest.lock();
+            let mut subscriptions = self.subscriptions.lock();
             // If there is nothing to note the client is told all the same how far the state is: so it knows that the answer is older,
             // and does not cache it.
-            interest.note(session, client, &keys, front.applied, tell);
+            subscriptions.note(session, client, &keys, header.applied, tell);
             // Whoever makes the session forget what was noted just now must say so behind the answer.
-            interest
+            subscriptions
         });
         None
     }
@@ -195,7 +195,7 @@ impl View {
     /// Leaves a long read to threads of its own.
     fn postpone(&self, read: PendingRead) {
         let mut read = Some(read);
-        if self.long.push(|| Job::Read(read.take().expect("a job is made once"))) {
+        if self.snapshot_reads.push(|| Job::Read(read.take().expect("a job is made once"))) {
             self.progress.notify_one();
         }
         if let Some(read) = read {
@@ -227,19 +227,19 @@ impl View {
         self.state.end();
     }
 
-    pub(super) fn lock_front(&self) -> RwLockReadGuard<'_, Front> {
-        self.front.read()
+    pub(super) fn lock_front(&self) -> RwLockReadGuard<'_, StateHeader> {
+        self.header.read()
     }
 
     /// The state as it is now, and what goes with it.
-    pub fn snapshot(&self) -> crate::Result<(Front, StateSnapshot<'_>)> {
-        let front = self.front.read();
-        Ok((front.clone(), self.state.snapshot()?))
+    pub fn snapshot(&self) -> crate::Result<(StateHeader, StateSnapshot<'_>)> {
+        let header = self.header.read();
+        Ok((header.clone(), self.state.snapshot()?))
     }
 
     /// Blobs that nothing refers to, as [`garbage_after`] lists them; nothing if the state cannot be read.
     pub fn garbage(&self, doubtful: bool, after: u64, limit: usize) -> Option<(Vec<BlobId>, Option<u64>)> {
-        let _front = self.front.read();
+        let _front = self.header.read();
         let listed = garbage_after(&self.state, doubtful, after, limit);
         self.state.noted(listed.map_err(|error| Error::of_store(&error))).ok()
     }
@@ -251,7 +251,7 @@ impl View {
         if self.parked_count.load(Ordering::Acquire) == 0 {
             return None;
         }
-        let applied = self.front.read().applied;
+        let applied = self.header.read().applied;
         let ready = {
             let mut parked = self.parked.lock();
             let ready = parked.take_ready(self.clock.now(), applied, &mut tell);
@@ -259,9 +259,9 @@ impl View {
             ready
         };
         for read in ready {
-            let front = self.front.read();
-            if let Some(read) = self.answer(read, &front) {
-                self.park(read, &front);
+            let header = self.header.read();
+            if let Some(read) = self.answer(read, &header) {
+                self.park(read, &header);
             }
         }
         self.start_readers();
@@ -274,15 +274,15 @@ impl View {
 
     /// (subscribers, keys noted, reads parked), for people.
     pub fn figures(&self) -> (usize, usize, usize) {
-        let _front = self.front.read();
-        let interest = self.interest.lock();
-        (interest.subscribers(), interest.keys(), self.parked_count.load(Ordering::Relaxed))
+        let _front = self.header.read();
+        let subscriptions = self.subscriptions.lock();
+        (subscriptions.subscribers(), subscriptions.keys(), self.parked_count.load(Ordering::Relaxed))
     }
 
     /// Called while `front` is locked, so that no progress is missed.
-    pub(super) fn park(&self, read: PendingRead, front: &Front) {
+    pub(super) fn park(&self, read: PendingRead, header: &StateHeader) {
         let mut parked = self.parked.lock();
-        let refused = parked.park(read, front);
+        let refused = parked.park(read, header);
         self.parked_count.store(parked.len(), Ordering::Release);
         drop(parked);
         refused.into_iter().for_each(tell);
@@ -331,8 +331,8 @@ pub(super) mod tests {
         let start = Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
         genesis(&mut overlay, GROUP, &start).unwrap();
         state.write(overlay.into_writes(), &[], LogIndex(0)).unwrap();
-        let front = Front { applied: LogIndex(3), ..Front::default() };
-        Fixture { view: Arc::new(View::new(GROUP, state, front, limits, Clock::start())), _db: db, _folder: folder }
+        let header = StateHeader { applied: LogIndex(3), ..StateHeader::default() };
+        Fixture { view: Arc::new(View::new(GROUP, state, header, limits, Clock::start())), _db: db, _folder: folder }
     }
 
     fn read(client: &Arc<Client>, request: u64, index: u64, deadline: Time) -> PendingRead {
@@ -346,13 +346,13 @@ pub(super) mod tests {
     }
 
     fn advance(view: &View, index: u64, locked: &[(Key, u64)], changed: &[Key]) {
-        view.advance(|front, interest| {
+        view.advance(|header, subscriptions| {
             view.state.write(WriteSet::new(), &[], LogIndex(index)).unwrap();
-            front.applied = LogIndex(index);
-            front.locked = Arc::new(locked.iter().map(|&(key, at)| (key, LogIndex(at))).collect());
+            header.applied = LogIndex(index);
+            header.locked = Arc::new(locked.iter().map(|&(key, at)| (key, LogIndex(at))).collect());
             view.note_changed(changed);
             let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
-            interest.publish(front, changed, &[], Vec::new(), tell);
+            subscriptions.publish(header, changed, &[], Vec::new(), tell);
         });
     }
 
@@ -459,12 +459,12 @@ pub(super) mod tests {
         let long = view.begin_long(read(client, 1, 3, later())).unwrap();
         if is_lost {
             let many: Vec<Key> = (0..200_000).map(Key).collect();
-            view.long.note(&many);
+            view.snapshot_reads.note(&many);
         }
         // A client that has asked nothing for a while is told only of what it has read.
-        view.advance(|front, interest| {
-            interest
-                .tell_progress(front, &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event)));
+        view.advance(|header, subscriptions| {
+            subscriptions
+                .tell_progress(header, &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event)));
         });
         advance(view, view.front().applied.0 + 1, &[], changed);
         let result = metadata::answer::read(&view.state, GROUP, &ReadOp::GetAttr { ino: InodeId::ROOT });
@@ -596,7 +596,7 @@ pub(super) mod tests {
             }
         };
         assert!(attached(1));
-        view.advance(|front, _| front.dependencies.advance_effects(GROUP, LogIndex(5), SessionId(1)));
+        view.advance(|header, _| header.dependencies.advance_effects(GROUP, LogIndex(5), SessionId(1)));
         assert!(!attached(2), "what the state depends on has been executed elsewhere");
     }
 

@@ -77,12 +77,12 @@ impl Way<'_> {
 fn inspect(asked: &ToNode, shared: &Shared, way: &Way<'_>) -> Result<(), Failed> {
     let ToNode::Inspect { group, facts } = *asked;
     let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("no replica of that group here"))?;
-    let (front, snapshot) = replica.view.snapshot().map_err(of_store)?;
-    if front.is_quarantined {
+    let (header, snapshot) = replica.view.snapshot().map_err(of_store)?;
+    if header.is_quarantined {
         return Err(Failed::new("this replica is quarantined, or not yet a member of its group"));
     }
     let digest = metadata::store::stored_digest(&snapshot).map_err(Failed::new)?;
-    let (index, settled, dependencies) = (front.applied, front.settled, front.dependencies);
+    let (index, settled, dependencies) = (header.applied, header.settled, header.dependencies);
     way.say(&ToAsker::Begin(Standing { index, settled, dependencies, digest, rows: replica.state.rows_estimate() }))?;
     let mut batch = Batch::default();
     let mut over = None;

@@ -129,8 +129,8 @@ impl Client {
             return;
         }
         let levels = replicas.all().into_iter().map(|group| (group.id, group.view.front()));
-        let readable = levels.filter(|(_, front)| !front.is_quarantined);
-        self.push(&ToClient::Levels(readable.map(|(group, front)| (group, front.level)).collect()));
+        let readable = levels.filter(|(_, header)| !header.is_quarantined);
+        self.push(&ToClient::Levels(readable.map(|(group, header)| (group, header.level)).collect()));
     }
 
     /// Queues a message. A client that does not read is cut off: what it misses it could never make up.
@@ -323,11 +323,13 @@ pub struct Ticket {
 impl Ticket {
     /// Answers.
     pub fn reply(self, body: Reply) {
+        tracing::debug!(client = self.client.name(), request = self.request, "answered");
         self.client.push(&ToClient::Reply { request: self.request, body });
     }
 
     /// Answers behind what `first` tells the client, and holds what that gives until then.
     pub fn reply_behind<T>(self, body: Reply, first: impl FnOnce(&Arc<Client>) -> T) {
+        tracing::debug!(client = self.client.name(), request = self.request, "answered");
         self.client.push_behind(&ToClient::Reply { request: self.request, body }, || first(&self.client));
     }
 

@@ -16,8 +16,8 @@ use crate::node::Shared;
 pub fn directory(shared: &Shared) -> Directory {
     let known = shared.router.members();
     let group = |group: GroupId| {
-        let front = shared.replicas.get(group).map(|replica| replica.view.front());
-        let applied = front.filter(|front| !front.is_quarantined).map(|front| front.applied);
+        let header = shared.replicas.get(group).map(|replica| replica.view.front());
+        let applied = header.filter(|header| !header.is_quarantined).map(|header| header.applied);
         Some(GroupMembers { group, members: known.of(group)?, applied })
     };
     let nodes = shared.nodes.all().into_iter().map(|node| NodeAddress {

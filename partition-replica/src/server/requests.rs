@@ -66,6 +66,7 @@ pub async fn serve(shared: &Arc<Shared>, client: &Arc<Client>, mut receiver: Fra
                 drain(client, limits).await;
             }
             let (kind, updated) = kind(&message.body);
+            tracing::debug!(client = client.name(), request = message.request, group = %updated, ?kind, "asked");
             let bytes = frame.len().max(reply_bytes(&message.body));
             let mut ticket = client.admit_now(message.request, bytes, kind, max);
             if ticket.is_none() {
@@ -137,7 +138,7 @@ fn crowded(group: GroupId, why: &str) -> Reply {
 fn handle(shared: &Arc<Shared>, request: Request, ticket: Ticket, burst: &mut Burst) {
     match request {
         Request::OpenSession { group, session, label } => {
-            let label = shared.whom.opens(session, ticket.client().name(), &label);
+            let label = shared.labels.opens(session, ticket.client().name(), &label);
             tracing::info!(%group, %session, label, client = ticket.client().name(), "session opens");
             shared.leases.lock().note(session, shared.clock.now());
             to_thread(shared, group, ticket, burst, |ticket| Input::Session {
@@ -146,14 +147,14 @@ fn handle(shared: &Arc<Shared>, request: Request, ticket: Ticket, burst: &mut Bu
             });
         }
         Request::CloseSession { group, session } => {
-            shared.whom.ends(session);
+            shared.labels.ends(session);
             to_thread(shared, group, ticket, burst, |ticket| Input::Session {
                 change: SessionChange::Close(session),
                 ticket,
             });
         }
         Request::KeepAlive { session } => {
-            shared.whom.lives(session, ticket.client().name());
+            shared.labels.lives(session, ticket.client().name());
             shared.leases.lock().note(session, shared.clock.now());
             ticket.client().tell_levels(&shared.replicas);
             ticket.reply(Reply::Alive);

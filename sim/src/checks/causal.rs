@@ -69,7 +69,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
     let mut asked: HashMap<(usize, u64), Past> = HashMap::new();
     let mut acknowledged: BTreeMap<GroupId, Vec<(u64, usize)>> = BTreeMap::new();
     let mut listed_at: HashMap<(usize, u64), Span> = HashMap::new();
-    let mut foretold: HashMap<usize, Vec<Foretold>> = HashMap::new();
+    let mut announced: HashMap<usize, Vec<Foretold>> = HashMap::new();
     // A later stream may begin with less than what an earlier one has told.
     let mut told_most: HashMap<(usize, GroupId), u64> = HashMap::new();
     for seen in &ledger.seen {
@@ -85,7 +85,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let directories = outcome.as_ref().map_or(&[][..], Done::directories).iter();
                 let elsewhere = directories.filter(|attr| attr.home != *group);
                 let told = elsewhere.map(|attr| Foretold { attr: attr.clone(), number });
-                foretold.entry(*client).or_default().extend(told);
+                announced.entry(*client).or_default().extend(told);
                 acknowledged.entry(*group).or_default().push((*at, number));
                 let closed = causes.close(number);
                 pasts.entry(*client).or_default().merge(&closed);
@@ -106,11 +106,11 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let spans = ledger.when_true(*group, op, result, index.0);
                 let misses = |span: &Span| causes.misses(*group, op, span.until, |number| past.has(number));
                 let shown = spans.iter().find(|span| misses(span).is_none()).map(|span| span.from);
-                let own = foretold.get(client).map_or(&[][..], Vec::as_slice);
+                let own = announced.get(client).map_or(&[][..], Vec::as_slice);
                 let position = told_most.entry((*client, *group)).or_default();
                 *position = told.0.max(*position);
                 let position = *position;
-                let pending = || causes.foretold(ledger, (*group, op, position), result, own, &past);
+                let pending = || causes.announced(ledger, (*group, op, position), result, own, &past);
                 let Some(shown) = shown.or_else(pending) else {
                     let why = match spans.last().and_then(misses) {
                         Some((_, missed)) => format!("{} at {:?}", history.ids[missed], history.index(missed, *group)),
@@ -236,15 +236,15 @@ impl<'a> Causes<'a> {
 
     /// The state of the group behind what the client's own update, of whose execution there its stream has not told up to
     /// `position`, has foretold of a directory, if that is what it read, and nothing else of its past came later.
-    fn foretold(
+    fn announced(
         &self,
         ledger: &Ledger,
         (group, op, position): (GroupId, &ReadOp, u64),
         result: &ReadResult,
-        foretold: &[Foretold],
+        announced: &[Foretold],
         past: &Past,
     ) -> Option<u64> {
-        foretold.iter().find_map(|Foretold { attr, number }| {
+        announced.iter().find_map(|Foretold { attr, number }| {
             // Without another update between the two, the group's own state must have been so.
             let executed = self.history.index(*number, group).unwrap_or(u64::MAX);
             let contributed = ledger.contributed.get(&(group, self.history.ids[*number]))?.0;

@@ -15,7 +15,7 @@ use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, LogIndex};
 use multicast::{Applied, Change};
 
-use crate::desk::Listed;
+use crate::task_queue::Listed;
 
 /// One applied entry, as a replica tells it.
 #[derive(Debug)]

@@ -77,10 +77,10 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
         parent: Some(InodeId::ROOT),
         ..Attr::blank(ROOT)
     };
-    let foretold = Attr { mtime: TimeNs(9), ..root(2) };
+    let announced = Attr { mtime: TimeNs(9), ..root(2) };
     let mut ledger = Ledger::default();
     let own = create(ROOT, "own", THERE);
-    let outcome = made(node(5, FileKind::Directory, THERE), vec![foretold.clone()]);
+    let outcome = made(node(5, FileKind::Directory, THERE), vec![announced.clone()]);
     let question = ReadOp::GetAttr { ino: InodeId::ROOT };
     for (session, name, index) in [(2, "early", 16), (3, "late", 18)] {
         let stranger = made(node(session, FileKind::Directory, HERE), Vec::new());
@@ -108,7 +108,7 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
         client,
         group: HERE,
         op: question,
-        result: Ok(ReadAnswer::Attr(Box::new(foretold))),
+        result: Ok(ReadAnswer::Attr(Box::new(announced))),
         index: LogIndex(told),
         how: How::Kept { told: LogIndex(told) },
     });

@@ -9,7 +9,7 @@ use metadata::types::Attr;
 use multicast::ids::{GroupId, LogIndex};
 
 use super::ledger::{Ledger, all_names, place};
-use crate::desk::Listed;
+use crate::task_queue::Listed;
 
 /// From one state of a group to another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

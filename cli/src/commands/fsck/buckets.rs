@@ -9,13 +9,13 @@ use metadata::types::BlobId;
 
 use super::look::Look;
 use super::report::Stored;
-use crate::commands::client::{self, Wishes};
+use crate::commands::client::{self, ClientOptions};
 use crate::config::Cluster;
 use crate::exit::Result;
 
 /// Lists every region's bucket. Those that cannot be listed come back as text.
-pub async fn list(cluster: &Cluster, wishes: &Wishes, look: &mut Look<'_>) -> Result<Vec<String>> {
-    let store = client::store_unchecked(cluster, wishes, None)?;
+pub async fn list(cluster: &Cluster, client_options: &ClientOptions, look: &mut Look<'_>) -> Result<Vec<String>> {
+    let store = client::store_unchecked(cluster, client_options, None)?;
     let mut missing = Vec::new();
     for region in &cluster.regions {
         if let Err(why) = list_one(&store, (region.number, &region.name), cluster.timeouts.stray, look).await {

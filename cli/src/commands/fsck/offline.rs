@@ -11,7 +11,7 @@ use partition_replica::inspect::{StoppedNode, StoppedReplica};
 use super::buckets;
 use super::look::Look;
 use super::report::{Problem, Report};
-use crate::commands::client::Wishes;
+use crate::commands::client::ClientOptions;
 use crate::commands::{node, service};
 use crate::config::Cluster;
 use crate::exit::{Exit, Failure, Result};
@@ -90,9 +90,9 @@ fn look(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
     }
     bar.finish_and_clear();
     let mut look = look.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let wishes = Wishes { emulated: false, ..Wishes::tool(cluster, None, TIMEOUT)? };
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, TIMEOUT)? };
     let runtime = service::runtime()?;
-    report.missing.extend(runtime.block_on(buckets::list(cluster, &wishes, &mut look))?);
+    report.missing.extend(runtime.block_on(buckets::list(cluster, &client_options, &mut look))?);
     for group in cluster.groups.iter().filter(|group| !newest.contains_key(&group.id)) {
         report.missing.push(format!("group {}: none of its replicas is here", group.name));
     }

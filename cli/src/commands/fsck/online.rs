@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use super::look::Look;
 use super::report::{Looked, Problem, Report};
 use super::{FsckArgs, buckets};
-use crate::commands::client::{self, Wishes};
+use crate::commands::client::{self, ClientOptions};
 use crate::commands::collect::{self, Deleter};
 use crate::commands::{place, service};
 use crate::config::{Cluster, Node};
@@ -39,12 +39,12 @@ const DELETE_BATCH: usize = 256;
 /// Looks at a running cluster.
 pub fn run(cluster: &Cluster, region: Option<&str>, args: &FsckArgs) -> Result<Report> {
     // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
-    let wishes = Wishes { emulated: false, ..Wishes::tool(cluster, region, args.timeout.0)? };
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, region, args.timeout.0)? };
     let runtime = service::runtime()?;
     let mut report = Report { online: true, ..Report::default() };
     let handle = runtime.handle().clone();
-    runtime.block_on(place::with_client(cluster, &wishes, async |client| {
-        let check = Check { cluster, wishes: &wishes, args, client };
+    runtime.block_on(place::with_client(cluster, &client_options, async |client| {
+        let check = Check { cluster, client_options: &client_options, args, client };
         check.run(&mut report).await?;
         check.repair(&mut report, handle).await?;
         Ok(Exit::Done)
@@ -54,7 +54,7 @@ pub fn run(cluster: &Cluster, region: Option<&str>, args: &FsckArgs) -> Result<R
 
 pub(super) struct Check<'a> {
     pub(super) cluster: &'a Cluster,
-    wishes: &'a Wishes,
+    client_options: &'a ClientOptions,
     pub(super) args: &'a FsckArgs,
     pub(super) client: &'a Client,
 }
@@ -182,7 +182,7 @@ impl Check<'_> {
 
     /// One look at everything; true if it is of one moment.
     async fn look(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) -> Result<(bool, Looked)> {
-        let (endpoint, _) = client::endpoint(self.cluster, self.wishes)?;
+        let (endpoint, _) = client::endpoint(self.cluster, self.client_options)?;
         let jobs = self.jobs(statuses, report);
         let bar = ProgressBar::new(0).with_style(
             ProgressStyle::with_template("{spinner} {pos}/~{len} rows {bar:30} {elapsed}")
@@ -206,7 +206,7 @@ impl Check<'_> {
         }
         bar.finish_and_clear();
         let mut look = look.into_inner().unwrap_or_else(PoisonError::into_inner);
-        report.missing.extend(buckets::list(self.cluster, self.wishes, &mut look).await?);
+        report.missing.extend(buckets::list(self.cluster, self.client_options, &mut look).await?);
         endpoint.close().await;
         let is_certain = look.is_of_one_moment();
         // The runtime has nothing else to do meanwhile.
@@ -288,7 +288,7 @@ impl Check<'_> {
             report.repairs.push(format!("--repair --yes would delete {} blobs that nothing refers to", orphans.len()));
             return Ok(());
         }
-        let deleter = Deleter::tool(self.cluster, self.wishes.clone(), runtime);
+        let deleter = Deleter::tool(self.cluster, self.client_options.clone(), runtime);
         let mut deleted = 0;
         for batch in orphans.chunks(DELETE_BATCH) {
             match deleter.delete_strays(batch).await {

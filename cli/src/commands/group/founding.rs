@@ -7,9 +7,9 @@ use partition_replica::status::GroupStatus;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::desk::{Desk, Wanted};
+use super::operator::{Operator, Wanted};
 use super::{How, conclude};
-use crate::commands::client::{Wishes, client_failure};
+use crate::commands::client::{ClientOptions, client_failure};
 use crate::commands::stored::{self, Place};
 use crate::commands::topology;
 use crate::config::topology::{GroupEntry, Topology};
@@ -44,11 +44,11 @@ pub struct DeleteArgs {
 }
 
 /// The group begins on the first node alone, and takes the others in. Given again after an interruption, it goes on.
-pub async fn create(desk: &Desk<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
+pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
     net::pki::check_name(&args.group).or_exit(Exit::Usage)?;
-    let nodes = args.on.iter().map(|name| desk.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
+    let nodes = args.on.iter().map(|name| operator.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
     let founder = nodes[0];
-    let Some(status) = desk.node_status(founder.id).await else {
+    let Some(status) = operator.node_status(founder.id).await else {
         let problem = format!("node {} does not answer, and the group is to begin there", founder.name);
         return Err(Failure::new(Exit::Unavailable, problem));
     };
@@ -80,23 +80,28 @@ pub async fn create(desk: &Desk<'_>, file: &Cluster, args: &CreateArgs) -> Resul
             Ok(())
         }
     };
-    let cluster = file.clone().joined(&topology::change(desk.client, file, add).await?);
-    let (group, desk) = (cluster.group(&args.group)?, &Desk { cluster: &cluster, ..*desk });
-    let members = desk.members(group).await?;
+    let cluster = file.clone().joined(&topology::change(operator.client, file, add).await?);
+    let (group, operator) = (cluster.group(&args.group)?, &Operator { cluster: &cluster, ..*operator });
+    let members = operator.members(group).await?;
     for node in nodes.into_iter().filter(|node| members.member(node.id).is_none_or(|member| !member.is_voter())) {
-        desk.add(group, node, Wanted::Voter).await?;
+        operator.add(group, node, Wanted::Voter).await?;
         if !args.how.no_wait {
-            desk.await_member(group, node, Wanted::Voter).await?;
+            operator.await_member(group, node, Wanted::Voter).await?;
         }
     }
     let said =
         format!("group {} works on {}; `globalfs place set` puts directories there", group.name, args.on.join(", "));
-    conclude(desk, group, &args.how, &said).await
+    conclude(operator, group, &args.how, &said).await
 }
 
 /// Nothing is placed there from the beginning on, so that nothing can come while it is looked at.
-pub async fn delete(desk: &Desk<'_>, file: &Cluster, wishes: &Wishes, args: &DeleteArgs) -> Result<Exit> {
-    let group = desk.cluster.group(&args.group)?;
+pub async fn delete(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    client_options: &ClientOptions,
+    args: &DeleteArgs,
+) -> Result<Exit> {
+    let group = operator.cluster.group(&args.group)?;
     if group.id == multicast::ids::GroupId::GLOBAL {
         return Err(Failure::new(Exit::Usage, "the group global holds the root, and what is common to the cluster"));
     }
@@ -106,21 +111,23 @@ pub async fn delete(desk: &Desk<'_>, file: &Cluster, wishes: &Wishes, args: &Del
             mine.for_each(|known| (known.closing, known.removed) = (closing, removed));
             Ok(())
         };
-        topology::change(desk.client, file, mark).await
+        topology::change(operator.client, file, mark).await
     };
     mark(true, false).await?;
-    if let Err(failure) = is_empty(desk, wishes, group).await {
+    if let Err(failure) = is_empty(operator, client_options, group).await {
         mark(false, false).await?;
         return Err(failure);
     }
     mark(false, true).await?;
     let until = Instant::now() + PATIENCE;
     let is_there = |replica: &GroupStatus| replica.group == group.id.0;
-    while Instant::now() < until && desk.statuses().await.iter().any(|(_, status)| status.groups.iter().any(is_there)) {
+    while Instant::now() < until
+        && operator.statuses().await.iter().any(|(_, status)| status.groups.iter().any(is_there))
+    {
         tokio::time::sleep(PAUSE).await;
     }
-    let statuses = desk.statuses().await;
-    let silent = desk.cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
+    let statuses = operator.statuses().await;
+    let silent = operator.cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
     for node in silent.filter(|_| !args.json) {
         tell!("{} does not answer: what it has of the group is deleted when it is back", node.name);
     }
@@ -132,8 +139,8 @@ pub async fn delete(desk: &Desk<'_>, file: &Cluster, wishes: &Wishes, args: &Del
 }
 
 /// Fails if anything needs the group.
-async fn is_empty(desk: &Desk<'_>, wishes: &Wishes, group: &Group) -> Result {
-    let placed = desk.client.placements(PLACED_DEPTH).await.map_err(client_failure)?;
+async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group: &Group) -> Result {
+    let placed = operator.client.placements(PLACED_DEPTH).await.map_err(client_failure)?;
     if let Some(placed) = placed.iter().find(|placed| placed.placement == group.id) {
         let problem = format!(
             "{} is placed on group {}: `globalfs place set` moves it to another one; nothing was removed",
@@ -141,12 +148,12 @@ async fn is_empty(desk: &Desk<'_>, wishes: &Wishes, group: &Group) -> Result {
         );
         return Err(Failure::new(Exit::Exists, problem));
     }
-    let stored = stored::look(desk, wishes, Place::Group(group.id)).await?;
+    let stored = stored::look(operator, client_options, Place::Group(group.id)).await?;
     if stored.count > 0 {
         let what = format!("group {} has", group.name);
         return Err(stored.refuse(&what, "`globalfs place set` moves directories to another group"));
     }
-    let statuses = desk.statuses().await;
+    let statuses = operator.statuses().await;
     let unfinished = statuses.iter().flat_map(|(_, status)| &status.groups).flat_map(|replica| &replica.unfinished);
     if unfinished.flat_map(|command| &command.destinations).any(|destination| *destination == group.id.0) {
         let problem =

@@ -7,7 +7,7 @@ use multicast::{MemberRole, Membership};
 use partition_replica::status::{GroupStatus, NodeStatus};
 use serde_json::{Value, json};
 
-use super::desk::Desk;
+use super::operator::Operator;
 use crate::config::Group;
 use crate::exit::{Exit, Result};
 use crate::output::{Table, red, say, say_all, yellow};
@@ -24,20 +24,20 @@ struct Row {
 }
 
 /// Shows the groups; finds problems if a member is not there.
-pub async fn run(desk: &Desk<'_>, only: Option<&str>, json: bool) -> Result<Exit> {
+pub async fn run(operator: &Operator<'_>, only: Option<&str>, json: bool) -> Result<Exit> {
     let groups: Vec<&Group> = match only {
-        Some(name) => vec![desk.cluster.group(name)?],
-        None => desk.cluster.groups.iter().collect(),
+        Some(name) => vec![operator.cluster.group(name)?],
+        None => operator.cluster.groups.iter().collect(),
     };
-    let nodes: BTreeMap<ReplicaId, NodeStatus> = desk.statuses().await.into_iter().collect();
+    let nodes: BTreeMap<ReplicaId, NodeStatus> = operator.statuses().await.into_iter().collect();
     let rows: Vec<(&Group, Vec<Row>)> = groups.into_iter().map(|group| (group, rows(group, &nodes))).collect();
     let is_well = rows.iter().all(|(_, rows)| !rows.is_empty() && rows.iter().all(|row| row.is_well));
     match json {
         true => {
-            let groups: Vec<Value> = rows.iter().map(|(group, rows)| group_json(desk, group, rows)).collect();
+            let groups: Vec<Value> = rows.iter().map(|(group, rows)| group_json(operator, group, rows)).collect();
             say!("{}", json!({ "schema": 1, "groups": groups }));
         }
-        false => say_all(&table(desk, &rows)),
+        false => say_all(&table(operator, &rows)),
     }
     Ok(match (nodes.is_empty(), is_well) {
         (true, _) => Exit::Unavailable,
@@ -99,7 +99,7 @@ fn rows(group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
     rows
 }
 
-fn table(desk: &Desk<'_>, groups: &[(&Group, Vec<Row>)]) -> String {
+fn table(operator: &Operator<'_>, groups: &[(&Group, Vec<Row>)]) -> String {
     let mut table = Table::new(["group", "node", "region", "member", "state", "applied", "lag"]).right(&[5, 6]);
     let number = |value: Option<u64>| value.map_or_else(|| "-".into(), |value| value.to_string());
     for (group, rows) in groups {
@@ -107,11 +107,11 @@ fn table(desk: &Desk<'_>, groups: &[(&Group, Vec<Row>)]) -> String {
             table.row(vec![group.name.clone(), red("no replica answers")]);
         }
         for row in rows {
-            let region = desk.cluster.nodes.iter().find(|node| node.id == row.node).map(|node| node.region.clone());
+            let region = operator.cluster.nodes.iter().find(|node| node.id == row.node).map(|node| node.region.clone());
             let state = if row.is_well { row.state.clone() } else { yellow(&row.state) };
             table.row(vec![
                 group.name.clone(),
-                desk.name(row.node),
+                operator.name(row.node),
                 region.unwrap_or_default(),
                 row.role.clone(),
                 state,
@@ -123,12 +123,12 @@ fn table(desk: &Desk<'_>, groups: &[(&Group, Vec<Row>)]) -> String {
     table.render()
 }
 
-fn group_json(desk: &Desk<'_>, group: &Group, rows: &[Row]) -> Value {
+fn group_json(operator: &Operator<'_>, group: &Group, rows: &[Row]) -> Value {
     let members: Vec<Value> = rows
         .iter()
         .map(|row| {
             json!({
-                "node": desk.name(row.node), "role": row.role, "state": row.state, "incarnation": row.incarnation,
+                "node": operator.name(row.node), "role": row.role, "state": row.state, "incarnation": row.incarnation,
                 "applied": row.applied, "lag": row.lag,
             })
         })
@@ -137,12 +137,12 @@ fn group_json(desk: &Desk<'_>, group: &Group, rows: &[Row]) -> Value {
 }
 
 /// Members, for scripts.
-pub fn members_json(desk: &Desk<'_>, members: &Membership) -> Vec<Value> {
+pub fn members_json(operator: &Operator<'_>, members: &Membership) -> Vec<Value> {
     let role = |role| match role {
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",
         MemberRole::Joining => "joining",
     };
-    let member = |member: &multicast::Member| json!({ "node": desk.name(member.replica), "role": role(member.role), "incarnation": member.incarnation.to_string() });
+    let member = |member: &multicast::Member| json!({ "node": operator.name(member.replica), "role": role(member.role), "incarnation": member.incarnation.to_string() });
     members.members.iter().map(member).collect()
 }

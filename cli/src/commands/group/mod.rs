@@ -1,22 +1,22 @@
 //! `globalfs group`: who belongs to a group, and changes of that while it works.
 
-pub mod desk;
 mod founding;
 mod list;
+pub mod operator;
 mod recover;
 
 use clap::{Args, Subcommand};
 use multicast::MemberRole;
 use serde_json::json;
 
-use super::client::Wishes;
+use super::client::ClientOptions;
 use super::{place, service, topology};
 use crate::args::Globals;
 use crate::config::{Cluster, Group, Node, find};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::{say, tell};
 use crate::units::TimeSpan;
-use desk::{Desk, Wanted};
+use operator::{Operator, Wanted};
 
 /// How long nodes may take to answer one question.
 const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -124,53 +124,53 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
     let cluster = topology::present(file.clone());
     // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
-    let wishes = match args.action {
-        Action::List { .. } => Wishes::looking(&cluster, None, ANSWER_TIMEOUT)?,
-        _ => Wishes::tool(&cluster, None, ANSWER_TIMEOUT)?,
+    let client_options = match args.action {
+        Action::List { .. } => ClientOptions::looking(&cluster, None, ANSWER_TIMEOUT)?,
+        _ => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
-    let wishes = Wishes { emulated: false, ..wishes };
+    let client_options = ClientOptions { emulated: false, ..client_options };
     let runtime = service::runtime()?;
     let work = async |client: &fs_client::Client| {
-        let desk = |how: Option<&How>| Desk {
+        let operator = |how: Option<&How>| Operator {
             cluster: &cluster,
             client,
             timeout: how.map_or(ANSWER_TIMEOUT, |how| how.timeout.0),
             is_chatty: how.is_some_and(|how| !how.json),
         };
         match &args.action {
-            Action::List { group, json } => list::run(&desk(None), group.as_deref(), *json).await,
-            Action::Create(args) => founding::create(&desk(Some(&args.how)), &file, args).await,
-            Action::Delete(args) => founding::delete(&desk(None), &file, &wishes, args).await,
-            Action::AddLearner(change) => add(&desk(Some(&change.how)), change, Wanted::Learner).await,
-            Action::AddVoter(change) => add(&desk(Some(&change.how)), change, Wanted::Voter).await,
-            Action::Promote(change) => promote(&desk(Some(&change.how)), change).await,
-            Action::RemoveLearner(change) => remove(&desk(Some(&change.how)), change, Wanted::Learner).await,
-            Action::RemoveVoter(change) => remove(&desk(Some(&change.how)), change, Wanted::Voter).await,
+            Action::List { group, json } => list::run(&operator(None), group.as_deref(), *json).await,
+            Action::Create(args) => founding::create(&operator(Some(&args.how)), &file, args).await,
+            Action::Delete(args) => founding::delete(&operator(None), &file, &client_options, args).await,
+            Action::AddLearner(change) => add(&operator(Some(&change.how)), change, Wanted::Learner).await,
+            Action::AddVoter(change) => add(&operator(Some(&change.how)), change, Wanted::Voter).await,
+            Action::Promote(change) => promote(&operator(Some(&change.how)), change).await,
+            Action::RemoveLearner(change) => remove(&operator(Some(&change.how)), change, Wanted::Learner).await,
+            Action::RemoveVoter(change) => remove(&operator(Some(&change.how)), change, Wanted::Voter).await,
             Action::Replace { group, old, new, how } => {
-                replace(&desk(Some(how)), &cluster, (group, old, new), how).await
+                replace(&operator(Some(how)), &cluster, (group, old, new), how).await
             }
-            Action::Recover(args) => recover::run(&desk(None), args).await,
+            Action::Recover(args) => recover::run(&operator(None), args).await,
         }
     };
-    runtime.block_on(place::with_client(&cluster, &wishes, work))
+    runtime.block_on(place::with_client(&cluster, &client_options, work))
 }
 
-async fn add(desk: &Desk<'_>, change: &Change, wanted: Wanted) -> Result<Exit> {
-    let (group, node) = (desk.cluster.group(&change.group)?, desk.cluster.node(&change.node)?);
-    desk.add(group, node, wanted).await?;
+async fn add(operator: &Operator<'_>, change: &Change, wanted: Wanted) -> Result<Exit> {
+    let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
+    operator.add(group, node, wanted).await?;
     if !change.how.no_wait {
-        desk.await_member(group, node, wanted).await?;
+        operator.await_member(group, node, wanted).await?;
     }
     let kind = if wanted == Wanted::Voter { "voter" } else { "learner" };
     let state = if change.how.no_wait { "is to be" } else { "is" };
-    conclude(desk, group, &change.how, &format!("{} {state} a {kind} of group {}", node.name, group.name)).await
+    conclude(operator, group, &change.how, &format!("{} {state} a {kind} of group {}", node.name, group.name)).await
 }
 
-async fn promote(desk: &Desk<'_>, change: &Change) -> Result<Exit> {
-    let (group, node) = (desk.cluster.group(&change.group)?, desk.cluster.node(&change.node)?);
-    let members = desk.members(group).await?;
+async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
+    let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
+    let members = operator.members(group).await?;
     match members.member(node.id).map(|member| member.role) {
-        Some(MemberRole::Learner | MemberRole::Joining) => add(desk, change, Wanted::Voter).await,
+        Some(MemberRole::Learner | MemberRole::Joining) => add(operator, change, Wanted::Voter).await,
         Some(MemberRole::Voter) => {
             Err(Failure::new(Exit::Exists, format!("{} is a voter of group {} already", node.name, group.name)))
         }
@@ -184,9 +184,9 @@ async fn promote(desk: &Desk<'_>, change: &Change) -> Result<Exit> {
     }
 }
 
-async fn remove(desk: &Desk<'_>, change: &Change, kind: Wanted) -> Result<Exit> {
-    let (group, node) = (desk.cluster.group(&change.group)?, desk.cluster.node(&change.node)?);
-    let members = desk.members(group).await?;
+async fn remove(operator: &Operator<'_>, change: &Change, kind: Wanted) -> Result<Exit> {
+    let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
+    let members = operator.members(group).await?;
     match (members.member(node.id).map(|member| member.role), kind) {
         (Some(MemberRole::Voter), Wanted::Learner) => {
             let problem = format!("{} is a voter of group {}: see remove-voter", node.name, group.name);
@@ -199,19 +199,20 @@ async fn remove(desk: &Desk<'_>, change: &Change, kind: Wanted) -> Result<Exit> 
         (Some(_), _) => {}
         (None, _) => {
             // What an earlier command has left.
-            if desk.replica(group.id, node.id).await.is_none() {
+            if operator.replica(group.id, node.id).await.is_none() {
                 let problem = format!("{} is no member of group {}", node.name, group.name);
                 return Err(Failure::new(Exit::Exists, problem));
             }
         }
     }
-    let is_deleted = desk.remove(group, node.id).await?;
-    note_left(desk, group, node, is_deleted);
-    conclude(desk, group, &change.how, &format!("{} is no member of group {} any more", node.name, group.name)).await
+    let is_deleted = operator.remove(group, node.id).await?;
+    note_left(operator, group, node, is_deleted);
+    conclude(operator, group, &change.how, &format!("{} is no member of group {} any more", node.name, group.name))
+        .await
 }
 
-fn note_left(desk: &Desk<'_>, group: &Group, node: &Node, is_deleted: bool) {
-    if !is_deleted && desk.is_chatty {
+fn note_left(operator: &Operator<'_>, group: &Group, node: &Node, is_deleted: bool) {
+    if !is_deleted && operator.is_chatty {
         tell!(
             "{} does not answer: its copy of group {} is still there, and does nothing; give the command again when it is \
              back, to have it deleted",
@@ -221,12 +222,17 @@ fn note_left(desk: &Desk<'_>, group: &Group, node: &Node, is_deleted: bool) {
     }
 }
 
-async fn replace(desk: &Desk<'_>, cluster: &Cluster, (group, old, new): (&str, &str, &str), how: &How) -> Result<Exit> {
+async fn replace(
+    operator: &Operator<'_>,
+    cluster: &Cluster,
+    (group, old, new): (&str, &str, &str),
+    how: &How,
+) -> Result<Exit> {
     let (group, old, new) = (cluster.group(group)?, cluster.node(old)?, cluster.node(new)?);
     if old.id == new.id {
         return Err(Failure::new(Exit::Usage, "a node cannot take its own place"));
     }
-    let members = desk.members(group).await?;
+    let members = operator.members(group).await?;
     // Given again after it was interrupted, it may be half done.
     let known = members.member(new.id);
     if members.member(old.id).is_none() && known.is_none() {
@@ -242,30 +248,31 @@ async fn replace(desk: &Desk<'_>, cluster: &Cluster, (group, old, new): (&str, &
     }
     if how.no_wait {
         if known.is_none_or(|known| !known.is_voter()) {
-            desk.add(group, new, Wanted::Voter).await?;
+            operator.add(group, new, Wanted::Voter).await?;
         }
         let said = format!(
             "{} is to be a voter of group {}; when it is: globalfs group remove-voter {} {}",
             new.name, group.name, group.name, old.name
         );
-        return conclude(desk, group, how, &said).await;
+        return conclude(operator, group, how, &said).await;
     }
-    let is_deleted = desk.replace(group, old.id, new).await?;
-    note_left(desk, group, old, is_deleted);
-    conclude(desk, group, how, &format!("{} votes in group {} in place of {}", new.name, group.name, old.name)).await
+    let is_deleted = operator.replace(group, old.id, new).await?;
+    note_left(operator, group, old, is_deleted);
+    conclude(operator, group, how, &format!("{} votes in group {} in place of {}", new.name, group.name, old.name))
+        .await
 }
 
 /// Says what was done, and who the members are now.
-async fn conclude(desk: &Desk<'_>, group: &Group, how: &How, said: &str) -> Result<Exit> {
+async fn conclude(operator: &Operator<'_>, group: &Group, how: &How, said: &str) -> Result<Exit> {
     if !how.json {
         say!("{said}");
         return Ok(Exit::Done);
     }
-    let members = desk.members(group).await?;
+    let members = operator.members(group).await?;
     say!(
         "{}",
         json!({ "schema": 1, "done": said, "group": group.name, "version": members.version,
-        "members": list::members_json(desk, &members) })
+        "members": list::members_json(operator, &members) })
     );
     Ok(Exit::Done)
 }

@@ -11,7 +11,7 @@ use partition_replica::status::{GroupStatus, NodeStatus};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::desk::{Desk, primary_of};
+use super::operator::{Operator, primary_of};
 use crate::commands::client::client_failure;
 use crate::config::{Group, Node};
 use crate::exit::{Exit, Failure, Result};
@@ -49,12 +49,12 @@ pub struct RecoverArgs {
 }
 
 /// Says what may be lost, asks, does it.
-pub async fn run(desk: &Desk<'_>, args: &RecoverArgs) -> Result<Exit> {
-    let (group, from) = (desk.cluster.group(&args.group)?, desk.cluster.node(&args.from)?);
-    let statuses = known_ends(desk, group).await?;
+pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
+    let (group, from) = (operator.cluster.group(&args.group)?, operator.cluster.node(&args.from)?);
+    let statuses = known_ends(operator, group).await?;
     let survivor = survivor(group, from, &statuses)?;
-    let keep = keep(desk, args, (group, from), &survivor, &statuses)?;
-    let warning = warning(desk, (group, from), &survivor, &keep, &statuses);
+    let keep = keep(operator, args, (group, from), &survivor, &statuses)?;
+    let warning = warning(operator, (group, from), &survivor, &keep, &statuses);
     if primary_of(group.id, statuses).is_some() {
         let problem = format!(
             "group {} has a primary: it lives. Lost voters are replaced with `globalfs group replace`; nothing was changed",
@@ -68,14 +68,14 @@ pub async fn run(desk: &Desk<'_>, args: &RecoverArgs) -> Result<Exit> {
     let incarnation = incarnation.map_err(|_| Failure::new(Exit::Failed, "the node names no incarnation"))?;
     let force =
         Operation::Force { group: group.id, replica: from.id, incarnation, keep: keep.iter().map(|n| n.id).collect() };
-    match desk.client.operate(from.id, force).await.map_err(client_failure)? {
+    match operator.client.operate(from.id, force).await.map_err(client_failure)? {
         Reply::Operated(Operated::Logged(_)) => {}
         Reply::Operated(Operated::Refused(refusal)) => {
             return Err(Failure::new(Exit::Exists, format!("group {}: {refusal}; nothing was changed", group.name)));
         }
         other => return Err(Failure::new(Exit::Failed, format!("an answer of the wrong kind: {other:?}"))),
     }
-    await_primary(desk, group, from).await?;
+    await_primary(operator, group, from).await?;
     let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
     match args.json {
         true => say!(
@@ -89,10 +89,10 @@ pub async fn run(desk: &Desk<'_>, args: &RecoverArgs) -> Result<Exit> {
 }
 
 /// How all nodes are that answer, once each knows how its replica of the group is: one that is busy may have the longest log.
-async fn known_ends(desk: &Desk<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
+async fn known_ends(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
     let until = Instant::now() + PATIENCE;
     loop {
-        let statuses = desk.statuses().await;
+        let statuses = operator.statuses().await;
         let is_late = |status: &NodeStatus| {
             status.groups.iter().any(|replica| replica.group == group.id.0 && replica.role == "late")
         };
@@ -102,7 +102,7 @@ async fn known_ends(desk: &Desk<'_>, group: &Group) -> Result<Vec<(ReplicaId, No
         if Instant::now() >= until {
             let problem = format!(
                 "{} does not say how long its log of group {} is, and it may be the longest: wait, or stop that node; nothing was changed",
-                desk.name(late),
+                operator.name(late),
                 group.name
             );
             return Err(Failure::new(Exit::Unavailable, problem));
@@ -121,7 +121,7 @@ fn survivor(group: &Group, from: &Node, statuses: &[(ReplicaId, NodeStatus)]) ->
 }
 
 fn keep<'a>(
-    desk: &Desk<'a>,
+    operator: &Operator<'a>,
     args: &RecoverArgs,
     (group, from): (&Group, &Node),
     survivor: &GroupStatus,
@@ -130,7 +130,7 @@ fn keep<'a>(
     let mut keep = Vec::new();
     if !args.keep.is_empty() {
         for name in &args.keep {
-            let node = desk.cluster.node(name)?;
+            let node = operator.cluster.node(name)?;
             // It would be passed over, and the operator believe that it follows.
             if survivor.members.iter().all(|member| member.node != node.id.0) {
                 let problem = format!(
@@ -149,12 +149,12 @@ fn keep<'a>(
         let member = survivor.members.iter().find(|member| member.node == node.id.0);
         replica.zip(member).is_some_and(|(replica, member)| replica.incarnation == member.incarnation)
     };
-    keep.extend(desk.cluster.nodes.iter().filter(|node| node.id != from.id && answers(node)));
+    keep.extend(operator.cluster.nodes.iter().filter(|node| node.id != from.id && answers(node)));
     Ok(keep)
 }
 
 fn warning(
-    desk: &Desk<'_>,
+    operator: &Operator<'_>,
     (group, from): (&Group, &Node),
     survivor: &GroupStatus,
     keep: &[&Node],
@@ -168,11 +168,11 @@ fn warning(
         .map(|voter| ReplicaId(voter.node))
         .filter(|voter| *voter != from.id && keep.iter().all(|kept| kept.id != *voter));
     let kept = names(keep.iter().map(|node| node.name.clone()).collect());
-    let given_up = names(given_up.map(|voter| desk.name(voter)).collect());
+    let given_up = names(given_up.map(|voter| operator.name(voter)).collect());
     let further = statuses.iter().filter_map(|(id, status)| {
         let replica = status.groups.iter().find(|found| found.group == group.id.0)?;
         (*id != from.id && log_end(replica) > own_end).then(|| {
-            let (name, end) = (desk.name(*id), replica.last_index);
+            let (name, end) = (operator.name(*id), replica.last_index);
             format!("\n  {name} has a log up to {end}, of a later ballot or longer: it loses less, name it instead.")
         })
     });
@@ -215,10 +215,10 @@ fn confirm(group: &Group, yes: bool) -> Result {
     Ok(())
 }
 
-async fn await_primary(desk: &Desk<'_>, group: &Group, from: &Node) -> Result {
+async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> Result {
     let until = Instant::now() + PATIENCE;
     while Instant::now() < until {
-        if desk.replica(group.id, from.id).await.is_some_and(|status| status.role == "primary") {
+        if operator.replica(group.id, from.id).await.is_some_and(|status| status.role == "primary") {
             return Ok(());
         }
         tokio::time::sleep(PAUSE).await;

@@ -20,7 +20,7 @@ use anyhow::Context;
 use metadata::check::Seen;
 use partition_replica::inspect::StoppedNode;
 use partition_replica::status::GroupStatus;
-use partition_replica::{Error, ErrorClass, Evidence, FirstStart, FolderLock, NodeConfig};
+use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock, NodeConfig};
 use tokio::runtime::Runtime;
 
 use super::place;
@@ -170,12 +170,12 @@ pub fn start_failure(error: Error) -> Failure {
 
 /// Until each group of this node works without it; says why not if it does not in time.
 async fn wait_until_dispensable(cluster: &Cluster, me: &Node, config: &NodeConfig) -> std::result::Result<(), String> {
-    let evidence = Evidence::of(config);
+    let evidence = DiskInventory::of(config);
     let mine = groups_on_disk(cluster, me, &evidence);
     let until = Instant::now() + PATIENCE;
     let mut answer = Err(String::new());
-    let wishes = places::wishes(me);
-    let asked = place::with_client(cluster, &wishes, async |client| {
+    let client_options = places::client_options(me);
+    let asked = place::with_client(cluster, &client_options, async |client| {
         loop {
             let others = cluster.nodes.iter().filter(|node| node.id != me.id);
             answer = is_dispensable(me, &mine, &ask(client, others).await);
@@ -190,7 +190,7 @@ async fn wait_until_dispensable(cluster: &Cluster, me: &Node, config: &NodeConfi
 }
 
 /// The groups of which the damaged files may hold a replica.
-fn groups_on_disk(cluster: &Cluster, me: &Node, evidence: &Evidence) -> BTreeMap<u16, Mine> {
+fn groups_on_disk(cluster: &Cluster, me: &Node, evidence: &DiskInventory) -> BTreeMap<u16, Mine> {
     let mut mine = BTreeMap::new();
     for group in &cluster.groups {
         let members = evidence.members.get(&group.id);
@@ -351,7 +351,7 @@ mod tests {
         let me = cluster.nodes[0].clone();
         let groups = |hosted: &[GroupId], members| {
             let hosted = Ok(hosted.iter().copied().collect());
-            groups_on_disk(&cluster, &me, &Evidence { hosted, members }).into_keys().collect::<Vec<u16>>()
+            groups_on_disk(&cluster, &me, &DiskInventory { hosted, members }).into_keys().collect::<Vec<u16>>()
         };
         let all: Vec<u16> = cluster.groups.iter().map(|group| group.id.0).collect();
         let last = cluster.groups[cluster.groups.len() - 1].id;
@@ -364,7 +364,7 @@ mod tests {
         let known = BTreeMap::from([(last, Membership::genesis(&[me.id]))]);
         assert_eq!(groups(&[], known), [last.0]);
         let unreadable = Err(Error::Stopping);
-        let found = groups_on_disk(&cluster, &me, &Evidence { hosted: unreadable, members: BTreeMap::new() });
+        let found = groups_on_disk(&cluster, &me, &DiskInventory { hosted: unreadable, members: BTreeMap::new() });
         assert_eq!(found.into_keys().collect::<Vec<u16>>(), all, "it may be any");
     }
 

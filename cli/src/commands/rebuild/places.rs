@@ -13,7 +13,7 @@ use partition_replica::status::{GroupStatus, NodeStatus};
 use tokio::runtime::Handle;
 
 use super::folder;
-use crate::commands::client::Wishes;
+use crate::commands::client::ClientOptions;
 use crate::commands::place;
 use crate::config::{Cluster, Node};
 use crate::exit::{Exit, Result};
@@ -45,8 +45,8 @@ pub struct Told {
 pub const LAG_MAX: u64 = 1000;
 
 /// Of a node that asks the others.
-pub fn wishes(me: &Node) -> Wishes {
-    Wishes::of_node(me, "start", TIMEOUT)
+pub fn client_options(me: &Node) -> ClientOptions {
+    ClientOptions::of_node(me, "start", TIMEOUT)
 }
 
 /// What these nodes say, by number; who does not answer is missing.
@@ -109,7 +109,7 @@ impl Newcomer {
         let (say, said) = mpsc::channel();
         let (cluster, me) = (cluster.clone(), me.clone());
         let ask = move || {
-            let asked = runtime.block_on(place::with_client(&cluster, &wishes(&me), async |client| {
+            let asked = runtime.block_on(place::with_client(&cluster, &client_options(&me), async |client| {
                 ask_all(client, &cluster, &me, &say).await;
                 Ok(Exit::Done)
             }));

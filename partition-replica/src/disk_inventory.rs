@@ -14,7 +14,7 @@ use crate::storage::hosting::Hosting;
 
 /// See the module.
 #[derive(Debug)]
-pub struct Evidence {
+pub struct DiskInventory {
     /// The groups with a replica on this disk; none others' promises are on it. An error: that cannot be read either, and
     /// it may be any.
     pub hosted: Result<BTreeSet<GroupId>>,
@@ -22,12 +22,12 @@ pub struct Evidence {
     pub members: BTreeMap<GroupId, Membership>,
 }
 
-impl Evidence {
+impl DiskInventory {
     /// Reads it, and changes nothing.
     #[must_use]
-    pub fn of(config: &NodeConfig) -> Evidence {
+    pub fn of(config: &NodeConfig) -> DiskInventory {
         let members = Members::open(config.data_dir.join(MEMBERS), &config.groups).map(|members| members.all());
-        Evidence { hosted: hosted(config), members: members.unwrap_or_default() }
+        DiskInventory { hosted: hosted(config), members: members.unwrap_or_default() }
     }
 }
 

@@ -47,7 +47,7 @@ impl Kernel {
 
     async fn lend_root(&self) {
         let root = self.root().await;
-        assert_eq!(self.caches.lend_attr(1, &root, true), LIFETIME);
+        assert_eq!(self.caches.attr_ttl(1, &root, true), LIFETIME);
     }
 
     /// The inodes whose attributes were taken back since this was last asked, and zero for all names.
@@ -79,15 +79,15 @@ fn only_what_is_known_current_and_noted_is_lent() {
     run(async {
         let kernel = Kernel::new();
         let root = kernel.root().await;
-        assert_eq!(kernel.caches.lend_attr(1, &root, false), Duration::ZERO, "the kernel cannot be told of it");
+        assert_eq!(kernel.caches.attr_ttl(1, &root, false), Duration::ZERO, "the kernel cannot be told of it");
         let other = Attr { mode: 0, ..root.clone() };
-        assert_eq!(kernel.caches.lend_attr(1, &other, true), Duration::ZERO, "not what the cache has");
+        assert_eq!(kernel.caches.attr_ttl(1, &other, true), Duration::ZERO, "not what the cache has");
         let unknown = Attr { ino: InodeId(99), ..root.clone() };
-        assert_eq!(kernel.caches.lend_attr(99, &unknown, true), Duration::ZERO, "nobody would tell");
-        assert_eq!(kernel.caches.lend_attr(1, &root, true), LIFETIME);
-        assert_eq!(kernel.caches.lend_attr(7, &root, true), Duration::ZERO, "lent under another number");
+        assert_eq!(kernel.caches.attr_ttl(99, &unknown, true), Duration::ZERO, "nobody would tell");
+        assert_eq!(kernel.caches.attr_ttl(1, &root, true), LIFETIME);
+        assert_eq!(kernel.caches.attr_ttl(7, &root, true), Duration::ZERO, "lent under another number");
         kernel.caches.forget(G, InodeId::ROOT);
-        assert_eq!(kernel.caches.lend_attr(7, &root, true), LIFETIME);
+        assert_eq!(kernel.caches.attr_ttl(7, &root, true), LIFETIME);
         assert!(kernel.told().is_empty());
     });
 }
@@ -120,7 +120,7 @@ fn names_that_are_too_many_go_at_once_and_further_ones_are_lent() {
         assert_eq!(kernel.told(), [0]);
         assert_eq!(kernel.caches.lent(G).book.lock().names.len(), 2, "the name, and its directory");
         // Inodes have room of their own.
-        assert_eq!(kernel.caches.lend_attr(1, &root, true), LIFETIME);
+        assert_eq!(kernel.caches.attr_ttl(1, &root, true), LIFETIME);
     });
 }
 
@@ -145,7 +145,7 @@ fn clock_ahead_of_the_stream_takes_everything_back_unless_the_stream_comes_soon(
         assert_eq!(kernel.told(), [1]);
         assert!(kernel.caches.is_settled(), "nothing is lent any more");
         let root = kernel.root().await;
-        assert_eq!(kernel.caches.lend_attr(1, &root, true), Duration::ZERO, "behind the clock");
+        assert_eq!(kernel.caches.attr_ttl(1, &root, true), Duration::ZERO, "behind the clock");
     });
 }
 

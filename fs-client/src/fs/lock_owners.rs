@@ -19,7 +19,7 @@ pub const WHOLE: LockRange = LockRange { start: 0, end: i64::MAX as u64 };
 
 /// Owners that hold something through this mount, or are about to.
 #[derive(Debug, Default)]
-pub struct Held {
+pub struct LockOwners {
     owners: Mutex<HashMap<(InodeId, u64), Owner>>,
     /// Locks asked for so far.
     asked: AtomicU64,
@@ -62,19 +62,19 @@ pub enum Which {
 
 /// A call for an owner.
 pub struct Call<'a> {
-    held: &'a Held,
+    owners_of: &'a LockOwners,
     key: (InodeId, u64),
     /// To be locked before the namespace is asked, until what it answers is noted.
     pub turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Held {
+impl LockOwners {
     /// As long as the call lives, the owner counts as one who may hold something.
     pub fn begin(&self, key: (InodeId, u64)) -> Call<'_> {
         let mut owners = self.owners.lock();
         let owner = owners.entry(key).or_default();
         owner.calls += 1;
-        Call { held: self, key, turn: owner.turn.clone() }
+        Call { owners_of: self, key, turn: owner.turn.clone() }
     }
 
     /// A number for another request.
@@ -141,18 +141,18 @@ impl Call<'_> {
     /// In its turn: the range is free.
     pub fn note_unlocked(&self, range: LockRange) {
         self.with(|parts| drop(cut(parts, range)));
-        self.held.released.notify_waiters();
+        self.owners_of.released.notify_waiters();
     }
 
     fn with<T>(&self, look: impl FnOnce(&mut Vec<Part>) -> T) -> T {
         // The entry stays as long as a call does.
-        look(&mut self.held.owners.lock().entry(self.key).or_default().parts)
+        look(&mut self.owners_of.owners.lock().entry(self.key).or_default().parts)
     }
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        let mut owners = self.held.owners.lock();
+        let mut owners = self.owners_of.owners.lock();
         if let Some(owner) = owners.get_mut(&self.key) {
             owner.calls -= 1;
             if owner.calls == 0 && owner.parts.is_empty() {
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn each_request_is_given_back_without_those_around_it() {
-        let held = Held::default();
+        let held = LockOwners::default();
         let call = held.begin(KEY);
         call.note_locked(range(0, 9), 1, 1);
         call.note_told(1);
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn repeated_locks_of_one_range_are_one_part() {
-        let held = Held::default();
+        let held = LockOwners::default();
         let call = held.begin(KEY);
         for number in 1..100 {
             call.note_locked(range(number % 3, 100), 1, number);

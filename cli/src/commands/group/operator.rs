@@ -30,7 +30,7 @@ const SILENCE: Duration = Duration::from_secs(8);
 const LAG_MAX: u64 = 100;
 
 /// A command at work.
-pub struct Desk<'a> {
+pub struct Operator<'a> {
     pub cluster: &'a Cluster,
     pub client: &'a Client,
     /// How long to wait for what takes long: copies of states.
@@ -52,7 +52,7 @@ pub enum Wanted {
     Voter,
 }
 
-impl Desk<'_> {
+impl Operator<'_> {
     /// The name of a node.
     pub fn name(&self, node: ReplicaId) -> String {
         let found = self.cluster.nodes.iter().chain(&self.cluster.removed).find(|known| known.id == node);

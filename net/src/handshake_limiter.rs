@@ -12,7 +12,7 @@ const HOSTS_MAX: usize = 8192;
 
 /// Handshakes under way, and how fast they were begun, by host.
 #[derive(Debug)]
-pub struct Newcomers {
+pub struct HandshakeLimiter {
     hosts: Mutex<HashMap<IpAddr, Host>>,
     busy_max: usize,
     per_s_max: f64,
@@ -26,19 +26,19 @@ struct Host {
 
 /// A handshake under way.
 #[derive(Debug)]
-pub struct Turn {
-    newcomers: Arc<Newcomers>,
+pub struct HandshakePermit {
+    limiter: Arc<HandshakeLimiter>,
     host: IpAddr,
 }
 
-impl Newcomers {
+impl HandshakeLimiter {
     /// Of what others leave of all that is allowed together, one host may take half; of the rate a quarter.
-    pub fn new(busy_max: usize, per_s_max: u32) -> Arc<Newcomers> {
-        Arc::new(Newcomers { hosts: Mutex::default(), busy_max, per_s_max: f64::from(per_s_max) / 4.0 })
+    pub fn new(busy_max: usize, per_s_max: u32) -> Arc<HandshakeLimiter> {
+        Arc::new(HandshakeLimiter { hosts: Mutex::default(), busy_max, per_s_max: f64::from(per_s_max) / 4.0 })
     }
 
     /// `None`: there are too many from that host at once, or they come too fast.
-    pub fn admit(self: &Arc<Self>, address: SocketAddr) -> Option<Turn> {
+    pub fn admit(self: &Arc<Self>, address: SocketAddr) -> Option<HandshakePermit> {
         let host = host(address.ip());
         let mut hosts = self.hosts.lock();
         if hosts.len() >= HOSTS_MAX {
@@ -51,13 +51,13 @@ impl Newcomers {
             return None;
         }
         known.busy += 1;
-        Some(Turn { newcomers: self.clone(), host })
+        Some(HandshakePermit { limiter: self.clone(), host })
     }
 }
 
-impl Drop for Turn {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        if let Some(host) = self.newcomers.hosts.lock().get_mut(&self.host) {
+        if let Some(host) = self.limiter.hosts.lock().get_mut(&self.host) {
             host.busy -= 1;
         }
     }
@@ -115,10 +115,10 @@ mod tests {
 
     #[test]
     fn one_host_cannot_take_all_handshakes() {
-        let newcomers = Newcomers::new(8, 1000);
+        let limiter = HandshakeLimiter::new(8, 1000);
         let turns = |address: &str| {
             let address: SocketAddr = address.parse().unwrap();
-            let taken: Vec<Turn> = std::iter::from_fn(|| newcomers.admit(address)).take(20).collect();
+            let taken: Vec<HandshakePermit> = std::iter::from_fn(|| limiter.admit(address)).take(20).collect();
             taken
         };
         let first = turns("192.0.2.1:1");
@@ -136,9 +136,9 @@ mod tests {
 
     #[test]
     fn one_host_cannot_take_the_whole_rate() {
-        let newcomers = Newcomers::new(100, 20);
-        let begun = (0..100).filter(|_| newcomers.admit("192.0.2.1:1".parse().unwrap()).is_some()).count();
+        let limiter = HandshakeLimiter::new(100, 20);
+        let begun = (0..100).filter(|_| limiter.admit("192.0.2.1:1".parse().unwrap()).is_some()).count();
         assert!((10..15).contains(&begun), "{begun}: two seconds' worth of a quarter");
-        assert!(newcomers.admit("192.0.2.2:1".parse().unwrap()).is_some());
+        assert!(limiter.admit("192.0.2.2:1".parse().unwrap()).is_some());
     }
 }

@@ -16,7 +16,7 @@ type Answer = Option<FsResult<Arc<Attr>>>;
 
 /// Questions under way; as many as callers at most.
 #[derive(Debug, Default)]
-pub struct Flights {
+pub struct SingleFlight {
     flying: Mutex<HashMap<InodeId, Flight>>,
 }
 
@@ -41,7 +41,7 @@ impl Seen {
     }
 }
 
-impl Flights {
+impl SingleFlight {
     /// Asks, or waits for the answer to the same question.
     pub async fn fly(&self, fs: &Fs, node: NodeRef) -> FsResult<Arc<Attr>> {
         let cache = fs.volume.cache();
@@ -77,7 +77,7 @@ impl Flights {
 
 /// Takes a flight off the board, also when its asker is cancelled.
 struct Landing<'a> {
-    flights: &'a Flights,
+    flights: &'a SingleFlight,
     ino: InodeId,
     seen: Seen,
 }

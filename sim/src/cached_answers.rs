@@ -3,6 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use client_core::across::Across;
+use client_core::cache::Cache;
+use client_core::fill::{self, Validity as By};
+use client_core::progress::{Progress, StreamId};
 use metadata::op::FsOp;
 use metadata::outcome::{Errno, OpError, Outcome};
 use metadata::protocol::{Event, Position};
@@ -11,11 +15,7 @@ use multicast::Elsewhere;
 use multicast::command::{Command, Destination};
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 
-use crate::cache::Cache;
 use crate::planted::Bug;
-use crate::session::across::Across;
-use crate::session::fill::{self, Kept as By};
-use crate::session::progress::{Progress, StreamId};
 
 /// More than a run has: what is dropped for want of room depends on how the cache spreads it.
 const ENTRIES_MAX: usize = 100_000;
@@ -52,7 +52,7 @@ pub struct Answered<'a> {
 
 /// One client's cache.
 #[derive(Debug)]
-pub struct Kept {
+pub struct CachedAnswers {
     session: SessionId,
     progress: Arc<Progress>,
     cache: Cache,
@@ -61,13 +61,13 @@ pub struct Kept {
     bug: Option<Bug>,
 }
 
-impl Kept {
+impl CachedAnswers {
     /// Nothing.
     #[must_use]
-    pub fn new(session: SessionId, groups: impl IntoIterator<Item = GroupId>, bug: Option<Bug>) -> Kept {
+    pub fn new(session: SessionId, groups: impl IntoIterator<Item = GroupId>, bug: Option<Bug>) -> CachedAnswers {
         let progress = Arc::new(Progress::new(session, groups));
         let cache = Cache::new(Arc::clone(&progress), ENTRIES_MAX);
-        Kept { session, progress, cache, streams: BTreeMap::new(), across: Across::default(), bug }
+        CachedAnswers { session, progress, cache, streams: BTreeMap::new(), across: Across::default(), bug }
     }
 
     /// What the client has seen.
@@ -243,7 +243,7 @@ mod tests {
     fn planted_bug_lets_an_own_update_hide_what_others_have_done_before_it() {
         let (session, group, from) = (SessionId(5), GroupId(1), (ReplicaId(1), 1));
         let answers = |bug| {
-            let mut kept = Kept::new(session, [group], bug);
+            let mut kept = CachedAnswers::new(session, [group], bug);
             let begin = Position { index: LogIndex(10), dependencies: VectorClock::new(), settled: LogIndex::ZERO };
             kept.ask_stream(group, from);
             kept.begin_stream(group, from, &begin);

@@ -11,14 +11,14 @@ use multicast::ids::{GroupId, LogIndex, SessionId};
 use smallvec::SmallVec;
 
 use crate::client::Connection;
-use crate::front::Front;
+use crate::reads::StateHeader;
 
 /// The subscribers of one group on one node.
 ///
 /// Invariant: as long as a session is subscribed, every key that it was told and that has not been invalidated since is in
 /// here. So whatever takes keys out tells the session.
 #[derive(Debug)]
-pub struct Interest<C> {
+pub struct Subscriptions<C> {
     group: GroupId,
     subscribers: BTreeMap<SessionId, Subscriber<C>>,
     readers: Readers,
@@ -68,7 +68,7 @@ impl Readers {
 #[derive(Debug)]
 struct Subscriber<C> {
     client: C,
-    /// What it has read: the same as in [`Interest::readers`].
+    /// What it has read: the same as in [`Subscriptions::readers`].
     keys: HashSet<Key, Hash>,
     /// It has asked something since progress was last told to everybody.
     is_active: bool,
@@ -98,11 +98,11 @@ const SUBSCRIPTIONS_MAX: usize = 16;
 /// each batch would cost the group more than the batch.
 pub const PROGRESS_PAUSE_MS: u64 = 20;
 
-impl<C: Connection> Interest<C> {
+impl<C: Connection> Subscriptions<C> {
     /// Nobody yet. At most `keys_max` keys over all sessions.
     #[must_use]
-    pub fn new(group: GroupId, keys_max: usize) -> Interest<C> {
-        Interest { group, subscribers: BTreeMap::new(), readers: Readers::default(), keys_max }
+    pub fn new(group: GroupId, keys_max: usize) -> Subscriptions<C> {
+        Subscriptions { group, subscribers: BTreeMap::new(), readers: Readers::default(), keys_max }
     }
 
     /// Subscribers.
@@ -166,7 +166,7 @@ impl<C: Connection> Interest<C> {
         if !self.is_subscribed(session, client) {
             return false;
         }
-        self.foresee(session, keys, applied, tell);
+        self.announce(session, keys, applied, tell);
         let Some(subscriber) = self.subscribers.get_mut(&session) else { return false };
         if std::mem::take(&mut subscriber.is_behind) {
             // Else what it has cached could not be used beside this answer.
@@ -177,7 +177,7 @@ impl<C: Connection> Interest<C> {
     }
 
     /// Notes these keys for a session that has a stream: another group may tell it what will become of them.
-    pub fn foresee(&mut self, session: SessionId, keys: &[Key], applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
+    pub fn announce(&mut self, session: SessionId, keys: &[Key], applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
         // Before the keys are noted: their answer comes behind the event.
         if self.readers.count + keys.len() > self.keys_max {
             self.shed(applied, tell);
@@ -217,7 +217,7 @@ impl<C: Connection> Interest<C> {
     /// was their own doing and there is room to note it.
     pub fn publish(
         &mut self,
-        front: &Front,
+        header: &StateHeader,
         changed: &[Key],
         orphans: &[InodeId],
         learned: Vec<Learned>,
@@ -241,7 +241,7 @@ impl<C: Connection> Interest<C> {
             for key in &invalidated {
                 subscriber.keys.remove(key);
             }
-            let mut event = Event { invalidated, settled: front.settled, ..Event::quiet(self.group, front.applied) };
+            let mut event = Event { invalidated, settled: header.settled, ..Event::quiet(self.group, header.applied) };
             for Learned { executed, keys, .. } in own.remove(session).unwrap_or_default() {
                 if self.readers.count + keys.len() > self.keys_max {
                     continue;
@@ -250,7 +250,7 @@ impl<C: Connection> Interest<C> {
                     self.readers.insert(key, *session);
                     subscriber.keys.insert(key);
                 }
-                event.dependencies.clone_from(&front.dependencies);
+                event.dependencies.clone_from(&header.dependencies);
                 event.executed.push(executed);
                 subscriber.is_active = true;
             }
@@ -265,14 +265,14 @@ impl<C: Connection> Interest<C> {
         }
     }
 
-    /// Tells those who were not told how far the state is; to be called [`PROGRESS_PAUSE_MS`] after [`Interest::publish`]. Who
+    /// Tells those who were not told how far the state is; to be called [`PROGRESS_PAUSE_MS`] after [`Subscriptions::publish`]. Who
     /// has asked nothing since the last time needs to know only now and then.
-    pub fn tell_progress(&mut self, front: &Front, tell: &mut impl FnMut(&C, Event)) {
+    pub fn tell_progress(&mut self, header: &StateHeader, tell: &mut impl FnMut(&C, Event)) {
         for subscriber in self.subscribers.values_mut() {
             subscriber.is_active = false;
             if std::mem::take(&mut subscriber.is_behind) {
-                let (orphans, settled) = (std::mem::take(&mut subscriber.orphans), front.settled);
-                let event = Event { orphans, settled, ..Event::quiet(self.group, front.applied) };
+                let (orphans, settled) = (std::mem::take(&mut subscriber.orphans), header.settled);
+                let event = Event { orphans, settled, ..Event::quiet(self.group, header.applied) };
                 tell(&subscriber.client, event);
             }
         }
@@ -323,134 +323,134 @@ mod tests {
         |client, event| told.push((client.0, event.index.0, event.invalidated, event.invalidate_all))
     }
 
-    fn note(interest: &mut Interest<Peer>, session: u64, client: Peer, keys: &[Key]) -> Told {
+    fn note(subscriptions: &mut Subscriptions<Peer>, session: u64, client: Peer, keys: &[Key]) -> Told {
         let mut told = Told::new();
-        interest.note(SessionId(session), &client, keys, LogIndex(5), &mut teller(&mut told));
+        subscriptions.note(SessionId(session), &client, keys, LogIndex(5), &mut teller(&mut told));
         told
     }
 
-    fn publish(interest: &mut Interest<Peer>, index: u64, changed: &[Key]) -> Told {
+    fn publish(subscriptions: &mut Subscriptions<Peer>, index: u64, changed: &[Key]) -> Told {
         let mut told = Told::new();
-        let front = Front { applied: LogIndex(index), ..Front::default() };
-        interest.publish(&front, changed, &[], Vec::new(), &mut teller(&mut told));
+        let header = StateHeader { applied: LogIndex(index), ..StateHeader::default() };
+        subscriptions.publish(&header, changed, &[], Vec::new(), &mut teller(&mut told));
         told
     }
 
     #[test]
     fn subscriber_is_told_once_of_a_key_that_it_read_and_always_of_the_index() {
-        let mut interest = Interest::new(GROUP, 100);
-        interest.subscribe(SessionId(1), ONE);
-        interest.subscribe(SessionId(2), TWO);
-        note(&mut interest, 1, ONE, &[Key(7), Key(8)]);
-        let told = publish(&mut interest, 1, &[Key(7), Key(9), Key(7)]);
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        subscriptions.subscribe(SessionId(1), ONE);
+        subscriptions.subscribe(SessionId(2), TWO);
+        note(&mut subscriptions, 1, ONE, &[Key(7), Key(8)]);
+        let told = publish(&mut subscriptions, 1, &[Key(7), Key(9), Key(7)]);
         assert_eq!(told, [(1, 1, vec![Key(7)], false), (2, 1, vec![], false)]);
-        assert_eq!(publish(&mut interest, 2, &[Key(7)]), [(1, 2, vec![], false), (2, 2, vec![], false)]);
-        assert_eq!(interest.keys(), 1);
+        assert_eq!(publish(&mut subscriptions, 2, &[Key(7)]), [(1, 2, vec![], false), (2, 2, vec![], false)]);
+        assert_eq!(subscriptions.keys(), 1);
     }
 
     #[test]
     fn subscriber_that_asks_nothing_hears_of_progress_now_and_then() {
-        let mut interest = Interest::new(GROUP, 100);
-        interest.subscribe(SessionId(1), ONE);
-        interest.subscribe(SessionId(2), TWO);
-        note(&mut interest, 1, ONE, &[Key(7)]);
-        let progress = |interest: &mut Interest<Peer>, index: u64| {
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        subscriptions.subscribe(SessionId(1), ONE);
+        subscriptions.subscribe(SessionId(2), TWO);
+        note(&mut subscriptions, 1, ONE, &[Key(7)]);
+        let progress = |subscriptions: &mut Subscriptions<Peer>, index: u64| {
             let mut told = Told::new();
-            let front = Front { applied: LogIndex(index), ..Front::default() };
-            interest.tell_progress(&front, &mut teller(&mut told));
+            let header = StateHeader { applied: LogIndex(index), ..StateHeader::default() };
+            subscriptions.tell_progress(&header, &mut teller(&mut told));
             told
         };
-        assert_eq!(progress(&mut interest, 1), []);
-        assert_eq!(publish(&mut interest, 2, &[]), []);
+        assert_eq!(progress(&mut subscriptions, 1), []);
+        assert_eq!(publish(&mut subscriptions, 2, &[]), []);
         // What changes something for it comes at once, and is all that it must know.
-        assert_eq!(publish(&mut interest, 3, &[Key(7)]), [(1, 3, vec![Key(7)], false)]);
-        assert_eq!(progress(&mut interest, 3), [(2, 3, vec![], false)]);
-        assert_eq!(progress(&mut interest, 3), []);
+        assert_eq!(publish(&mut subscriptions, 3, &[Key(7)]), [(1, 3, vec![Key(7)], false)]);
+        assert_eq!(progress(&mut subscriptions, 3), [(2, 3, vec![], false)]);
+        assert_eq!(progress(&mut subscriptions, 3), []);
         // Who asks hears everything before the answer, and from then on at once.
-        publish(&mut interest, 4, &[]);
+        publish(&mut subscriptions, 4, &[]);
         let mut told = Told::new();
-        interest.note(SessionId(2), &TWO, &[Key(8)], LogIndex(4), &mut teller(&mut told));
+        subscriptions.note(SessionId(2), &TWO, &[Key(8)], LogIndex(4), &mut teller(&mut told));
         assert_eq!(told, [(2, 4, vec![], false)]);
-        assert_eq!(publish(&mut interest, 5, &[]), [(2, 5, vec![], false)]);
+        assert_eq!(publish(&mut subscriptions, 5, &[]), [(2, 5, vec![], false)]);
     }
 
     #[test]
     fn session_whose_update_has_executed_is_told_of_that_step_alone() {
-        let mut interest = Interest::new(GROUP, 100);
-        interest.subscribe(SessionId(1), ONE);
-        interest.subscribe(SessionId(2), TWO);
-        interest.tell_progress(&Front { applied: LogIndex(1), ..Front::default() }, &mut |_, _| {});
-        interest.tell_next(SessionId(2));
-        assert_eq!(publish(&mut interest, 2, &[]), [(2, 2, vec![], false)]);
-        assert_eq!(publish(&mut interest, 3, &[]), []);
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        subscriptions.subscribe(SessionId(1), ONE);
+        subscriptions.subscribe(SessionId(2), TWO);
+        subscriptions.tell_progress(&StateHeader { applied: LogIndex(1), ..StateHeader::default() }, &mut |_, _| {});
+        subscriptions.tell_next(SessionId(2));
+        assert_eq!(publish(&mut subscriptions, 2, &[]), [(2, 2, vec![], false)]);
+        assert_eq!(publish(&mut subscriptions, 3, &[]), []);
     }
 
     #[test]
     fn orphans_wait_for_whatever_is_told_next_and_are_told_once() {
-        let mut interest = Interest::new(GROUP, 100);
-        interest.subscribe(SessionId(1), ONE);
-        let front = |index| Front { applied: LogIndex(index), ..Front::default() };
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        subscriptions.subscribe(SessionId(1), ONE);
+        let header = |index| StateHeader { applied: LogIndex(index), ..StateHeader::default() };
         let mut told = Vec::new();
         let mut tell = |_: &Peer, event: Event| told.push((event.index.0, event.orphans));
-        interest.tell_progress(&front(1), &mut tell);
+        subscriptions.tell_progress(&header(1), &mut tell);
         for (index, orphan) in [(2, 8), (3, 9)] {
-            interest.publish(&front(index), &[], &[InodeId(orphan)], Vec::new(), &mut tell);
+            subscriptions.publish(&header(index), &[], &[InodeId(orphan)], Vec::new(), &mut tell);
         }
-        interest.tell_progress(&front(3), &mut tell);
-        interest.publish(&front(4), &[], &[InodeId(10)], Vec::new(), &mut tell);
-        interest.note(SessionId(1), &ONE, &[], LogIndex(4), &mut tell);
-        interest.publish(&front(5), &[], &[InodeId(11)], Vec::new(), &mut tell);
-        interest.tell_progress(&front(5), &mut tell);
+        subscriptions.tell_progress(&header(3), &mut tell);
+        subscriptions.publish(&header(4), &[], &[InodeId(10)], Vec::new(), &mut tell);
+        subscriptions.note(SessionId(1), &ONE, &[], LogIndex(4), &mut tell);
+        subscriptions.publish(&header(5), &[], &[InodeId(11)], Vec::new(), &mut tell);
+        subscriptions.tell_progress(&header(5), &mut tell);
         assert_eq!(told, [(3, vec![InodeId(8), InodeId(9)]), (4, vec![InodeId(10)]), (5, vec![InodeId(11)])]);
     }
 
     #[test]
     fn session_whose_update_has_its_place_here_is_told_of_that_at_once() {
-        let mut interest = Interest::new(GROUP, 100);
-        interest.subscribe(SessionId(1), ONE);
-        interest.subscribe(SessionId(2), TWO);
-        let front = Front { applied: LogIndex(1), ..Front::default() };
-        interest.tell_progress(&front, &mut |_, _| {});
-        interest.expect(SessionId(2));
-        assert_eq!(publish(&mut interest, 2, &[]), [(2, 2, vec![], false)]);
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        subscriptions.subscribe(SessionId(1), ONE);
+        subscriptions.subscribe(SessionId(2), TWO);
+        let header = StateHeader { applied: LogIndex(1), ..StateHeader::default() };
+        subscriptions.tell_progress(&header, &mut |_, _| {});
+        subscriptions.expect(SessionId(2));
+        assert_eq!(publish(&mut subscriptions, 2, &[]), [(2, 2, vec![], false)]);
     }
 
     #[test]
     fn session_is_noted_only_through_the_connection_that_subscribed() {
-        let mut interest = Interest::new(GROUP, 100);
-        interest.subscribe(SessionId(1), ONE);
-        note(&mut interest, 1, TWO, &[Key(7)]);
-        assert_eq!(interest.keys(), 0);
-        note(&mut interest, 1, ONE, &[Key(7)]);
-        interest.unsubscribe(TWO.0);
-        assert_eq!((interest.keys(), interest.subscribers()), (1, 1));
-        interest.unsubscribe(ONE.0);
-        assert_eq!((interest.keys(), interest.subscribers()), (0, 0));
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        subscriptions.subscribe(SessionId(1), ONE);
+        note(&mut subscriptions, 1, TWO, &[Key(7)]);
+        assert_eq!(subscriptions.keys(), 0);
+        note(&mut subscriptions, 1, ONE, &[Key(7)]);
+        subscriptions.unsubscribe(TWO.0);
+        assert_eq!((subscriptions.keys(), subscriptions.subscribers()), (1, 1));
+        subscriptions.unsubscribe(ONE.0);
+        assert_eq!((subscriptions.keys(), subscriptions.subscribers()), (0, 0));
     }
 
     #[test]
     fn connection_subscribes_only_so_many_sessions_and_any_of_them_again() {
-        let mut interest = Interest::new(GROUP, 100);
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
         let last = SUBSCRIPTIONS_MAX as u64;
-        assert!((0..last).all(|session| interest.subscribe(SessionId(session), ONE)));
-        assert!(!interest.subscribe(SessionId(last), ONE));
-        assert!(interest.subscribe(SessionId(0), ONE) && interest.subscribe(SessionId(last), TWO));
-        note(&mut interest, 0, ONE, &[Key(1), Key(2)]);
-        note(&mut interest, last, TWO, &[Key(1)]);
-        interest.unsubscribe(ONE.0);
-        assert_eq!((interest.subscribers(), interest.keys()), (1, 1));
+        assert!((0..last).all(|session| subscriptions.subscribe(SessionId(session), ONE)));
+        assert!(!subscriptions.subscribe(SessionId(last), ONE));
+        assert!(subscriptions.subscribe(SessionId(0), ONE) && subscriptions.subscribe(SessionId(last), TWO));
+        note(&mut subscriptions, 0, ONE, &[Key(1), Key(2)]);
+        note(&mut subscriptions, last, TWO, &[Key(1)]);
+        subscriptions.unsubscribe(ONE.0);
+        assert_eq!((subscriptions.subscribers(), subscriptions.keys()), (1, 1));
     }
 
     #[test]
     fn keys_beyond_the_bound_make_the_greediest_session_drop_its_cache() {
-        let mut interest = Interest::new(GROUP, 10);
-        interest.subscribe(SessionId(1), ONE);
-        interest.subscribe(SessionId(2), TWO);
-        assert_eq!(note(&mut interest, 2, TWO, &[Key(1)]), []);
-        let told: Told = (0..10).flat_map(|key| note(&mut interest, 1, ONE, &[Key(key)])).collect();
+        let mut subscriptions = Subscriptions::new(GROUP, 10);
+        subscriptions.subscribe(SessionId(1), ONE);
+        subscriptions.subscribe(SessionId(2), TWO);
+        assert_eq!(note(&mut subscriptions, 2, TWO, &[Key(1)]), []);
+        let told: Told = (0..10).flat_map(|key| note(&mut subscriptions, 1, ONE, &[Key(key)])).collect();
         assert_eq!(told, [(1, 5, vec![], true)]);
         // The key whose answer comes behind the event is noted still.
-        let told = publish(&mut interest, 6, &[Key(9), Key(0)]);
+        let told = publish(&mut subscriptions, 6, &[Key(9), Key(0)]);
         assert_eq!(told, [(1, 6, vec![Key(9)], false), (2, 6, vec![], false)]);
     }
 }

@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 
 use crate::content::FileMap;
 use crate::listings::{Listings, NameChange};
-use crate::session::progress::{Epoch, Progress, StreamId, Usable};
+use crate::progress::{Epoch, Progress, StreamId, Usable};
 
 /// Changes that are remembered of each group, for what comes late.
 const TOLD_MAX: usize = 1024;
@@ -178,8 +178,8 @@ impl Cache {
         }
     }
 
-    /// Clock and streams, for tests to move.
-    #[cfg(test)]
+    /// Clock and streams.
+    #[must_use]
     pub fn progress(&self) -> &Progress {
         &self.progress
     }

@@ -14,7 +14,7 @@ use metadata::store::{Row, Store};
 use multicast::command::Key;
 use multicast::ids::SessionId;
 use parking_lot::Mutex;
-use replica::{Front, Watch};
+use replica::{StateHeader, Watch};
 
 use super::view::{PendingRead, View};
 use crate::error::Error;
@@ -73,7 +73,7 @@ impl Store for Limited<'_> {
 }
 
 /// The long reads of one replica.
-pub struct LongReads {
+pub struct SnapshotReads {
     queue: Mutex<Queue>,
     waiting_max: usize,
     watches: Mutex<Vec<Arc<Mutex<Watch>>>>,
@@ -98,10 +98,10 @@ pub enum Job {
     },
 }
 
-impl LongReads {
+impl SnapshotReads {
     /// None; at most `waiting_max` wait for a thread.
-    pub fn new(waiting_max: usize) -> LongReads {
-        LongReads { queue: Mutex::default(), waiting_max, watches: Mutex::default() }
+    pub fn new(waiting_max: usize) -> SnapshotReads {
+        SnapshotReads { queue: Mutex::default(), waiting_max, watches: Mutex::default() }
     }
 
     /// Queues a job if there is room.
@@ -161,17 +161,17 @@ impl LongReads {
 pub struct LongRead<'v> {
     read: PendingRead,
     snapshot: StateSnapshot<'v>,
-    front: Front,
+    header: StateHeader,
     watch: Arc<Mutex<Watch>>,
 }
 
 impl View {
     /// Lets threads serve what waits for them. Called on the network's runtime.
     pub fn start_readers(self: &Arc<View>) {
-        for _ in 0..self.long.wanted() {
+        for _ in 0..self.snapshot_reads.wanted() {
             let view = self.clone();
             tokio::task::spawn_blocking(move || {
-                while let Some(job) = view.long.next() {
+                while let Some(job) = view.snapshot_reads.next() {
                     match job {
                         Job::Read(read) => view.serve_long(read),
                         Job::Orphans { session, client } => view.tell_orphans(session, &client),
@@ -194,9 +194,9 @@ impl View {
     /// Tells a session which orphans it holds. Of those that come later its stream tells.
     fn tell_orphans(&self, session: SessionId, client: &Client) {
         let (index, snapshot) = {
-            let front = self.lock_front();
+            let header = self.lock_front();
             match self.state().snapshot() {
-                Ok(snapshot) => (front.applied, snapshot),
+                Ok(snapshot) => (header.applied, snapshot),
                 Err(error) => return self.fail_orphans(error),
             }
         };
@@ -227,17 +227,17 @@ impl View {
 
     /// Takes a snapshot for it, or parks it.
     pub fn begin_long(&self, read: PendingRead) -> Option<LongRead<'_>> {
-        let front = self.lock_front();
-        if let Some(refusal) = front.refusal(self.group()) {
+        let header = self.lock_front();
+        if let Some(refusal) = header.refusal(self.group()) {
             read.ticket.reply(refusal);
             return None;
         }
         if read.deadline <= self.now() {
-            read.ticket.reply(Reply::Behind { applied: front.applied });
+            read.ticket.reply(Reply::Behind { applied: header.applied });
             return None;
         }
-        if front.holds_back(&read, &read.op.keys()) {
-            self.park_again(read, &front);
+        if header.holds_back(&read, &read.op.keys()) {
+            self.park_again(read, &header);
             return None;
         }
         let snapshot = match self.state().snapshot() {
@@ -247,21 +247,21 @@ impl View {
                 return None;
             }
         };
-        Some(LongRead { read, snapshot, front: front.clone(), watch: self.long.watch() })
+        Some(LongRead { read, snapshot, header: header.clone(), watch: self.snapshot_reads.watch() })
     }
 
-    fn park_again(&self, read: PendingRead, front: &Front) {
-        self.park(read, front);
+    fn park_again(&self, read: PendingRead, header: &StateHeader) {
+        self.park(read, header);
         // Its deadline may be the first.
         self.progress.notify_one();
     }
 
     /// Answers.
     pub fn end_long(&self, long: LongRead<'_>, result: Result<ReadResult, metadata::Error>) {
-        let LongRead { read, snapshot, front: before, watch } = long;
+        let LongRead { read, snapshot, header: before, watch } = long;
         drop(snapshot);
         let now = self.lock_front();
-        self.long.forget(&watch);
+        self.snapshot_reads.forget(&watch);
         let result = match result {
             Ok(result) => result,
             Err(error) => return self.fail(read.ticket, Error::of_store(&error)),

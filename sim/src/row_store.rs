@@ -7,14 +7,14 @@ use metadata::{Error, MemStore, Store, WriteSet};
 
 /// Rows, some of them bad.
 #[derive(Clone, Debug, Default)]
-pub struct Shelf {
+pub struct RowStore {
     /// The rows as they should be.
     pub rows: MemStore,
     /// Keys of those that are not.
     bad: BTreeSet<Vec<u8>>,
 }
 
-impl Shelf {
+impl RowStore {
     /// Writes; what is written anew is good again.
     pub fn apply(&mut self, writes: WriteSet) {
         self.bad.retain(|key| !writes.contains_key(key));
@@ -52,7 +52,7 @@ fn bad_row() -> Error {
     Error::StoreFailed("a checksum does not fit".to_owned())
 }
 
-impl Store for Shelf {
+impl Store for RowStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         if self.bad.contains(key) { Err(bad_row()) } else { self.rows.get(key) }
     }

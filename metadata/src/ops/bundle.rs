@@ -10,7 +10,7 @@ use crate::namespace::Namespace;
 use crate::rows::{BlobRow, ExtentRow, InodeRow, Source};
 use crate::store::{Row, StoreMut};
 use crate::types::{Attr, BlobId, FileKind, InodeId, TimeNs};
-use crate::verdict::Freight;
+use crate::verdict::InodeBundle;
 use crate::{keys, rows};
 
 /// Most extents of a file that moves at once.
@@ -20,13 +20,13 @@ pub const MOVE_XATTR_BYTES_MAX: u32 = 64 << 10;
 
 impl<S: StoreMut> Namespace<S> {
     /// Everything about an inode that could move: if it has one name, no locks, and is not too big.
-    pub(super) fn freight(&self, ino: InodeId, to: GroupId) -> Result<Option<Freight>, Error> {
+    pub(super) fn bundle(&self, ino: InodeId, to: GroupId) -> Result<Option<InodeBundle>, Error> {
         let row = self.owned_inode(ino)?;
         if !self.is_movable(&row)? {
             return Ok(None);
         }
         let extents = self.all_extents(ino, row.extents)?;
-        let mut freight = Freight {
+        let mut bundle = InodeBundle {
             row,
             extents,
             target: None,
@@ -35,16 +35,16 @@ impl<S: StoreMut> Namespace<S> {
             copied: None,
             corrected: Vec::new(),
         };
-        freight.target = self.read(&keys::of_inode(keys::SYMLINK, ino))?;
-        if freight.row.attr.xattrs > 0 {
+        bundle.target = self.read(&keys::of_inode(keys::SYMLINK, ino))?;
+        if bundle.row.attr.xattrs > 0 {
             for (key, value) in self.rows_of(keys::XATTR, ino)? {
-                freight.xattrs.push((Bytes::copy_from_slice(&key[9..]), Bytes::from(value)));
+                bundle.xattrs.push((Bytes::copy_from_slice(&key[9..]), Bytes::from(value)));
             }
         }
-        if freight.row.attr.kind == FileKind::Directory && self.load_entries(&mut freight, to)?.is_none() {
+        if bundle.row.attr.kind == FileKind::Directory && self.load_entries(&mut bundle, to)?.is_none() {
             return Ok(None);
         }
-        Ok(Some(freight))
+        Ok(Some(bundle))
     }
 
     fn is_movable(&self, row: &InodeRow) -> Result<bool, Error> {
@@ -52,7 +52,7 @@ impl<S: StoreMut> Namespace<S> {
         let bounded = if attr.kind == FileKind::Directory {
             attr.nlink > 0
         } else {
-            row.extents <= MOVE_EXTENTS_MAX && attr.nlink == 1 && self.grave(attr.ino)?.is_none()
+            row.extents <= MOVE_EXTENTS_MAX && attr.nlink == 1 && self.deferred(attr.ino)?.is_none()
         };
         // Sessions that hold locks need not be known where the inode would go.
         let mut locked = false;
@@ -97,30 +97,30 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Takes in an inode that lives here from now on.
-    pub(super) fn arrive(&mut self, freight: &Freight, attr: Attr, now: TimeNs) -> Result<(), Error> {
+    pub(super) fn arrive(&mut self, bundle: &InodeBundle, attr: Attr, now: TimeNs) -> Result<(), Error> {
         let ino = attr.ino;
         let allocated = i64::try_from(attr.allocated).unwrap_or(i64::MAX);
-        for (end, extent) in &freight.extents {
+        for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
         }
-        let blobs = blob_counts(&freight.extents);
+        let blobs = blob_counts(&bundle.extents);
         for (&blob, &references) in &blobs {
             self.add_references(blob, i64::try_from(references).unwrap_or_default(), true)?;
         }
         if !blobs.is_empty() {
             self.note_arrival(ino, now)?;
         }
-        if let Some(target) = &freight.target {
+        if let Some(target) = &bundle.target {
             self.put(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
         }
-        for (name, value) in &freight.xattrs {
+        for (name, value) in &bundle.xattrs {
             self.put(keys::xattr(ino, name), value.to_vec())?;
         }
         if attr.kind == FileKind::Directory {
-            self.unload_entries(freight)?;
+            self.unload_entries(bundle)?;
         }
         self.remove(&keys::of_inode(keys::FORWARD, ino))?;
-        self.put_inode(&InodeRow { attr, ..freight.row.clone() })?;
+        self.put_inode(&InodeRow { attr, ..bundle.row.clone() })?;
         self.account(1, allocated)
     }
 

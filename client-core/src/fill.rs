@@ -13,7 +13,7 @@ use multicast::ids::{GroupId, LogIndex, VectorClock};
 use crate::cache::{Cache, Fill};
 use crate::content::FileMap;
 use crate::listings::{ASKED_MAX, NameChange};
-use crate::session::progress::StreamId;
+use crate::progress::StreamId;
 
 /// A question that was asked.
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ pub fn read(cache: &Cache, stream: StreamId, question: &Question<'_>, result: &R
 
 /// What keeps right what an own outcome teaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum Validity {
     /// The stream: the replica has noted the outcome's keys for this session as it does for what it reads, and no prepared
     /// update is about to change one of them.
     Noted(StreamId),
@@ -84,12 +84,12 @@ pub fn update(
     op: &FsOp,
     outcome: &Outcome,
     as_of: LogIndex,
-    kept: Kept,
+    kept: Validity,
 ) -> bool {
     // An update waits for every prepared one that it conflicts with and whose effect its client had seen.
     let (stream, asked) = match kept {
-        Kept::Noted(stream) => (Some(stream), as_of),
-        Kept::Unnoted { asked } => (None, asked),
+        Validity::Noted(stream) => (Some(stream), as_of),
+        Validity::Unnoted { asked } => (None, asked),
     };
     if stream.is_none() {
         cache.forget(group, changed(destinations, group));
@@ -278,7 +278,7 @@ mod tests {
     use multicast::ids::SessionId;
 
     use super::*;
-    use crate::session::progress::Progress;
+    use crate::progress::Progress;
 
     const HERE: GroupId = GroupId(1);
     const THERE: GroupId = GroupId(2);

@@ -20,12 +20,12 @@ const PAST_MAX: usize = 1 << 16;
 
 /// See the module. Grows with the directories that the kernel keeps.
 #[derive(Debug, Default)]
-pub struct Places(Mutex<Known>);
+pub struct DirectoryAliases(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
     /// Where the kernel has each directory, by inode.
-    places: HashMap<u64, Place>,
+    aliases: HashMap<u64, Place>,
     /// The same by place.
     at: HashMap<(u64, Bytes), u64>,
     /// What was handed out.
@@ -49,7 +49,7 @@ struct Number {
     lookups: u64,
 }
 
-impl Places {
+impl DirectoryAliases {
     /// The inode behind a number of the kernel's.
     pub fn inode(&self, number: u64) -> InodeId {
         if number < FURTHER_FIRST {
@@ -62,7 +62,7 @@ impl Places {
     /// handed out.
     pub fn show(&self, ino: InodeId, parent: u64, name: &Bytes) -> u64 {
         let mut known = self.0.lock();
-        let number = match known.places.get(&ino.0) {
+        let number = match known.aliases.get(&ino.0) {
             Some(place) if place.parent == parent && place.name == *name => place.number,
             // The kernel puts it there.
             Some(place) if place.parent == NOWHERE => place.number,
@@ -93,7 +93,7 @@ impl Places {
     /// that it asks for.
     pub fn find(&self, ino: InodeId, kept: Option<u64>) -> u64 {
         let mut known = self.0.lock();
-        let place = known.places.get(&ino.0).map(|place| place.number);
+        let place = known.aliases.get(&ino.0).map(|place| place.number);
         let number = kept.or(place).unwrap_or(ino.0);
         if place.is_none() {
             known.settle(ino.0, Place { number, parent: NOWHERE, name: Bytes::new() });
@@ -106,7 +106,7 @@ impl Places {
     pub fn again(&self, parent: u64, name: &Bytes) -> Option<(InodeId, u64)> {
         let mut known = self.0.lock();
         let ino = known.at.get(&(parent, name.clone())).copied()?;
-        let number = known.places.get(&ino)?.number;
+        let number = known.aliases.get(&ino)?.number;
         known.numbers.get_mut(&number)?.lookups += 1;
         Some((InodeId(ino), number))
     }
@@ -125,7 +125,7 @@ impl Places {
                     known.past.pop_first();
                 }
             }
-            if known.places.get(&ino).is_some_and(|place| place.number == number) {
+            if known.aliases.get(&ino).is_some_and(|place| place.number == number) {
                 known.leave(ino);
             }
         }
@@ -148,7 +148,7 @@ impl Places {
 
 impl Known {
     fn leave(&mut self, ino: u64) -> Option<Place> {
-        let place = self.places.remove(&ino)?;
+        let place = self.aliases.remove(&ino)?;
         let at = (place.parent, place.name.clone());
         if self.at.get(&at) == Some(&ino) {
             self.at.remove(&at);
@@ -160,7 +160,7 @@ impl Known {
         if place.parent != NOWHERE {
             self.at.insert((place.parent, place.name.clone()), ino);
         }
-        self.places.insert(ino, place);
+        self.aliases.insert(ino, place);
     }
 }
 
@@ -177,81 +177,81 @@ mod tests {
 
     #[test]
     fn directory_keeps_its_own_number_while_the_kernel_finds_it_where_it_was() {
-        let places = Places::default();
+        let aliases = DirectoryAliases::default();
         for _ in 0..3 {
-            assert_eq!(places.show(DIR, 1, &name("a")), DIR.0);
+            assert_eq!(aliases.show(DIR, 1, &name("a")), DIR.0);
         }
-        assert_eq!(places.forget(DIR.0, 3), DIR);
-        assert_eq!(places.show(DIR, 1, &name("b")), DIR.0, "the kernel had forgotten it");
-        assert_eq!(places.inode(DIR.0), DIR);
+        assert_eq!(aliases.forget(DIR.0, 3), DIR);
+        assert_eq!(aliases.show(DIR, 1, &name("b")), DIR.0, "the kernel had forgotten it");
+        assert_eq!(aliases.inode(DIR.0), DIR);
     }
 
     #[test]
     fn directory_moved_by_others_gets_a_further_number_and_the_old_one_goes_on() {
-        let places = Places::default();
-        assert_eq!(places.show(DIR, 1, &name("a")), DIR.0);
-        let further = places.show(DIR, 2, &name("b"));
+        let aliases = DirectoryAliases::default();
+        assert_eq!(aliases.show(DIR, 1, &name("a")), DIR.0);
+        let further = aliases.show(DIR, 2, &name("b"));
         assert_ne!(further, DIR.0);
-        assert_eq!((places.inode(further), places.inode(DIR.0)), (DIR, DIR));
-        assert_eq!(places.show(DIR, 2, &name("b")), further);
-        assert_eq!(places.forget(DIR.0, 1), DIR);
-        assert_eq!(places.show(DIR, 2, &name("b")), further);
-        assert_eq!(places.forget(further, 3), DIR);
-        assert_eq!(places.show(DIR, 3, &name("c")), DIR.0, "nothing of it is known any more");
+        assert_eq!((aliases.inode(further), aliases.inode(DIR.0)), (DIR, DIR));
+        assert_eq!(aliases.show(DIR, 2, &name("b")), further);
+        assert_eq!(aliases.forget(DIR.0, 1), DIR);
+        assert_eq!(aliases.show(DIR, 2, &name("b")), further);
+        assert_eq!(aliases.forget(further, 3), DIR);
+        assert_eq!(aliases.show(DIR, 3, &name("c")), DIR.0, "nothing of it is known any more");
     }
 
     #[test]
     fn directory_whose_newer_number_is_forgotten_first_does_not_get_the_old_one_elsewhere() {
-        let places = Places::default();
-        places.show(DIR, 1, &name("a"));
-        let further = places.show(DIR, 2, &name("b"));
-        places.forget(further, 1);
-        let third = places.show(DIR, 3, &name("c"));
+        let aliases = DirectoryAliases::default();
+        aliases.show(DIR, 1, &name("a"));
+        let further = aliases.show(DIR, 2, &name("b"));
+        aliases.forget(further, 1);
+        let third = aliases.show(DIR, 3, &name("c"));
         assert!(third != DIR.0 && third != further);
     }
 
     #[test]
     fn directory_that_is_found_by_its_number_keeps_it_where_it_turns_up() {
-        let places = Places::default();
-        assert_eq!(places.find(DIR, Some(DIR.0)), DIR.0);
-        assert_eq!(places.find(OTHER, None), OTHER.0, "the one above it");
-        assert_eq!(places.show(DIR, OTHER.0, &name("a")), DIR.0);
-        let further = places.show(DIR, 2, &name("b"));
+        let aliases = DirectoryAliases::default();
+        assert_eq!(aliases.find(DIR, Some(DIR.0)), DIR.0);
+        assert_eq!(aliases.find(OTHER, None), OTHER.0, "the one above it");
+        assert_eq!(aliases.show(DIR, OTHER.0, &name("a")), DIR.0);
+        let further = aliases.show(DIR, 2, &name("b"));
         assert_ne!(further, DIR.0);
-        assert_eq!(places.find(DIR, None), further);
-        places.forget(further, 2);
-        assert_eq!(places.kept_inode(further), Some(DIR), "an NFS client may know it still");
-        assert_eq!(places.find(DIR, Some(further)), further);
-        assert_eq!((places.inode(further), places.kept_inode(further + 1)), (DIR, None));
+        assert_eq!(aliases.find(DIR, None), further);
+        aliases.forget(further, 2);
+        assert_eq!(aliases.kept_inode(further), Some(DIR), "an NFS client may know it still");
+        assert_eq!(aliases.find(DIR, Some(further)), further);
+        assert_eq!((aliases.inode(further), aliases.kept_inode(further + 1)), (DIR, None));
     }
 
     #[test]
     fn directory_is_shown_again_by_the_number_that_the_kernel_has_for_its_place() {
-        let places = Places::default();
-        assert_eq!(places.again(1, &name("a")), None);
-        places.show(DIR, 1, &name("a"));
-        let further = places.show(DIR, 2, &name("b"));
-        assert_eq!(places.again(2, &name("b")), Some((DIR, further)));
-        assert_eq!(places.again(1, &name("a")), None, "it was moved away");
-        assert_eq!(places.forget(further, 1), DIR);
-        assert_eq!(places.again(2, &name("b")), Some((DIR, further)), "one is left");
-        assert_eq!(places.forget(further, 2), DIR);
-        assert_eq!(places.again(2, &name("b")), None);
+        let aliases = DirectoryAliases::default();
+        assert_eq!(aliases.again(1, &name("a")), None);
+        aliases.show(DIR, 1, &name("a"));
+        let further = aliases.show(DIR, 2, &name("b"));
+        assert_eq!(aliases.again(2, &name("b")), Some((DIR, further)));
+        assert_eq!(aliases.again(1, &name("a")), None, "it was moved away");
+        assert_eq!(aliases.forget(further, 1), DIR);
+        assert_eq!(aliases.again(2, &name("b")), Some((DIR, further)), "one is left");
+        assert_eq!(aliases.forget(further, 2), DIR);
+        assert_eq!(aliases.again(2, &name("b")), None);
     }
 
     #[test]
     fn own_renames_and_exchanges_keep_numbers() {
-        let places = Places::default();
-        places.show(DIR, 1, &name("a"));
-        places.show(OTHER, 2, &name("b"));
-        places.renamed((1, &name("a")), (3, &name("c")), false);
-        assert_eq!(places.show(DIR, 3, &name("c")), DIR.0);
-        places.renamed((3, &name("c")), (2, &name("b")), true);
-        assert_eq!(places.show(DIR, 2, &name("b")), DIR.0);
-        assert_eq!(places.show(OTHER, 3, &name("c")), OTHER.0);
+        let aliases = DirectoryAliases::default();
+        aliases.show(DIR, 1, &name("a"));
+        aliases.show(OTHER, 2, &name("b"));
+        aliases.renamed((1, &name("a")), (3, &name("c")), false);
+        assert_eq!(aliases.show(DIR, 3, &name("c")), DIR.0);
+        aliases.renamed((3, &name("c")), (2, &name("b")), true);
+        assert_eq!(aliases.show(DIR, 2, &name("b")), DIR.0);
+        assert_eq!(aliases.show(OTHER, 3, &name("c")), OTHER.0);
         // Over an empty directory, which is gone.
-        places.renamed((2, &name("b")), (3, &name("c")), false);
-        assert_eq!(places.show(DIR, 3, &name("c")), DIR.0);
-        assert_ne!(places.show(OTHER, 4, &name("d")), OTHER.0);
+        aliases.renamed((2, &name("b")), (3, &name("c")), false);
+        assert_eq!(aliases.show(DIR, 3, &name("c")), DIR.0);
+        assert_ne!(aliases.show(OTHER, 4, &name("d")), OTHER.0);
     }
 }

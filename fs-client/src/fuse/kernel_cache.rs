@@ -24,6 +24,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use client_core::cache::{Borrower, Cache};
+use client_core::progress::{Epoch, Usable};
 use metadata::footprint::{key_dirent, key_home, key_inode};
 use metadata::types::{Attr, Dirent, FileKind, InodeId};
 use multicast::command::Key;
@@ -32,9 +34,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::device::Device;
-use crate::cache::{Borrower, Cache};
 use crate::config::KernelCache;
-use crate::session::progress::{Epoch, Usable};
 use crate::table::InoHasher;
 
 /// So long the kernel may keep what it is lent. Nothing depends on it: it lets marks of what nobody asks for any more go.
@@ -67,7 +67,7 @@ type Names = HashSet<u64, BuildHasherDefault<InoHasher>>;
 pub struct KernelCaches {
     mode: KernelCache,
     cache: Arc<Cache>,
-    groups: RwLock<BTreeMap<GroupId, Arc<Lent>>>,
+    groups: RwLock<BTreeMap<GroupId, Arc<GroupMarks>>>,
     device: OnceLock<Device>,
     /// The kernel knows [`Device::forget_names`].
     has_epochs: AtomicBool,
@@ -85,7 +85,7 @@ pub struct KernelCaches {
 
 /// What is lent of one group.
 #[derive(Debug, Default)]
-struct Lent {
+struct GroupMarks {
     count: AtomicUsize,
     book: Mutex<Book>,
 }
@@ -213,7 +213,7 @@ impl KernelCaches {
     }
 
     /// How long the kernel may keep these attributes, which it will know by `number`. `is_known`: it knows that number.
-    pub fn lend_attr(&self, number: u64, attr: &Attr, is_known: bool) -> Duration {
+    pub fn attr_ttl(&self, number: u64, attr: &Attr, is_known: bool) -> Duration {
         let Some(usable) = self.cache.usable(attr.home).filter(|_| is_known && self.device.get().is_some()) else {
             return Duration::ZERO;
         };
@@ -231,7 +231,7 @@ impl KernelCaches {
     }
 
     /// How long the kernel may keep what a name in a directory stands for.
-    pub fn lend_name(&self, home: GroupId, parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> Duration {
+    pub fn name_ttl(&self, home: GroupId, parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> Duration {
         if !self.has_epochs.load(Ordering::Acquire) || self.device.get().is_none() {
             return Duration::ZERO;
         }
@@ -315,7 +315,7 @@ impl KernelCaches {
         queue.first().is_some_and(|first| first <= given)
     }
 
-    fn lent(&self, group: GroupId) -> Arc<Lent> {
+    fn lent(&self, group: GroupId) -> Arc<GroupMarks> {
         if let Some(lent) = self.groups.read().get(&group) {
             return lent.clone();
         }
@@ -338,7 +338,7 @@ impl KernelCaches {
     }
 
     /// All that is lent of a group is void.
-    fn take_back_all(&self, lent: &Lent) {
+    fn take_back_all(&self, lent: &GroupMarks) {
         let taken = lent.change(|book| {
             book.from = None;
             let marks = std::mem::take(&mut book.attrs).into_values();
@@ -482,7 +482,7 @@ impl KernelCaches {
     }
 }
 
-impl Lent {
+impl GroupMarks {
     /// Changes the book and keeps the count.
     fn change<T>(&self, change: impl FnOnce(&mut Book) -> T) -> T {
         let mut book = self.book.lock();
@@ -575,5 +575,5 @@ impl Borrower for Listener {
 }
 
 #[cfg(test)]
-#[path = "lent_tests.rs"]
+#[path = "kernel_cache_tests.rs"]
 mod tests;

@@ -67,13 +67,13 @@ pub type AskId = u64;
 
 /// One client's asks.
 #[derive(Debug, Default)]
-pub struct Desk {
+pub struct TaskQueue {
     next: AskId,
     asked: VecDeque<(AskId, Ask)>,
     answered: BTreeMap<AskId, Answer>,
 }
 
-impl Desk {
+impl TaskQueue {
     /// The next ask that nobody has looked at.
     pub fn take(&mut self) -> Option<(AskId, Ask)> {
         self.asked.pop_front()
@@ -87,20 +87,20 @@ impl Desk {
 
 /// A task's way to the desk, and to chance.
 #[derive(Clone, Debug)]
-pub struct Hands {
+pub struct TaskContext {
     /// The client's desk.
-    pub desk: Rc<RefCell<Desk>>,
+    pub task_queue: Rc<RefCell<TaskQueue>>,
     /// The client's chance.
     pub rnd: Rc<RefCell<Rnd>>,
 }
 
-impl Hands {
+impl TaskContext {
     fn ask(&self, ask: Ask) -> Asking {
-        let mut desk = self.desk.borrow_mut();
-        let id = desk.next;
-        desk.next += 1;
-        desk.asked.push_back((id, ask));
-        Asking { desk: Rc::clone(&self.desk), id }
+        let mut task_queue = self.task_queue.borrow_mut();
+        let id = task_queue.next;
+        task_queue.next += 1;
+        task_queue.asked.push_back((id, ask));
+        Asking { task_queue: Rc::clone(&self.task_queue), id }
     }
 
     /// Reads.
@@ -154,7 +154,7 @@ impl Hands {
 }
 
 struct Asking {
-    desk: Rc<RefCell<Desk>>,
+    task_queue: Rc<RefCell<TaskQueue>>,
     id: AskId,
 }
 
@@ -162,7 +162,7 @@ impl Future for Asking {
     type Output = Answer;
 
     fn poll(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<Answer> {
-        match self.desk.borrow_mut().answered.remove(&self.id) {
+        match self.task_queue.borrow_mut().answered.remove(&self.id) {
             Some(answer) => Poll::Ready(answer),
             None => Poll::Pending,
         }

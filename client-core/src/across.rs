@@ -10,8 +10,8 @@ use multicast::command::Destination;
 use multicast::ids::{GroupId, LogIndex};
 
 use crate::cache::Cache;
-use crate::session::fill;
-use crate::session::progress::StreamId;
+use crate::fill;
+use crate::progress::StreamId;
 
 /// So many that were answered are remembered until all their groups have told of them; of older ones that is not learned.
 const ANSWERED_MAX: usize = 256;

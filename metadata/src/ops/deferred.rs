@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::footprint::{key_inode, key_locks};
 use crate::keys;
 use crate::namespace::Namespace;
-use crate::rows::{self, Grave, InodeRow, Unfinished};
+use crate::rows::{self, DeferredDelete, InodeRow, Unfinished};
 use crate::store::StoreMut;
 use crate::types::InodeId;
 use crate::verdict::{Step, Stop};
@@ -21,26 +21,26 @@ use crate::verdict::{Step, Stop};
 const AT_ONCE: usize = 2;
 
 impl<S: StoreMut> Namespace<S> {
-    pub(super) fn grave(&self, ino: InodeId) -> Result<Option<Grave>, Error> {
+    pub(super) fn deferred(&self, ino: InodeId) -> Result<Option<DeferredDelete>, Error> {
         // One row that every update looks at tells of all: as a rule there are no graves.
         if self.store.get(&keys::unfinished())?.is_none() {
             return Ok(None);
         }
-        self.read(&keys::of_inode(keys::GRAVE, ino))
+        self.read(&keys::of_inode(keys::DEFERRED_DELETE, ino))
     }
 
     /// Leaves rows of an inode to later steps.
-    pub(super) fn bury(&mut self, ino: InodeId, grave: &Grave) -> Result<(), Error> {
-        let key = keys::of_inode(keys::GRAVE, ino);
+    pub(super) fn defer_delete(&mut self, ino: InodeId, deferred: &DeferredDelete) -> Result<(), Error> {
+        let key = keys::of_inode(keys::DEFERRED_DELETE, ino);
         if self.store.get(&key)?.is_none() {
             self.count_unfinished(1)?;
         }
-        self.put(key, rows::encode(grave))
+        self.put(key, rows::encode(deferred))
     }
 
     /// Nothing of an inode is left to later steps.
-    pub(super) fn unbury(&mut self, ino: InodeId) -> Result<(), Error> {
-        let key = keys::of_inode(keys::GRAVE, ino);
+    pub(super) fn end_deferred(&mut self, ino: InodeId) -> Result<(), Error> {
+        let key = keys::of_inode(keys::DEFERRED_DELETE, ino);
         if self.store.get(&key)?.is_some() {
             self.count_unfinished(-1)?;
             self.remove(&key)?;
@@ -50,8 +50,8 @@ impl<S: StoreMut> Namespace<S> {
 
     /// What was cut off a file must be gone before the file reaches there again.
     pub(super) fn check_cut(&self, row: &InodeRow, end: u64) -> Step<()> {
-        match self.grave(row.attr.ino)? {
-            Some(Grave::Content { from }) if end >= from => Err(Stop::again()),
+        match self.deferred(row.attr.ino)? {
+            Some(DeferredDelete::Content { from }) if end >= from => Err(Stop::again()),
             _ => Ok(()),
         }
     }
@@ -70,9 +70,9 @@ impl<S: StoreMut> Namespace<S> {
         }
         let mut left = self.step_rows;
         while left > 0 {
-            let Some((key, value)) = self.store.scan(&[keys::GRAVE], &[], 1)?.pop() else { break };
+            let Some((key, value)) = self.store.scan(&[keys::DEFERRED_DELETE], &[], 1)?.pop() else { break };
             let ino = keys::number_at(&key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
-            let removed = self.drain_grave(ino, rows::decode(&key, &value)?, left)?;
+            let removed = self.drain_deferred(ino, rows::decode(&key, &value)?, left)?;
             left = left.saturating_sub(removed + 1);
         }
         while left > 0 {
@@ -87,33 +87,33 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Removes some rows of one inode; how many.
-    fn drain_grave(&mut self, ino: InodeId, grave: Grave, limit: usize) -> Result<usize, Error> {
-        match grave {
-            Grave::Inode(row) => {
+    fn drain_deferred(&mut self, ino: InodeId, deferred: DeferredDelete, limit: usize) -> Result<usize, Error> {
+        match deferred {
+            DeferredDelete::Inode(row) => {
                 let (row, mut removed) = self.drain_content(*row, 0, limit)?;
                 for kind in [keys::XATTR, keys::STALE_COPY] {
                     removed += self.remove_some(kind, ino, limit - removed)?;
                 }
                 if removed < limit {
-                    self.unbury(ino)?;
+                    self.end_deferred(ino)?;
                 } else {
-                    self.bury(ino, &Grave::Inode(Box::new(row)))?;
+                    self.defer_delete(ino, &DeferredDelete::Inode(Box::new(row)))?;
                 }
                 Ok(removed)
             }
-            Grave::Content { from } => {
+            DeferredDelete::Content { from } => {
                 let row = self.owned_inode(ino)?;
                 let (row, removed) = self.drain_content(row, from, limit)?;
                 self.put_inode(&row)?;
                 // It has fewer blocks now.
                 self.changes.keys.push(key_inode(ino));
                 if removed < limit {
-                    self.unbury(ino)?;
+                    self.end_deferred(ino)?;
                 }
                 Ok(removed)
             }
-            Grave::Entries => self.drain_kinds(ino, &[keys::DIRENT, keys::LISTING, keys::STALE_COPY], limit),
-            Grave::StaleCopies => self.drain_kinds(ino, &[keys::STALE_COPY], limit),
+            DeferredDelete::Entries => self.drain_kinds(ino, &[keys::DIRENT, keys::LISTING, keys::STALE_COPY], limit),
+            DeferredDelete::StaleCopies => self.drain_kinds(ino, &[keys::STALE_COPY], limit),
         }
     }
 
@@ -123,7 +123,7 @@ impl<S: StoreMut> Namespace<S> {
             removed += self.remove_some(kind, ino, limit - removed)?;
         }
         if removed < limit {
-            self.unbury(ino)?;
+            self.end_deferred(ino)?;
         }
         Ok(removed)
     }

@@ -4,12 +4,11 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use metadata::codec;
 use metadata::footprint::{key_dirent, key_home, key_inode};
 use metadata::op::FsOp;
 use metadata::outcome::Done;
-use metadata::types::{Attr, FileKind, NodeRef};
+use metadata::types::{Attr, FileKind};
 use multicast::command::{Command, Key};
 use multicast::ids::GroupId;
 
@@ -30,7 +29,7 @@ pub fn keys(group: GroupId, op: &FsOp, done: &Done) -> Vec<Key> {
 }
 
 /// What the client may take from the outcome of a command that is committed here, whichever group tells it.
-pub fn foretold(group: GroupId, command: &Command) -> Vec<Key> {
+pub fn announced(group: GroupId, command: &Command) -> Vec<Key> {
     let mut keys = codec::decode_op(&command.payload).map_or_else(|_| Vec::new(), |op| names(group, &op));
     let footprint = command.footprint(group).into_iter().flatten();
     keys.extend(footprint.filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
@@ -39,39 +38,9 @@ pub fn foretold(group: GroupId, command: &Command) -> Vec<Key> {
 
 /// The names that it makes, changes or takes away.
 fn names(group: GroupId, op: &FsOp) -> Vec<Key> {
-    let mut keys = Vec::with_capacity(4);
-    let mut name = |parent: &NodeRef, name: &Bytes| {
-        if parent.home == group {
-            keys.extend([key_dirent(parent.ino, name), key_home(parent.ino)]);
-        }
-    };
-    match op {
-        FsOp::Create { parent, name: child, .. }
-        | FsOp::CreateWritten { parent, name: child, .. }
-        | FsOp::Link { parent, name: child, .. }
-        | FsOp::Unlink { parent, name: child, .. }
-        | FsOp::Rmdir { parent, name: child, .. } => name(parent, child),
-        FsOp::Rename { from_parent, from_name, to_parent, to_name, .. } => {
-            name(from_parent, from_name);
-            name(to_parent, to_name);
-        }
-        FsOp::SetAttr { .. }
-        | FsOp::Write { .. }
-        | FsOp::SetXattr { .. }
-        | FsOp::RemoveXattr { .. }
-        | FsOp::Lock { .. }
-        | FsOp::ReleaseOrphans { .. }
-        | FsOp::SetPlacement { .. }
-        | FsOp::MoveInode { .. }
-        | FsOp::StageMove { .. }
-        | FsOp::CancelMove { .. }
-        | FsOp::ReserveNumbers { .. }
-        | FsOp::CreateNameless { .. }
-        | FsOp::Accessed { .. }
-        | FsOp::SetTopology { .. }
-        | FsOp::Collected { .. } => {}
-    }
-    keys
+    let outline = op.outline();
+    let names = outline.names_in(group);
+    names.flat_map(|name| [key_dirent(name.parent.ino, name.name), key_home(name.parent.ino)]).collect()
 }
 
 /// Drops what the outcome says of directories.
@@ -123,7 +92,7 @@ impl BatchKeys {
 #[cfg(test)]
 mod tests {
     use metadata::op::WriteAt;
-    use metadata::types::InodeId;
+    use metadata::types::{InodeId, NodeRef};
 
     use super::*;
 

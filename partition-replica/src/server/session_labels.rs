@@ -21,11 +21,11 @@ struct Who {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub struct Whom {
+pub struct SessionLabels {
     sessions: Mutex<BTreeMap<SessionId, Who>>,
 }
 
-impl Whom {
+impl SessionLabels {
     /// A session is opened, by that client, which calls itself so. Gives what is kept of that.
     pub fn opens(&self, session: SessionId, client: &str, label: &str) -> String {
         let label: String = label.chars().take(LABEL_CHARS_MAX).collect();
@@ -72,19 +72,19 @@ mod tests {
 
     #[test]
     fn command_is_named_after_its_session_s_client_however_many_there_are() {
-        let whom = Whom::default();
-        whom.lives(SessionId(0xb), "eu");
-        assert_eq!(whom.opens(SessionId(0xa), "us", &"x".repeat(300)).len(), LABEL_CHARS_MAX);
-        whom.lives(SessionId(0xa), "us");
+        let labels = SessionLabels::default();
+        labels.lives(SessionId(0xb), "eu");
+        assert_eq!(labels.opens(SessionId(0xa), "us", &"x".repeat(300)).len(), LABEL_CHARS_MAX);
+        labels.lives(SessionId(0xa), "us");
         let of = |session: u64| UnfinishedStatus { session: SessionId(session).to_string(), ..Default::default() };
         let mut commands = [of(0xa), of(0xb), of(0xc)];
-        whom.name(&mut commands);
+        labels.name(&mut commands);
         let [a, b, c] = &commands;
         assert_eq!((a.client.as_deref(), a.label.as_deref()), (Some("us"), Some(&*"x".repeat(LABEL_CHARS_MAX))));
         assert_eq!((b.client.as_deref(), b.label.as_deref(), c.client.as_deref()), (Some("eu"), None, None));
         for session in 0..2 * SESSIONS_MAX as u64 {
-            whom.lives(SessionId(1 << 40 | session), "many");
+            labels.lives(SessionId(1 << 40 | session), "many");
         }
-        assert_eq!(whom.sessions.lock().len(), SESSIONS_MAX);
+        assert_eq!(labels.sessions.lock().len(), SESSIONS_MAX);
     }
 }

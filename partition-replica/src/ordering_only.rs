@@ -47,7 +47,7 @@ pub trait Clients: Send + 'static {
 
 /// How a bare replica runs.
 #[derive(Clone, Debug)]
-pub struct BareConfig {
+pub struct OrderingConfig {
     /// Numbers, addresses, groups, limits and times, as for a node. The node must have exactly one group; `data_dir` is where
     /// its log goes, and must be empty.
     pub node: NodeConfig,
@@ -63,7 +63,7 @@ pub struct BareConfig {
 ///
 /// # Errors
 /// What the disk or the network says.
-pub fn run_bare(config: BareConfig, clients: impl Clients) -> Result<()> {
+pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()> {
     let node = &config.node;
     let group = node.local_groups().next().map(|group| group.id);
     let group = group.ok_or_else(|| Error::Config("a bare replica needs a group".into()))?;
@@ -93,7 +93,7 @@ pub fn run_bare(config: BareConfig, clients: impl Clients) -> Result<()> {
         Core::new(clock.now(), core, Durable::default(), order).map_err(|error| Error::State(error.to_string()))?;
     let outbox = Outbox::new(group);
     let settled = Vec::new();
-    let replica = Bare {
+    let replica = OrderingNode {
         config,
         group,
         core,
@@ -113,7 +113,7 @@ pub fn run_bare(config: BareConfig, clients: impl Clients) -> Result<()> {
     ended.unwrap_or_else(|error| Err(Error::State(format!("the replica's task: {error}"))))
 }
 
-fn open_log(config: &BareConfig) -> Result<Wal> {
+fn open_log(config: &OrderingConfig) -> Result<Wal> {
     let path = config.node.data_dir.clone();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(path.clone()).map_err(Error::file(path))?);
     let disk = if config.flush { disk } else { Arc::new(Unflushed(disk)) };
@@ -142,8 +142,8 @@ async fn accept(endpoint: Endpoint, router: Arc<Router>, config: NodeConfig, nam
     }
 }
 
-struct Bare {
-    config: BareConfig,
+struct OrderingNode {
+    config: OrderingConfig,
     group: GroupId,
     core: Core,
     clock: Clock,
@@ -156,7 +156,7 @@ struct Bare {
     trimmed_at: Instant,
 }
 
-impl Bare {
+impl OrderingNode {
     async fn run(mut self, mut clients: impl Clients) -> Result<()> {
         let (mut inputs, mut commands) = (Vec::new(), Vec::new());
         loop {

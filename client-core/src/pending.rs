@@ -12,7 +12,7 @@ use multicast::ids::{GroupId, SessionId, VectorClock};
 use multicast::{command::Command, ids::CommandId};
 use parking_lot::Mutex;
 
-use super::window::Turn;
+use crate::window::Turn;
 
 /// See the module. As long as it lives, its groups keep its reply; so who needs none any more drops it.
 #[derive(Debug)]

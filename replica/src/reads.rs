@@ -15,7 +15,7 @@ pub type LockedKeys = BTreeMap<Key, LogIndex>;
 
 /// What goes with the state that can be read.
 #[derive(Clone, Debug, Default)]
-pub struct Front {
+pub struct StateHeader {
     /// The state reflects the log up to here.
     pub applied: LogIndex,
     /// What it depends on in other groups.
@@ -78,7 +78,7 @@ impl<T> PendingRead<T> {
     pub fn conclude(
         &self,
         group: GroupId,
-        (before, now): (&Front, &Front),
+        (before, now): (&StateHeader, &StateHeader),
         is_changed: impl Fn(Key) -> bool,
         mut keys: Vec<Key>,
         mut result: ReadResult,
@@ -101,14 +101,14 @@ impl<T> PendingRead<T> {
     }
 }
 
-impl Front {
+impl StateHeader {
     /// Of a replica that starts.
     #[must_use]
-    pub fn of(order: &OrderState) -> Front {
+    pub fn of(order: &OrderState) -> StateHeader {
         let (dependencies, settled) = (order.depends_on().clone(), order.executed_through());
         let locked = Arc::new(locked_keys(order));
         let (applied, level) = (order.applied(), order.level());
-        Front { applied, dependencies, settled, locked, level, primary: None, is_quarantined: false }
+        StateHeader { applied, dependencies, settled, locked, level, primary: None, is_quarantined: false }
     }
 
     /// What whoever wants to know something hears instead, if nobody may read the state.
