@@ -6,6 +6,7 @@ cd "$(dirname "$0")"
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/globalfs/target}
 tools=${GLOBALFS_TOOLS:-${XDG_CACHE_HOME:-$HOME/.cache}/globalfs/tools}
 binary=$CARGO_TARGET_DIR/release/globalfs
+export PATH=$PWD/.cargo/unity:$PATH
 
 # Pinned: a conformance figure means nothing without the version of the suite.
 nextest_version=0.9.143
