@@ -1,17 +1,23 @@
-//! What a mount knows and decides without asking anybody. Pure: the driver (`fs-client`, or the simulator) brings messages and time.
+//! A client's decisions, without I/O. The driver (`fs-client`, or the simulator) supplies connections and time.
 //!
-//! * [`cache`]: what may be answered without asking; [`content`] and [`listings`] are parts of it.
-//! * [`fill`]: what an answer or an executed update teaches the cache; [`across`] does so for updates of several groups.
-//! * [`progress`]: how far each group's stream has come, and what may be answered from there.
-//! * [`route`]: which replica is asked. [`window`] and [`pending`]: updates under way, and under which ids they are asked for again.
+//! * [`session`]: the state of one client, and what replies and events do to it. [`group`] and [`route`] are its view
+//!   of one group, [`progress`] holds its vector clock and the positions of its streams.
+//! * [`call`]: one request over all its attempts, with [`backoff`] between them. [`pending`] and [`window`] keep the
+//!   ids under which updates execute once.
+//! * [`cache`]: the answers that need no request, with [`content`] and [`listings`]. [`fill`] derives its entries from
+//!   replies, and [`across`] does so for updates of several groups.
 
 pub mod across;
+pub mod backoff;
 pub mod cache;
+pub mod call;
 pub mod content;
 pub mod fill;
+pub mod group;
 pub mod growing;
 pub mod listings;
 pub mod pending;
 pub mod progress;
 pub mod route;
+pub mod session;
 pub mod window;

@@ -1,5 +1,5 @@
-//! One update and, once it was sent, the id under which it was: whoever asks again asks under the same id, and it executes
-//! once, also if the first answer never came.
+//! An update and the command id under which it was sent. Every retry uses that id, so the update executes once even if
+//! an answer is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,18 +14,18 @@ use parking_lot::Mutex;
 
 use crate::window::Turn;
 
-/// See the module. As long as it lives, its groups keep its reply; so who needs none any more drops it.
-#[derive(Debug)]
+/// An operation that executes at most once. Clones share its id; its groups keep its reply until all are dropped.
+#[derive(Clone, Debug)]
 pub struct Update {
-    /// What is asked for.
+    /// The operation.
     pub op: Arc<FsOp>,
     /// Its groups, and what it touches there.
     pub destinations: Arc<[Destination]>,
     payload: Bytes,
-    sent: Mutex<Option<Arc<Sent>>>,
+    sent: Arc<Mutex<Option<Arc<Sent>>>>,
 }
 
-/// What was sent of an [`Update`].
+/// The command that an [`Update`] was sent as.
 #[derive(Debug)]
 pub struct Sent {
     /// The command.
@@ -38,11 +38,11 @@ pub struct Sent {
 }
 
 impl Update {
-    /// One that was not sent yet.
+    /// An update that has no id yet.
     #[must_use]
     pub fn new(op: FsOp) -> Update {
         let (destinations, payload) = (op.destinations().into(), encode_op(&op));
-        Update { op: Arc::new(op), destinations, payload, sent: Mutex::new(None) }
+        Update { op: Arc::new(op), destinations, payload, sent: Arc::default() }
     }
 
     /// Its groups.
@@ -57,7 +57,7 @@ impl Update {
         self.sent.lock().as_ref().is_some_and(|sent| sent.is_uncertain())
     }
 
-    /// What was sent already, else what `begin` and these say. The clock is that of the first attempt.
+    /// The update's command. The closures run only if it has none yet, so retries carry the first attempt's clock.
     pub fn sent(
         &self,
         session: SessionId,
@@ -83,12 +83,12 @@ impl Update {
         new
     }
 
-    /// Its id is of no use any more: the next attempt is a new command.
+    /// Drops the id: the next attempt is a new command.
     pub fn forget_id(&self) {
         *self.sent.lock() = None;
     }
 
-    /// Nobody asks now. It keeps its id if that matters.
+    /// The call has ended without an answer. The update keeps its id if it may have been logged.
     pub fn rest(&self) {
         let mut sent = self.sent.lock();
         match &*sent {
@@ -98,8 +98,8 @@ impl Update {
     }
 }
 
-/// What an update says of what its client has seen. To give orphans up follows from nothing that other groups have done; if it named
-/// them, each file that is removed would have its group ask for the progress of the regions of all mounts, and depend on it.
+/// The clock that an update carries. A release of orphans depends on nothing in other groups. If it named them, every
+/// removed file would make its group ask for the progress of all mounts' regions, and depend on it.
 fn claimed(op: &FsOp, clock: VectorClock) -> VectorClock {
     match op {
         FsOp::ReleaseOrphans { home, .. } => clock.only(*home),
@@ -126,7 +126,7 @@ impl Sent {
         at.and_then(|at| self.registrations.get(at)).copied().unwrap_or(u64::MAX)
     }
 
-    /// It is asked for again. False if its groups need not remember it any more.
+    /// A new call takes the command up. False if its groups may have forgotten its reply.
     #[must_use]
     pub fn resume(&self) -> bool {
         self.turn.resume()

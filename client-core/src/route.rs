@@ -1,4 +1,4 @@
-//! Whom to ask. Pure: who is up is told.
+//! The choice of the replica that a request goes to. The driver says which nodes are up.
 
 use std::collections::BTreeSet;
 
@@ -6,21 +6,21 @@ use multicast::ids::ReplicaId;
 
 /// One member of a group, seen from this client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
-    /// Which.
+pub struct Member {
+    /// The node that hosts the replica.
     pub id: ReplicaId,
-    /// It is in the client's own region.
+    /// The node is in the client's own region.
     pub local: bool,
 }
 
-/// What is known of a group's members.
+/// A group's members, as far as the client knows them.
 #[derive(Clone, Debug)]
 pub struct Route {
     version: u64,
-    voters: Vec<Seen>,
+    voters: Vec<Member>,
     /// Members that only follow.
-    learners: Vec<Seen>,
-    /// Those of them that have lately shown to be about as far as the group.
+    learners: Vec<Member>,
+    /// Learners that have lately reported an applied index close to the client's clock.
     ready: BTreeSet<ReplicaId>,
     /// Voters that were away, or have said that they are behind, and have not shown since that they are not.
     lagging: BTreeSet<ReplicaId>,
@@ -30,13 +30,13 @@ pub struct Route {
 impl Route {
     /// The voters in the configuration's order, the preferred primary first.
     #[must_use]
-    pub fn new(voters: Vec<Seen>) -> Route {
+    pub fn new(voters: Vec<Member>) -> Route {
         let (ready, lagging) = (BTreeSet::new(), BTreeSet::new());
         Route { version: 0, voters, learners: Vec::new(), ready, lagging, primary: None }
     }
 
     /// Learns who the members are; true if that was news.
-    pub fn learn_members(&mut self, version: u64, voters: Vec<Seen>, learners: Vec<Seen>) -> bool {
+    pub fn learn_members(&mut self, version: u64, voters: Vec<Member>, learners: Vec<Member>) -> bool {
         let knows_more = voters.len() + learners.len() > self.voters.len() + self.learners.len();
         if version < self.version || (version == self.version && !knows_more) || voters.is_empty() {
             return false;
@@ -48,7 +48,7 @@ impl Route {
         true
     }
 
-    /// Whether a member is about as far as the group, or not.
+    /// Records whether a member has applied enough of the log to be read.
     pub fn note_ready(&mut self, id: ReplicaId, is_ready: bool) {
         if is_ready && self.learners.iter().any(|learner| learner.id == id) {
             self.ready.insert(id);
@@ -62,13 +62,13 @@ impl Route {
         }
     }
 
-    /// True if others are read as long as it has not shown that it is as far as they are.
+    /// True if reads avoid this voter until it has caught up.
     #[must_use]
     pub fn is_lagging(&self, id: ReplicaId) -> bool {
         self.lagging.contains(&id)
     }
 
-    /// The voters of which that is so.
+    /// The voters that reads avoid.
     #[must_use]
     pub fn lagging(&self) -> Vec<ReplicaId> {
         self.lagging.iter().copied().collect()
@@ -92,6 +92,12 @@ impl Route {
         self.voters.iter().any(|voter| voter.local)
     }
 
+    /// True if the last known primary is in the client's region.
+    #[must_use]
+    pub fn has_local_primary(&self) -> bool {
+        self.voters.iter().any(|voter| voter.local && Some(voter.id) == self.primary)
+    }
+
     /// The last known primary.
     #[must_use]
     pub fn primary(&self) -> Option<ReplicaId> {
@@ -108,13 +114,13 @@ impl Route {
         true
     }
 
-    /// The replica to read from and to subscribe to: one that is up; not behind; near; the primary, whose state is newest; the
-    /// first.
+    /// The replica to read from and to subscribe to: by preference one that is up, then one that is not behind,
+    /// then a near one, then the primary, whose state is newest.
     #[must_use]
     pub fn reader(&self, is_up: impl Fn(ReplicaId) -> bool) -> Option<ReplicaId> {
         let guess = self.primary.or_else(|| self.voters.first().map(|voter| voter.id));
         let rank =
-            |member: &&Seen| (is_up(member.id), !self.is_lagging(member.id), member.local, Some(member.id) == guess);
+            |member: &&Member| (is_up(member.id), !self.is_lagging(member.id), member.local, Some(member.id) == guess);
         self.readers().max_by_key(rank).map(|member| member.id)
     }
 
@@ -123,12 +129,12 @@ impl Route {
     pub fn other_reader(&self, instead: ReplicaId, is_up: impl Fn(ReplicaId) -> bool) -> Option<ReplicaId> {
         let is_primary = |id| Some(id) == self.primary;
         let rank =
-            |member: &&Seen| (is_up(member.id), !self.is_lagging(member.id), is_primary(member.id), member.local);
+            |member: &&Member| (is_up(member.id), !self.is_lagging(member.id), is_primary(member.id), member.local);
         self.readers().filter(|member| member.id != instead).max_by_key(rank).map(|member| member.id)
     }
 
-    /// Who may be read, the first last: `max_by_key` takes the last of equals.
-    fn readers(&self) -> impl Iterator<Item = &Seen> {
+    /// The readable members in reverse order, because `max_by_key` takes the last of equals.
+    fn readers(&self) -> impl Iterator<Item = &Member> {
         let ready = self.learners.iter().filter(|learner| self.ready.contains(&learner.id));
         ready.rev().chain(self.voters.iter().rev())
     }
@@ -161,18 +167,22 @@ mod tests {
     use super::*;
 
     fn route(voters: &[(u32, bool)]) -> Route {
-        Route::new(seen(voters))
+        Route::new(members(voters))
     }
 
-    fn seen(members: &[(u32, bool)]) -> Vec<Seen> {
-        members.iter().map(|&(id, local)| Seen { id: ReplicaId(id), local }).collect()
+    fn members(members: &[(u32, bool)]) -> Vec<Member> {
+        members.iter().map(|&(id, local)| Member { id: ReplicaId(id), local }).collect()
     }
 
     #[test]
     fn near_learner_is_read_once_it_is_ready_and_is_never_asked_to_update() {
         let mut route = route(&[(1, false), (2, false), (3, false)]);
         route.learn_primary(ReplicaId(1));
-        assert!(route.learn_members(4, seen(&[(1, false), (2, false), (3, false)]), seen(&[(8, true), (9, false)])));
+        assert!(route.learn_members(
+            4,
+            members(&[(1, false), (2, false), (3, false)]),
+            members(&[(8, true), (9, false)])
+        ));
         assert_eq!(route.reader(|_| true), Some(ReplicaId(1)));
         route.note_ready(ReplicaId(9), true);
         assert_eq!(route.reader(|_| true), Some(ReplicaId(1)), "it is as far as the primary");
@@ -203,9 +213,9 @@ mod tests {
     fn later_members_count_and_former_ones_are_not_asked_any_more() {
         let mut route = route(&[(1, true), (2, false), (3, false)]);
         route.learn_primary(ReplicaId(1));
-        assert!(!route.learn_members(0, seen(&[(1, true)]), Vec::new()));
-        assert!(route.learn_members(2, seen(&[(4, false), (5, true), (6, false)]), Vec::new()));
-        assert!(!route.learn_members(2, seen(&[(7, true)]), Vec::new()));
+        assert!(!route.learn_members(0, members(&[(1, true)]), Vec::new()));
+        assert!(route.learn_members(2, members(&[(4, false), (5, true), (6, false)]), Vec::new()));
+        assert!(!route.learn_members(2, members(&[(7, true)]), Vec::new()));
         assert_eq!((route.primary(), route.reader(|_| true)), (None, Some(ReplicaId(5))));
         assert!(!route.learn_primary(ReplicaId(1)) && route.learn_primary(ReplicaId(6)));
         assert_eq!(route.target(0, |_| true), Some(ReplicaId(6)));

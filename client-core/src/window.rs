@@ -1,4 +1,4 @@
-//! Which of a session's commands are under way.
+//! The sequence numbers of a session's commands that are in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const OVERTAKEN_MAX: u64 = 1024;
 pub struct SequenceWindow {
     next: u64,
     open: BTreeMap<u64, Open>,
-    /// Open ones that nobody asks for now, but somebody may again.
+    /// Open commands whose call has ended without an answer, and may be repeated.
     parked: BTreeSet<u64>,
     /// How many commands of each group have begun.
     begun: BTreeMap<GroupId, u64>,
@@ -69,14 +69,14 @@ impl SequenceWindow {
         self.parked.remove(&sequence);
     }
 
-    /// Nobody asks for it now.
+    /// The command's call has ended without an answer.
     pub fn park(&mut self, sequence: u64) {
         if self.open.contains_key(&sequence) {
             self.parked.insert(sequence);
         }
     }
 
-    /// It is asked for again. False if it was given up: its reply may be gone.
+    /// A new call takes the command up. False if it was given up: its reply may be gone.
     pub fn resume(&mut self, sequence: u64) -> bool {
         self.parked.remove(&sequence);
         self.open.contains_key(&sequence)
@@ -116,9 +116,9 @@ impl SequenceWindow {
 #[derive(Debug)]
 pub struct Turn {
     window: Arc<Mutex<SequenceWindow>>,
-    /// Its sequence.
+    /// The command's sequence number.
     pub sequence: u64,
-    /// What it acknowledges.
+    /// The command's groups may drop the replies below this sequence number.
     pub acknowledged_below: u64,
 }
 

@@ -1,5 +1,4 @@
-//! One client's state: session, clock, connections, and what it is asking for. The thinnest equivalent of a mount's engine;
-//! the world moves it on.
+//! One simulated client: the shipped [`Session`], its connections, its calls in flight and its applications.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,15 +7,21 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use metadata::op::FsOp;
-use multicast::command::{Command, Destination};
-use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
+use client_core::backoff::Backoff;
+use client_core::call::Call;
+use client_core::session::{ConnectionId, Expect, Session, SessionConfig};
+use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId};
 
-use crate::cached_answers::CachedAnswers;
+use crate::client_bugs::ClientBugs;
 use crate::planted::Bug;
 use crate::rng::Rnd;
 use crate::task_queue::{Ask, AskId, TaskContext, TaskQueue};
 use crate::workload::Application;
+
+/// More than a run needs: evictions would depend on the cache's hash seeds.
+const CACHE_ENTRIES_MAX: usize = 100_000;
+/// Shorter than every lease that a run draws.
+const SILENCE_MAX_MS: u64 = 3_000;
 
 /// A connection to one node.
 #[derive(Clone, Copy, Debug)]
@@ -27,50 +32,44 @@ pub struct Connection {
     pub up: bool,
 }
 
-/// What a request was for.
-#[derive(Clone, Copy, Debug)]
-pub struct Expect {
-    /// The ask.
-    pub ask: AskId,
-    /// Which try of it.
-    pub attempt: u64,
-    /// Registers the session in this group.
-    pub opens: Option<GroupId>,
-    /// Asks for the stream of this group.
-    pub subscribes: Option<GroupId>,
-    /// Of which effects in the group the client knew when it asked.
-    pub effects: LogIndex,
+/// A request that has no reply yet.
+#[derive(Debug)]
+pub struct InFlight {
+    /// The connection that carries it.
+    pub connection: ConnectionId,
+    /// Its context, for the session.
+    pub expect: Expect,
+    /// The ask that waits for it; none does for a subscription.
+    pub ask: Option<AskId>,
+    /// When it was sent, in virtual time.
+    pub sent_at: u64,
 }
 
-/// An ask under way.
-#[derive(Clone, Debug)]
+/// An application's read or update in progress.
+#[derive(Debug)]
 pub struct Pending {
-    /// What is wanted.
+    /// The application's request.
     pub ask: Ask,
-    /// The groups of an update.
-    pub destinations: Vec<Destination>,
     /// The group that is asked.
     pub group: GroupId,
-    /// When it was first asked.
+    /// When the application asked, in virtual time.
     pub since: u64,
-    /// Counts tries; answers to earlier ones come too late.
+    /// Grows with each attempt, so that timers of earlier ones do nothing.
     pub attempt: u64,
-    /// The command, once it has an id.
-    pub command: Option<Command>,
-    /// A try went out and its fate is unknown.
-    pub uncertain: bool,
-    /// Where to read instead of where it was.
-    pub elsewhere: Option<ReplicaId>,
+    /// The shipped retry rules.
+    pub call: Call,
+    /// A registration that `call` waits for.
+    pub registration: Option<Call>,
+    /// The pauses between attempts.
+    pub backoff: Backoff,
+    /// The id under which an update was last sent.
+    pub command: Option<CommandId>,
 }
 
 impl Pending {
-    /// An update, if it is one.
-    #[must_use]
-    pub fn update(&self) -> Option<&FsOp> {
-        match &self.ask {
-            Ask::Update(op) => Some(op),
-            Ask::Read { .. } | Ask::Upload | Ask::Delete(_) | Ask::Listed(_) => None,
-        }
+    /// The call that makes the next attempt.
+    pub fn current(&mut self) -> &mut Call {
+        self.registration.as_mut().unwrap_or(&mut self.call)
     }
 }
 
@@ -80,28 +79,16 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 pub struct Client {
     /// Its number.
     pub number: usize,
-    /// Its session.
-    pub session: SessionId,
-    /// What it has seen.
-    pub clock: VectorClock,
-    /// The sequence of its next command.
-    pub next_sequence: u64,
-    /// Commands under way.
-    pub open_sequences: BTreeSet<u64>,
-    /// Groups in which its session is registered, as far as it knows.
-    pub registered: BTreeSet<GroupId>,
-    /// A group has forgotten its session at least once.
-    pub was_expired: bool,
-    /// What it may answer by itself.
-    pub cached: CachedAnswers,
-    /// Who is primary, as far as it knows.
-    pub primaries: BTreeMap<GroupId, ReplicaId>,
-    /// Where it reads.
-    pub readers: BTreeMap<GroupId, ReplicaId>,
+    /// The shipped client core.
+    pub session: Session,
+    /// Stands between the session and the network.
+    pub bugs: ClientBugs,
     /// By node.
     pub connections: BTreeMap<ReplicaId, Connection>,
-    /// TaskQueue under way: what each is for, and on which connection.
-    pub requests: BTreeMap<u64, (Expect, ReplicaId, u64)>,
+    /// Nodes that have failed to answer lately.
+    pub silent: BTreeSet<ReplicaId>,
+    /// By request number.
+    pub requests: BTreeMap<u64, InFlight>,
     /// The next request's number.
     pub next_request: u64,
     /// Asks under way.
@@ -110,7 +97,7 @@ pub struct Client {
     pub next_blob: u64,
     /// Operations that it will still begin.
     pub left: u64,
-    /// Its desk.
+    /// Requests of its applications, and their answers.
     pub task_queue: Rc<RefCell<TaskQueue>>,
     /// Its applications.
     pub application: Application,
@@ -130,18 +117,19 @@ impl Client {
     ) -> Client {
         let rnd = Rc::new(RefCell::new(rnd));
         let task_queue: Rc<RefCell<TaskQueue>> = Rc::default();
-        let hands = TaskContext { task_queue: Rc::clone(&task_queue), rnd };
+        let context = TaskContext { task_queue: Rc::clone(&task_queue), rnd };
+        let config = SessionConfig {
+            id: session,
+            first_sequence: 1,
+            cache_entries_max: CACHE_ENTRIES_MAX,
+            answers_from_cache: true,
+            silence_max_ms: SILENCE_MAX_MS,
+        };
         Client {
             number,
-            session,
-            clock: VectorClock::new(),
-            next_sequence: 1,
-            open_sequences: BTreeSet::new(),
-            registered: BTreeSet::new(),
-            was_expired: false,
-            cached: CachedAnswers::new(session, groups.iter().copied(), bug),
-            primaries: BTreeMap::new(),
-            readers: BTreeMap::new(),
+            session: Session::new(config, groups.iter().map(|&group| (group, Vec::new())).collect(), 0),
+            bugs: ClientBugs::new(bug, session),
+            silent: BTreeSet::new(),
             connections: BTreeMap::new(),
             requests: BTreeMap::new(),
             next_request: 1,
@@ -149,7 +137,7 @@ impl Client {
             next_blob: 1,
             left: operations,
             task_queue,
-            application: application(hands),
+            application: application(context),
             tasks: Vec::new(),
         }
     }
@@ -177,11 +165,5 @@ impl Client {
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.left == 0 && self.tasks.is_empty()
-    }
-
-    /// Below this sequence it needs no replies.
-    #[must_use]
-    pub fn acknowledged_below(&self) -> u64 {
-        self.open_sequences.first().copied().unwrap_or(self.next_sequence)
     }
 }

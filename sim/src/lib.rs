@@ -6,6 +6,8 @@ mod cached_answers;
 pub mod campaign;
 pub mod checks;
 mod client;
+mod client_bugs;
+mod client_links;
 mod clients;
 mod clock;
 mod copies;

@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client_core::call::NoReply;
+use client_core::session::{ConnectionId, Expect};
 use metadata::codec::{decode_to_client, encode_to_node};
-use metadata::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, Event, Reply, Request, ToClient, ToNode};
-use multicast::Level;
-use multicast::ids::GroupId;
+use metadata::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, Reply, Request, ToClient, ToNode};
 use net::{ChannelKind, Endpoint, FrameReceiver, FrameSender, TrySendError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
@@ -21,6 +21,8 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tracing::Instrument as _;
 
+use super::dispatch::Dispatcher;
+use super::keep_alive::now_ms;
 use crate::config::NodeInfo;
 
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -32,107 +34,57 @@ const CONNECT_PATIENCE: Duration = Duration::from_millis(1500);
 /// A node that has calls to answer and sends nothing at all, not even an acknowledgement, for this and four round trips is not
 /// asked any more while others live. Its connection may go on: it may only be busy.
 const SILENCE: Duration = Duration::from_millis(600);
-/// How often that is looked at; and one that is silent is sent something to acknowledge.
+/// How often the link checks for silence, and pings a quiet node.
 const LISTEN_INTERVAL: Duration = Duration::from_millis(200);
 /// Attempts to connect to one node beside each other are begun this far apart at least.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(200);
 /// Frames handled at one wake-up.
 const BATCH_MAX: usize = 256;
 
-/// Which connection to a node: grows with each.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Generation(pub u64);
-
-/// What a link tells its owner, always from the connection's own task.
-pub trait Handler: Send + Sync + 'static {
-    /// What a call expects, handed back with its reply.
-    type Expect: Send;
-
-    /// The node can be asked.
-    fn handle_connected(&self, link: &Arc<Link<Self>>, generation: Generation)
-    where
-        Self: Sized;
-    /// A reply, before its caller sees it.
-    fn handle_reply(&self, link: &Arc<Link<Self>>, generation: Generation, expect: Self::Expect, reply: &Reply)
-    where
-        Self: Sized;
-    /// Calls are under way and nothing comes: something should be sent that the node must acknowledge.
-    fn handle_silence(&self, link: &Arc<Link<Self>>)
-    where
-        Self: Sized;
-    /// An event.
-    fn handle_event(&self, link: &Arc<Link<Self>>, generation: Generation, event: Event)
-    where
-        Self: Sized;
-    /// At which levels groups are.
-    fn handle_levels(&self, levels: &[(GroupId, Level)]);
-    /// The connection is gone.
-    fn handle_lost(&self, link: &Arc<Link<Self>>, generation: Generation)
-    where
-        Self: Sized;
-}
-
-/// Why a call brought no reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CallError {
-    /// There is no connection; nothing was sent.
-    NotConnected(String),
-    /// The connection was lost or silent; the node may have got the request.
-    Lost(String),
-}
-
-impl std::fmt::Display for CallError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            CallError::NotConnected(why) | CallError::Lost(why) => f.write_str(why),
-        }
-    }
-}
-
-/// See the module.
-pub struct Link<H: Handler> {
+/// The connection to one node, made again whenever it is lost.
+pub struct Link {
     /// The node.
     pub node: NodeInfo,
     endpoint: Endpoint,
-    state: Mutex<State<H>>,
+    state: Mutex<State>,
     wanted: Notify,
     vouched: Notify,
     up: watch::Sender<Option<u64>>,
     next_request: AtomicU64,
 }
 
-struct State<H: Handler> {
+struct State {
     live: Option<Live>,
-    calls: BTreeMap<u64, Call<H::Expect>>,
+    calls: BTreeMap<u64, PendingReply>,
     generation: u64,
     is_wanted: bool,
     closed: bool,
     /// Attempts to connect that failed since the last success.
     failures: u32,
-    /// Since when it tries to connect.
+    /// When the link began to try to connect.
     trying_since: Option<Instant>,
     /// Connected, but nothing comes.
     is_silent: bool,
-    /// It was connected, or should have been by now.
+    /// The last connection was lost, or the last attempt to connect failed.
     is_doubtful: bool,
     last_error: String,
 }
 
 #[derive(Clone)]
 struct Live {
-    generation: Generation,
+    id: ConnectionId,
     sender: FrameSender,
     connection: net::Connection,
 }
 
-struct Call<E> {
-    expect: E,
+struct PendingReply {
+    expect: Expect,
     reply: oneshot::Sender<Reply>,
 }
 
-impl<H: Handler> Link<H> {
+impl Link {
     /// A link that connects when it is first wanted.
-    pub fn spawn(node: NodeInfo, endpoint: Endpoint, handler: Arc<H>) -> Arc<Link<H>> {
+    pub fn spawn(node: NodeInfo, endpoint: Endpoint, dispatcher: Arc<Dispatcher>) -> Arc<Link> {
         let link = Arc::new(Link {
             node,
             endpoint,
@@ -153,7 +105,7 @@ impl<H: Handler> Link<H> {
             up: watch::channel(None).0,
             next_request: AtomicU64::new(1),
         });
-        tokio::spawn(run(link.clone(), handler));
+        tokio::spawn(run(link.clone(), dispatcher));
         link
     }
 
@@ -166,8 +118,8 @@ impl<H: Handler> Link<H> {
     }
 
     /// The present connection.
-    pub fn generation(&self) -> Option<Generation> {
-        self.state.lock().live.as_ref().map(|live| live.generation)
+    pub fn connection(&self) -> Option<ConnectionId> {
+        self.state.lock().live.as_ref().map(|live| live.id)
     }
 
     /// How long an answer takes on the present connection.
@@ -186,7 +138,7 @@ impl<H: Handler> Link<H> {
         }
     }
 
-    /// Another node says that this one works: what was sent to it while it did not is not waited for.
+    /// Another node says that this one works: a new attempt to connect starts without waiting for the last.
     pub fn vouch(&self) {
         let state = self.state.lock();
         if state.is_wanted && state.live.is_none() {
@@ -210,7 +162,7 @@ impl<H: Handler> Link<H> {
     }
 
     /// Waits for a connection, at most until `until` and not longer than is reasonable while other nodes live.
-    pub async fn connected(&self, until: Instant) -> Result<(), CallError> {
+    pub async fn connected(&self, until: Instant) -> Result<(), NoReply> {
         self.want();
         let mut up = self.up.subscribe();
         let failures = self.state.lock().failures;
@@ -233,8 +185,8 @@ impl<H: Handler> Link<H> {
     }
 
     /// Sends a request and waits for its reply, at most until `until`.
-    pub async fn call(&self, body: Request, expect: H::Expect, until: Instant) -> Result<Reply, CallError> {
-        if self.generation().is_none() {
+    pub async fn call(&self, body: Request, expect: Expect, until: Instant) -> Result<Reply, NoReply> {
+        if self.connection().is_none() {
             self.connected(until).await?;
         }
         let request = self.next_request.fetch_add(1, Ordering::Relaxed);
@@ -249,39 +201,39 @@ impl<H: Handler> Link<H> {
                 return Err(self.not_connected());
             };
             let sender = live.sender.clone();
-            state.calls.insert(request, Call { expect, reply });
+            state.calls.insert(request, PendingReply { expect, reply });
             sender
         };
         let _withdraw = Withdraw { link: self, request };
         let answer = async {
-            send(&sender, frame).await.map_err(|error| CallError::NotConnected(error.to_string()))?;
-            answered.await.map_err(|_| CallError::Lost("the connection was lost".into()))
+            send(&sender, frame).await.map_err(|error| NoReply::NotSent(error.to_string()))?;
+            answered.await.map_err(|_| NoReply::Lost("the connection was lost".into()))
         };
         match tokio::time::timeout_at(until.into(), answer).instrument(span).await {
             Ok(result) => result,
-            Err(_) => Err(CallError::Lost("no answer in time".into())),
+            Err(_) => Err(NoReply::Lost("no answer in time".into())),
         }
     }
 
-    /// Sends a request whose reply only the handler wants. False if there is no connection or no room.
-    pub fn post(&self, body: Request, expect: H::Expect) -> bool {
+    /// Sends a request whose reply only the dispatcher wants. False if there is no connection or no room.
+    pub fn post(&self, body: Request, expect: Expect) -> bool {
         let request = self.next_request.fetch_add(1, Ordering::Relaxed);
         let frame = encode_to_node(&ToNode { request, body });
         let mut state = self.state.lock();
         let Some(live) = &state.live else { return false };
         let is_sent = live.sender.try_send(frame).is_ok();
         if is_sent {
-            state.calls.insert(request, Call { expect, reply: oneshot::channel().0 });
+            state.calls.insert(request, PendingReply { expect, reply: oneshot::channel().0 });
         }
         is_sent
     }
 
-    fn not_connected(&self) -> CallError {
-        CallError::NotConnected(format!("node {}: {}", self.node.name, self.state.lock().last_error))
+    fn not_connected(&self) -> NoReply {
+        NoReply::NotSent(format!("node {}: {}", self.node.name, self.state.lock().last_error))
     }
 }
 
-/// What a request is and which group it is for, for those who read logs.
+/// A request's kind and group, for the log.
 fn about(request: &Request) -> (&'static str, Option<u16>) {
     match request {
         Request::OpenSession { group, .. } => ("open session", Some(group.0)),
@@ -303,19 +255,19 @@ async fn send(sender: &FrameSender, frame: Bytes) -> net::Result<()> {
     }
 }
 
-/// Nobody waits for the reply any more; it is still handled if it comes, so what it expects stays until then.
-struct Withdraw<'a, H: Handler> {
-    link: &'a Link<H>,
+/// Forgets a request when its caller stops waiting.
+struct Withdraw<'a> {
+    link: &'a Link,
     request: u64,
 }
 
-impl<H: Handler> Drop for Withdraw<'_, H> {
+impl Drop for Withdraw<'_> {
     fn drop(&mut self) {
         self.link.state.lock().calls.remove(&self.request);
     }
 }
 
-async fn run<H: Handler>(link: Arc<Link<H>>, handler: Arc<H>) {
+async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
     let mut pause = PAUSE_MIN;
     loop {
         let (closed, is_wanted) = {
@@ -332,12 +284,12 @@ async fn run<H: Handler>(link: Arc<Link<H>>, handler: Arc<H>) {
         match connect_soon(&link).await {
             Ok((sender, receiver, connection)) => {
                 let begun = Instant::now();
-                serve(&link, &handler, sender, receiver, connection).await;
+                serve(&link, &dispatcher, sender, receiver, connection).await;
                 if begun.elapsed() >= LASTING {
                     pause = PAUSE_MIN;
                     continue;
                 }
-                // Whoever is refused hears of it only once it is connected.
+                // A node refuses a client only after the handshake, so a short connection counts as a failure.
             }
             Err(error) => link.become_unreachable(&error),
         }
@@ -348,9 +300,9 @@ async fn run<H: Handler>(link: Arc<Link<H>>, handler: Arc<H>) {
 
 type Channel = (FrameSender, FrameReceiver, net::Connection);
 
-/// One attempt, and another beside it when somebody says that the node works: a handshake whose first datagrams met a dead node
+/// One attempt, and another beside it when another node says that the node works: a handshake whose first datagrams met a dead node
 /// repeats them at growing intervals only.
-async fn connect_soon<H: Handler>(link: &Arc<Link<H>>) -> net::Result<Channel> {
+async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
     let mut attempts = JoinSet::new();
     attempts.spawn(connect(link.clone()));
     let mut newest = Instant::now();
@@ -373,7 +325,7 @@ async fn connect_soon<H: Handler>(link: &Arc<Link<H>>) -> net::Result<Channel> {
     }
 }
 
-async fn connect<H: Handler>(link: Arc<Link<H>>) -> net::Result<Channel> {
+async fn connect(link: Arc<Link>) -> net::Result<Channel> {
     let address = &link.node.address;
     let failed = |source| net::Error::Resolve { address: address.clone(), source };
     let mut addresses = tokio::net::lookup_host(address.as_str()).await.map_err(failed)?;
@@ -385,33 +337,33 @@ async fn connect<H: Handler>(link: Arc<Link<H>>) -> net::Result<Channel> {
 }
 
 /// Handles one connection until it ends.
-async fn serve<H: Handler>(
-    link: &Arc<Link<H>>,
-    handler: &Arc<H>,
+async fn serve(
+    link: &Arc<Link>,
+    dispatcher: &Arc<Dispatcher>,
     sender: FrameSender,
     mut receiver: FrameReceiver,
     connection: net::Connection,
 ) {
-    let Some(generation) = link.become_live(sender, connection.clone()) else {
+    let Some(id) = link.become_live(sender, connection.clone()) else {
         connection.close("closed");
         return;
     };
-    handler.handle_connected(link, generation);
+    dispatcher.handle_connected(link, id);
     let why = tokio::select! {
         biased;
-        why = receive(link, handler, generation, &mut receiver) => why,
-        never = listen(link, handler, &connection) => match never {},
+        why = receive(link, dispatcher, id, &mut receiver) => why,
+        never = listen(link, dispatcher, &connection) => match never {},
     };
     connection.close("done");
     link.become_lost(&why);
-    handler.handle_lost(link, generation);
+    dispatcher.session.handle_lost(id, now_ms());
 }
 
 /// Handles what comes until the channel ends; says why.
-async fn receive<H: Handler>(
-    link: &Arc<Link<H>>,
-    handler: &Arc<H>,
-    generation: Generation,
+async fn receive(
+    link: &Arc<Link>,
+    dispatcher: &Arc<Dispatcher>,
+    id: ConnectionId,
     receiver: &mut FrameReceiver,
 ) -> String {
     let mut frames = Vec::with_capacity(BATCH_MAX);
@@ -424,9 +376,9 @@ async fn receive<H: Handler>(
         let mut bad = None;
         for frame in frames.drain(..) {
             match decode_to_client(&frame) {
-                Ok(ToClient::Reply { request, body }) => link.complete(handler, generation, request, body),
-                Ok(ToClient::Event(event)) => handler.handle_event(link, generation, event),
-                Ok(ToClient::Levels(levels)) => handler.handle_levels(&levels),
+                Ok(ToClient::Reply { request, body }) => link.complete(dispatcher, id, request, body),
+                Ok(ToClient::Event(event)) => dispatcher.handle_event(link, id, &event),
+                Ok(ToClient::Levels(levels)) => dispatcher.session.handle_levels(&levels),
                 Err(error) => bad = Some(error.to_string()),
             }
         }
@@ -437,7 +389,7 @@ async fn receive<H: Handler>(
 }
 
 /// Notices a node that is silent while calls are under way. Never ends.
-async fn listen<H: Handler>(link: &Arc<Link<H>>, handler: &Arc<H>, connection: &net::Connection) -> Infallible {
+async fn listen(link: &Arc<Link>, dispatcher: &Arc<Dispatcher>, connection: &net::Connection) -> Infallible {
     let (mut heard, mut since) = (connection.heard(), Instant::now());
     let mut ticks = tokio::time::interval(LISTEN_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -445,7 +397,7 @@ async fn listen<H: Handler>(link: &Arc<Link<H>>, handler: &Arc<H>, connection: &
         let asleep = Instant::now();
         ticks.tick().await;
         let now = connection.heard();
-        // Who has not been awake itself knows nothing.
+        // If this process was suspended, the silence says nothing about the node.
         let is_owed = link.has_calls() && asleep.elapsed() < 2 * LISTEN_INTERVAL;
         if now != heard {
             (heard, since) = (now, Instant::now());
@@ -454,16 +406,16 @@ async fn listen<H: Handler>(link: &Arc<Link<H>>, handler: &Arc<H>, connection: &
             since = Instant::now();
         } else if since.elapsed() >= SILENCE + 4 * connection.rtt() {
             link.note_silence(true);
-            // Who asks it nevertheless, as there is nobody else, has as long.
+            // Calls that have no other node to go to get the same time again.
             since = Instant::now();
         } else {
-            handler.handle_silence(link);
+            dispatcher.ping(link);
         }
     }
 }
 
-impl<H: Handler> Link<H> {
-    fn become_live(&self, sender: FrameSender, connection: net::Connection) -> Option<Generation> {
+impl Link {
+    fn become_live(&self, sender: FrameSender, connection: net::Connection) -> Option<ConnectionId> {
         let mut state = self.state.lock();
         if state.closed {
             return None;
@@ -471,20 +423,21 @@ impl<H: Handler> Link<H> {
         state.generation += 1;
         state.failures = 0;
         (state.is_silent, state.is_doubtful) = (false, false);
-        let generation = Generation(state.generation);
-        state.live = Some(Live { generation, sender, connection });
+        let generation = state.generation;
+        let id = ConnectionId { node: self.node.number, generation };
+        state.live = Some(Live { id, sender, connection });
         drop(state);
-        self.up.send_replace(Some(generation.0));
+        self.up.send_replace(Some(generation));
         tracing::info!(peer = self.node.name, "connected");
-        Some(generation)
+        Some(id)
     }
 
     fn has_calls(&self) -> bool {
         !self.state.lock().calls.is_empty()
     }
 
-    /// Whether nothing comes. Who waits for an answer then shall ask others. What only the handler waits for, nobody would ask
-    /// again while the connection lasts.
+    /// When the node falls silent, its callers are woken to try other nodes. Posted requests stay, because nothing
+    /// would repeat them on this connection.
     fn note_silence(&self, is_silent: bool) {
         let mut state = self.state.lock();
         let mut calls = BTreeMap::new();
@@ -494,8 +447,14 @@ impl<H: Handler> Link<H> {
         }
         let is_news = std::mem::replace(&mut state.is_silent, is_silent) != is_silent;
         drop(state);
-        if is_news {
-            tracing::info!(peer = self.node.name, is_silent, calls = calls.len(), "the node's silence");
+        if is_news && is_silent {
+            tracing::info!(
+                peer = self.node.name,
+                calls = calls.len(),
+                "the node is silent; its calls go to other nodes"
+            );
+        } else if is_news {
+            tracing::info!(peer = self.node.name, "the node answers again");
         }
     }
 
@@ -521,15 +480,15 @@ impl<H: Handler> Link<H> {
         drop(state);
         self.up.send_replace(None);
         if first {
-            tracing::warn!(peer = self.node.name, %error, "cannot connect");
+            tracing::warn!(peer = self.node.name, %error, "cannot connect; check that the node runs and that UDP reaches it");
         }
     }
 
-    fn complete(self: &Arc<Self>, handler: &Arc<H>, generation: Generation, request: u64, reply: Reply) {
+    fn complete(&self, dispatcher: &Arc<Dispatcher>, id: ConnectionId, request: u64, reply: Reply) {
         let call = self.state.lock().calls.remove(&request);
         // A reply to a call that has been given up teaches nothing that is needed.
-        if let Some(Call { expect, reply: caller }) = call {
-            handler.handle_reply(self, generation, expect, &reply);
+        if let Some(PendingReply { expect, reply: caller }) = call {
+            dispatcher.handle_reply(id, expect, &reply);
             let _ = caller.send(reply);
         }
     }

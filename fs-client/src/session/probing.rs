@@ -1,4 +1,4 @@
-//! Silent groups are asked on the side, and those who would wait for them in vain are refused.
+//! Probes silent groups in the background, and fails calls at once that would wait for them in vain.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,9 +14,9 @@ use crate::config::OnCut;
 use crate::error::{Error, Result};
 use crate::waiting;
 
-/// Whether a group that has not answered for so long is there at all is asked on the side.
+/// A group that keeps a call waiting for so long is probed.
 const SUSPICIOUS: Duration = Duration::from_secs(1);
-/// Groups that are silent are asked so often on the side, and their answer is waited for so long.
+/// The pause between two probes, and the time that a group has to answer one.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const PROBE_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -38,7 +38,7 @@ impl Engine {
         });
     }
 
-    /// Refuses what would wait in vain.
+    /// Fails if one of the groups has been silent for a whole deadline.
     pub(super) fn check_reach(&self, groups: &[GroupId], purpose: Purpose) -> Result<()> {
         let (patience, now) = (self.config.timeouts.deadline, Instant::now());
         for &group in groups {
@@ -50,7 +50,7 @@ impl Engine {
         Ok(())
     }
 
-    /// As `asking`, and whether its groups are there is asked on the side if that takes long.
+    /// Awaits `asking`, and has its groups probed if that takes long.
     pub(super) async fn watched<T>(
         &self,
         groups: &[GroupId],
@@ -60,7 +60,7 @@ impl Engine {
         if self.config.on_cut == OnCut::Block {
             return asking.await;
         }
-        // What the same call of an application asks next is refused at once, if this uses up its time.
+        // Silence counts from the start of the system call, so its next request fails at once after a timeout.
         let since = waiting::since();
         let patience = SUSPICIOUS.min(self.config.timeouts.deadline / 4);
         tokio::pin!(asking);
@@ -84,15 +84,14 @@ async fn probe_until_answered(weak: Weak<Engine>, group: GroupId, purpose: Purpo
         if !engine.reach.silent().contains(&(group, purpose)) || engine.group(group).is_err() {
             return;
         }
-        // The first one tells those who wait before their deadline; the later ones give a far group the time that it needs.
+        // The first probe ends before the callers' deadline; later ones give a far group more time.
         let first = PROBE_PATIENCE.min(engine.config.timeouts.deadline / 2);
         let patience = if is_first { first } else { PROBE_PATIENCE };
         is_first = false;
-        match engine.ask(group, ReadOp::Usage, None, purpose, Some(patience)).await {
-            // Noted already.
+        match engine.ask(group, ReadOp::Usage, None, purpose, patience).await {
             Ok(_) => return,
             Err(error) => {
-                tracing::debug!(%group, %error, "does not answer");
+                tracing::debug!(%group, %error, "the group did not answer a probe");
                 engine.reach.confirm(group, purpose);
             }
         }

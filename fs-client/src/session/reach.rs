@@ -1,7 +1,6 @@
-//! Which groups do not answer, and since when. Pure: what time it is is told.
+//! Records which groups are silent, and since when.
 //!
-//! Who has waited for a group in vain should not be followed by others who wait as long each. So a group that is silent is
-//! asked again and again on the side; while that fails, and has failed for longer than a deadline, nobody else asks.
+//! After one call has waited a whole deadline for a group, later calls fail at once until the group answers a probe.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,28 +18,27 @@ pub enum Purpose {
     Quorum,
 }
 
-/// See the module. Two entries for each group at most.
+/// The silent groups: at most two entries for each.
 #[derive(Debug, Default)]
 pub struct Reach {
     silent: Mutex<BTreeMap<(GroupId, Purpose), Silence>>,
-    /// Something has fallen silent.
+    /// Wakes the prober when a group has fallen silent.
     pub news: Notify,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Silence {
     since: Instant,
-    /// It was asked on the side, in vain: not just the one who waited was unlucky.
+    /// A probe has failed too, so the silence is not that of one call alone.
     is_confirmed: bool,
 }
 
 impl Reach {
-    /// Somebody waits for the group, in vain so far.
+    /// A call has been waiting for the group since `since`.
     pub fn miss(&self, group: GroupId, since: Instant) {
         let new = Silence { since, is_confirmed: false };
         let mut silent = self.silent.lock();
-        // Where no quorum is, perhaps no replica is either, and the other way round: who needs the other next need not find that out
-        // once more.
+        // Both purposes are probed, so that a call with the other one need not wait a deadline of its own.
         for purpose in [Purpose::Read, Purpose::Quorum] {
             silent.entry((group, purpose)).or_insert(new);
         }
@@ -48,14 +46,14 @@ impl Reach {
         self.news.notify_one();
     }
 
-    /// It was asked on the side, in vain.
+    /// A probe has failed.
     pub fn confirm(&self, group: GroupId, purpose: Purpose) {
         if let Some(silence) = self.silent.lock().get_mut(&(group, purpose)) {
             silence.is_confirmed = true;
         }
     }
 
-    /// It has answered.
+    /// The group has answered.
     pub fn answered(&self, group: GroupId, purpose: Purpose) {
         let mut silent = self.silent.lock();
         if silent.is_empty() {
@@ -68,7 +66,7 @@ impl Reach {
         }
     }
 
-    /// What is to be asked on the side.
+    /// The groups to probe.
     pub fn silent(&self) -> Vec<(GroupId, Purpose)> {
         self.silent.lock().keys().copied().collect()
     }

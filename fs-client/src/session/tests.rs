@@ -4,10 +4,12 @@
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use client_core::session::ConnectionId;
 use metadata::codec::{decode_op, decode_to_node, encode_to_client};
 use metadata::footprint::key_dirent;
+use metadata::op::FsOp;
 use metadata::operate::{Directory, GroupMembers};
 use metadata::outcome::Done;
 use metadata::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION, Event, Position, ToClient, ToNode};
@@ -16,10 +18,18 @@ use metadata::types::{FileKind, InodeId, NodeRef};
 use multicast::Membership;
 use multicast::ids::LogIndex;
 use net::{ChannelKind, ClusterCa, EndpointConfig, Role};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::{GroupInfo, NodeInfo};
+use crate::config::GroupInfo;
+use crate::errno::Errno;
+
+impl Engine {
+    async fn update(&self, op: FsOp) -> Result<Outcome> {
+        self.settle(&Update::new(op)).await
+    }
+}
 
 const G: GroupId = GroupId::GLOBAL;
 const DIR: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: G };
@@ -375,7 +385,7 @@ async fn near_replica_that_was_away_is_not_read_before_it_says_that_it_has_caugh
     engine.read(G, lookup()).await.unwrap().unwrap();
     assert_eq!((engine.clock().index(G), reads.load(Ordering::Relaxed)), (LogIndex(9), 1));
     let link = engine.link(ReplicaId(1)).unwrap();
-    while link.generation() != Some(link::Generation(2)) {
+    while link.connection().is_none_or(|connection| connection.generation != 2) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     for _ in 0..5 {
@@ -579,15 +589,14 @@ async fn subscription_that_cannot_be_sent_is_asked_for_again() {
     let engine = world.client(Duration::from_secs(5));
     let link = engine.link(ReplicaId(1)).unwrap();
     // There is no connection, as if its queue were full.
-    let asked = |generation| Some((ReplicaId(1), link::Generation(generation)));
-    let group = engine.group(G).unwrap();
-    group.stream.lock().asked = asked(1);
-    link::Handler::handle_connected(&*engine.shared, &link, link::Generation(2));
-    assert_eq!(*group.stream.lock(), Stream::default());
-    // What another connection was asked for meanwhile stays.
-    group.stream.lock().asked = asked(4);
-    engine.shared.subscribe(G, &link, link::Generation(3));
-    assert_eq!(group.stream.lock().asked, asked(4));
+    let connection = |generation| ConnectionId { node: ReplicaId(1), generation };
+    assert!(engine.core().follow(G, connection(1)));
+    engine.dispatcher.handle_connected(&link, connection(2));
+    assert!(!engine.group(G).unwrap().has_stream());
+    // A stream that was asked of another connection meanwhile stays.
+    assert!(engine.core().follow(G, connection(4)));
+    engine.dispatcher.subscribe(G, &link, connection(3));
+    assert!(!engine.core().follow(G, connection(4)));
 }
 
 /// The replica may have been closed to readers, and knows nobody when it is open again.
@@ -815,7 +824,7 @@ async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
     let reading = tokio::spawn(async move { reader.read(G, ReadOp::Usage).await });
     let link = engine.link(ReplicaId(1)).unwrap();
     let silent = async {
-        while link.generation().is_none() || engine.may_be_up(ReplicaId(1)) {
+        while link.connection().is_none() || engine.may_be_up(ReplicaId(1)) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -823,7 +832,7 @@ async fn stream_that_was_asked_for_before_a_silence_begins_after_it() {
     drop(go);
     reading.await.unwrap().unwrap().unwrap();
     let begun = async {
-        while engine.shared.groups.get(&G).unwrap().stream.lock().live.is_none() {
+        while engine.core().progress().stream(G).is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

@@ -1,0 +1,365 @@
+//! One request over all its attempts: which node is asked, and what follows from a refusal or from silence.
+//!
+//! The driver repeats, until the call is answered or its deadline has passed:
+//!
+//! 1. [`Call::poll`] names the next [`Step`].
+//! 2. The driver sends [`Call::request`] to that node.
+//! 3. It reports the result to [`Call::handle_reply`] or [`Call::handle_failure`], and acts on [`Call::take_hints`].
+//! 4. After a [`Retry`] it pauses as its [`Backoff`](crate::backoff::Backoff) says.
+//!
+//! An update keeps its command id over all attempts, so it executes once. It gets a new id only if the session has
+//! expired and no attempt can have been logged.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metadata::protocol::{Reply, Request, STALE};
+use metadata::read::ReadOp;
+use multicast::ids::{GroupId, ReplicaId, VectorClock};
+
+use crate::group::RegistrationStart;
+use crate::pending::{Sent, Update};
+use crate::session::{Expect, Session};
+use crate::window::Turn;
+
+/// A replica that does not accept a command says so at once. After this long it may have logged the command.
+const SLOW_REFUSAL: Duration = Duration::from_secs(1);
+
+/// A registration, a read or an update in progress.
+#[derive(Debug)]
+pub struct Call {
+    group: GroupId,
+    kind: Kind,
+    failures: u32,
+    /// The replica whose failure sends the next attempt of a causal read elsewhere.
+    failed_reader: Option<ReplicaId>,
+    /// The group that has refused a read because it does not know the session.
+    unregistered: Option<GroupId>,
+    hints: Hints,
+}
+
+#[derive(Debug)]
+enum Kind {
+    Register { label: String, start: RegistrationStart },
+    Read { op: ReadOp, linearizable: bool, behind: Option<VectorClock> },
+    Update { update: Update, groups: Vec<GroupId>, sent: Option<Arc<Sent>> },
+}
+
+/// The driver's next action for a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Complete a [`Call::register`] in this group, then poll again.
+    Register(GroupId),
+    /// Send the request to this node.
+    Send(ReplicaId),
+    /// The same, after [`Session::follow`] on that node's connection, so that the answer can be cached.
+    FollowAndSend(ReplicaId),
+}
+
+/// An attempt has failed, and another one may succeed.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Retry {
+    /// The reason, for the error after the last attempt.
+    pub why: String,
+    /// The next attempt differs from this one, so it needs no pause.
+    pub at_once: bool,
+}
+
+/// Why an attempt brought no reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoReply {
+    /// There was no connection: the node has not got the request.
+    NotSent(String),
+    /// The connection was lost or silent: the node may have got the request.
+    Lost(String),
+}
+
+impl std::fmt::Display for NoReply {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (NoReply::NotSent(why) | NoReply::Lost(why)) = self;
+        f.write_str(why)
+    }
+}
+
+/// Side effects of an attempt that concern the driver's connections.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Hints {
+    /// This group has another primary, so another replica may be the best source of its stream.
+    pub new_primary_of: Option<GroupId>,
+    /// A voter has named this node as primary: connect to it now, however long it was down.
+    pub alive: Option<ReplicaId>,
+    /// The known members may be out of date: ask the nodes.
+    pub refresh_members: bool,
+}
+
+/// Why no further attempt of a call can succeed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CallError {
+    /// The client knows no voter of this group.
+    UnknownGroup(GroupId),
+    /// An operator has deleted one of the call's groups.
+    DeletedGroup,
+    /// The session has expired while the update may have been logged: its outcome cannot be learned.
+    SessionLost,
+    /// The update has rested for so long that its groups may have forgotten its outcome.
+    Overtaken,
+    /// This node has rejected the request as invalid, for this reason.
+    Refused(ReplicaId, String),
+}
+
+impl Call {
+    fn new(group: GroupId, kind: Kind) -> Call {
+        Call { group, kind, failures: 0, failed_reader: None, unregistered: None, hints: Hints::default() }
+    }
+
+    /// Registers the session in a group. That changes nothing where it is registered already.
+    pub fn register(session: &Session, group: GroupId, label: String, now_ms: u64) -> Result<Call, CallError> {
+        let start = session.group(group)?.start_registration(now_ms);
+        Ok(Call::new(group, Kind::Register { label, start }))
+    }
+
+    /// Reads a state that includes the client's causal past and `behind`: at the primary if `linearizable`, else nearby.
+    #[must_use]
+    pub fn read(group: GroupId, op: ReadOp, linearizable: bool, behind: Option<VectorClock>) -> Call {
+        Call::new(group, Kind::Read { op, linearizable, behind })
+    }
+
+    /// Executes an update, under the id of an earlier call if that has left its fate unknown.
+    #[must_use]
+    pub fn update(coordinator: GroupId, update: Update) -> Call {
+        Call::new(coordinator, Kind::Update { groups: update.groups(), update, sent: None })
+    }
+
+    /// The group that is asked.
+    #[must_use]
+    pub fn group(&self) -> GroupId {
+        self.group
+    }
+
+    fn is_causal_read(&self) -> bool {
+        matches!(self.kind, Kind::Read { linearizable: false, .. })
+    }
+
+    /// The next step. `is_up` is false for nodes that the driver cannot reach.
+    pub fn poll(&mut self, session: &Session, is_up: impl Fn(ReplicaId) -> bool) -> Result<Step, CallError> {
+        if let Some(group) = self.missing_registration(session)? {
+            return Ok(Step::Register(group));
+        }
+        let route = session.group(self.group)?.route();
+        let step = if self.is_causal_read() {
+            let other = self.failed_reader.take().and_then(|failed| route.other_reader(failed, &is_up));
+            other.filter(|id| is_up(*id)).map(Step::Send).or_else(|| route.reader(&is_up).map(Step::FollowAndSend))
+        } else {
+            route.target(self.failures, is_up).map(Step::Send)
+        };
+        step.ok_or(CallError::UnknownGroup(self.group))
+    }
+
+    /// A group in which the session must be registered first. If there is none, an update has a valid id afterwards.
+    fn missing_registration(&mut self, session: &Session) -> Result<Option<GroupId>, CallError> {
+        loop {
+            let Kind::Update { update, groups, sent } = &mut self.kind else { return Ok(self.unregistered.take()) };
+            match sent {
+                Some(sent) if session.registrations(groups) == sent.registrations => return Ok(None),
+                Some(_) => self.abandon_id()?,
+                None => {
+                    for &group in groups.iter() {
+                        if !session.group(group)?.is_registered() {
+                            return Ok(Some(group));
+                        }
+                    }
+                    if !sent.insert(command(session, update, groups)).resume() {
+                        update.forget_id();
+                        return Err(CallError::Overtaken);
+                    }
+                }
+            }
+        }
+    }
+
+    /// The request for the attempt that [`Call::poll`] has just asked for.
+    #[must_use]
+    pub fn request(&self, session: &Session) -> (Request, Expect) {
+        let group = self.group;
+        match &self.kind {
+            Kind::Register { label, .. } => (
+                Request::OpenSession { group, session: session.id(), label: label.clone() },
+                Expect::Registration(group),
+            ),
+            Kind::Read { op, linearizable, behind } => {
+                let mut clock = session.progress().clock();
+                if let Some(behind) = behind {
+                    clock.merge(behind);
+                }
+                let expect = Expect::Read { group, op: op.clone(), effects: clock.effects(group) };
+                let (session, linearizable) = (session.id(), *linearizable);
+                (Request::Read { group, session, clock, linearizable, op: op.clone() }, expect)
+            }
+            Kind::Update { update, groups, sent } => {
+                let command = sent.clone().unwrap_or_else(|| command(session, update, groups)).command.clone();
+                let (destinations, op) = (update.destinations.clone(), update.op.clone());
+                let (sequence, clock) = (command.id.sequence, command.clock.clone());
+                session.across.lock().expect(sequence, &op, &destinations);
+                (Request::Update { group, command }, Expect::Update { group, destinations, op, sequence, clock })
+            }
+        }
+    }
+
+    /// Judges the reply that `node` sent `waited` after the request. `None`: the reply is the call's answer.
+    pub fn handle_reply(
+        &mut self,
+        session: &Session,
+        node: ReplicaId,
+        reply: &Reply,
+        waited: Duration,
+    ) -> Result<Option<Retry>, CallError> {
+        match (&self.kind, reply) {
+            (Kind::Register { start, .. }, Reply::Session(_)) => session.group(self.group)?.finish_registration(*start),
+            (Kind::Read { linearizable: true, .. }, Reply::Read { .. }) => {
+                _ = self.learn_primary(session, self.group, node)
+            }
+            (Kind::Read { .. }, Reply::Read { .. }) | (Kind::Update { .. }, Reply::Updated { .. }) => {}
+            _ => return self.handle_refusal(session, node, reply, waited).map(Some),
+        }
+        Ok(None)
+    }
+
+    fn handle_refusal(
+        &mut self,
+        session: &Session,
+        node: ReplicaId,
+        reply: &Reply,
+        waited: Duration,
+    ) -> Result<Retry, CallError> {
+        self.failures = self.failures.saturating_add(1);
+        let (why, at_once) = match *reply {
+            Reply::NotPrimary { group, primary } => {
+                // A primary that has logged the command and then lost its ballot answers the same.
+                self.may_be_logged();
+                let is_news = primary.is_some_and(|primary| self.learn_primary(session, group, primary));
+                if primary.is_none() {
+                    self.suspect(session, group, node);
+                }
+                // The named primary may have joined lately.
+                self.hints.refresh_members |= !is_news;
+                (format!("{node} is not the primary of {group}"), is_news)
+            }
+            Reply::Unavailable { group, ref why } => {
+                if waited >= SLOW_REFUSAL {
+                    self.may_be_logged();
+                }
+                (format!("group {group}: {why}"), false)
+            }
+            Reply::Behind { applied } => {
+                if self.is_causal_read() {
+                    self.avoid_reader(session, self.group, node);
+                }
+                (format!("{node} has only applied {applied}"), false)
+            }
+            Reply::UnknownGroup { group } => {
+                self.suspect(session, group, node);
+                self.avoid_reader(session, group, node);
+                (format!("{node} has no replica of {group}"), false)
+            }
+            Reply::UnknownSession { group } => {
+                self.handle_expiry(session, group)?;
+                (format!("group {group} does not know the session"), true)
+            }
+            Reply::Invalid(ref why) if why == STALE && matches!(self.kind, Kind::Update { .. }) => {
+                self.abandon_id()?;
+                ("the session has expired and was registered again".into(), true)
+            }
+            Reply::Invalid(ref why) => return Err(CallError::Refused(node, why.clone())),
+            Reply::Session(_)
+            | Reply::Alive
+            | Reply::Updated { .. }
+            | Reply::Read { .. }
+            | Reply::Status(_)
+            | Reply::Members(_)
+            | Reply::Operated(_) => {
+                return Err(CallError::Refused(node, format!("an answer about {} of the wrong kind", self.group)));
+            }
+        };
+        Ok(Retry { why, at_once })
+    }
+
+    /// An attempt at `node` has brought no reply.
+    pub fn handle_failure(&mut self, session: &Session, node: ReplicaId, failure: &NoReply) -> Retry {
+        self.failures = self.failures.saturating_add(1);
+        let is_lost = matches!(failure, NoReply::Lost(_));
+        if is_lost {
+            self.may_be_logged();
+        }
+        if self.is_causal_read() {
+            self.failed_reader = Some(node);
+        } else {
+            self.suspect(session, self.group, node);
+        }
+        Retry { why: failure.to_string(), at_once: is_lost && self.is_causal_read() }
+    }
+
+    /// The hints that have gathered since the last time.
+    pub fn take_hints(&mut self) -> Hints {
+        std::mem::take(&mut self.hints)
+    }
+
+    fn handle_expiry(&mut self, session: &Session, id: GroupId) -> Result<(), CallError> {
+        let group = session.group(id)?;
+        match &self.kind {
+            Kind::Update { groups, sent: Some(sent), .. } => group.end_registration(sent.registration(groups, id)),
+            Kind::Read { .. } => {
+                group.end_registration(group.registration());
+                self.unregistered = Some(id);
+            }
+            Kind::Update { sent: None, .. } | Kind::Register { .. } => {}
+        }
+        self.abandon_id()
+    }
+
+    /// The groups no longer know the update's id. A new id is safe only if no attempt can have been logged.
+    fn abandon_id(&mut self) -> Result<(), CallError> {
+        let Kind::Update { update, sent, .. } = &mut self.kind else { return Ok(()) };
+        update.forget_id();
+        if sent.take().is_some_and(|sent| sent.is_uncertain()) { Err(CallError::SessionLost) } else { Ok(()) }
+    }
+
+    fn may_be_logged(&self) {
+        if let Kind::Update { sent: Some(sent), .. } = &self.kind {
+            sent.become_uncertain();
+        }
+    }
+
+    fn learn_primary(&mut self, session: &Session, group: GroupId, primary: ReplicaId) -> bool {
+        let is_news = session.learn_primary(group, primary);
+        self.hints.new_primary_of = is_news.then_some(group);
+        self.hints.alive = Some(primary);
+        is_news
+    }
+
+    fn suspect(&mut self, session: &Session, group: GroupId, primary: ReplicaId) {
+        if let Ok(group) = session.group(group) {
+            group.route().forget_primary(primary);
+        }
+        self.hints.refresh_members = true;
+    }
+
+    fn avoid_reader(&mut self, session: &Session, group: GroupId, node: ReplicaId) {
+        if let Ok(group) = session.group(group) {
+            group.route().note_ready(node, false);
+        }
+        self.failed_reader = Some(node);
+    }
+}
+
+/// The update's command; a new one if it has none.
+fn command(session: &Session, update: &Update, groups: &[GroupId]) -> Arc<Sent> {
+    update.sent(
+        session.id(),
+        || session.progress().clock(),
+        || session.registrations(groups),
+        || Turn::begin(&session.window, groups),
+    )
+}
+
+#[cfg(test)]
+mod tests;

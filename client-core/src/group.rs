@@ -1,0 +1,129 @@
+//! A session's view of one group: whom to ask, where its invalidations come from, whether the session is registered.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::progress::StreamId;
+use crate::route::{Member, Route};
+use crate::session::ConnectionId;
+
+/// One group of a [`Session`](crate::session::Session).
+#[derive(Debug)]
+pub struct Group {
+    route: Mutex<Route>,
+    pub(crate) stream: Mutex<Stream>,
+    registration: Mutex<Registration>,
+    is_deleted: AtomicBool,
+}
+
+/// The source of a group's invalidations. The cache answers only while it is live.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Stream {
+    None,
+    Requested(ConnectionId),
+    Live(ConnectionId, StreamId),
+}
+
+impl Stream {
+    pub(crate) fn connection(self) -> Option<ConnectionId> {
+        match self {
+            Stream::None => None,
+            Stream::Requested(connection) | Stream::Live(connection, _) => Some(connection),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Registration {
+    is_open: bool,
+    /// Grows each time the group says that it does not know the session. A command's id holds under one number only.
+    number: u64,
+    /// When the newest request was sent that is known to have renewed the session's lease.
+    confirmed_ms: u64,
+    /// Counts the reasons to think that the session was closed unnoticed. A registration clears those before its start.
+    doubts: u64,
+    cleared_doubts: u64,
+}
+
+/// The moment at which a registration was first requested.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RegistrationStart {
+    at_ms: u64,
+    doubts: u64,
+}
+
+impl Group {
+    pub(crate) fn new(voters: Vec<Member>) -> Group {
+        Group {
+            route: Mutex::new(Route::new(voters)),
+            stream: Mutex::new(Stream::None),
+            registration: Mutex::default(),
+            is_deleted: AtomicBool::new(false),
+        }
+    }
+
+    /// The group's members, locked.
+    pub fn route(&self) -> MutexGuard<'_, Route> {
+        self.route.lock()
+    }
+
+    /// True if a stream is live or requested.
+    pub fn has_stream(&self) -> bool {
+        self.stream.lock().connection().is_some()
+    }
+
+    /// True if the group has registered the session, and has not denied it since.
+    pub fn is_registered(&self) -> bool {
+        self.registration.lock().is_open
+    }
+
+    /// True after [`Group::mark_deleted`].
+    pub fn is_deleted(&self) -> bool {
+        self.is_deleted.load(Ordering::Acquire)
+    }
+
+    /// An operator has deleted the group: calls to it fail from now on.
+    pub fn mark_deleted(&self) {
+        self.registration.lock().is_open = false;
+        self.is_deleted.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn registration(&self) -> u64 {
+        self.registration.lock().number
+    }
+
+    pub(crate) fn start_registration(&self, now_ms: u64) -> RegistrationStart {
+        RegistrationStart { at_ms: now_ms, doubts: self.registration.lock().doubts }
+    }
+
+    pub(crate) fn finish_registration(&self, start: RegistrationStart) {
+        let mut registration = self.registration.lock();
+        registration.is_open = true;
+        registration.confirmed_ms = registration.confirmed_ms.max(start.at_ms);
+        registration.cleared_doubts = registration.cleared_doubts.max(start.doubts);
+    }
+
+    /// The group has denied registration `number`. A late denial must not undo a newer registration.
+    pub(crate) fn end_registration(&self, number: u64) {
+        let mut registration = self.registration.lock();
+        if registration.number == number {
+            registration.number += 1;
+            registration.is_open = false;
+        }
+    }
+
+    pub(crate) fn doubt_registration(&self) {
+        self.registration.lock().doubts += 1;
+    }
+
+    pub(crate) fn confirm(&self, sent_ms: u64) {
+        let mut registration = self.registration.lock();
+        registration.confirmed_ms = registration.confirmed_ms.max(sent_ms);
+    }
+
+    pub(crate) fn is_confirmed_since(&self, since_ms: u64) -> bool {
+        let registration = self.registration.lock();
+        registration.confirmed_ms >= since_ms && registration.cleared_doubts == registration.doubts
+    }
+}

@@ -1,0 +1,398 @@
+//! One client's session: its clock, its cache, and its streams of invalidations, moved on by replies and events.
+//!
+//! The driver's duties:
+//!
+//! 1. Report each connection's beginning, replies, events and end, in the order in which they happened on it.
+//! 2. Pass a reply to [`Session::handle_reply`] before its caller sees it, so that cache and clock include it.
+//! 3. Send [`Session::subscription`] whenever a method says so, or call [`Session::end_stream`] if that fails.
+//! 4. Send keep-alives, and register again where [`Session::may_have_expired`].
+//!
+//! Methods take `&self`: a mount's threads answer from the cache while its connections move the session on.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use metadata::op::FsOp;
+use metadata::protocol::{Event, Position, Reply, Request};
+use metadata::read::ReadOp;
+use multicast::Membership;
+use multicast::command::Destination;
+use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
+use parking_lot::Mutex;
+
+use crate::across::Across;
+use crate::cache::Cache;
+use crate::call::CallError;
+use crate::fill::{self, Validity};
+use crate::group::{Group, Stream};
+use crate::growing::Growing;
+use crate::progress::{Progress, StreamId};
+use crate::route::Member;
+use crate::window::SequenceWindow;
+
+/// A replica that lacks more log entries than this of what the client has seen is not read.
+const LAG_MAX: u64 = 1000;
+
+/// Names one connection to one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConnectionId {
+    /// The node at the other end.
+    pub node: ReplicaId,
+    /// Differs from that of every earlier connection to the node.
+    pub generation: u64,
+}
+
+/// The context of a request. The driver keeps it and hands it back with the reply.
+#[derive(Clone, Debug)]
+pub enum Expect {
+    /// The answer to a read.
+    Read {
+        /// The group that was asked.
+        group: GroupId,
+        /// The question.
+        op: ReadOp,
+        /// The newest effect of the group that the request's clock named.
+        effects: LogIndex,
+    },
+    /// The outcome of an update.
+    Update {
+        /// The coordinating group.
+        group: GroupId,
+        /// All groups that take part.
+        destinations: Arc<[Destination]>,
+        /// The operation.
+        op: Arc<FsOp>,
+        /// The command's sequence number.
+        sequence: u64,
+        /// The command's clock.
+        clock: VectorClock,
+    },
+    /// The beginning of a group's stream.
+    Stream(GroupId),
+    /// The confirmation that a group has registered the session.
+    Registration(GroupId),
+    /// The answer to a keep-alive.
+    Alive {
+        /// When the keep-alive was sent.
+        sent_ms: u64,
+    },
+    /// A reply that concerns neither cache nor clock.
+    Other,
+}
+
+/// The settings of a [`Session`].
+#[derive(Clone, Copy, Debug)]
+pub struct SessionConfig {
+    /// Unique among all clients of the cluster.
+    pub id: SessionId,
+    /// The sequence number of the first command.
+    pub first_sequence: u64,
+    /// The capacity of the cache.
+    pub cache_entries_max: usize,
+    /// False if every read must reach a replica.
+    pub answers_from_cache: bool,
+    /// A group that has not confirmed a keep-alive for so long may have closed the session, or will soon.
+    pub silence_max_ms: u64,
+}
+
+/// The driver's tasks after a connection was made.
+#[derive(Debug, PartialEq, Eq)]
+#[must_use]
+pub struct Connected {
+    /// These groups' streams came over an earlier connection to the node: subscribe again.
+    pub subscribe: Vec<GroupId>,
+    /// The node was away: send keep-alives now.
+    pub keep_alive: bool,
+}
+
+/// Everything that one client knows of the cluster. Times are milliseconds on any clock that never goes back.
+#[derive(Debug)]
+pub struct Session {
+    config: SessionConfig,
+    began_ms: u64,
+    cache: Arc<Cache>,
+    progress: Arc<Progress>,
+    groups: Growing<GroupId, Group>,
+    pub(crate) window: Arc<Mutex<SequenceWindow>>,
+    /// Locked before the cache, and for as long as an outcome is applied: each counts once, whichever group reports it.
+    pub(crate) across: Mutex<Across>,
+    /// Levels only grow.
+    levels: Mutex<BTreeMap<GroupId, Level>>,
+    /// When each node that is not connected now lost its last connection.
+    lost_ms: Mutex<BTreeMap<ReplicaId, u64>>,
+}
+
+impl Session {
+    /// A session that has seen nothing, and knows of each group only the voters to ask first.
+    #[must_use]
+    pub fn new(config: SessionConfig, groups: Vec<(GroupId, Vec<Member>)>, now_ms: u64) -> Session {
+        let progress = Arc::new(Progress::new(config.id, groups.iter().map(|(id, _)| *id)));
+        let cache = Cache::new(progress.clone(), config.cache_entries_max);
+        Session {
+            config,
+            began_ms: now_ms,
+            cache: Arc::new(if config.answers_from_cache { cache } else { cache.mute() }),
+            progress,
+            groups: groups.into_iter().map(|(id, voters)| (id, Group::new(voters))).collect(),
+            window: Arc::new(Mutex::new(SequenceWindow::beginning_at(config.first_sequence))),
+            across: Mutex::default(),
+            levels: Mutex::default(),
+            lost_ms: Mutex::default(),
+        }
+    }
+
+    /// The session's identity in the groups' logs.
+    pub fn id(&self) -> SessionId {
+        self.config.id
+    }
+
+    /// The sequence number of the next command.
+    pub fn next_sequence(&self) -> u64 {
+        self.window.lock().next()
+    }
+
+    /// The answers that need no request.
+    pub fn cache(&self) -> &Arc<Cache> {
+        &self.cache
+    }
+
+    /// The vector clock and the positions of the streams.
+    pub fn progress(&self) -> &Progress {
+        &self.progress
+    }
+
+    /// All known groups, deleted ones included.
+    pub fn groups(&self) -> &Growing<GroupId, Group> {
+        &self.groups
+    }
+
+    /// A group that can be asked.
+    pub fn group(&self, id: GroupId) -> Result<&Group, CallError> {
+        let group = self.groups.get(&id).ok_or(CallError::UnknownGroup(id))?;
+        if group.is_deleted() { Err(CallError::DeletedGroup) } else { Ok(group) }
+    }
+
+    /// The newest level that a node has reported for the group.
+    pub fn level(&self, group: GroupId) -> Level {
+        self.levels.lock().get(&group).copied().unwrap_or_default()
+    }
+
+    /// The destination that coordinates an update: a near one, so that the first step is cheap.
+    pub fn coordinator(&self, destinations: &[Destination]) -> Option<GroupId> {
+        let distance = |id: &GroupId| {
+            let route = self.groups.get(id).map(Group::route);
+            route.map_or((true, true), |route| (!route.has_local_primary(), !route.is_local()))
+        };
+        destinations.iter().map(|destination| destination.group).min_by_key(distance)
+    }
+
+    /// True if the session is registered in the group, but should be registered again to be sure.
+    pub fn may_have_expired(&self, group: GroupId, now_ms: u64) -> bool {
+        let since_ms = now_ms.saturating_sub(self.config.silence_max_ms);
+        self.groups.get(&group).is_some_and(|group| group.is_registered() && !group.is_confirmed_since(since_ms))
+    }
+
+    /// Adds `dependencies` to the client's causal past.
+    pub fn depend(&self, dependencies: &VectorClock) {
+        let shown = self.progress.depend(dependencies);
+        if !shown.is_empty() {
+            self.across.lock().forget_open(&self.cache, &shown);
+        }
+    }
+
+    /// Takes a group's stream from this connection from now on. True if that is a change: the driver subscribes.
+    #[must_use]
+    pub fn follow(&self, group: GroupId, connection: ConnectionId) -> bool {
+        self.replace_stream(group, Stream::Requested(connection), |old| old != Some(connection))
+    }
+
+    /// The request for a group's stream.
+    pub fn subscription(&self, group: GroupId) -> (Request, Expect) {
+        (Request::Subscribe { group, session: self.id() }, Expect::Stream(group))
+    }
+
+    /// Gives up the group's stream if it comes from this connection. The next read asks for a new one.
+    pub fn end_stream(&self, group: GroupId, connection: ConnectionId) {
+        self.replace_stream(group, Stream::None, |old| old == Some(connection));
+    }
+
+    fn replace_stream(&self, id: GroupId, new: Stream, applies: impl FnOnce(Option<ConnectionId>) -> bool) -> bool {
+        let Some(group) = self.groups.get(&id) else { return false };
+        let mut stream = group.stream.lock();
+        let applies = applies(stream.connection());
+        if applies {
+            *stream = new;
+            // Under the lock: the next stream must not begin before this one has ended.
+            self.cache.end_stream(id);
+        }
+        applies
+    }
+
+    fn begin_stream(&self, id: GroupId, connection: ConnectionId, position: &Position) {
+        let Some(group) = self.groups.get(&id) else { return };
+        let mut stream = group.stream.lock();
+        if stream.connection() == Some(connection) {
+            *stream = Stream::Live(connection, self.cache.begin_stream(id, position.index));
+            self.progress.settle(id, position.settled);
+        }
+    }
+
+    /// The group's stream, if it comes from this connection. It may end before it is used: the cache checks that.
+    fn stream_on(&self, group: GroupId, connection: ConnectionId) -> Option<StreamId> {
+        match *self.groups.get(&group)?.stream.lock() {
+            Stream::Live(source, stream) if source == connection => Some(stream),
+            _ => None,
+        }
+    }
+
+    /// A connection was made.
+    pub fn handle_connected(&self, connection: ConnectionId, now_ms: u64) -> Connected {
+        let node = connection.node;
+        let lost_ms = self.lost_ms.lock().remove(&node);
+        let was_long_away = now_ms.saturating_sub(lost_ms.unwrap_or(self.began_ms)) > self.config.silence_max_ms;
+        for group in self.groups.values() {
+            if was_long_away && group.route().voters().contains(&node) {
+                // The node may have been primary meanwhile, and have closed the session.
+                group.doubt_registration();
+            }
+            if lost_ms.is_some() {
+                // Its replica may lack what the client has seen elsewhere since.
+                group.route().note_ready(node, false);
+            }
+        }
+        // A reader may have been quicker, and have subscribed over the new connection already.
+        let is_older = |old: Option<ConnectionId>| old.is_some_and(|old| old.node == node && old != connection);
+        let moved = |id: &GroupId| self.replace_stream(*id, Stream::Requested(connection), is_older);
+        let subscribe = self.groups.keys().copied().filter(moved).collect();
+        Connected { subscribe, keep_alive: was_long_away || lost_ms.is_some() }
+    }
+
+    /// A connection has ended, and with it the streams on it.
+    pub fn handle_lost(&self, connection: ConnectionId, now_ms: u64) {
+        self.lost_ms.lock().insert(connection.node, now_ms);
+        self.groups.keys().for_each(|&group| self.end_stream(group, connection));
+    }
+
+    /// Applies a reply to streams, cache and clock.
+    pub fn handle_reply(&self, connection: ConnectionId, expect: Expect, reply: &Reply) {
+        match (expect, reply) {
+            (Expect::Stream(group), Reply::Session(position)) => self.begin_stream(group, connection, position),
+            (Expect::Stream(group), _) => self.end_stream(group, connection),
+            // No program sees a registration, so it moves no clock: reads would wait for it at a replica that is cut off.
+            (Expect::Registration(group), Reply::Session(_)) => _ = self.learn_primary(group, connection.node),
+            // The same holds for the release of a file that has no name.
+            (Expect::Update { group, op, .. }, Reply::Updated { .. }) if matches!(*op, FsOp::ReleaseOrphans { .. }) => {
+                self.learn_primary(group, connection.node);
+            }
+            (Expect::Read { group, op, effects }, Reply::Read { result, position }) => {
+                self.observe(group, position, || {
+                    if let Some(stream) = self.stream_on(group, connection) {
+                        let question = fill::Question { group, op: &op, asked: effects };
+                        fill::read(&self.cache, stream, &question, result, position.index);
+                    }
+                });
+            }
+            (
+                Expect::Update { group, destinations, op, sequence, clock },
+                Reply::Updated { outcome, position, is_noted, elsewhere },
+            ) => {
+                self.learn_primary(group, connection.node);
+                self.observe(group, position, || {
+                    let stream = self.stream_on(group, connection).filter(|_| *is_noted);
+                    let validity = stream.map_or(Validity::Unnoted { asked: clock.effects(group) }, Validity::Noted);
+                    let across = (destinations.len() > 1).then(|| self.across.lock());
+                    let here = fill::update(&self.cache, group, &destinations, &op, outcome, position.index, validity);
+                    let Some(mut across) = across else { return };
+                    let others: Vec<_> = destinations.iter().filter(|other| other.group != group).cloned().collect();
+                    let counted = across.counted(sequence);
+                    let learned = fill::elsewhere(&self.cache, &others, (&op, outcome), elsewhere, (&clock, counted));
+                    across.answer(sequence, learned.into_iter().chain(here.then_some(group)));
+                });
+            }
+            (Expect::Alive { sent_ms }, Reply::Alive) => {
+                let is_led = |group: &&Group| group.route().primary() == Some(connection.node);
+                self.groups.values().filter(is_led).for_each(|group| group.confirm(sent_ms));
+            }
+            _ => {}
+        }
+    }
+
+    /// Moves the clock to `position` around `fill`. The causes come first: a thread that finds one of the new entries
+    /// must not find an entry beside it that is older than they are.
+    fn observe(&self, group: GroupId, position: &Position, fill: impl FnOnce()) {
+        self.progress.see_causes(&position.dependencies);
+        fill();
+        self.depend(&position.dependencies);
+        self.progress.see(group, position.index);
+    }
+
+    /// Applies an event to cache and clock. True if the driver must subscribe again: a replica that invalidates
+    /// everything may have been closed to readers, and has then forgotten its subscribers.
+    #[must_use]
+    pub fn handle_event(&self, connection: ConnectionId, event: &Event) -> bool {
+        let Event { group, index, settled, .. } = *event;
+        let Some(stream) = self.stream_on(group, connection) else { return false };
+        self.progress.see_causes(&event.dependencies);
+        if event.invalidate_all {
+            self.cache.invalidate_all(group, stream, index);
+        }
+        // Outcomes replace their entries before the invalidation, so that no lookup misses in between.
+        for executed in &event.executed {
+            self.across.lock().execute(&self.cache, (group, stream), executed, index);
+        }
+        self.cache.invalidate(group, stream, &event.invalidated, (index, settled));
+        self.depend(&event.dependencies);
+        event.invalidate_all
+    }
+
+    /// A node has reported the levels of groups.
+    pub fn handle_levels(&self, levels: &[(GroupId, Level)]) {
+        let mut known = self.levels.lock();
+        for &(group, level) in levels {
+            let known = known.entry(group).or_default();
+            *known = level.max(*known);
+        }
+    }
+
+    /// A node has reported a group's members; the group may be new to the client. `is_local` says whether a node is in
+    /// the client's region, or `None` if its address is unknown. True if the report was news.
+    pub fn handle_members(
+        &self,
+        id: GroupId,
+        members: &Membership,
+        is_local: impl Fn(ReplicaId) -> Option<bool>,
+    ) -> bool {
+        let [voters, learners] = [true, false].map(|votes| {
+            let ids = members.members.iter().filter(|member| member.is_voter() == votes).map(|member| member.replica);
+            ids.filter_map(|id| Some(Member { id, local: is_local(id)? })).collect::<Vec<_>>()
+        });
+        let is_new = !voters.is_empty() && !self.groups.contains_key(&id) && {
+            // The clock must know the group before anything can be asked of it.
+            self.progress.add_group(id);
+            self.groups.add(id, Group::new(voters.clone()))
+        };
+        self.groups.get(&id).is_some_and(|group| group.route().learn_members(members.version, voters, learners))
+            || is_new
+    }
+
+    /// A node has reported how far its replica has applied the log; `None` if it cannot be read. `seen_before` is the
+    /// group's index in the client's clock when the node was asked.
+    pub fn handle_applied(&self, id: GroupId, node: ReplicaId, applied: Option<LogIndex>, seen_before: LogIndex) {
+        let Some(group) = self.groups.get(&id) else { return };
+        let mut route = group.route();
+        // A voter that has made a read wait must catch up fully, or it would do so again.
+        let needed =
+            if route.is_lagging(node) { seen_before.0 } else { self.progress.seen(id).0.saturating_sub(LAG_MAX) };
+        route.note_ready(node, applied.is_some_and(|applied| applied.0 >= needed));
+    }
+
+    /// True if that is news.
+    pub(crate) fn learn_primary(&self, group: GroupId, node: ReplicaId) -> bool {
+        self.groups.get(&group).is_some_and(|group| group.route().learn_primary(node))
+    }
+
+    /// The number of the session's registration in each of these groups.
+    pub(crate) fn registrations(&self, groups: &[GroupId]) -> Vec<u64> {
+        groups.iter().map(|id| self.groups.get(id).map_or(0, Group::registration)).collect()
+    }
+}

@@ -1,0 +1,214 @@
+//! Drives a [`Call`] over the links until it is answered or its deadline has passed.
+
+use std::time::{Duration, Instant};
+
+use client_core::backoff::Backoff;
+use client_core::call::{Call, CallError, Hints, NoReply, Step};
+use client_core::pending::Update;
+use metadata::outcome::Outcome;
+use metadata::protocol::Reply;
+use metadata::read::{ReadOp, ReadResult};
+use multicast::ids::{GroupId, ReplicaId, VectorClock};
+
+use super::keep_alive::now_ms;
+use super::link::Link;
+use super::reach::Purpose;
+use super::{Engine, random};
+use crate::config::Consistency;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::volume::BoxFuture;
+use crate::waiting;
+
+impl Engine {
+    pub(super) async fn settle(&self, update: &Update) -> Result<Outcome> {
+        let group = self.core().coordinator(&update.destinations).ok_or(Error::Posix(Errno::EINVAL))?;
+        let groups = update.groups();
+        for &group in &groups {
+            self.discover(group).await?;
+        }
+        self.check_reach(&groups, Purpose::Quorum)?;
+        // An update of several groups counts against another one, so that it cannot starve the coordinator's own.
+        let counted = groups.iter().copied().find(|id| *id != group).unwrap_or(group);
+        let _permit = self.permits(counted)?.updates.acquire().await.map_err(|_| Error::Closing)?;
+        let call = self.run(Call::update(group, update.clone()), self.config.patience());
+        match self.watched(&groups, Purpose::Quorum, call).await.inspect_err(|_| update.rest())? {
+            Reply::Updated { outcome, .. } => Ok(outcome),
+            _ => unreachable!("only an outcome answers an update"),
+        }
+    }
+
+    /// Reads with the mount's consistency, from a state that also includes `behind`.
+    pub(super) async fn read_behind(
+        &self,
+        group: GroupId,
+        op: ReadOp,
+        behind: Option<&VectorClock>,
+    ) -> Result<ReadResult> {
+        let purpose = match self.config.consistency {
+            Consistency::Causal | Consistency::CloseToOpen => Purpose::Read,
+            Consistency::Linearizable => Purpose::Quorum,
+        };
+        self.read_for(purpose, group, op, behind).await
+    }
+
+    pub(super) async fn read_for(
+        &self,
+        purpose: Purpose,
+        group: GroupId,
+        op: ReadOp,
+        behind: Option<&VectorClock>,
+    ) -> Result<ReadResult> {
+        self.discover(group).await?;
+        self.check_reach(&[group], purpose)?;
+        let _permit = self.permits(group)?.reads.acquire().await.map_err(|_| Error::Closing)?;
+        let asking = self.ask(group, op, behind, purpose, self.config.patience());
+        if behind.is_some() {
+            // A group that never reaches a foreign clock is not therefore unreachable.
+            return asking.await;
+        }
+        self.watched(&[group], purpose, asking).await
+    }
+
+    /// A read that waits for no permit, and is sent even to a group that counts as unreachable.
+    pub(super) async fn ask(
+        &self,
+        group: GroupId,
+        op: ReadOp,
+        behind: Option<&VectorClock>,
+        purpose: Purpose,
+        patience: Duration,
+    ) -> Result<ReadResult> {
+        let reply = self.run(Call::read(group, op, purpose == Purpose::Quorum, behind.cloned()), patience).await?;
+        self.reach.answered(group, purpose);
+        match reply {
+            Reply::Read { result, .. } => Ok(result),
+            _ => unreachable!("only a result answers a read"),
+        }
+    }
+
+    /// Registers the session in a group unless it is registered there. Concurrent callers share one request.
+    pub(super) async fn ensure_session(&self, id: GroupId) -> Result<()> {
+        let group = self.group(id)?;
+        if group.is_registered() {
+            return Ok(());
+        }
+        let _registering = self.permits(id)?.registering.lock().await;
+        if !group.is_registered() {
+            self.register(id).await?;
+            self.choose_stream(id);
+        }
+        Ok(())
+    }
+
+    /// Boxed, because [`Engine::run`] calls it in turn.
+    pub(super) fn register(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let call = Call::register(self.core(), group, self.config.label.clone(), now_ms());
+            self.run(call.map_err(|error| self.error(group, error))?, self.config.patience()).await.map(drop)
+        })
+    }
+
+    /// The call's answer. The deadline is `patience` after the application has begun to wait.
+    async fn run(&self, mut call: Call, patience: Duration) -> Result<Reply> {
+        let (session, group, started) = (self.core(), call.group(), waiting::since());
+        let deadline = started + patience;
+        let fatal = |error| self.error(group, error);
+        let mut backoff = Backoff::default();
+        let mut why = None;
+        while Instant::now() < deadline {
+            let (node, follow) = match call.poll(session, |id| self.may_be_up(id)).map_err(fatal)? {
+                Step::Register(group) => {
+                    self.ensure_session(group).await?;
+                    continue;
+                }
+                Step::Send(node) => (node, false),
+                Step::FollowAndSend(node) => (node, true),
+            };
+            let (link, sent_at) = (self.link(node)?, Instant::now());
+            let until = deadline.min(sent_at + self.config.timeouts.attempt);
+            let retry = match self.attempt(&call, &link, follow, until).await {
+                Ok(reply) => match call.handle_reply(session, node, &reply, sent_at.elapsed()).map_err(fatal)? {
+                    Some(retry) => retry,
+                    None => {
+                        self.act_on(call.take_hints());
+                        return Ok(reply);
+                    }
+                },
+                Err(failure) => call.handle_failure(session, node, &failure),
+            };
+            self.act_on(call.take_hints());
+            why = Some(retry.why);
+            let pause = backoff.pause(retry.at_once, random() as u16);
+            if Instant::now() + backoff.longest() >= deadline {
+                // The call fails no earlier: only a whole deadline of silence lets later calls fail at once.
+                tokio::time::sleep_until(deadline.into()).await;
+            } else if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            }
+        }
+        let why = why.unwrap_or_else(|| "earlier requests of the same system call took all the time".into());
+        let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        tracing::warn!(%group, why, elapsed_ms, "gave up a request at its deadline; see `globalfs status`");
+        Err(Error::Timeout { group, elapsed_ms, why })
+    }
+
+    async fn attempt(
+        &self,
+        call: &Call,
+        link: &Link,
+        follow: bool,
+        until: Instant,
+    ) -> std::result::Result<Reply, NoReply> {
+        if link.connection().is_none() {
+            link.connected(until).await?;
+        }
+        if follow {
+            // The subscription goes first, so that the first answer may be cached.
+            self.follow(call.group(), link);
+        }
+        let (request, expect) = call.request(self.core());
+        link.call(request, expect, until).await
+    }
+
+    fn act_on(&self, hints: Hints) {
+        if let Some(group) = hints.new_primary_of {
+            self.choose_stream(group);
+        }
+        if let Some(link) = hints.alive.and_then(|node| self.links.get(node)) {
+            link.vouch();
+        }
+        if hints.refresh_members {
+            self.dispatcher.refresh_members.notify_one();
+        }
+    }
+
+    /// Subscribes to the replica that reads go to, if that is another one than before.
+    pub(super) fn choose_stream(&self, id: GroupId) {
+        let reader = self.core().groups().get(&id).and_then(|group| group.route().reader(|id| self.may_be_up(id)));
+        if let Some(link) = reader.and_then(|reader| self.links.get(reader)) {
+            link.want();
+            self.follow(id, &link);
+        }
+    }
+
+    fn follow(&self, group: GroupId, link: &Link) {
+        if let Some(connection) = link.connection()
+            && self.core().follow(group, connection)
+        {
+            self.dispatcher.subscribe(group, link, connection);
+        }
+    }
+
+    pub(super) fn error(&self, group: GroupId, error: CallError) -> Error {
+        let name =
+            |node: ReplicaId| self.links.get(node).map_or_else(|| node.to_string(), |link| link.node.name.clone());
+        match error {
+            CallError::UnknownGroup(group) => Error::Config(format!("group {group} is not known")),
+            CallError::DeletedGroup => Error::Posix(Errno::ESTALE),
+            CallError::SessionLost => Error::SessionLost { group },
+            CallError::Overtaken => Error::Overtaken { group },
+            CallError::Refused(node, why) => Error::Refused { node: name(node), why },
+        }
+    }
+}

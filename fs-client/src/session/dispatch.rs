@@ -1,0 +1,92 @@
+//! Hands what happens on the connections to the [`Session`], and wakes the engine's background tasks.
+
+use std::sync::Arc;
+
+use client_core::session::{ConnectionId, Expect, Session};
+use metadata::protocol::{Event, Reply, Request};
+use metadata::read::ReadOp;
+use multicast::ids::GroupId;
+use tokio::sync::Notify;
+
+use super::keep_alive::now_ms;
+use super::link::Link;
+use crate::counts::Counts;
+use crate::volume::OrphanBox;
+
+const REPLY_KINDS: [&str; 6] = ["update", "name", "attributes", "listing", "content", "other"];
+
+/// The part of the engine that the connections' tasks share.
+pub struct Dispatcher {
+    pub(super) session: Session,
+    pub(super) orphans: Arc<OrphanBox>,
+    /// Wakes the task that asks nodes for the groups' members.
+    pub(super) refresh_members: Notify,
+    /// Wakes the calls that wait for a group that is new to the client.
+    pub(super) new_members: Notify,
+    /// Wakes the task that sends keep-alives.
+    pub(super) keep_alive: Notify,
+    /// Replies from nodes, by kind.
+    pub(super) replies: Counts<{ REPLY_KINDS.len() }>,
+}
+
+impl Dispatcher {
+    pub(super) fn new(session: Session) -> Dispatcher {
+        Dispatcher {
+            session,
+            orphans: Arc::default(),
+            refresh_members: Notify::new(),
+            new_members: Notify::new(),
+            keep_alive: Notify::new(),
+            replies: Counts::new(REPLY_KINDS),
+        }
+    }
+
+    pub(super) fn handle_connected(&self, link: &Link, connection: ConnectionId) {
+        let connected = self.session.handle_connected(connection, now_ms());
+        if connected.keep_alive {
+            self.keep_alive.notify_one();
+        }
+        self.refresh_members.notify_one();
+        for group in connected.subscribe {
+            self.subscribe(group, link, connection);
+        }
+    }
+
+    pub(super) fn handle_reply(&self, connection: ConnectionId, expect: Expect, reply: &Reply) {
+        self.replies.add(reply_kind(&expect));
+        self.session.handle_reply(connection, expect, reply);
+    }
+
+    pub(super) fn handle_event(&self, link: &Link, connection: ConnectionId, event: &Event) {
+        // An orphan is one whichever stream reports it.
+        self.orphans.put(event.group, &event.orphans);
+        if self.session.handle_event(connection, event) {
+            self.subscribe(event.group, link, connection);
+        }
+    }
+
+    /// Sends the node something to answer. It reports the groups' levels before it does.
+    pub(super) fn ping(&self, link: &Link) {
+        link.post(Request::KeepAlive { session: self.session.id() }, Expect::Other);
+    }
+
+    /// Asks for a group's stream. If the send queue is full, the next read asks again.
+    pub(super) fn subscribe(&self, group: GroupId, link: &Link, connection: ConnectionId) {
+        let (request, expect) = self.session.subscription(group);
+        if !link.post(request, expect) {
+            self.session.end_stream(group, connection);
+        }
+    }
+}
+
+/// An index into [`REPLY_KINDS`].
+fn reply_kind(expect: &Expect) -> usize {
+    match expect {
+        Expect::Update { .. } => 0,
+        Expect::Read { op: ReadOp::Lookup { .. }, .. } => 1,
+        Expect::Read { op: ReadOp::GetAttr { .. }, .. } => 2,
+        Expect::Read { op: ReadOp::ReadDir { .. }, .. } => 3,
+        Expect::Read { op: ReadOp::Content { .. }, .. } => 4,
+        _ => 5,
+    }
+}

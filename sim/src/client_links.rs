@@ -1,0 +1,191 @@
+//! The clients' connections over the simulated network, their keep-alives and their knowledge of members.
+
+use client_core::route::Member;
+use client_core::session::{ConnectionId, Expect};
+use metadata::codec;
+use metadata::protocol::{Request, ToClient, ToNode};
+use multicast::ids::{GroupId, ReplicaId};
+
+use crate::client::{Connection, InFlight};
+use crate::network::End;
+use crate::options::MS;
+use crate::task_queue::AskId;
+use crate::world::{Event, World};
+
+impl World {
+    /// The client's connection to a node; a new one if there is none.
+    pub(crate) fn connection(&mut self, client: usize, node: ReplicaId) -> ConnectionId {
+        if let Some(connection) = self.clients[client].connections.get(&node) {
+            return ConnectionId { node, generation: connection.number };
+        }
+        self.connections += 1;
+        let connection = self.connections;
+        self.clients[client].connections.insert(node, Connection { number: connection, up: false });
+        let (from, to) = (End::Client(client), End::Node(node));
+        if !self.network.is_cut(from, to) {
+            let delay = self.network.stream(&mut self.rnd, &self.options, (self.now, self.faulty), from, to);
+            self.after(delay, Event::Connect { client, node, connection });
+        }
+        ConnectionId { node, generation: connection }
+    }
+
+    pub(crate) fn subscribe(&mut self, number: usize, connection: ConnectionId, group: GroupId) {
+        let subscription = self.clients[number].session.subscription(group);
+        self.request(number, connection, None, subscription);
+    }
+
+    /// Sends a request, and keeps its context for the reply.
+    pub(crate) fn request(
+        &mut self,
+        number: usize,
+        connection: ConnectionId,
+        ask: Option<AskId>,
+        (mut body, expect): (Request, Expect),
+    ) {
+        let client = &mut self.clients[number];
+        let request = client.next_request;
+        client.next_request += 1;
+        client.bugs.alter_request(&mut body);
+        client.requests.insert(request, InFlight { connection, expect, ask, sent_at: self.now });
+        self.post(number, connection, &ToNode { request, body });
+    }
+
+    fn post(&mut self, client: usize, ConnectionId { node, generation: connection }: ConnectionId, message: &ToNode) {
+        let (from, to) = (End::Client(client), End::Node(node));
+        if self.network.is_cut(from, to) || self.network.is_cut(to, from) {
+            return self.break_connection(node, client, connection);
+        }
+        let bytes = codec::encode_to_node(message);
+        let delay = self.network.stream(&mut self.rnd, &self.options, (self.now, self.faulty), from, to);
+        self.after(delay, Event::ToNode { client, node, connection, bytes });
+    }
+
+    /// Something has arrived on a connection.
+    pub(crate) fn connected(&mut self, number: usize, node: ReplicaId, generation: u64) {
+        let client = &mut self.clients[number];
+        let Some(found) = client.connections.get_mut(&node).filter(|found| found.number == generation) else { return };
+        client.silent.remove(&node);
+        if !std::mem::replace(&mut found.up, true) {
+            let connection = ConnectionId { node, generation };
+            for group in client.session.handle_connected(connection, self.now / MS).subscribe {
+                self.subscribe(number, connection, group);
+            }
+        }
+    }
+
+    /// A connection has ended: its requests have failed.
+    pub(crate) fn lost(&mut self, number: usize, node: ReplicaId, generation: u64) {
+        let client = &mut self.clients[number];
+        if client.connections.get(&node).is_none_or(|found| found.number != generation) {
+            return;
+        }
+        let connection = ConnectionId { node, generation };
+        client.connections.remove(&node);
+        client.silent.insert(node);
+        client.session.handle_lost(connection, self.now / MS);
+        let lost = client.requests.values().filter(|request| request.connection == connection);
+        let asks: Vec<AskId> = lost.filter_map(|request| request.ask).collect();
+        client.requests.retain(|_, request| request.connection != connection);
+        for ask in asks {
+            self.unanswered(number, ask, node);
+        }
+    }
+
+    /// An attempt's time is over.
+    pub(crate) fn timed_out(&mut self, number: usize, ask: AskId, attempt: u64) {
+        let client = &mut self.clients[number];
+        if client.pending.get(&ask).is_none_or(|pending| pending.attempt != attempt) {
+            return;
+        }
+        let Some((&request, sent)) = client.requests.iter().find(|(_, sent)| sent.ask == Some(ask)) else { return };
+        let ConnectionId { node, generation } = sent.connection;
+        client.requests.remove(&request);
+        client.silent.insert(node);
+        if client.connections.get(&node).is_some_and(|found| !found.up) {
+            self.lost(number, node, generation);
+        }
+        self.unanswered(number, ask, node);
+    }
+
+    /// A node's message arrives.
+    pub(crate) fn hear_node(&mut self, number: usize, node: ReplicaId, generation: u64, bytes: &[u8]) {
+        self.trace.event(self.now, 7, number as u64, bytes);
+        let message = match codec::decode_to_client(bytes) {
+            Ok(message) => message,
+            Err(error) => return self.violate(format!("a reply cannot be read: {error}")),
+        };
+        self.trace.line(self.now, || format!("{node} -> c{number}: {message:?}"));
+        self.connected(number, node, generation);
+        let (client, connection) = (&mut self.clients[number], ConnectionId { node, generation });
+        match message {
+            ToClient::Event(mut event) => {
+                client.bugs.alter_dependencies(&mut event.dependencies);
+                if client.session.handle_event(connection, &event) {
+                    self.subscribe(number, connection, event.group);
+                }
+            }
+            ToClient::Levels(levels) => client.session.handle_levels(&levels),
+            ToClient::Reply { request, body } => {
+                if let Some(request) = client.requests.remove(&request) {
+                    self.replied(number, request, body);
+                }
+            }
+        }
+    }
+
+    /// The client connects to all voters of its groups and sends keep-alives, which simulated nodes do not answer.
+    pub(crate) fn keep_alive(&mut self, number: usize) {
+        let session = self.clients[number].session.id();
+        self.clients[number].silent.clear();
+        for group in self.options.groups.keys().copied().collect::<Vec<_>>() {
+            self.refresh_members(number, group);
+            let core = &self.clients[number].session;
+            let Some(known) = core.groups().get(&group).filter(|known| known.is_registered()) else { continue };
+            let voters = known.route().voters();
+            let renews = self.faulty && core.may_have_expired(group, self.now / MS) && self.rnd.chance(500);
+            for node in voters {
+                let connection = self.connection(number, node);
+                if renews {
+                    // As in a mount, this may reopen an expired session without the calls in flight noticing.
+                    let request = Request::OpenSession { group, session, label: String::new() };
+                    self.request(number, connection, None, (request, Expect::Registration(group)));
+                }
+            }
+        }
+        for node in self.clients[number].connections.keys().copied().collect::<Vec<_>>() {
+            let connection = self.connection(number, node);
+            self.post(number, connection, &ToNode { request: 0, body: Request::KeepAlive { session } });
+        }
+        self.after(self.options.session_lease_ms / 5 * MS, Event::KeepAlive { client: number });
+    }
+
+    /// Gives the client what the nodes would answer if it asked for a group's members.
+    pub(crate) fn refresh_members(&self, number: usize, group: GroupId) {
+        let session = &self.clients[number].session;
+        let Ok(known) = session.group(group) else { return };
+        if known.route().voters().is_empty() {
+            let founders =
+                self.options.groups[&group].iter().map(|&id| Member { id, local: self.seems_near(number, id) });
+            known.route().learn_members(0, founders.collect(), Vec::new());
+        }
+        if let Some(members) = self.primary_of(group).and_then(|(_, primary)| primary.order().membership()) {
+            session.handle_members(group, members, |node| Some(self.seems_near(number, node)));
+        }
+        for &node in self.hosts(group) {
+            let Some(live) = self.nodes[&node].replicas.get(&group).and_then(|replica| replica.live.as_ref()) else {
+                continue;
+            };
+            let applied = (!live.view.header.is_quarantined).then_some(live.view.header.applied);
+            session.handle_applied(group, node, applied, session.progress().seen(group));
+        }
+    }
+
+    /// A client prefers the primary among near replicas. Three clients in four take every third node for near instead
+    /// of their region's, so that followers and learners are read as often.
+    fn seems_near(&self, number: usize, node: ReplicaId) -> bool {
+        match self.clients[number].session.id().0 % 4 {
+            3 => self.options.nodes.get(&node) == self.options.clients.get(number),
+            third => u64::from(node.0) % 3 == third,
+        }
+    }
+}
