@@ -21,13 +21,13 @@ const OPEN_MAX: usize = 1 << 14;
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Across {
-    answered: BTreeMap<u64, Own>,
+    answered: BTreeMap<u64, TrackedUpdate>,
     /// Those that nobody has answered yet.
-    open: BTreeMap<u64, Own>,
+    open: BTreeMap<u64, TrackedUpdate>,
 }
 
 #[derive(Debug)]
-struct Own {
+struct TrackedUpdate {
     op: Arc<FsOp>,
     destinations: Arc<[Destination]>,
     /// Groups of which its answer or its execution has taught something.
@@ -40,8 +40,8 @@ impl Across {
         if destinations.len() < 2 || self.answered.contains_key(&sequence) {
             return;
         }
-        let own = || Own { op: op.clone(), destinations: destinations.clone(), counted: Vec::new() };
-        self.open.entry(sequence).or_insert_with(own);
+        let update = || TrackedUpdate { op: op.clone(), destinations: destinations.clone(), counted: Vec::new() };
+        self.open.entry(sequence).or_insert_with(update);
         if self.open.len() > OPEN_MAX {
             self.open.pop_first();
         }
@@ -49,17 +49,17 @@ impl Across {
 
     /// The groups that have told of it already, or of which an answer has.
     pub fn counted(&self, sequence: u64) -> &[GroupId] {
-        let own = self.open.get(&sequence).or_else(|| self.answered.get(&sequence));
-        own.map_or(&[], |own| &own.counted)
+        let update = self.open.get(&sequence).or_else(|| self.answered.get(&sequence));
+        update.map_or(&[], |update| &update.counted)
     }
 
     /// It was answered, and of these groups that has taught something.
     pub fn answer(&mut self, sequence: u64, learned: impl IntoIterator<Item = GroupId>) {
-        if let Some(own) = self.open.remove(&sequence) {
-            self.answered.insert(sequence, own);
+        if let Some(update) = self.open.remove(&sequence) {
+            self.answered.insert(sequence, update);
         }
-        if let Some(own) = self.answered.get_mut(&sequence) {
-            own.counted.extend(learned);
+        if let Some(update) = self.answered.get_mut(&sequence) {
+            update.counted.extend(learned);
         }
         if self.answered.len() > ANSWERED_MAX {
             self.answered.pop_first();
@@ -75,19 +75,19 @@ impl Across {
         index: LogIndex,
     ) {
         let Executed { sequence, done } = executed;
-        let Some(own) = self.answered.get_mut(sequence).or_else(|| self.open.get_mut(sequence)) else { return };
-        let is_counted = own.counted.contains(&group);
+        let Some(update) = self.answered.get_mut(sequence).or_else(|| self.open.get_mut(sequence)) else { return };
+        let is_counted = update.counted.contains(&group);
         // A replica that a later stream comes from may have yet to execute it.
-        if fill::executed(cache, (group, stream), (&own.op, done), index, is_counted) && !is_counted {
-            own.counted.push(group);
+        if fill::executed(cache, (group, stream), (&update.op, done), index, is_counted) && !is_counted {
+            update.counted.push(group);
         }
     }
 
     /// What was seen may show what some of those without an answer have done: what they change in these groups is forgotten.
     pub fn forget_open(&self, cache: &Cache, groups: &[GroupId]) {
         for &group in groups {
-            for own in self.open.values() {
-                let keys: Vec<_> = fill::changed(&own.destinations, group).collect();
+            for update in self.open.values() {
+                let keys: Vec<_> = fill::changed(&update.destinations, group).collect();
                 if !keys.is_empty() {
                     cache.forget(group, keys);
                 }

@@ -28,11 +28,11 @@ use crate::listings::{Listings, NameChange};
 use crate::progress::{Epoch, Progress, StreamId, Usable};
 
 /// Changes that are remembered of each group, for what comes late.
-const TOLD_MAX: usize = 1024;
+const RECENT_INVALIDATIONS_MAX: usize = 1024;
 /// Longest chain of cached content per inode, in bytes; longer ones are asked for again.
 const MAP_BYTES_MAX: usize = 256 << 10;
 
-type Place = (GroupId, Key);
+type CacheKey = (GroupId, Key);
 
 /// What others have changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,14 +49,14 @@ pub type DropListener = Box<dyn Fn(Dropped) + Send + Sync>;
 /// A bounded cache of one client. Readers never wait for each other; writers take turns.
 pub struct Cache {
     progress: Arc<Progress>,
-    names: quick_cache::sync::Cache<Place, Arc<NameSlot>>,
-    inodes: quick_cache::sync::Cache<Place, Arc<InodeSlot>>,
+    names: quick_cache::sync::Cache<CacheKey, Arc<NameSlot>>,
+    inodes: quick_cache::sync::Cache<CacheKey, Arc<InodeSlot>>,
     /// Directories that have names here: when a directory leaves its home or ends, all its names are void at once.
-    homes: quick_cache::sync::Cache<Place, Arc<HomeMark>>,
+    homes: quick_cache::sync::Cache<CacheKey, Arc<HomeMark>>,
     listings: Listings,
     pages: Pages,
     /// By group. Locked by whoever writes.
-    writing: Mutex<BTreeMap<GroupId, Told>>,
+    writing: Mutex<BTreeMap<GroupId, RecentInvalidations>>,
     dropped: OnceLock<DropListener>,
     borrower: OnceLock<Arc<dyn Borrower>>,
     /// It answers nothing: whoever reads asks.
@@ -84,7 +84,7 @@ impl std::fmt::Debug for Cache {
 
 /// What the present stream of a group has told lately.
 #[derive(Debug)]
-struct Told {
+struct RecentInvalidations {
     /// Behind this index everything that it has told is here, and its replica has noted what it was to note.
     since: LogIndex,
     /// Which keys have changed, and where: in order.
@@ -121,7 +121,7 @@ struct Stamp {
     /// By who had seen these effects of the group's prepared updates.
     asked: LogIndex,
     /// A stream will tell when it changes. Otherwise it answers only as long as nothing newer of its group was seen.
-    noted: bool,
+    subscribed: bool,
 }
 
 /// The right to fill: made by [`Cache::fill`] when the answer is not too late.
@@ -133,8 +133,8 @@ pub struct Fill<'a> {
     /// It came in the order of the stream.
     in_order: bool,
     /// Of these inodes it will tell, if not of all: of one whose number nobody knew before it cannot.
-    foreseen: Option<Vec<Key>>,
-    turn: parking_lot::MutexGuard<'a, BTreeMap<GroupId, Told>>,
+    subscribed_keys: Option<Vec<Key>>,
+    guard: parking_lot::MutexGuard<'a, BTreeMap<GroupId, RecentInvalidations>>,
 }
 
 /// Most xattrs cached of one inode.
@@ -202,7 +202,7 @@ impl Cache {
         let usable = self.usable(group)?;
         let slot = self.slot(group, ino)?;
         let (stamp, attr) = slot.attr.as_ref()?;
-        (stamp.noted && self.is_valid(group, usable, stamp)).then(|| attr.clone())
+        (stamp.subscribed && self.is_valid(group, usable, stamp)).then(|| attr.clone())
     }
 
     /// What `name` in a directory of `group` stands for, if known: `Some(None)` is known to be nothing.
@@ -230,7 +230,7 @@ impl Cache {
     /// The same, if the stream will tell when it changes.
     #[must_use]
     pub fn noted_dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Option<Dirent>> {
-        self.name(group, parent, name).filter(|slot| slot.stamp.noted).map(|slot| slot.dirent)
+        self.name(group, parent, name).filter(|slot| slot.stamp.subscribed).map(|slot| slot.dirent)
     }
 
     fn name(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Arc<NameSlot>> {
@@ -315,7 +315,7 @@ impl Cache {
     /// tell of changes, if one will.
     #[must_use]
     pub fn fill(&self, group: GroupId, source: Option<StreamId>, as_of: LogIndex, asked: LogIndex) -> Option<Fill<'_>> {
-        let turn = self.writing.lock();
+        let guard = self.writing.lock();
         // Whether the stream goes on was asked before this lock was there.
         if source.is_some_and(|stream| !self.progress.is_current(group, stream)) {
             return None;
@@ -326,10 +326,10 @@ impl Cache {
         (as_of >= position && asked >= floor).then_some(Fill {
             cache: self,
             group,
-            stamp: Stamp { epoch, as_of, asked, noted: source.is_some() },
+            stamp: Stamp { epoch, as_of, asked, subscribed: source.is_some() },
             in_order: source.is_some(),
-            foreseen: None,
-            turn,
+            subscribed_keys: None,
+            guard,
         })
     }
 
@@ -338,32 +338,32 @@ impl Cache {
     /// asked for the stream before; then what the stream has told since of others does not matter.
     #[must_use]
     pub fn fill_own(&self, group: GroupId, index: LogIndex, changed: Vec<Key>) -> Option<Fill<'_>> {
-        let turn = self.writing.lock();
+        let guard = self.writing.lock();
         let (epoch, position) = self.progress.stream(group)?;
-        let noted = turn.get(&group).is_some_and(|told| index > told.since);
+        let subscribed = guard.get(&group).is_some_and(|recent| index > recent.since);
         let floor = self.progress.floor(group);
-        ((noted || index >= position) && index >= floor).then_some(Fill {
+        ((subscribed || index >= position) && index >= floor).then_some(Fill {
             cache: self,
             group,
-            stamp: Stamp { epoch, as_of: index, asked: index, noted },
+            stamp: Stamp { epoch, as_of: index, asked: index, subscribed },
             in_order: false,
-            foreseen: Some(changed),
-            turn,
+            subscribed_keys: Some(changed),
+            guard,
         })
     }
 
     /// Applies an invalidation of a stream of `group` at `index`, then lets the stream's position be known, and that what was
     /// prepared up to `settled` has executed there. Of a stream that has ended nothing counts.
     pub fn invalidate(&self, group: GroupId, stream: StreamId, keys: &[Key], (index, settled): (LogIndex, LogIndex)) {
-        let mut turn = self.writing.lock();
+        let mut guard = self.writing.lock();
         if !self.progress.is_current(group, stream) {
             return;
         }
         for &key in keys {
             self.invalidate_key((group, key), index);
         }
-        if let Some(told) = turn.get_mut(&group) {
-            told.note(index, keys);
+        if let Some(recent) = guard.get_mut(&group) {
+            recent.note(index, keys);
         }
         if let Some(borrower) = self.borrower.get()
             && !keys.is_empty()
@@ -372,7 +372,7 @@ impl Cache {
         }
         self.progress.advance_stream(group, index);
         self.progress.settle(group, settled);
-        drop(turn);
+        drop(guard);
         if let Some(borrower) = self.borrower.get() {
             borrower.stream_moved();
         }
@@ -380,7 +380,7 @@ impl Cache {
 
     /// An own update, answered by another group, changes these keys here: they are forgotten. Everything else stays.
     pub fn see_own(&self, own: &Elsewhere, changed: impl IntoIterator<Item = Key>) {
-        let _turn = self.writing.lock();
+        let _guard = self.writing.lock();
         // Before they are forgotten: what comes later and was asked for earlier is refused from here on.
         self.progress.see_own(own);
         self.drop_keys(own.group, changed);
@@ -388,18 +388,18 @@ impl Cache {
 
     /// Forgets everything of `group`; its stream goes on. At `index` the replica has forgotten what it had noted.
     pub fn invalidate_all(&self, group: GroupId, stream: StreamId, index: LogIndex) {
-        let mut turn = self.writing.lock();
+        let mut guard = self.writing.lock();
         if !self.progress.is_current(group, stream) {
             return;
         }
-        turn.insert(group, Told::since(index));
+        guard.insert(group, RecentInvalidations::since(index));
         self.progress.void(group);
-        self.tell_void(group);
+        self.notify_group_invalid(group);
     }
 
     /// Forgets what an own update has changed in a group that did not answer itself.
     pub fn forget(&self, group: GroupId, keys: impl IntoIterator<Item = Key>) {
-        let _turn = self.writing.lock();
+        let _guard = self.writing.lock();
         self.drop_keys(group, keys);
     }
 
@@ -418,22 +418,22 @@ impl Cache {
 
     /// A stream of `group` begins; it is complete from `position` on.
     pub fn begin_stream(&self, group: GroupId, position: LogIndex) -> StreamId {
-        let mut turn = self.writing.lock();
+        let mut guard = self.writing.lock();
         let stream = self.progress.begin_stream(group, position);
-        turn.insert(group, Told::since(position));
-        self.tell_void(group);
+        guard.insert(group, RecentInvalidations::since(position));
+        self.notify_group_invalid(group);
         stream
     }
 
     /// The stream of `group` has ended.
     pub fn end_stream(&self, group: GroupId) {
-        let mut turn = self.writing.lock();
+        let mut guard = self.writing.lock();
         self.progress.end_stream(group);
-        turn.remove(&group);
-        self.tell_void(group);
+        guard.remove(&group);
+        self.notify_group_invalid(group);
     }
 
-    fn tell_void(&self, group: GroupId) {
+    fn notify_group_invalid(&self, group: GroupId) {
         if let Some(listener) = self.dropped.get() {
             listener(Dropped::Group(group));
         }
@@ -446,16 +446,16 @@ impl Cache {
     /// as far as its stream tells.
     fn is_valid(&self, group: GroupId, usable: Usable, stamp: &Stamp) -> bool {
         let newest = || self.progress.stream(group).is_some_and(|(_, position)| position <= stamp.as_of);
-        let is_told = stamp.epoch == usable.epoch && stamp.asked >= usable.floor;
-        is_told && (stamp.noted || (self.progress.seen(group) <= stamp.as_of && newest()))
+        let is_current = stamp.epoch == usable.epoch && stamp.asked >= usable.floor;
+        is_current && (stamp.subscribed || (self.progress.seen(group) <= stamp.as_of && newest()))
     }
 
     fn slot(&self, group: GroupId, ino: InodeId) -> Option<Arc<InodeSlot>> {
         self.inodes.get(&(group, key_inode(ino))).filter(|slot| slot.ino == ino)
     }
 
-    fn invalidate_key(&self, place: Place, index: LogIndex) {
-        let slot = self.inodes.peek(&place);
+    fn invalidate_key(&self, cache_key: CacheKey, index: LogIndex) {
+        let slot = self.inodes.peek(&cache_key);
         let stale = |stamp: &Stamp| stamp.as_of < index;
         let is_known = slot.as_ref().and_then(|slot| slot.attr.as_ref()).is_some_and(|(stamp, _)| !stale(stamp));
         if let Some(slot) = slot {
@@ -465,33 +465,33 @@ impl Cache {
             kept.target = kept.target.filter(|(stamp, _)| !stale(stamp));
             kept.xattrs.retain(|(stamp, _, _)| !stale(stamp));
             if kept.is_empty() {
-                self.inodes.remove(&place);
+                self.inodes.remove(&cache_key);
             } else {
-                self.inodes.insert(place, Arc::new(kept));
+                self.inodes.insert(cache_key, Arc::new(kept));
             }
         }
-        if let Some(slot) = self.names.peek(&place)
+        if let Some(slot) = self.names.peek(&cache_key)
             && slot.stamp.as_of < index
         {
-            self.names.remove(&place);
+            self.names.remove(&cache_key);
         }
-        self.pages.remove(&place);
-        self.homes.remove(&place);
+        self.pages.remove(&cache_key);
+        self.homes.remove(&cache_key);
         // What is not cached any more may be open all the same. Whoever hears of it and looks must find nothing old here.
         if let Some(listener) = self.dropped.get().filter(|_| !is_known) {
-            listener(Dropped::Key(place.1));
+            listener(Dropped::Key(cache_key.1));
         }
     }
 }
 
-impl Told {
-    fn since(index: LogIndex) -> Told {
-        Told { since: index, keys: VecDeque::new() }
+impl RecentInvalidations {
+    fn since(index: LogIndex) -> RecentInvalidations {
+        RecentInvalidations { since: index, keys: VecDeque::new() }
     }
 
     fn note(&mut self, index: LogIndex, keys: &[Key]) {
         self.keys.extend(keys.iter().map(|&key| (index, key)));
-        while self.keys.len() > TOLD_MAX
+        while self.keys.len() > RECENT_INVALIDATIONS_MAX
             && let Some((index, _)) = self.keys.pop_front()
         {
             self.since = self.since.max(index);
@@ -517,20 +517,20 @@ impl InodeSlot {
 impl Fill<'_> {
     /// What a name stands for.
     pub fn dirent(&self, parent: InodeId, name: &Bytes, dirent: Option<Dirent>) {
-        let place = (self.group, key_dirent(parent, name));
-        let home_place = (self.group, key_home(parent));
-        let is_older = self.cache.names.peek(&place).is_some_and(|slot| !self.is_newer(&slot.stamp));
-        if is_older || [place, home_place].iter().any(|(_, key)| self.is_late(*key)) {
+        let cache_key = (self.group, key_dirent(parent, name));
+        let home_key = (self.group, key_home(parent));
+        let is_older = self.cache.names.peek(&cache_key).is_some_and(|slot| !self.is_newer(&slot.stamp));
+        if is_older || [cache_key, home_key].iter().any(|(_, key)| self.is_late(*key)) {
             return;
         }
-        let home = self.cache.homes.get(&home_place).unwrap_or_else(|| {
+        let home = self.cache.homes.get(&home_key).unwrap_or_else(|| {
             let mark = Arc::new(HomeMark);
-            self.cache.homes.insert(home_place, mark.clone());
+            self.cache.homes.insert(home_key, mark.clone());
             mark
         });
         // A name shares its frame's memory with others: a cache must not keep the frame alive.
         let name = Bytes::copy_from_slice(name);
-        self.cache.names.insert(place, Arc::new(NameSlot { stamp: self.stamp, parent, name, dirent, home }));
+        self.cache.names.insert(cache_key, Arc::new(NameSlot { stamp: self.stamp, parent, name, dirent, home }));
     }
 
     /// An inode at home in the group.
@@ -566,29 +566,29 @@ impl Fill<'_> {
 
     /// All names of a directory, as of now. Kept if its version is known as of the same state.
     pub fn listing<'n>(&self, dir: InodeId, names: impl Iterator<Item = &'n Bytes>) {
-        let place = (self.group, key_inode(dir));
-        let Some(slot) = self.cache.inodes.peek(&place).filter(|slot| slot.ino == dir) else { return };
+        let cache_key = (self.group, key_inode(dir));
+        let Some(slot) = self.cache.inodes.peek(&cache_key).filter(|slot| slot.ino == dir) else { return };
         let Some((stamp, attr)) = &slot.attr else { return };
         // Told in one stream, and not invalidated in between.
         let is_same_state = stamp.epoch == self.stamp.epoch
-            && (stamp.as_of == self.stamp.as_of || (stamp.noted && stamp.as_of < self.stamp.as_of));
-        if is_same_state && self.stamp.noted {
+            && (stamp.as_of == self.stamp.as_of || (stamp.subscribed && stamp.as_of < self.stamp.as_of));
+        if is_same_state && self.stamp.subscribed {
             let names = names.map(|name| name[..].into()).collect();
-            self.cache.listings.put(place, dir, attr.data_version, self.stamp.as_of, names);
+            self.cache.listings.put(cache_key, dir, attr.data_version, self.stamp.as_of, names);
         }
     }
 
     /// An own update has added or taken away names of a directory. `now`: the directory afterwards, if that is told.
     pub fn names(&self, dir: InodeId, changes: &[NameChange<'_>], now: Option<&Attr>) {
-        let (place, version) = ((self.group, key_inode(dir)), now.map(|attr| attr.data_version));
-        self.cache.listings.change(place, changes, self.stamp.as_of, version, self.in_order);
+        let (cache_key, version) = ((self.group, key_inode(dir)), now.map(|attr| attr.data_version));
+        self.cache.listings.change(cache_key, changes, self.stamp.as_of, version, self.in_order);
     }
 
     /// A directory that is new and therefore empty.
     pub fn empty_directory(&self, attr: &Attr) {
         if attr.home == self.group {
-            let place = (self.group, key_inode(attr.ino));
-            self.cache.listings.put(place, attr.ino, attr.data_version, self.stamp.as_of, HashSet::new());
+            let cache_key = (self.group, key_inode(attr.ino));
+            self.cache.listings.put(cache_key, attr.ino, attr.data_version, self.stamp.as_of, HashSet::new());
         }
     }
 
@@ -599,21 +599,21 @@ impl Fill<'_> {
 
     /// Everything known of an inode but what the new attributes say is void.
     pub fn replace(&self, attr: &Attr) {
-        let place = (self.group, key_inode(attr.ino));
+        let cache_key = (self.group, key_inode(attr.ino));
         let newer = self
             .cache
             .inodes
-            .peek(&place)
+            .peek(&cache_key)
             .is_none_or(|slot| slot.attr.as_ref().is_none_or(|(stamp, _)| self.is_newer(stamp)));
         if newer {
-            self.cache.inodes.remove(&place);
+            self.cache.inodes.remove(&cache_key);
             self.attr(attr);
         }
     }
 
     /// True if the stream has told meanwhile that this has changed.
     fn is_late(&self, key: Key) -> bool {
-        self.turn.get(&self.group).is_some_and(|told| told.has_changed(key, self.stamp.as_of))
+        self.guard.get(&self.group).is_some_and(|recent| recent.has_changed(key, self.stamp.as_of))
     }
 
     fn is_newer(&self, than: &Stamp) -> bool {
@@ -621,14 +621,14 @@ impl Fill<'_> {
     }
 
     fn change(&self, ino: InodeId, change: impl FnOnce(&mut InodeSlot, Stamp)) {
-        let place = (self.group, key_inode(ino));
-        let is_foreseen = self.foreseen.as_ref().is_none_or(|keys| keys.contains(&place.1));
-        let stamp = Stamp { noted: self.stamp.noted && is_foreseen, ..self.stamp };
+        let cache_key = (self.group, key_inode(ino));
+        let is_subscribed = self.subscribed_keys.as_ref().is_none_or(|keys| keys.contains(&cache_key.1));
+        let stamp = Stamp { subscribed: self.stamp.subscribed && is_subscribed, ..self.stamp };
         let is_newest = || self.cache.progress.stream(self.group).is_some_and(|(_, at)| at <= stamp.as_of);
-        if self.is_late(place.1) || !(stamp.noted || is_newest()) {
+        if self.is_late(cache_key.1) || !(stamp.subscribed || is_newest()) {
             return;
         }
-        let before = self.cache.inodes.peek(&place).filter(|slot| slot.ino == ino);
+        let before = self.cache.inodes.peek(&cache_key).filter(|slot| slot.ino == ino);
         let mut slot = match before {
             Some(slot) => {
                 let mut slot = InodeSlot::clone(&slot);
@@ -643,7 +643,7 @@ impl Fill<'_> {
             None => InodeSlot::new(ino),
         };
         change(&mut slot, stamp);
-        self.cache.inodes.insert(place, Arc::new(slot));
+        self.cache.inodes.insert(cache_key, Arc::new(slot));
     }
 }
 

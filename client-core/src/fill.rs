@@ -84,10 +84,10 @@ pub fn update(
     op: &FsOp,
     outcome: &Outcome,
     as_of: LogIndex,
-    kept: Validity,
+    validity: Validity,
 ) -> bool {
     // An update waits for every prepared one that it conflicts with and whose effect its client had seen.
-    let (stream, asked) = match kept {
+    let (stream, asked) = match validity {
         Validity::Noted(stream) => (Some(stream), as_of),
         Validity::Unnoted { asked } => (None, asked),
     };
@@ -97,7 +97,7 @@ pub fn update(
     let Ok(done) = outcome else { return false };
     let fill = cache.fill(group, stream, as_of, asked);
     if let Some(fill) = &fill {
-        teach(fill, group, op, done, false);
+        apply_outcome(fill, group, op, done, false);
     }
     fill.is_some()
 }
@@ -113,7 +113,7 @@ pub fn executed(
 ) -> bool {
     let fill = cache.fill(group, Some(stream), as_of, as_of);
     if let Some(fill) = &fill {
-        teach(fill, group, op, done, is_counted);
+        apply_outcome(fill, group, op, done, is_counted);
     }
     fill.is_some()
 }
@@ -127,23 +127,23 @@ pub fn elsewhere(
     destinations: &[Destination],
     (op, outcome): (&FsOp, &Outcome),
     elsewhere: &[Elsewhere],
-    (asked, told): (&VectorClock, &[GroupId]),
+    (asked, counted): (&VectorClock, &[GroupId]),
 ) -> Vec<GroupId> {
     let mut learned = Vec::new();
     for own in elsewhere {
         let before = cache.effects(own.group);
         cache.see_own(own, changed(destinations, own.group));
         // Who asked knew of everything but of what came before the update in its group, and is in what that has contributed.
-        let is_news = asked.effects(own.group) >= before && !told.contains(&own.group);
+        let is_news = asked.effects(own.group) >= before && !counted.contains(&own.group);
         if let (true, Ok(done)) = (is_news, outcome)
             && let Some(fill) = cache.fill_own(own.group, own.index, changed(destinations, own.group).collect())
         {
-            teach(&fill, own.group, op, done, false);
+            apply_outcome(&fill, own.group, op, done, false);
             learned.push(own.group);
         }
     }
-    let is_told = |group| elsewhere.iter().any(|own| own.group == group);
-    for destination in destinations.iter().filter(|destination| !is_told(destination.group)) {
+    let is_listed = |group| elsewhere.iter().any(|own| own.group == group);
+    for destination in destinations.iter().filter(|destination| !is_listed(destination.group)) {
         cache.forget(destination.group, changed(destinations, destination.group));
     }
     learned
@@ -156,7 +156,7 @@ pub fn changed(destinations: &[Destination], group: GroupId) -> impl Iterator<It
     keys.filter(|(_, mode)| mode.changes()).map(|(key, _)| *key)
 }
 
-fn teach(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
+fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
     let there = |attr: &Attr| Some(Dirent { ino: attr.ino, kind: attr.kind, home: attr.home });
     match (op, done) {
         (FsOp::Create { parent, name, node, .. }, Done::Node { attr, .. }) => {
@@ -227,11 +227,11 @@ fn teach(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bo
     for directory in done.directories() {
         fill.attr(directory);
     }
-    teach_names(fill, group, op, done, is_counted);
+    apply_name_changes(fill, group, op, done, is_counted);
 }
 
 /// The names that came and went, each with its directory. A name that stands for something else now is neither.
-fn teach_names(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
+fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
     let mut changes: Vec<(NodeRef, NameChange<'_>)> = Vec::new();
     let came = |name| NameChange { name, is_there: true };
     let went = |name| NameChange { name, is_there: false };

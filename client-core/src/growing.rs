@@ -10,14 +10,14 @@ const ADDED_MAX: usize = 1024;
 pub struct Growing<K, V> {
     /// What it began with, in order.
     first: Box<[(K, V)]>,
-    added: OnceLock<Box<Added<K, V>>>,
+    added: OnceLock<Box<ListNode<K, V>>>,
 }
 
 #[derive(Debug)]
-struct Added<K, V> {
+struct ListNode<K, V> {
     key: K,
     value: V,
-    next: OnceLock<Box<Added<K, V>>>,
+    next: OnceLock<Box<ListNode<K, V>>>,
 }
 
 impl<K: Ord, V> Growing<K, V> {
@@ -41,15 +41,15 @@ impl<K: Ord, V> Growing<K, V> {
         if self.first.binary_search_by(|(known, _)| known.cmp(&key)).is_ok() {
             return false;
         }
-        let mut adding = Box::new(Added { key, value, next: OnceLock::new() });
-        let mut place = &self.added;
+        let mut adding = Box::new(ListNode { key, value, next: OnceLock::new() });
+        let mut slot = &self.added;
         for _ in 0..ADDED_MAX {
-            match place.set(adding) {
+            match slot.set(adding) {
                 Ok(()) => return true,
                 Err(refused) => adding = refused,
             }
-            match place.get() {
-                Some(there) if there.key != adding.key => place = &there.next,
+            match slot.get() {
+                Some(there) if there.key != adding.key => slot = &there.next,
                 _ => return false,
             }
         }
@@ -72,7 +72,7 @@ impl<K: Ord, V> Growing<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    fn added(&self) -> impl Iterator<Item = &Added<K, V>> {
+    fn added(&self) -> impl Iterator<Item = &ListNode<K, V>> {
         std::iter::successors(self.added.get(), |added| added.next.get()).map(|added| &**added)
     }
 }

@@ -24,17 +24,17 @@ const LISTINGS_MAX: usize = 512;
 /// Names in all listings, some 80 bytes each; at the bound none gets longer.
 const TOTAL_MAX: usize = 200_000;
 /// Where nobody keeps still, a listing is asked for only after so many names were looked for in vain.
-const PATIENCE_MAX: u32 = 64;
+const MISS_THRESHOLD_MAX: u32 = 64;
 /// A listing that has answered so often was worth asking for.
-const WORTH_ANSWERS: u32 = 4;
+const USEFUL_HITS: u32 = 4;
 
-type Place = (GroupId, Key);
+type CacheKey = (GroupId, Key);
 
 /// See the module. Bounded.
 #[derive(Debug)]
 pub struct Listings {
-    slots: quick_cache::sync::Cache<Place, Arc<Mutex<Listing>>>,
-    wishes: quick_cache::sync::Cache<Place, Arc<Mutex<Wish>>>,
+    slots: quick_cache::sync::Cache<CacheKey, Arc<Mutex<Listing>>>,
+    miss_counters: quick_cache::sync::Cache<CacheKey, Arc<Mutex<MissCounter>>>,
     total: Arc<AtomicUsize>,
 }
 
@@ -48,15 +48,15 @@ struct Listing {
     /// Names that own updates have added or taken away since `version`.
     pending: u64,
     names: HashSet<Box<[u8]>>,
-    answers: u32,
+    hits: u32,
     total: Arc<AtomicUsize>,
 }
 
 /// How many names were looked for in vain since a directory's listing was last asked for, and how many make it worth it.
 #[derive(Debug)]
-struct Wish {
+struct MissCounter {
     misses: u32,
-    needed: u32,
+    threshold: u32,
 }
 
 /// A name that has come or gone.
@@ -72,7 +72,7 @@ impl Default for Listings {
     fn default() -> Self {
         Listings {
             slots: quick_cache::sync::Cache::new(LISTINGS_MAX),
-            wishes: quick_cache::sync::Cache::new(LISTINGS_MAX),
+            miss_counters: quick_cache::sync::Cache::new(LISTINGS_MAX),
             total: Arc::default(),
         }
     }
@@ -80,56 +80,56 @@ impl Default for Listings {
 
 impl Listings {
     /// True if the directory, in this version, has certainly no such name.
-    pub fn is_absent(&self, place: Place, dir: InodeId, version: u64, name: &[u8]) -> bool {
-        let Some(slot) = self.slots.get(&place) else { return false };
+    pub fn is_absent(&self, cache_key: CacheKey, dir: InodeId, version: u64, name: &[u8]) -> bool {
+        let Some(slot) = self.slots.get(&cache_key) else { return false };
         let mut listing = slot.lock();
         let knows = listing.dir == dir && listing.version == version && listing.pending == 0;
         let is_absent = knows && !listing.names.contains(name);
-        listing.answers = listing.answers.saturating_add(u32::from(is_absent));
+        listing.hits = listing.hits.saturating_add(u32::from(is_absent));
         is_absent
     }
 
     /// A name was looked for in vain. True if it is time to ask for the listing; the next time will be later, unless that
     /// proves useful.
-    pub fn miss(&self, place: Place) -> bool {
-        let wish = self.wishes.get(&place).unwrap_or_else(|| {
-            let new = Arc::new(Mutex::new(Wish { misses: 0, needed: 1 }));
-            self.wishes.insert(place, new.clone());
+    pub fn miss(&self, cache_key: CacheKey) -> bool {
+        let counter = self.miss_counters.get(&cache_key).unwrap_or_else(|| {
+            let new = Arc::new(Mutex::new(MissCounter { misses: 0, threshold: 1 }));
+            self.miss_counters.insert(cache_key, new.clone());
             new
         });
-        let was_useful = || self.slots.get(&place).is_some_and(|slot| slot.lock().answers >= WORTH_ANSWERS);
-        let mut wish = wish.lock();
-        wish.misses += 1;
-        if wish.misses < wish.needed && !was_useful() {
+        let was_useful = || self.slots.get(&cache_key).is_some_and(|slot| slot.lock().hits >= USEFUL_HITS);
+        let mut counter = counter.lock();
+        counter.misses += 1;
+        if counter.misses < counter.threshold && !was_useful() {
             return false;
         }
-        wish.needed = if was_useful() { 1 } else { (wish.needed * 2).min(PATIENCE_MAX) };
-        wish.misses = 0;
+        counter.threshold = if was_useful() { 1 } else { (counter.threshold * 2).min(MISS_THRESHOLD_MAX) };
+        counter.misses = 0;
         true
     }
 
     /// A directory's complete listing.
-    pub fn put(&self, place: Place, dir: InodeId, version: u64, as_of: LogIndex, names: HashSet<Box<[u8]>>) {
+    pub fn put(&self, cache_key: CacheKey, dir: InodeId, version: u64, as_of: LogIndex, names: HashSet<Box<[u8]>>) {
         if self.total.fetch_add(names.len(), Ordering::Relaxed) + names.len() > TOTAL_MAX {
             self.total.fetch_sub(names.len(), Ordering::Relaxed);
             return;
         }
         let total = self.total.clone();
-        let listing = Listing { dir, version, as_of, pending: 0, names, answers: 0, total };
-        self.slots.insert(place, Arc::new(Mutex::new(listing)));
+        let listing = Listing { dir, version, as_of, pending: 0, names, hits: 0, total };
+        self.slots.insert(cache_key, Arc::new(Mutex::new(listing)));
     }
 
     /// An own update that executed at `index` has added and taken away names. `version`: the directory's afterwards, if
     /// that was told. `in_order`: told in the order of the stream that the listing may have come from.
     pub fn change(
         &self,
-        place: Place,
+        cache_key: CacheKey,
         changes: &[NameChange<'_>],
         index: LogIndex,
         version: Option<u64>,
         in_order: bool,
     ) {
-        let Some(slot) = self.slots.get(&place) else { return };
+        let Some(slot) = self.slots.get(&cache_key) else { return };
         let mut listing = slot.lock();
         if version.is_some_and(|version| listing.is_at(version)) {
             // The same update was told by another of its groups.
@@ -140,7 +140,7 @@ impl Listings {
         let is_news = index > listing.as_of || (in_order && index == listing.as_of);
         if !is_news || !listing.change(changes, index, version) {
             drop(listing);
-            self.slots.remove(&place);
+            self.slots.remove(&cache_key);
         }
     }
 }
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     const DIR: InodeId = InodeId(7);
-    const PLACE: Place = (GroupId(1), Key(9));
+    const PLACE: CacheKey = (GroupId(1), Key(9));
 
     fn name(number: u8) -> Bytes {
         Bytes::from(vec![b'a' + number])
@@ -277,7 +277,7 @@ mod tests {
         let asked = (0..1000).filter(|_| listings.miss(PLACE)).count();
         assert!((6..30).contains(&asked), "{asked}");
         listings.put(PLACE, DIR, 1, LogIndex(1), HashSet::new());
-        (0..WORTH_ANSWERS).for_each(|_| assert!(listings.is_absent(PLACE, DIR, 1, b"x")));
+        (0..USEFUL_HITS).for_each(|_| assert!(listings.is_absent(PLACE, DIR, 1, b"x")));
         assert!(listings.miss(PLACE));
     }
 }

@@ -17,7 +17,7 @@ pub struct Progress {
     session: SessionId,
     groups: Growing<GroupId, GroupProgress>,
     /// What is handed on as it was told: effects, and components of groups that are not known.
-    told: Mutex<VectorClock>,
+    forwarded: Mutex<VectorClock>,
 }
 
 #[derive(Debug, Default)]
@@ -60,17 +60,17 @@ impl Progress {
     /// Nothing seen of these groups by this session, whose own updates do not make void what it knows.
     pub fn new(session: SessionId, groups: impl IntoIterator<Item = GroupId>) -> Progress {
         let groups = groups.into_iter().map(|id| (id, GroupProgress::default())).collect();
-        Progress { session, groups, told: Mutex::default() }
+        Progress { session, groups, forwarded: Mutex::default() }
     }
 
     /// There is this group, too: what was told of it before counts.
     pub fn add_group(&self, id: GroupId) {
         // Whoever is about to note something of a group that is not known waits, and looks again.
-        let told = self.told.lock();
+        let forwarded = self.forwarded.lock();
         let group = GroupProgress {
-            seen: AtomicU64::new(told.index(id).0),
-            effects: AtomicU64::new(told.effects(id).0),
-            foreign: AtomicU64::new(told.effects_beside(id, self.session).0),
+            seen: AtomicU64::new(forwarded.index(id).0),
+            effects: AtomicU64::new(forwarded.effects(id).0),
+            foreign: AtomicU64::new(forwarded.effects_beside(id, self.session).0),
             ..GroupProgress::default()
         };
         self.groups.add(id, group);
@@ -149,10 +149,10 @@ impl Progress {
             known.seen.fetch_max(index.0, Ordering::AcqRel);
             return;
         }
-        let mut told = self.told.lock();
+        let mut forwarded = self.forwarded.lock();
         match self.group(group) {
             Some(known) => _ = known.seen.fetch_max(index.0, Ordering::AcqRel),
-            None => _ = told.advance(group, index),
+            None => _ = forwarded.advance(group, index),
         }
     }
 
@@ -161,7 +161,7 @@ impl Progress {
     pub fn see_causes(&self, dependencies: &VectorClock) {
         dependencies.iter().for_each(|(id, index)| self.see(id, index));
         for (id, _) in dependencies.iter_effects() {
-            self.told.lock().merge_effects(dependencies, id);
+            self.forwarded.lock().merge_effects(dependencies, id);
             if let Some(group) = self.group(id) {
                 let others = dependencies.effects_beside(id, self.session);
                 group.foreign.fetch_max(others.0, Ordering::AcqRel);
@@ -188,8 +188,8 @@ impl Progress {
         }
         // Before what is cached is judged by them: a question asked from then on names them.
         if dependencies.iter_effects().next().is_some() {
-            let mut told = self.told.lock();
-            dependencies.iter_effects().for_each(|(id, _)| told.merge_effects(dependencies, id));
+            let mut forwarded = self.forwarded.lock();
+            dependencies.iter_effects().for_each(|(id, _)| forwarded.merge_effects(dependencies, id));
         }
         for (id, index) in dependencies.iter_effects() {
             let Some(group) = self.group(id) else { continue };
@@ -209,7 +209,7 @@ impl Progress {
     /// sees to that; what else the answer shows, [`Progress::depend`] does.
     pub fn see_own(&self, own: &Elsewhere) {
         if let Some(group) = self.group(own.group) {
-            self.told.lock().advance_effects(own.group, own.index, self.session);
+            self.forwarded.lock().advance_effects(own.group, own.index, self.session);
             group.effects.fetch_max(own.index.0, Ordering::AcqRel);
             group.seen.fetch_max(own.index.0, Ordering::AcqRel);
         }
@@ -238,7 +238,7 @@ impl Progress {
     /// The clock.
     #[must_use]
     pub fn clock(&self) -> VectorClock {
-        let mut clock = self.told.lock().clone();
+        let mut clock = self.forwarded.lock().clone();
         for (id, group) in self.groups.iter() {
             let seen = group.seen.load(Ordering::Acquire);
             clock.advance(*id, LogIndex(seen));

@@ -13,24 +13,24 @@ const BLOBS_MAX: usize = 64;
 /// Shorter blobs say little of the line.
 const LEN_BYTES_MIN: u32 = 1 << 20;
 /// A blob that takes so many times as long as at best has waited for others: no more at once, and fewer if it takes longer still.
-const CROWDED: u32 = 2;
+const CONGESTION_FACTOR: u32 = 2;
 
 /// See the module: of one region's blobs.
 #[derive(Debug)]
-pub(crate) struct Ahead(Mutex<State>);
+pub(crate) struct ReadAhead(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
     blobs: usize,
     /// Nobody has waited since the last one arrived.
-    is_patient: bool,
+    may_grow: bool,
     best: Option<Duration>,
     last: Duration,
 }
 
-impl Ahead {
-    pub(crate) fn new() -> Ahead {
-        Ahead(Mutex::new(State { blobs: 1, is_patient: true, best: None, last: Duration::ZERO }))
+impl ReadAhead {
+    pub(crate) fn new() -> ReadAhead {
+        ReadAhead(Mutex::new(State { blobs: 1, may_grow: true, best: None, last: Duration::ZERO }))
     }
 
     /// So many at once, and `least` in any case.
@@ -43,9 +43,9 @@ impl Ahead {
     /// Somebody has to wait for a blob that is under way.
     pub(crate) fn waited(&self) {
         let mut state = self.0.lock();
-        let is_crowded = state.best.is_some_and(|best| state.last > best * CROWDED);
+        let is_congested = state.best.is_some_and(|best| state.last > best * CONGESTION_FACTOR);
         // Once for each that arrives: many ask for parts of the same blob.
-        if std::mem::take(&mut state.is_patient) && !is_crowded {
+        if std::mem::take(&mut state.may_grow) && !is_congested {
             state.blobs = (state.blobs * 2).min(BLOBS_MAX);
         }
     }
@@ -58,8 +58,8 @@ impl Ahead {
         let mut state = self.0.lock();
         // What was best is forgotten in time: lines change.
         let best = state.best.map_or(took, |best| (best + best / 1024).min(took));
-        (state.best, state.last, state.is_patient) = (Some(best), took, true);
-        if took > best * CROWDED {
+        (state.best, state.last, state.may_grow) = (Some(best), took, true);
+        if took > best * CONGESTION_FACTOR {
             state.blobs = (state.blobs - 1).max(1);
         }
     }
@@ -73,7 +73,7 @@ mod tests {
 
     /// A reader who always waits, on a line where a blob takes `alone` and `each` more for every one beside it.
     fn settled(alone: u64, each: u64) -> usize {
-        let ahead = Ahead::new();
+        let ahead = ReadAhead::new();
         for _ in 0..200 {
             let blobs = ahead.blobs(3);
             ahead.waited();
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn who_does_not_wait_gets_no_more() {
-        let ahead = Ahead::new();
+        let ahead = ReadAhead::new();
         (0..100).for_each(|_| ahead.arrived(LEN, Duration::from_millis(250)));
         assert_eq!(ahead.blobs(3), 3);
         (0..100).for_each(|_| ahead.waited());

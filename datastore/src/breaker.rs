@@ -26,7 +26,7 @@ struct State {
     /// When it answered last.
     answered: Option<Instant>,
     /// While set, only a probe after this time is admitted.
-    closed_until: Option<Instant>,
+    open_until: Option<Instant>,
     /// A probe is under way; nobody else is admitted until it ends.
     probing: bool,
     pause: Duration,
@@ -42,7 +42,7 @@ pub(crate) enum Admission<'a> {
 
 impl Breaker {
     pub(crate) fn new() -> Breaker {
-        let state = State { failures: 0, answered: None, closed_until: None, probing: false, pause: PAUSE_FIRST };
+        let state = State { failures: 0, answered: None, open_until: None, probing: false, pause: PAUSE_FIRST };
         Breaker { state: Mutex::new(state) }
     }
 
@@ -50,7 +50,7 @@ impl Breaker {
     pub(crate) fn admit(&self) -> Admission<'_> {
         let mut state = self.state.lock();
         let now = Instant::now();
-        match state.closed_until {
+        match state.open_until {
             None => Admission::Go(Permit { breaker: self, probe: false, since: now }),
             Some(until) if until > now => Admission::Wait(until),
             // The probe's end is not known; look again soon.
@@ -68,8 +68,8 @@ impl Breaker {
     }
 
     /// Whether the bucket is left alone at the moment.
-    pub(crate) fn is_closed_off(&self) -> bool {
-        self.state.lock().closed_until.is_some()
+    pub(crate) fn is_open(&self) -> bool {
+        self.state.lock().open_until.is_some()
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct Permit<'a> {
 impl Permit<'_> {
     /// The bucket was closed off since, and this is not the request that tries it.
     pub(crate) fn is_outdated(&self) -> bool {
-        !self.probe && self.breaker.is_closed_off()
+        !self.probe && self.breaker.is_open()
     }
 
     /// The bucket answered, whatever it said.
@@ -91,7 +91,7 @@ impl Permit<'_> {
         let mut state = self.breaker.state.lock();
         state.failures = 0;
         state.answered = Some(Instant::now());
-        state.closed_until = None;
+        state.open_until = None;
         state.pause = PAUSE_FIRST;
     }
 
@@ -104,9 +104,9 @@ impl Permit<'_> {
         }
         state.failures = state.failures.saturating_add(if slow { FAILURES_MAX } else { 1 });
         // Requests that were under way when the bucket was closed off must not prolong it.
-        let first = state.closed_until.is_none();
+        let first = state.open_until.is_none();
         if state.failures >= FAILURES_MAX && (first || self.probe) {
-            state.closed_until = Some(Instant::now() + jitter(state.pause));
+            state.open_until = Some(Instant::now() + jitter(state.pause));
             state.pause = (state.pause * 2).min(PAUSE_MAX);
         }
     }
@@ -155,7 +155,7 @@ mod tests {
         assert!(waits(&breaker));
         tokio::time::sleep(PAUSE_FIRST * 2).await;
         go(&breaker).answered();
-        assert!(!breaker.is_closed_off());
+        assert!(!breaker.is_open());
         assert_eq!(breaker.failures(), 0);
     }
 
@@ -166,11 +166,11 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(1)).await;
         go(&breaker).answered();
         slow.failed(true);
-        assert!(!breaker.is_closed_off());
+        assert!(!breaker.is_open());
         let slow = go(&breaker);
         tokio::time::sleep(Duration::from_secs(1)).await;
         slow.failed(true);
-        assert!(breaker.is_closed_off(), "nobody was answered meanwhile");
+        assert!(breaker.is_open(), "nobody was answered meanwhile");
     }
 
     #[tokio::test(start_paused = true)]

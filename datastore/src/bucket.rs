@@ -16,7 +16,7 @@ use object_store::{
 use tokio::time::timeout;
 
 use crate::backoff::Backoff;
-use crate::failure::{Failure, FailureKind, gone, is_not_implemented};
+use crate::failure::{Failure, FailureKind, ignore_missing, is_not_implemented};
 use crate::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
 use crate::{BlobId, BucketConfig, Error, Owner, Result, connect, folder};
 
@@ -27,10 +27,10 @@ const CHECK_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a step of a check is tried when the bucket has a passing fault.
 const CHECK_ATTEMPTS_MAX: u32 = 3;
 /// So many blobs tell whose they are.
-const SAMPLE: usize = 200;
+const OWNER_SAMPLE_LEN: usize = 200;
 /// After so long without the beginning of an answer, an object is asked for a second time: as a rule it is the request that is slow and not
 /// the bucket.
-const SECOND_AFTER: Duration = Duration::from_secs(2);
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// Deletions at once where each needs a request.
 const DELETIONS_AT_ONCE: usize = 32;
 /// Puts at once into a folder: its disk has other work to do, too.
@@ -47,12 +47,12 @@ pub struct Bucket {
     verify_length: bool,
     /// The configuration allows that nobody has used it yet.
     may_be_new: bool,
-    claim: Option<Arc<Claim>>,
-    learned: Arc<Learned>,
+    ownership: Option<Arc<Ownership>>,
+    capabilities: Arc<Capabilities>,
 }
 
 /// Whose it should be.
-struct Claim {
+struct Ownership {
     owner: Owner,
     /// It has said so itself.
     is_confirmed: AtomicBool,
@@ -60,9 +60,9 @@ struct Claim {
 
 /// What this process has found out about a bucket.
 #[derive(Default)]
-struct Learned {
+struct Capabilities {
     /// It does not know "only if there is none yet", and need not be sent a blob to say so again.
-    looks_first: AtomicBool,
+    lacks_conditional_put: AtomicBool,
     /// It does not delete several objects in one request.
     deletes_singly: AtomicBool,
     /// It keeps what is overwritten or deleted.
@@ -107,8 +107,8 @@ impl Bucket {
     /// Has it checked that the bucket is this region's: by [`Bucket::check`], and else before anything is written or deleted there.
     #[must_use]
     pub fn owned_by(self, owner: Owner) -> Bucket {
-        let claim = Claim { owner, is_confirmed: AtomicBool::new(false) };
-        Bucket { claim: Some(Arc::new(claim)), ..self }
+        let ownership = Ownership { owner, is_confirmed: AtomicBool::new(false) };
+        Bucket { ownership: Some(Arc::new(ownership)), ..self }
     }
 
     pub(crate) fn from_store(url: &str, store: Arc<dyn ObjectStore>, verify_length: bool) -> Bucket {
@@ -118,8 +118,8 @@ impl Bucket {
             folder: None,
             verify_length,
             may_be_new: false,
-            claim: None,
-            learned: Arc::default(),
+            ownership: None,
+            capabilities: Arc::default(),
         }
     }
 
@@ -185,8 +185,8 @@ impl Bucket {
                  of the bucket ends old versions"
             );
         }
-        match &self.claim {
-            Some(claim) if !is_marked => self.mark(claim).await,
+        match &self.ownership {
+            Some(ownership) if !is_marked => self.mark(ownership).await,
             _ => Ok(()),
         }
     }
@@ -219,14 +219,14 @@ impl Bucket {
 
     /// Whether it says that it is its owner's. Fails if it says something else, and if it is a folder that should be a bucket and is none.
     async fn is_marked(&self) -> Result<bool> {
-        let Some(claim) = &self.claim else { return Ok(true) };
+        let Some(ownership) = &self.ownership else { return Ok(true) };
         let stamp = self.check_step("read from it", async || match self.read_stamp().await {
             // What comes next tells better what is wrong. And without the right to list, S3 refuses to say that something is not there.
             Err(failure) if [FailureKind::Denied, FailureKind::Misconfigured].contains(&failure.kind) => Ok(None),
             stamp => stamp,
         });
         match stamp.await? {
-            Some(stamp) => self.compare(claim, &stamp).map(|()| true),
+            Some(stamp) => self.compare(ownership, &stamp).map(|()| true),
             None if self.is_bare() && !self.may_be_new => Err(Error::Unusable {
                 url: self.url.to_string(),
                 step: "find a bucket there",
@@ -239,18 +239,18 @@ impl Bucket {
         }
     }
 
-    fn compare(&self, claim: &Claim, stamp: &[u8]) -> Result<()> {
-        if let Some(reason) = claim.owner.objection(stamp) {
+    fn compare(&self, ownership: &Ownership, stamp: &[u8]) -> Result<()> {
+        if let Some(reason) = ownership.owner.objection(stamp) {
             return Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason)));
         }
-        claim.is_confirmed.store(true, Ordering::Relaxed);
+        ownership.is_confirmed.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Writes down whose it is, if that is plausible. Whatever else goes wrong is no reason not to use it: it has worked without.
-    async fn mark(&self, claim: &Claim) -> Result<()> {
-        let (bucket, owner) = (self.url(), &claim.owner);
-        let sample = self.list(None).take(SAMPLE).collect::<Vec<_>>();
+    async fn mark(&self, ownership: &Ownership) -> Result<()> {
+        let (bucket, owner) = (self.url(), &ownership.owner);
+        let sample = self.list(None).take(OWNER_SAMPLE_LEN).collect::<Vec<_>>();
         let found =
             timeout(CHECK_STEP_TIMEOUT, sample).await.unwrap_or_else(|_| vec![Err(Failure::slow(CHECK_STEP_TIMEOUT))]);
         let mut origins = Vec::new();
@@ -286,12 +286,12 @@ impl Bucket {
         match marked.unwrap_or_else(|_| Err(Failure::slow(CHECK_STEP_TIMEOUT))) {
             Ok(()) => {
                 tracing::info!(bucket, %owner, "it is written down whose this bucket is");
-                claim.is_confirmed.store(true, Ordering::Relaxed);
+                ownership.is_confirmed.store(true, Ordering::Relaxed);
                 Ok(())
             }
             // Somebody was faster.
             Err(failure) if failure.kind == FailureKind::Exists => match self.read_stamp().await {
-                Ok(Some(stamp)) => self.compare(claim, &stamp),
+                Ok(Some(stamp)) => self.compare(ownership, &stamp),
                 _ => Ok(()),
             },
             Err(Failure { reason, .. }) => {
@@ -312,15 +312,17 @@ impl Bucket {
 
     /// Fails if the bucket says that it is another's. Asks only until it knows.
     pub(crate) async fn verify(&self) -> Result<(), Failure> {
-        let Some(claim) = self.claim.as_ref().filter(|claim| !claim.is_confirmed.load(Ordering::Relaxed)) else {
+        let Some(ownership) =
+            self.ownership.as_ref().filter(|ownership| !ownership.is_confirmed.load(Ordering::Relaxed))
+        else {
             return Ok(());
         };
         match self.read_stamp().await {
             Ok(Some(stamp)) => {
-                if let Some(reason) = claim.owner.objection(&stamp) {
+                if let Some(reason) = ownership.owner.objection(&stamp) {
                     return Err(Failure::new(FailureKind::Foreign, reason));
                 }
-                claim.is_confirmed.store(true, Ordering::Relaxed);
+                ownership.is_confirmed.store(true, Ordering::Relaxed);
                 Ok(())
             }
             // As an earlier release has left it, or S3 without the right to list.
@@ -340,33 +342,35 @@ impl Bucket {
     /// Whether it keeps what is overwritten or deleted, as far as its answers have told.
     #[must_use]
     pub fn keeps_versions(&self) -> bool {
-        self.learned.keeps_versions.load(Ordering::Relaxed)
+        self.capabilities.keeps_versions.load(Ordering::Relaxed)
     }
 
     pub(crate) fn note_put(&self) {
-        self.learned.has_put.store(true, Ordering::Relaxed);
+        self.capabilities.has_put.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn note_read(&self) {
-        self.learned.has_read.store(true, Ordering::Relaxed);
+        self.capabilities.has_read.store(true, Ordering::Relaxed);
     }
 
     /// Whether this process could put something there before.
     pub(crate) fn has_put(&self) -> bool {
-        self.learned.has_put.load(Ordering::Relaxed)
+        self.capabilities.has_put.load(Ordering::Relaxed)
     }
 
     /// Whether this process could read something there before.
     pub(crate) fn has_read(&self) -> bool {
-        self.learned.has_read.load(Ordering::Relaxed)
+        self.capabilities.has_read.load(Ordering::Relaxed)
     }
 
     /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
     pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
-        if !self.learned.looks_first.load(Ordering::Relaxed) {
+        if !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed) {
             let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
             match self.store.put_opts(path, data.clone().into(), options).await {
-                Err(error) if is_not_implemented(&error) => self.learned.looks_first.store(true, Ordering::Relaxed),
+                Err(error) if is_not_implemented(&error) => {
+                    self.capabilities.lacks_conditional_put.store(true, Ordering::Relaxed)
+                }
                 Err(error) => return Err(Failure::of_put(error)),
                 Ok(put) => {
                     self.note_version(&put);
@@ -392,7 +396,7 @@ impl Bucket {
     /// Google numbers every object, whether it keeps old ones or not; S3 calls the only version of an object `null`.
     fn note_version(&self, put: &PutResult) {
         if put.version.as_ref().is_some_and(|version| version != "null") && !self.url.starts_with("gs:") {
-            self.learned.keeps_versions.store(true, Ordering::Relaxed);
+            self.capabilities.keeps_versions.store(true, Ordering::Relaxed);
         }
     }
 
@@ -415,7 +419,7 @@ impl Bucket {
         if self.folder.is_some() {
             return Ok(first.await?);
         }
-        if let Ok(answer) = timeout(SECOND_AFTER, &mut first).await {
+        if let Ok(answer) = timeout(HEDGE_DELAY, &mut first).await {
             return Ok(answer?);
         }
         tokio::select! {
@@ -463,18 +467,18 @@ impl Bucket {
 
     /// Deletes one object; one that is not there is fine.
     pub(crate) async fn delete_one(&self, path: &Path) -> Result<(), Failure> {
-        self.store.delete(path).await.or_else(gone)
+        self.store.delete(path).await.or_else(ignore_missing)
     }
 
     /// Deletes many objects in as few requests as the store allows. `Ok` when none of them exists any more.
     pub(crate) async fn delete_all(&self, paths: Vec<Path>) -> Result<(), Failure> {
-        if self.learned.deletes_singly.load(Ordering::Relaxed) {
+        if self.capabilities.deletes_singly.load(Ordering::Relaxed) {
             return self.delete_each(paths).await;
         }
         match self.delete_together(paths.clone()).await {
             Err(failure) if failure.unsupported => {
                 self.delete_each(paths).await?;
-                self.learned.deletes_singly.store(true, Ordering::Relaxed);
+                self.capabilities.deletes_singly.store(true, Ordering::Relaxed);
                 Ok(())
             }
             deleted => deleted,
@@ -485,7 +489,7 @@ impl Bucket {
         let mut stream = self.store.delete_stream(futures::stream::iter(paths.into_iter().map(Ok)).boxed());
         let mut first = Ok(());
         while let Some(deleted) = stream.next().await {
-            first = first.and(deleted.map(|_| ()).or_else(gone));
+            first = first.and(deleted.map(|_| ()).or_else(ignore_missing));
         }
         first
     }

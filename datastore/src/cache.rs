@@ -78,21 +78,21 @@ pub struct CacheStatus {
 /// See the module. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Cache {
-    shared: Arc<Shared>,
+    shared: Arc<CacheInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct CacheInner {
     config: CacheConfig,
     index: Mutex<Index>,
-    _lock: Locked,
+    _lock: FolderLock,
 }
 
 /// The folder is this process's as long as this lives.
 #[derive(Debug)]
-struct Locked(File);
+struct FolderLock(File);
 
-impl Drop for Locked {
+impl Drop for FolderLock {
     /// Not left to closing the file: a child that this process has forked and that has not begun its program yet has it open, too.
     fn drop(&mut self) {
         let _ = flock(&self.0, FlockOperation::Unlock);
@@ -114,7 +114,7 @@ struct Entry {
 }
 
 /// What the index knows of a blob.
-enum Found {
+enum Lookup {
     Nothing,
     Open(Arc<File>),
     Closed,
@@ -153,7 +153,8 @@ impl Cache {
             }
             index.make_room(&config, 0, &mut victims);
         }
-        let cache = Cache { shared: Arc::new(Shared { config, index: Mutex::new(index), _lock: Locked(lock) }) };
+        let cache =
+            Cache { shared: Arc::new(CacheInner { config, index: Mutex::new(index), _lock: FolderLock(lock) }) };
         cache.unlink(&victims);
         Ok(cache)
     }
@@ -220,7 +221,7 @@ impl Cache {
     /// buffer that begins on a multiple of 64 bytes is filled several times faster than one as allocators give it.
     #[must_use]
     pub fn try_read_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
-        let Found::Open(file) = self.find(blob) else { return false };
+        let Lookup::Open(file) = self.find(blob) else { return false };
         if !inside(blob, offset, buffer.len()) || !read_without_waiting(&file, u64::from(offset), buffer) {
             return false;
         }
@@ -268,30 +269,30 @@ impl Cache {
         CacheStatus { blobs: index.blobs.len(), open_files: index.open.len(), ..index.status }
     }
 
-    fn find(&self, blob: &BlobRef) -> Found {
+    fn find(&self, blob: &BlobRef) -> Lookup {
         let mut index = self.shared.index.lock();
-        let Some(entry) = index.blobs.get(&blob.id) else { return Found::Nothing };
+        let Some(entry) = index.blobs.get(&blob.id) else { return Lookup::Nothing };
         if entry.blob != *blob {
-            return Found::Nothing;
+            return Lookup::Nothing;
         }
         if !entry.verified {
-            return Found::Unverified;
+            return Lookup::Unverified;
         }
         match index.open.get(&blob.id) {
-            Some(file) => Found::Open(Arc::clone(file)),
-            None => Found::Closed,
+            Some(file) => Lookup::Open(Arc::clone(file)),
+            None => Lookup::Closed,
         }
     }
 
     fn read_found(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
         let (file, verified) = match self.find(blob) {
-            Found::Nothing => return false,
-            Found::Open(file) => (file, true),
-            Found::Closed => match File::open(self.path(blob)) {
+            Lookup::Nothing => return false,
+            Lookup::Open(file) => (file, true),
+            Lookup::Closed => match File::open(self.path(blob)) {
                 Ok(file) => (Arc::new(file), true),
                 Err(error) => return self.drop_unreadable(blob, &error),
             },
-            Found::Unverified => match File::open(self.path(blob)) {
+            Lookup::Unverified => match File::open(self.path(blob)) {
                 Ok(file) => (Arc::new(file), false),
                 Err(error) => return self.drop_unreadable(blob, &error),
             },

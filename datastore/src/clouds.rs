@@ -14,7 +14,7 @@ use url::{Host, Url};
 use crate::connect::invalid;
 use crate::credentials::{self, Pairs};
 use crate::failure::explain;
-use crate::following::{ListeningConnector, Made, ToldRegion};
+use crate::following::{Clients, RegionHint, RegionHintConnector};
 use crate::{BucketConfig, Credentials, Result};
 
 /// How long a server may take to accept a connection.
@@ -30,16 +30,16 @@ const OF_MICROSOFT: [&str; 3] = ["core.windows.net", "core.chinacloudapi.cn", "c
 const OF_OTHERS: [&str; 4] = ["r2.cloudflarestorage.com", "backblazeb2.com", "wasabisys.com", "digitaloceanspaces.com"];
 
 /// A bucket of a cloud, as configured.
-pub(crate) struct Place {
+pub(crate) struct CloudBucket {
     pub(crate) config: BucketConfig,
     /// Its URL for messages.
     pub(crate) shown: String,
     /// The bucket's or container's own name.
     pub(crate) name: String,
-    pub(crate) told: ToldRegion,
+    pub(crate) region_hint: RegionHint,
 }
 
-impl Place {
+impl CloudBucket {
     /// Whether nothing is known of the server: it may answer that it has stored what it has not.
     pub(crate) fn is_unknown_server(&self) -> bool {
         let endpoint = self.config.endpoint.as_deref();
@@ -93,15 +93,15 @@ impl Place {
 }
 
 /// S3, and servers that speak it. Requests are signed for `region` if the cloud has told of it.
-pub(crate) fn s3(place: &Place, region: Option<&str>) -> Result<Made> {
-    let config = &place.config;
-    let mut builder = if place.uses_environment() { AmazonS3Builder::from_env() } else { AmazonS3Builder::new() };
-    if place.uses_environment() {
+pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
+    let config = &cloud.config;
+    let mut builder = if cloud.uses_environment() { AmazonS3Builder::from_env() } else { AmazonS3Builder::new() };
+    if cloud.uses_environment() {
         let found = builder.get_config_value(&S3Key::S3Endpoint).or_else(|| builder.get_config_value(&S3Key::Endpoint));
-        place.refuse_endpoint_of_environment(found, "AWS_ENDPOINT_URL")?;
+        cloud.refuse_endpoint_of_environment(found, "AWS_ENDPOINT_URL")?;
     }
     if let Some(file) = &config.credentials_file {
-        let pairs = Pairs::read(&place.shown, file, config)?;
+        let pairs = Pairs::read(&cloud.shown, file, config)?;
         let is_role = pairs.has("role_arn") && pairs.has("web_identity_token_file");
         let unsupported = ["credential_process", "sso_session", "sso_start_url", "source_profile", "credential_source"];
         if let Some(key) = unsupported.iter().find(|key| pairs.has(key) && !pairs.has("aws_access_key_id")) {
@@ -129,11 +129,11 @@ pub(crate) fn s3(place: &Place, region: Option<&str>) -> Result<Made> {
         || has(S3Key::WebIdentityTokenFile) && has(S3Key::RoleArn);
     let has_checksum = has(S3Key::Checksum);
     let how = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-    place.require_keys(endpoint.as_deref(), &OF_AMAZON, has_keys, how)?;
+    cloud.require_keys(endpoint.as_deref(), &OF_AMAZON, has_keys, how)?;
     // No certificate is for a host name with the dots of a bucket's name in it.
-    let path_style = config.path_style.unwrap_or(endpoint.is_some() || place.name.contains('.'));
+    let path_style = config.path_style.unwrap_or(endpoint.is_some() || cloud.name.contains('.'));
     if let Some(endpoint) = &endpoint {
-        let endpoint = if path_style { endpoint.clone() } else { with_bucket_in_host(place, endpoint)? };
+        let endpoint = if path_style { endpoint.clone() } else { with_bucket_in_host(cloud, endpoint)? };
         builder = builder.with_config(S3Key::S3Endpoint, endpoint);
     }
     if endpoint.is_none_or(|endpoint| is_of(&endpoint, &OF_AMAZON)) && !has_checksum {
@@ -143,36 +143,36 @@ pub(crate) fn s3(place: &Place, region: Option<&str>) -> Result<Made> {
     // Without any, the first request tells.
     let configured = config.region.clone().or_else(|| builder.get_config_value(&S3Key::Region));
     let region = region.map(str::to_owned).or(configured).unwrap_or_else(|| "us-east-1".to_owned());
-    let connector = ListeningConnector::new(&place.told);
+    let connector = RegionHintConnector::new(&cloud.region_hint);
     builder = builder
-        .with_bucket_name(&place.name)
+        .with_bucket_name(&cloud.name)
         .with_region(&region)
         .with_virtual_hosted_style_request(!path_style)
         .with_allow_http(config.allow_http)
         .with_retry(no_retries())
-        .with_client_options(place.client_options())
+        .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous)
         .with_http_connector(connector.clone());
-    let store = place.built(builder.clone().build())?;
+    let store = cloud.built(builder.clone().build())?;
     let single = builder
         .with_credentials(Arc::clone(store.credentials()))
-        .with_http_connector(connector.same())
+        .with_http_connector(connector.reusing())
         .with_disable_bulk_delete(true);
-    let single = place.built(single.build())?;
-    Ok(Made { store: Arc::new(store), single: Some(Arc::new(single)), region: Some(region) })
+    let single = cloud.built(single.build())?;
+    Ok(Clients { store: Arc::new(store), single: Some(Arc::new(single)), region: Some(region) })
 }
 
-pub(crate) fn gs(place: &Place, _: Option<&str>) -> Result<Made> {
-    let config = &place.config;
+pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
+    let config = &cloud.config;
     let mut builder =
-        if place.uses_environment() { GoogleCloudStorageBuilder::from_env() } else { GoogleCloudStorageBuilder::new() };
-    place.refuse_endpoint_of_environment(builder.get_config_value(&GoogleKey::BaseUrl), "GOOGLE_BASE_URL")?;
+        if cloud.uses_environment() { GoogleCloudStorageBuilder::from_env() } else { GoogleCloudStorageBuilder::new() };
+    cloud.refuse_endpoint_of_environment(builder.get_config_value(&GoogleKey::BaseUrl), "GOOGLE_BASE_URL")?;
     if let Some(file) = &config.credentials_file {
         // Read here, so that a missing file is our clear error and not a later one.
-        let key = credentials::read(&place.shown, file)?;
+        let key = credentials::read(&cloud.shown, file)?;
         if key.contains("\"external_account\"") {
             let file = file.display();
-            return Err(place.refused(format!(
+            return Err(cloud.refused(format!(
                 "credentials file {file} is of an external account, which GlobalFS cannot use: give it a service account's key"
             )));
         }
@@ -180,25 +180,25 @@ pub(crate) fn gs(place: &Place, _: Option<&str>) -> Result<Made> {
     }
     let keys = [GoogleKey::ServiceAccount, GoogleKey::ServiceAccountKey, GoogleKey::ApplicationCredentials];
     let has_keys = keys.iter().any(|key| builder.get_config_value(key).is_some());
-    place.require_keys(config.endpoint.as_deref(), &OF_GOOGLE, has_keys, "GOOGLE_APPLICATION_CREDENTIALS")?;
+    cloud.require_keys(config.endpoint.as_deref(), &OF_GOOGLE, has_keys, "GOOGLE_APPLICATION_CREDENTIALS")?;
     if let Some(endpoint) = &config.endpoint {
         builder = builder.with_base_url(endpoint);
     }
     builder = builder
-        .with_bucket_name(&place.name)
+        .with_bucket_name(&cloud.name)
         .with_retry(no_retries())
-        .with_client_options(place.client_options())
+        .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous);
-    Ok(Made { store: Arc::new(place.built(builder.build())?), single: None, region: None })
+    Ok(Clients { store: Arc::new(cloud.built(builder.build())?), single: None, region: None })
 }
 
-pub(crate) fn az(place: &Place, _: Option<&str>) -> Result<Made> {
-    let config = &place.config;
+pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
+    let config = &cloud.config;
     let mut builder =
-        if place.uses_environment() { MicrosoftAzureBuilder::from_env() } else { MicrosoftAzureBuilder::new() };
-    place.refuse_endpoint_of_environment(builder.get_config_value(&AzureKey::Endpoint), "AZURE_STORAGE_ENDPOINT")?;
+        if cloud.uses_environment() { MicrosoftAzureBuilder::from_env() } else { MicrosoftAzureBuilder::new() };
+    cloud.refuse_endpoint_of_environment(builder.get_config_value(&AzureKey::Endpoint), "AZURE_STORAGE_ENDPOINT")?;
     if let Some(file) = &config.credentials_file {
-        let pairs = Pairs::read(&place.shown, file, config)?;
+        let pairs = Pairs::read(&cloud.shown, file, config)?;
         pairs.require(&["azure_storage_account_name"])?;
         for pair in pairs.into_pairs() {
             if let Ok(key) = AzureKey::from_str(&pair.key) {
@@ -216,17 +216,17 @@ pub(crate) fn az(place: &Place, _: Option<&str>) -> Result<Made> {
     ];
     let has_keys = keys.iter().any(|key| builder.get_config_value(key).is_some_and(|value| value != "false"));
     let how = "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY";
-    place.require_keys(config.endpoint.as_deref(), &OF_MICROSOFT, has_keys, how)?;
+    cloud.require_keys(config.endpoint.as_deref(), &OF_MICROSOFT, has_keys, how)?;
     if let Some(endpoint) = &config.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
     }
     builder = builder
-        .with_container_name(&place.name)
+        .with_container_name(&cloud.name)
         .with_allow_http(config.allow_http)
         .with_retry(no_retries())
-        .with_client_options(place.client_options())
+        .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous);
-    Ok(Made { store: Arc::new(place.built(builder.build())?), single: None, region: None })
+    Ok(Clients { store: Arc::new(cloud.built(builder.build())?), single: None, region: None })
 }
 
 /// One attempt is one request: retries, deadlines and back-off are in one place, the blob store.
@@ -241,16 +241,16 @@ fn is_of(url: &str, domains: &[&str]) -> bool {
 }
 
 /// The endpoint for requests that do not name the bucket in their path.
-fn with_bucket_in_host(place: &Place, endpoint: &str) -> Result<String> {
-    let mut url = Url::parse(endpoint).map_err(|error| place.refused(format!("`endpoint`: {error}")))?;
+fn with_bucket_in_host(cloud: &CloudBucket, endpoint: &str) -> Result<String> {
+    let mut url = Url::parse(endpoint).map_err(|error| cloud.refused(format!("`endpoint`: {error}")))?;
     let Some(Host::Domain(host)) = url.host() else {
-        return Err(place
+        return Err(cloud
             .refused("`path_style = false` needs an `endpoint` with a host name, to put the bucket's name in front"));
     };
     // Some write it there themselves.
-    if !host.starts_with(&format!("{}.", place.name)) {
-        let host = format!("{}.{host}", place.name);
-        url.set_host(Some(&host)).map_err(|error| place.refused(format!("{host} is no host name: {error}")))?;
+    if !host.starts_with(&format!("{}.", cloud.name)) {
+        let host = format!("{}.{host}", cloud.name);
+        url.set_host(Some(&host)).map_err(|error| cloud.refused(format!("{host} is no host name: {error}")))?;
     }
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }

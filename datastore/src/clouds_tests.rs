@@ -8,8 +8,13 @@ use crate::Bucket;
 /// Tells the child that it is one.
 const CHILD: &str = "GLOBALFS_TEST_ENDPOINT_CHILD";
 
-fn place(config: BucketConfig) -> Place {
-    Place { config, shown: "s3://data/eu".to_owned(), name: "data".to_owned(), told: ToldRegion::default() }
+fn cloud_bucket(config: BucketConfig) -> CloudBucket {
+    CloudBucket {
+        config,
+        shown: "s3://data/eu".to_owned(),
+        name: "data".to_owned(),
+        region_hint: RegionHint::default(),
+    }
 }
 
 fn at(url: &str, endpoint: &str) -> BucketConfig {
@@ -21,7 +26,7 @@ fn server_of_ones_own_needs_keys_and_the_clouds_do_not() {
     let (own, cloud) = ("http://127.0.0.1:1", "https://s3.eu-central-1.amazonaws.com");
     let config = at("s3://data", own);
     let asked = |config: &BucketConfig, endpoint, has_keys| {
-        place(config.clone()).require_keys(endpoint, &OF_AMAZON, has_keys, "THE_KEY")
+        cloud_bucket(config.clone()).require_keys(endpoint, &OF_AMAZON, has_keys, "THE_KEY")
     };
     let text = asked(&config, Some(own), false).unwrap_err().to_string();
     assert!(text.contains("THE_KEY") && text.contains("`credentials = \"machine\"`"), "{text}");
@@ -41,22 +46,22 @@ fn domains_are_told_from_names_that_end_alike() {
     assert!(!is_of("https://notamazonaws.com", &OF_AMAZON));
     assert!(!is_of("https://amazonaws.com.example.org", &OF_AMAZON));
     assert!(!is_of("nonsense", &OF_AMAZON));
-    assert!(place(at("s3://data", "http://127.0.0.1:9000")).is_unknown_server());
-    assert!(!place(at("s3://data", "https://s3.us-west-004.backblazeb2.com")).is_unknown_server());
-    assert!(!place(BucketConfig::new("s3://data")).is_unknown_server());
+    assert!(cloud_bucket(at("s3://data", "http://127.0.0.1:9000")).is_unknown_server());
+    assert!(!cloud_bucket(at("s3://data", "https://s3.us-west-004.backblazeb2.com")).is_unknown_server());
+    assert!(!cloud_bucket(BucketConfig::new("s3://data")).is_unknown_server());
 }
 
 #[test]
 fn bucket_is_named_in_the_host_if_not_in_the_path() {
-    let place = place(BucketConfig::default());
+    let cloud_bucket = cloud_bucket(BucketConfig::default());
     for (endpoint, expected) in [
         ("https://s3.example.com", "https://data.s3.example.com"),
         ("http://minio:9000/", "http://data.minio:9000"),
         ("https://data.s3.example.com", "https://data.s3.example.com"),
     ] {
-        assert_eq!(with_bucket_in_host(&place, endpoint).unwrap(), expected);
+        assert_eq!(with_bucket_in_host(&cloud_bucket, endpoint).unwrap(), expected);
     }
-    let error = with_bucket_in_host(&place, "http://127.0.0.1:9000").unwrap_err();
+    let error = with_bucket_in_host(&cloud_bucket, "http://127.0.0.1:9000").unwrap_err();
     assert!(error.to_string().contains("needs an `endpoint` with a host name"), "{error}");
 }
 
@@ -82,7 +87,7 @@ fn endpoint_child() {
     }
     let text = Bucket::configure(&BucketConfig::new("s3://data")).unwrap_err().to_string();
     assert!(text.contains("AWS_ENDPOINT_URL") && text.contains("`endpoint`"), "{text}");
-    let own = place(at("s3://data", "http://127.0.0.1:2"));
+    let own = cloud_bucket(at("s3://data", "http://127.0.0.1:2"));
     let made = s3(&own, None).unwrap();
     assert_eq!(made.region.as_deref(), Some("us-east-1"));
     // Its name in messages has the address.

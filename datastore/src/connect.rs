@@ -9,9 +9,9 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use url::Url;
 
-use crate::clouds::{self, Place};
+use crate::clouds::{self, CloudBucket};
 use crate::folder::FolderStore;
-use crate::following::{FollowingStore, ToldRegion};
+use crate::following::{RegionHint, ReloadingStore};
 use crate::{Bucket, BucketConfig, Error, Result};
 
 /// See [`Bucket::configure`].
@@ -60,11 +60,16 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
         return Err(invalid(&shown, "`credentials` says whose are used if no others are given: leave it out"));
     }
     install_tls_provider();
-    let told = ToldRegion::default();
-    let place = Place { config: config.clone(), shown: shown.clone(), name: host.to_owned(), told: told.clone() };
-    let verify_length = place.is_unknown_server();
+    let region_hint = RegionHint::default();
+    let cloud = CloudBucket {
+        config: config.clone(),
+        shown: shown.clone(),
+        name: host.to_owned(),
+        region_hint: region_hint.clone(),
+    };
+    let verify_length = cloud.is_unknown_server();
     let file = config.credentials_file.as_deref();
-    let store = FollowingStore::new(&shown, file, told, move |region| make(&place, region))?;
+    let store = ReloadingStore::new(&shown, file, region_hint, move |region| make(&cloud, region))?;
     let store: Arc<dyn ObjectStore> = Arc::new(store);
     let prefix = Path::from_url_path(url.path()).map_err(|error| invalid(&shown, error.to_string()))?;
     let store = if prefix.as_ref().is_empty() { store } else { Arc::new(PrefixStore::new(store, prefix)) };

@@ -90,7 +90,7 @@ pub(crate) struct Failure {
     /// It was a timeout.
     pub(crate) slow: bool,
     /// It had so little time that this says nothing about the bucket.
-    pub(crate) hurried: bool,
+    pub(crate) cut_short: bool,
     /// The bucket is asked too much.
     pub(crate) throttled: bool,
     /// The server does not know this kind of request.
@@ -101,7 +101,7 @@ pub(crate) struct Failure {
 impl Failure {
     pub(crate) fn new(kind: FailureKind, reason: impl Into<String>) -> Failure {
         let reason = reason.into();
-        Failure { kind, reason, slow: false, hurried: false, throttled: false, unsupported: false, cause: None }
+        Failure { kind, reason, slow: false, cut_short: false, throttled: false, unsupported: false, cause: None }
     }
 
     pub(crate) fn corrupt(reason: impl Into<String>) -> Failure {
@@ -198,7 +198,7 @@ impl From<object_store::Error> for Failure {
 }
 
 /// What is not there need not be deleted; a bucket that is not there is another matter.
-pub(crate) fn gone(error: object_store::Error) -> Result<(), Failure> {
+pub(crate) fn ignore_missing(error: object_store::Error) -> Result<(), Failure> {
     // Of many that are deleted together none can be missing alone: that is an answer of whatever stands before the store.
     let is_of_all = error.to_string().contains("Error performing POST ");
     let failure = if is_of_all { Failure::of_put(error) } else { Failure::from(error) };

@@ -80,16 +80,16 @@ pub struct Faults {
 }
 
 /// A request on a shared line.
-struct OnLine<'a>(&'a AtomicU32);
+struct LinkShare<'a>(&'a AtomicU32);
 
-impl<'a> OnLine<'a> {
-    fn begin(sharing: &'a AtomicU32) -> OnLine<'a> {
+impl<'a> LinkShare<'a> {
+    fn begin(sharing: &'a AtomicU32) -> LinkShare<'a> {
         sharing.fetch_add(1, Ordering::Relaxed);
-        OnLine(sharing)
+        LinkShare(sharing)
     }
 }
 
-impl Drop for OnLine<'_> {
+impl Drop for LinkShare<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -157,22 +157,22 @@ pub fn memory_bucket(name: &str) -> (Bucket, Faults) {
 #[must_use]
 pub fn with_faults(bucket: &Bucket) -> (Bucket, Faults) {
     let faults = Faults::default();
-    let front = Front { faults: faults.clone() };
-    (bucket.behind(|inner| Arc::new(FaultyStore { inner, front })), faults)
+    let injector = Injector { faults: faults.clone() };
+    (bucket.behind(|inner| Arc::new(FaultyStore { inner, injector })), faults)
 }
 
 #[derive(Debug)]
 struct FaultyStore {
     inner: Arc<dyn ObjectStore>,
-    front: Front,
+    injector: Injector,
 }
 
 #[derive(Clone, Debug)]
-struct Front {
+struct Injector {
     faults: Faults,
 }
 
-impl Front {
+impl Injector {
     /// Applies what happens before the operation; what is left happens to its data or its answer.
     async fn before(&self, operation: Operation) -> Result<Option<Fault>> {
         let fault = self.faults.draw(operation);
@@ -198,7 +198,7 @@ impl Front {
                 Ok(None)
             }
             Some(Fault::Share(alone)) => {
-                let own = OnLine::begin(&self.faults.sharing);
+                let own = LinkShare::begin(&self.faults.sharing);
                 let mut left = alone;
                 while !left.is_zero() {
                     tokio::time::sleep(LINE_STEP).await;
@@ -236,7 +236,7 @@ fn spoil(data: &Bytes, fault: Option<Fault>) -> Bytes {
 #[async_trait]
 impl ObjectStore for FaultyStore {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let fault = self.front.before(Operation::Put).await?;
+        let fault = self.injector.before(Operation::Put).await?;
         let payload = match fault {
             Some(Fault::Truncate | Fault::Flip | Fault::Grow) => spoil(&payload.into(), fault).into(),
             _ => payload,
@@ -254,7 +254,7 @@ impl ObjectStore for FaultyStore {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let fault = self.front.before(Operation::Get).await?;
+        let fault = self.injector.before(Operation::Get).await?;
         if fault.is_none() || options.head {
             return self.inner.get_opts(location, options).await;
         }
@@ -275,9 +275,9 @@ impl ObjectStore for FaultyStore {
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let (inner, front) = (Arc::clone(&self.inner), self.front.clone());
+        let (inner, injector) = (Arc::clone(&self.inner), self.injector.clone());
         let result = async move {
-            match front.before(Operation::Delete).await {
+            match injector.before(Operation::Delete).await {
                 Ok(None) => inner.delete_stream(locations),
                 Ok(Some(_)) => {
                     // It deletes, and nobody hears of it.
@@ -291,9 +291,9 @@ impl ObjectStore for FaultyStore {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (listed, front) = (self.inner.list(prefix), self.front.clone());
+        let (listed, injector) = (self.inner.list(prefix), self.injector.clone());
         let result = async move {
-            match front.before(Operation::List).await {
+            match injector.before(Operation::List).await {
                 Ok(None) => listed,
                 Ok(Some(_)) => listed.take(1).chain(futures::stream::iter([Err(injected())])).boxed(),
                 Err(error) => futures::stream::iter([Err(error)]).boxed(),

@@ -16,22 +16,22 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::backoff::Backoff;
 use crate::breaker::Admission;
 use crate::failure::{Failure, FailureKind};
-use crate::store::{CORRUPT_ATTEMPTS_MAX, Place, Shared};
+use crate::store::{Backend, CORRUPT_ATTEMPTS_MAX, StoreInner};
 use crate::{BlobRef, Error, ErrorClass, Region, Result, Tried};
 
 /// By then a process has heard of a new region.
-const NEWS_PATIENCE: Duration = Duration::from_secs(15);
-const NEWS_PAUSE: Duration = Duration::from_millis(100);
+const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
+const NEW_REGION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fetch under way.
 pub(crate) type Flight = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
 /// The fetches under way. As many as blobs are being waited for; the data are bounded by the fetch budget.
 pub(crate) type Flights = Mutex<HashMap<BlobRef, Flight>>;
 
-impl Shared {
+impl StoreInner {
     /// A range of a blob from the cache or from memory; may read the disk.
-    pub(crate) async fn read_kept(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
-        if let Some(data) = self.try_read_kept(blob, range.clone()) {
+    pub(crate) async fn read_cached(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
+        if let Some(data) = self.try_read_cached(blob, range.clone()) {
             return Some(data);
         }
         let cache = self.cache.as_ref().filter(|cache| cache.contains(blob))?.clone();
@@ -40,20 +40,20 @@ impl Shared {
         tokio::task::spawn_blocking(move || cache.read(&blob, range)).await.ok().flatten()
     }
 
-    /// As [`Shared::read_kept`], without waiting for the disk.
-    pub(crate) fn try_read_kept(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
+    /// As [`StoreInner::read_cached`], without waiting for the disk.
+    pub(crate) fn try_read_cached(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
         if let Some(data) = self.cache.as_ref().and_then(|cache| cache.try_read(blob, range.clone())) {
             return Some(data);
         }
         self.memory.lock().get(blob, range)
     }
 
-    pub(crate) fn is_kept(&self, blob: &BlobRef) -> bool {
+    pub(crate) fn is_cached(&self, blob: &BlobRef) -> bool {
         self.cache.as_ref().is_some_and(|cache| cache.contains(blob)) || self.memory.lock().contains(blob)
     }
 
     /// True if the blob is being fetched.
-    pub(crate) fn is_flying(&self, blob: &BlobRef) -> bool {
+    pub(crate) fn is_fetching(&self, blob: &BlobRef) -> bool {
         self.flights.lock().contains_key(blob)
     }
 
@@ -68,7 +68,7 @@ impl Shared {
     }
 
     /// Keeps a verified blob: on the disk, and if that is not possible in memory. `is_wanted`: for somebody who reads it.
-    pub(crate) async fn keep(&self, blob: &BlobRef, data: &Bytes, is_wanted: bool) {
+    pub(crate) async fn cache_blob(&self, blob: &BlobRef, data: &Bytes, is_wanted: bool) {
         if let Some(cache) = self.cache.clone() {
             let (blob, data) = (*blob, data.clone());
             match tokio::task::spawn_blocking(move || cache.insert(&blob, &data)).await {
@@ -82,7 +82,7 @@ impl Shared {
 
     /// The whole blob from the buckets. One fetch serves all who ask while it is under way; it goes on when they have
     /// gone, so that an interrupted reader does not take it from the others.
-    pub(crate) fn fetch(self: &Arc<Shared>, blob: &BlobRef) -> Flight {
+    pub(crate) fn fetch(self: &Arc<StoreInner>, blob: &BlobRef) -> Flight {
         let (sender, receiver) = oneshot::channel();
         let id = blob.id;
         let flight = {
@@ -96,17 +96,17 @@ impl Shared {
             flight
         };
         // Not under the lock: a runtime that shuts down drops the task, and with it the landing, on the spot.
-        let (shared, landing) = (Arc::clone(self), Landing { shared: Arc::clone(self), blob: *blob });
+        let (shared, guard) = (Arc::clone(self), FlightGuard { shared: Arc::clone(self), blob: *blob });
         tokio::spawn(async move {
-            let landing = landing;
-            let _ = sender.send(shared.fetch_budgeted(&landing.blob).await);
+            let guard = guard;
+            let _ = sender.send(shared.fetch_budgeted(&guard.blob).await);
         });
         flight
     }
 
     async fn fetch_budgeted(&self, blob: &BlobRef) -> Result<Bytes> {
         // An earlier flight may have landed between the caller's look and this one's start.
-        if let Some(data) = self.read_kept(blob, 0..blob.len_bytes).await {
+        if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
             return Ok(data);
         }
         let deadline = Instant::now() + self.limits.deadline;
@@ -116,26 +116,28 @@ impl Shared {
         };
         let started = Instant::now();
         let data = match self.fetch_verified(blob, deadline).await {
-            Err(_) if self.has_heard_of(blob.id.origin, deadline).await => self.fetch_verified(blob, deadline).await?,
+            Err(_) if self.await_new_region(blob.id.origin, deadline).await => {
+                self.fetch_verified(blob, deadline).await?
+            }
             fetched => fetched?,
         };
-        if let Some(place) = self.places.get(blob.id.origin) {
-            place.ahead.arrived(blob.len_bytes, started.elapsed());
+        if let Some(backend) = self.backends.get(blob.id.origin) {
+            backend.ahead.arrived(blob.len_bytes, started.elapsed());
         }
-        self.keep(blob, &data, true).await;
+        self.cache_blob(blob, &data, true).await;
         Ok(data)
     }
 
     /// A region may be so new that this process has not heard of it: true once it has. False if it knew the region before.
-    async fn has_heard_of(&self, origin: Region, deadline: Instant) -> bool {
-        if self.places.has(origin) || self.is_unusable(origin) {
+    async fn await_new_region(&self, origin: Region, deadline: Instant) -> bool {
+        if self.backends.has(origin) || self.is_unusable(origin) {
             return false;
         }
-        let until = deadline.min(Instant::now() + NEWS_PATIENCE);
-        while !self.places.has(origin) && !self.is_unusable(origin) && Instant::now() < until {
-            sleep_until(Instant::now() + NEWS_PAUSE).await;
+        let until = deadline.min(Instant::now() + NEW_REGION_TIMEOUT);
+        while !self.backends.has(origin) && !self.is_unusable(origin) && Instant::now() < until {
+            sleep_until(Instant::now() + NEW_REGION_POLL_INTERVAL).await;
         }
-        self.places.has(origin)
+        self.backends.has(origin)
     }
 
     /// Asks the buckets in order, again and again while one of them may yet answer.
@@ -146,9 +148,9 @@ impl Shared {
         loop {
             let mut asked = false;
             let mut wait_until: Option<Instant> = None;
-            for source in sources.iter_mut().filter(|source| source.hopeful()) {
-                let place = source.place.clone();
-                let permit = match place.breaker.admit() {
+            for source in sources.iter_mut().filter(|source| source.is_worth_trying()) {
+                let backend = source.backend.clone();
+                let permit = match backend.breaker.admit() {
                     Admission::Go(permit) => permit,
                     Admission::Wait(until) => {
                         source.paused();
@@ -158,9 +160,9 @@ impl Shared {
                 };
                 asked = true;
                 source.attempts += 1;
-                let attempt = self.fetch_once(&place, &path, blob);
+                let attempt = self.fetch_once(&backend, &path, blob);
                 let len = blob.len_bytes as usize;
-                match self.request_admitted(&place, permit, deadline, len, attempt).await {
+                match self.request_admitted(&backend, permit, deadline, len, attempt).await {
                     Ok(data) => return Ok(data),
                     Err(failure) => source.failed(blob, failure),
                 }
@@ -170,24 +172,24 @@ impl Shared {
                 Some(until) if !asked => until,
                 _ => now + backoff.next_pause(),
             };
-            if next >= deadline || !sources.iter().any(Source::hopeful) {
+            if next >= deadline || !sources.iter().any(Source::is_worth_trying) {
                 return Err(get_error(blob, &sources));
             }
             sleep_until(next).await;
         }
     }
 
-    async fn fetch_once(&self, place: &Place, path: &Path, blob: &BlobRef) -> Result<Bytes, Failure> {
-        let data = match place.bucket.read(path, u64::from(blob.len_bytes), self.limits.stall_timeout).await {
+    async fn fetch_once(&self, backend: &Backend, path: &Path, blob: &BlobRef) -> Result<Bytes, Failure> {
+        let data = match backend.bucket.read(path, u64::from(blob.len_bytes), self.limits.stall_timeout).await {
             // It may be missing because this is another's bucket.
             Err(missing) if missing.kind == FailureKind::Missing => {
-                let verified = place.bucket.verify().await;
+                let verified = backend.bucket.verify().await;
                 return Err(verified.err().filter(|failure| failure.kind == FailureKind::Foreign).unwrap_or(missing));
             }
             read => read?,
         };
         if blob.matches(&data) {
-            place.bucket.note_read();
+            backend.bucket.note_read();
             return Ok(data);
         }
         let found = crc32c::crc32c(&data);
@@ -197,20 +199,20 @@ impl Shared {
 
     /// All buckets: ours first, then the origin's, then the others.
     fn sources(&self, origin: Region) -> Vec<Source> {
-        let mut places = self.places.all();
+        let mut backends = self.backends.all();
         // Stable: the others stay as they are.
-        places.sort_by_key(|place| (place.region != self.local, place.region != origin));
-        places.into_iter().map(Source::new).collect()
+        backends.sort_by_key(|backend| (backend.region != self.local, backend.region != origin));
+        backends.into_iter().map(Source::new).collect()
     }
 }
 
 /// Takes a flight off the list when its task ends, however it ends.
-struct Landing {
-    shared: Arc<Shared>,
+struct FlightGuard {
+    shared: Arc<StoreInner>,
     blob: BlobRef,
 }
 
-impl Drop for Landing {
+impl Drop for FlightGuard {
     fn drop(&mut self) {
         self.shared.flights.lock().remove(&self.blob);
     }
@@ -218,19 +220,19 @@ impl Drop for Landing {
 
 /// One bucket in the course of a fetch.
 struct Source {
-    place: Arc<Place>,
+    backend: Arc<Backend>,
     attempts: u32,
     corrupt: u32,
     last: Option<Failure>,
 }
 
 impl Source {
-    fn new(place: Arc<Place>) -> Source {
-        Source { place, attempts: 0, corrupt: 0, last: None }
+    fn new(backend: Arc<Backend>) -> Source {
+        Source { backend, attempts: 0, corrupt: 0, last: None }
     }
 
     /// Whether asking (again) may help.
-    fn hopeful(&self) -> bool {
+    fn is_worth_trying(&self) -> bool {
         match self.last.as_ref().map(|failure| failure.kind) {
             None | Some(FailureKind::Transient | FailureKind::Unreachable | FailureKind::Revoked) => true,
             // No answer to a read, so no reason to give up.
@@ -248,20 +250,20 @@ impl Source {
 
     fn failed(&mut self, blob: &BlobRef, failure: Failure) {
         // Why it failed when it had time says more.
-        if failure.hurried && self.last.is_some() {
+        if failure.cut_short && self.last.is_some() {
             return;
         }
         if failure.kind == FailureKind::Corrupt {
             self.corrupt += 1;
-            tracing::warn!(blob = %blob.id, bucket = self.place.bucket.url(), reason = failure.reason, "corrupt blob");
+            tracing::warn!(blob = %blob.id, bucket = self.backend.bucket.url(), reason = failure.reason, "corrupt blob");
         }
-        self.last = Some(failure.after(self.place.bucket.has_read()));
+        self.last = Some(failure.after(self.backend.bucket.has_read()));
     }
 
     /// It was not asked because it has failed too often of late.
     fn paused(&mut self) {
         if self.last.is_none() {
-            let reason = format!("not asked, it has been failing: {}", self.place.last_reason());
+            let reason = format!("not asked, it has been failing: {}", self.backend.last_reason());
             self.last = Some(Failure::new(FailureKind::Transient, reason));
         }
     }
@@ -269,8 +271,8 @@ impl Source {
 
 fn get_error(blob: &BlobRef, sources: &[Source]) -> Error {
     let tried = sources.iter().map(|source| Tried {
-        region: source.place.region,
-        url: source.place.bucket.url().to_owned(),
+        region: source.backend.region,
+        url: source.backend.bucket.url().to_owned(),
         attempts: source.attempts,
         reason: match &source.last {
             Some(failure) if failure.kind == FailureKind::Missing => "it is not there".to_owned(),

@@ -24,13 +24,13 @@ use tokio::time::Instant;
 use crate::failure::between;
 
 /// So often it is looked whether the credentials file has changed.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Where S3 says in which region a bucket is, whenever it refuses a request.
 const REGION_HEADER: &str = "x-amz-bucket-region";
 
 /// What is made of a configuration.
 #[derive(Clone)]
-pub(crate) struct Made {
+pub(crate) struct Clients {
     pub(crate) store: Arc<dyn ObjectStore>,
     /// The same, but deletes each object with a request of its own: not every server knows another way.
     pub(crate) single: Option<Arc<dyn ObjectStore>>,
@@ -39,21 +39,21 @@ pub(crate) struct Made {
 }
 
 /// Makes a store, for the region that the cloud has told of if it has.
-type Make = Box<dyn Fn(Option<&str>) -> crate::Result<Made> + Send + Sync>;
+type ClientFactory = Box<dyn Fn(Option<&str>) -> crate::Result<Clients> + Send + Sync>;
 
-pub(crate) struct FollowingStore {
+pub(crate) struct ReloadingStore {
     shown: String,
-    make: Make,
+    make: ClientFactory,
     file: Option<PathBuf>,
-    told: ToldRegion,
+    region_hint: RegionHint,
     state: Mutex<State>,
 }
 
 struct State {
-    made: Made,
+    clients: Clients,
     /// What the file was when the store was made.
     version: Option<Version>,
-    looked: Instant,
+    last_poll: Instant,
     /// Why it could not be made anew, as it was said last.
     complaint: String,
 }
@@ -66,50 +66,55 @@ fn version(file: Option<&FilePath>) -> Option<Version> {
     Some((found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
 }
 
-impl FollowingStore {
+impl ReloadingStore {
     pub(crate) fn new(
         shown: &str,
         file: Option<&FilePath>,
-        told: ToldRegion,
-        make: impl Fn(Option<&str>) -> crate::Result<Made> + Send + Sync + 'static,
-    ) -> crate::Result<FollowingStore> {
+        region_hint: RegionHint,
+        make: impl Fn(Option<&str>) -> crate::Result<Clients> + Send + Sync + 'static,
+    ) -> crate::Result<ReloadingStore> {
         // Before it is read: what changes meanwhile is seen at the next look.
         let version = version(file);
-        let state = State { made: make(None)?, version, looked: Instant::now(), complaint: String::new() };
-        Ok(FollowingStore {
+        let state = State { clients: make(None)?, version, last_poll: Instant::now(), complaint: String::new() };
+        Ok(ReloadingStore {
             shown: shown.to_owned(),
             make: Box::new(make),
             file: file.map(FilePath::to_path_buf),
-            told,
+            region_hint,
             state: Mutex::new(state),
         })
     }
 
     /// The store as it should be now.
-    fn current(&self) -> Made {
+    fn current(&self) -> Clients {
         let mut state = self.state.lock();
-        let told = self.told.get();
-        let has_moved = told.is_some() && told != state.made.region;
+        let region_hint = self.region_hint.get();
+        let has_moved = region_hint.is_some() && region_hint != state.clients.region;
         let mut is_changed = false;
         let mut found = state.version;
-        if self.file.is_some() && state.looked.elapsed() >= LOOK_PAUSE {
-            state.looked = Instant::now();
+        if self.file.is_some() && state.last_poll.elapsed() >= POLL_INTERVAL {
+            state.last_poll = Instant::now();
             found = version(self.file.as_deref());
             is_changed = found != state.version;
         }
         if !has_moved && !is_changed {
-            return state.made.clone();
+            return state.clients.clone();
         }
-        match (self.make)(told.as_deref()) {
-            Ok(made) => {
-                let (bucket, was) = (&self.shown, &state.made.region);
+        match (self.make)(region_hint.as_deref()) {
+            Ok(clients) => {
+                let (bucket, was) = (&self.shown, &state.clients.region);
                 if is_changed {
                     tracing::info!(bucket, "the credentials file has changed and was read again");
                 }
-                if made.region != *was {
-                    tracing::info!(bucket, is = made.region, was, "the bucket is in another region than was thought");
+                if clients.region != *was {
+                    tracing::info!(
+                        bucket,
+                        is = clients.region,
+                        was,
+                        "the bucket is in another region than was thought"
+                    );
                 }
-                *state = State { made, version: found, looked: state.looked, complaint: String::new() };
+                *state = State { clients, version: found, last_poll: state.last_poll, complaint: String::new() };
             }
             // It may be half written: the old credentials stay, and it is looked at again.
             Err(error) => {
@@ -124,39 +129,39 @@ impl FollowingStore {
                 }
             }
         }
-        state.made.clone()
+        state.clients.clone()
     }
 
     /// The store to ask again if an error was because the bucket is in another region.
-    fn elsewhere(&self, made: &Made, error: &Error) -> Option<Made> {
-        made.region.as_ref()?;
+    fn redirected(&self, clients: &Clients, error: &Error) -> Option<Clients> {
+        clients.region.as_ref()?;
         if let Some(region) = between(&error.to_string(), "<Region>", "</Region>") {
-            self.told.set(region);
+            self.region_hint.set(region);
         }
-        let told = self.told.get();
-        (told.is_some() && told != made.region).then(|| self.current())
+        let region_hint = self.region_hint.get();
+        (region_hint.is_some() && region_hint != clients.region).then(|| self.current())
     }
 }
 
-impl fmt::Debug for FollowingStore {
+impl fmt::Debug for ReloadingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FollowingStore").field("bucket", &self.shown).finish_non_exhaustive()
+        f.debug_struct("ReloadingStore").field("bucket", &self.shown).finish_non_exhaustive()
     }
 }
 
-impl fmt::Display for FollowingStore {
+impl fmt::Display for ReloadingStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.shown)
     }
 }
 
 #[async_trait]
-impl ObjectStore for FollowingStore {
+impl ObjectStore for ReloadingStore {
     async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let made = self.current();
-        match made.store.put_opts(location, payload.clone(), options.clone()).await {
-            Err(error) => match self.elsewhere(&made, &error) {
-                Some(made) => made.store.put_opts(location, payload, options).await,
+        let clients = self.current();
+        match clients.store.put_opts(location, payload.clone(), options.clone()).await {
+            Err(error) => match self.redirected(&clients, &error) {
+                Some(clients) => clients.store.put_opts(location, payload, options).await,
                 None => Err(error),
             },
             put => put,
@@ -172,10 +177,10 @@ impl ObjectStore for FollowingStore {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        let made = self.current();
-        match made.store.get_opts(location, options.clone()).await {
-            Err(error) => match self.elsewhere(&made, &error) {
-                Some(made) => made.store.get_opts(location, options).await,
+        let clients = self.current();
+        match clients.store.get_opts(location, options.clone()).await {
+            Err(error) => match self.redirected(&clients, &error) {
+                Some(clients) => clients.store.get_opts(location, options).await,
                 None => Err(error),
             },
             got => got,
@@ -184,7 +189,7 @@ impl ObjectStore for FollowingStore {
 
     /// One object alone is deleted in the way that every server knows.
     fn delete_stream(&self, mut locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let Made { store, single, .. } = self.current();
+        let Clients { store, single, .. } = self.current();
         let Some(single) = single else { return store.delete_stream(locations) };
         let deleted = async move {
             let first: Vec<_> = locations.by_ref().take(2).collect().await;
@@ -213,9 +218,9 @@ impl ObjectStore for FollowingStore {
 
 /// In which region the cloud has said that a bucket is.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ToldRegion(Arc<Mutex<Option<String>>>);
+pub(crate) struct RegionHint(Arc<Mutex<Option<String>>>);
 
-impl ToldRegion {
+impl RegionHint {
     fn get(&self) -> Option<String> {
         self.0.lock().clone()
     }
@@ -227,57 +232,57 @@ impl ToldRegion {
 
 /// Makes HTTP clients that hear where a bucket is.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ListeningConnector {
-    told: ToldRegion,
+pub(crate) struct RegionHintConnector {
+    region_hint: RegionHint,
     last: Arc<Mutex<Option<HttpClient>>>,
 }
 
-impl ListeningConnector {
-    pub(crate) fn new(told: &ToldRegion) -> ListeningConnector {
-        ListeningConnector { told: told.clone(), last: Arc::default() }
+impl RegionHintConnector {
+    pub(crate) fn new(region_hint: &RegionHint) -> RegionHintConnector {
+        RegionHintConnector { region_hint: region_hint.clone(), last: Arc::default() }
     }
 
     /// Gives whoever asks the client that was made last, with its connections.
-    pub(crate) fn same(&self) -> SameConnector {
-        SameConnector { client: self.last.lock().clone(), otherwise: self.clone() }
+    pub(crate) fn reusing(&self) -> ReusingConnector {
+        ReusingConnector { client: self.last.lock().clone(), otherwise: self.clone() }
     }
 }
 
-impl HttpConnector for ListeningConnector {
+impl HttpConnector for RegionHintConnector {
     fn connect(&self, options: &ClientOptions) -> Result<HttpClient> {
         let inner = ReqwestConnector::default().connect(options)?;
-        let client = HttpClient::new(ListeningClient { inner, told: self.told.clone() });
+        let client = HttpClient::new(RegionHintClient { inner, region_hint: self.region_hint.clone() });
         *self.last.lock() = Some(client.clone());
         Ok(client)
     }
 }
 
-/// See [`ListeningConnector::same`].
+/// See [`RegionHintConnector::reusing`].
 #[derive(Debug)]
-pub(crate) struct SameConnector {
+pub(crate) struct ReusingConnector {
     client: Option<HttpClient>,
-    otherwise: ListeningConnector,
+    otherwise: RegionHintConnector,
 }
 
-impl HttpConnector for SameConnector {
+impl HttpConnector for ReusingConnector {
     fn connect(&self, options: &ClientOptions) -> Result<HttpClient> {
         self.client.clone().map_or_else(|| self.otherwise.connect(options), Ok)
     }
 }
 
 #[derive(Debug)]
-struct ListeningClient {
+struct RegionHintClient {
     inner: HttpClient,
-    told: ToldRegion,
+    region_hint: RegionHint,
 }
 
 #[async_trait]
-impl HttpService for ListeningClient {
+impl HttpService for RegionHintClient {
     async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
         let response = self.inner.execute(request).await?;
         let region = response.headers().get(REGION_HEADER).and_then(|region| region.to_str().ok());
         if let Some(region) = region.filter(|_| !response.status().is_success()) {
-            self.told.set(region);
+            self.region_hint.set(region);
         }
         Ok(response)
     }

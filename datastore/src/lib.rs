@@ -25,10 +25,10 @@ mod fetch;
 mod folder;
 mod following;
 mod id;
+mod limiter;
 mod link;
 mod listing;
 mod lru;
-mod pace;
 #[cfg(test)]
 mod s3_tests;
 mod stamp;

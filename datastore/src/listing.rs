@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
-use crate::store::{Place, Shared, bucket_error};
+use crate::store::{Backend, StoreInner, bucket_error};
 use crate::{BlobStore, Error, Listed, Region, Result};
 
 /// Shards that are listed at once.
@@ -23,7 +23,7 @@ impl BlobStore {
         let shards = shard.map_or(0..=u8::MAX, |shard| shard..=shard);
         let store = self.clone();
         let listings = shards.map(move |shard| {
-            let listing = Listing { store: store.clone(), region, shard, last: None, going: None };
+            let listing = Listing { store: store.clone(), region, shard, last: None, objects: None };
             stream::unfold(Some(listing), async |listing: Option<Listing>| listing?.next().await).boxed()
         });
         let all = stream::iter(listings).flatten_unordered(SHARDS_AT_ONCE).boxed();
@@ -44,17 +44,17 @@ struct Listing {
     shard: u8,
     /// What it has told of last.
     last: Option<Path>,
-    going: Option<BoxStream<'static, Result<(Path, Listed), Failure>>>,
+    objects: Option<BoxStream<'static, Result<(Path, Listed), Failure>>>,
 }
 
 impl Listing {
     async fn next(mut self) -> Option<(Result<Listed>, Option<Listing>)> {
         let shared = self.store.shared.clone();
-        let (place, limits) = (&*shared.places.get(self.region)?, &shared.limits);
+        let (backend, limits) = (&*shared.backends.get(self.region)?, &shared.limits);
         let deadline = Instant::now() + limits.deadline;
         let mut backoff = Backoff::new(limits.pause_first, limits.pause_max);
         loop {
-            let step = timeout(limits.attempt_timeout, self.step(&shared, place)).await;
+            let step = timeout(limits.attempt_timeout, self.step(&shared, backend)).await;
             let failure = match step.unwrap_or_else(|_| Err(Failure::slow(limits.attempt_timeout))) {
                 Ok(None) => return None,
                 Ok(Some((path, listed))) => {
@@ -63,29 +63,29 @@ impl Listing {
                 }
                 Err(failure) => failure,
             };
-            self.going = None;
+            self.objects = None;
             let next = Instant::now() + backoff.next_pause();
-            let can_go_on = self.last.is_none() || place.bucket.lists_in_order();
+            let can_go_on = self.last.is_none() || backend.bucket.lists_in_order();
             if failure.kind != FailureKind::Transient || !can_go_on || next >= deadline {
-                return Some((Err(bucket_error(place, "list", failure)), None));
+                return Some((Err(bucket_error(backend, "list", failure)), None));
             }
-            tracing::debug!(bucket = place.bucket.url(), shard = self.shard, reason = failure.reason, "list again");
+            tracing::debug!(bucket = backend.bucket.url(), shard = self.shard, reason = failure.reason, "list again");
             sleep_until(next).await;
         }
     }
 
-    async fn step(&mut self, shared: &Shared, place: &Place) -> Result<Option<(Path, Listed)>, Failure> {
-        if self.going.is_none() {
+    async fn step(&mut self, shared: &StoreInner, backend: &Backend) -> Result<Option<(Path, Listed)>, Failure> {
+        if self.objects.is_none() {
             if self.region != shared.local
                 && let Err(cut) = shared.link.cross(shared.local, self.region, 0).await
             {
                 return Err(Failure::new(FailureKind::Unreachable, cut.to_string()));
             }
-            place.bucket.verify().await?;
-            self.going = Some(place.bucket.list_behind(Some(self.shard), self.last.clone()));
+            backend.bucket.verify().await?;
+            self.objects = Some(backend.bucket.list_behind(Some(self.shard), self.last.clone()));
         }
-        match &mut self.going {
-            Some(going) => going.next().await.transpose(),
+        match &mut self.objects {
+            Some(objects) => objects.next().await.transpose(),
             None => Ok(None),
         }
     }

@@ -12,13 +12,13 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::ahead::Ahead;
+use crate::ahead::ReadAhead;
 use crate::backoff::Backoff;
 use crate::breaker::{Admission, Breaker};
 use crate::failure::{Failure, FailureKind};
 use crate::fetch::Flights;
+use crate::limiter::ConcurrencyLimiter;
 use crate::lru::Lru;
-use crate::pace::Pace;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result};
 
 /// How often data that is not what was expected is asked for again at one bucket: the line may have changed it.
@@ -28,7 +28,7 @@ const DELETE_BATCH: usize = 1000;
 /// How often a deletion is tried; the collector comes back anyway.
 const DELETE_ATTEMPTS_MAX: u32 = 3;
 /// A blob that was fetched and not read to its end is kept for its reader for so long after its last use.
-const UNREAD_PATIENCE: Duration = Duration::from_secs(10);
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a blob is tried beyond the deadline while others arrive: one that is too long for the line never will.
 const SHARED_ATTEMPTS_MAX: u32 = 16;
 
@@ -94,12 +94,12 @@ pub struct BucketStatus {
 /// All regions' buckets and the local cache. Cheap to clone.
 #[derive(Clone)]
 pub struct BlobStore {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<StoreInner>,
 }
 
-pub(crate) struct Shared {
+pub(crate) struct StoreInner {
     pub(crate) local: Region,
-    pub(crate) places: Places,
+    pub(crate) backends: Backends,
     /// Regions of which this process knows that it cannot use their buckets.
     unusable: Mutex<BTreeSet<Region>>,
     pub(crate) cache: Option<Cache>,
@@ -107,15 +107,15 @@ pub(crate) struct Shared {
     pub(crate) limits: StoreLimits,
     pub(crate) flights: Flights,
     pub(crate) fetch_budget: Semaphore,
-    pub(crate) memory: Mutex<Memory>,
+    pub(crate) memory: Mutex<MemoryCache>,
 }
 
 /// The regions' buckets. More come while the store works.
 #[derive(Default)]
-pub(crate) struct Places(RwLock<BTreeMap<Region, Arc<Place>>>);
+pub(crate) struct Backends(RwLock<BTreeMap<Region, Arc<Backend>>>);
 
-impl Places {
-    pub(crate) fn get(&self, region: Region) -> Option<Arc<Place>> {
+impl Backends {
+    pub(crate) fn get(&self, region: Region) -> Option<Arc<Backend>> {
         self.0.read().get(&region).cloned()
     }
 
@@ -124,53 +124,53 @@ impl Places {
     }
 
     /// False, and nothing happens, if the region has a bucket.
-    fn add(&self, place: Place) -> bool {
-        let mut places = self.0.write();
-        let is_new = !places.contains_key(&place.region);
+    fn add(&self, backend: Backend) -> bool {
+        let mut backends = self.0.write();
+        let is_new = !backends.contains_key(&backend.region);
         if is_new {
-            places.insert(place.region, Arc::new(place));
+            backends.insert(backend.region, Arc::new(backend));
         }
         is_new
     }
 
     /// All, by region.
-    pub(crate) fn all(&self) -> Vec<Arc<Place>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Backend>> {
         self.0.read().values().cloned().collect()
     }
 }
 
 /// A bucket with what is known of its health.
-pub(crate) struct Place {
+pub(crate) struct Backend {
     pub(crate) region: Region,
     pub(crate) bucket: Bucket,
     pub(crate) breaker: Breaker,
     /// As many as it does not complain of.
-    pub(crate) requests: Pace,
+    pub(crate) requests: ConcurrencyLimiter,
     /// Those of them that put something.
-    puts: Pace,
+    puts: ConcurrencyLimiter,
     /// How far ahead blobs that were written in this region are fetched.
-    pub(crate) ahead: Ahead,
+    pub(crate) ahead: ReadAhead,
     last_failure: Mutex<Option<String>>,
 }
 
-impl Shared {
+impl StoreInner {
     pub(crate) fn is_unusable(&self, region: Region) -> bool {
         self.unusable.lock().contains(&region)
     }
 }
 
-impl Place {
-    fn new(region: Region, bucket: Bucket, limits: &StoreLimits) -> Place {
+impl Backend {
+    fn new(region: Region, bucket: Bucket, limits: &StoreLimits) -> Backend {
         let (breaker, last_failure) = (Breaker::new(), Mutex::new(None));
         let (requests, puts) = (limits.requests_max, limits.requests_max.min(bucket.puts_max()));
-        let (requests, puts) = (Pace::new(requests), Pace::new(puts));
-        Place { region, bucket, breaker, requests, puts, ahead: Ahead::new(), last_failure }
+        let (requests, puts) = (ConcurrencyLimiter::new(requests), ConcurrencyLimiter::new(puts));
+        Backend { region, bucket, breaker, requests, puts, ahead: ReadAhead::new(), last_failure }
     }
 }
 
 /// Blobs that the disk cache could not take, or all if there is none. Those that nobody waits for go first, however late they came: blobs that are
 /// fetched ahead arrive in any order, and would push out what is being read.
-pub(crate) struct Memory {
+pub(crate) struct MemoryCache {
     /// Still to be read, or a part of them; and when they were used last.
     blobs: Lru<BlobRef, (Instant, Bytes)>,
     /// Read to their end, or written here, or given up.
@@ -188,26 +188,26 @@ impl BlobStore {
         link: Arc<dyn Link>,
         limits: StoreLimits,
     ) -> Result<BlobStore> {
-        let places = Places::default();
+        let backends = Backends::default();
         for (region, bucket) in buckets {
-            places.add(Place::new(region, bucket, &limits));
+            backends.add(Backend::new(region, bucket, &limits));
         }
-        if !places.has(local) {
+        if !backends.has(local) {
             return Err(Error::NoBucket { region: local });
         }
         // One blob must always fit, or it would wait for ever.
         let fetch_budget = limits.fetch_bytes_max.max(limits.blob_len_bytes_max as usize).min(u32::MAX as usize);
         Ok(BlobStore {
-            shared: Arc::new(Shared {
+            shared: Arc::new(StoreInner {
                 local,
-                places,
+                backends,
                 unusable: Mutex::default(),
                 cache,
                 link,
                 limits,
                 flights: Mutex::new(HashMap::new()),
                 fetch_budget: Semaphore::new(fetch_budget),
-                memory: Mutex::new(Memory::new()),
+                memory: Mutex::new(MemoryCache::new()),
             }),
         })
     }
@@ -221,12 +221,12 @@ impl BlobStore {
     /// Whether a region's bucket is known here.
     #[must_use]
     pub fn knows(&self, region: Region) -> bool {
-        self.shared.places.has(region)
+        self.shared.backends.has(region)
     }
 
     /// From now on a region's bucket is known, too. False, and nothing happens, if it has one.
     pub fn add(&self, region: Region, bucket: Bucket) -> bool {
-        self.shared.places.add(Place::new(region, bucket, &self.shared.limits))
+        self.shared.backends.add(Backend::new(region, bucket, &self.shared.limits))
     }
 
     /// There is such a region, and its bucket cannot be used from here: nobody need wait until it is known.
@@ -243,14 +243,14 @@ impl BlobStore {
     /// How the buckets are doing, by region.
     #[must_use]
     pub fn status(&self) -> Vec<BucketStatus> {
-        let status = |place: Arc<Place>| BucketStatus {
-            region: place.region,
-            url: place.bucket.url().to_owned(),
-            failures: place.breaker.failures(),
-            paused: place.breaker.is_closed_off(),
-            last_failure: place.last_failure.lock().clone(),
+        let status = |backend: Arc<Backend>| BucketStatus {
+            region: backend.region,
+            url: backend.bucket.url().to_owned(),
+            failures: backend.breaker.failures(),
+            paused: backend.breaker.is_open(),
+            last_failure: backend.last_failure.lock().clone(),
         };
-        self.shared.places.all().into_iter().map(status).collect()
+        self.shared.backends.all().into_iter().map(status).collect()
     }
 
     /// Puts a blob into the local region's bucket; it is durable when this returns its checksum. Putting the same blob
@@ -272,7 +272,7 @@ impl BlobStore {
         let shared = &self.shared;
         let cached = async {
             if shared.limits.cache_writes {
-                shared.keep(blob, &data, false).await;
+                shared.cache_blob(blob, &data, false).await;
             }
         };
         let (put, ()) = tokio::join!(shared.put(blob, data.clone()), cached);
@@ -285,13 +285,13 @@ impl BlobStore {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
-        if let Some(data) = self.shared.read_kept(blob, range.clone()).await {
+        if let Some(data) = self.shared.read_cached(blob, range.clone()).await {
             return Ok(data);
         }
-        if self.shared.is_flying(blob)
-            && let Some(place) = self.shared.places.get(blob.id.origin)
+        if self.shared.is_fetching(blob)
+            && let Some(backend) = self.shared.backends.get(blob.id.origin)
         {
-            place.ahead.waited();
+            backend.ahead.waited();
         }
         let whole = self.shared.fetch(blob).await?;
         Ok(whole.slice(range.start as usize..range.end as usize))
@@ -305,7 +305,7 @@ impl BlobStore {
         if range.is_empty() {
             return Some(Bytes::new());
         }
-        self.shared.try_read_kept(blob, range)
+        self.shared.try_read_cached(blob, range)
     }
 
     /// As [`BlobStore::try_get`], into a buffer that is filled whole or not at all (its content is then undefined).
@@ -321,8 +321,8 @@ impl BlobStore {
     /// None if that is zero.
     #[must_use]
     pub fn ahead(&self, blob: &BlobRef, least: usize) -> usize {
-        let place = self.shared.places.get(blob.id.origin).filter(|_| least > 0);
-        place.map_or(least, |place| place.ahead.blobs(least))
+        let backend = self.shared.backends.get(blob.id.origin).filter(|_| least > 0);
+        backend.map_or(least, |backend| backend.ahead.blobs(least))
     }
 
     /// Starts fetching a blob that will be needed soon, unless it is at hand, being fetched already, or the fetch
@@ -330,7 +330,7 @@ impl BlobStore {
     pub fn prefetch(&self, blob: &BlobRef) {
         let fits =
             self.shared.fetch_budget.available_permits() >= blob.len_bytes as usize && self.shared.has_room(blob);
-        if fits && self.check_range(blob, &(0..blob.len_bytes)).is_ok() && !self.shared.is_kept(blob) {
+        if fits && self.check_range(blob, &(0..blob.len_bytes)).is_ok() && !self.shared.is_cached(blob) {
             drop(self.shared.fetch(blob));
         }
     }
@@ -346,9 +346,9 @@ impl BlobStore {
                 tracing::debug!("the cache was not cleaned: the runtime is shutting down");
             }
         }
-        for place in self.shared.places.all() {
+        for backend in self.shared.backends.all() {
             for batch in ids.chunks(DELETE_BATCH) {
-                for (id, error) in self.shared.delete_batch(&place, batch).await {
+                for (id, error) in self.shared.delete_batch(&backend, batch).await {
                     failed.entry(id).or_insert(error);
                 }
             }
@@ -369,9 +369,9 @@ impl BlobStore {
     }
 }
 
-impl Shared {
+impl StoreInner {
     async fn put(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
-        let place = &*self.places.get(self.local).ok_or(Error::NoBucket { region: self.local })?;
+        let backend = &*self.backends.get(self.local).ok_or(Error::NoBucket { region: self.local })?;
         let started = Instant::now();
         let path = Path::from(blob.id.object_path());
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
@@ -381,40 +381,42 @@ impl Shared {
             // Whoever has met nothing worse than a narrow line waits for as long as others' blobs arrive.
             let shares = last.as_ref().is_none_or(|failure: &Failure| failure.slow);
             if shares {
-                since = place.puts.idle_since(started);
+                since = backend.puts.idle_since(started);
             }
-            let until = || if shares { place.puts.idle_since(started) } else { since } + self.limits.deadline;
-            let turn = place.puts.turn(until).await;
+            let until = || if shares { backend.puts.idle_since(started) } else { since } + self.limits.deadline;
+            let turn = backend.puts.turn(until).await;
             let deadline = until();
             let attempt = match turn {
-                Some(_) => self.request(place, deadline, 0, self.put_once(place, &path, blob, &data, &mut state)).await,
+                Some(_) => {
+                    self.request(backend, deadline, 0, self.put_once(backend, &path, blob, &data, &mut state)).await
+                }
                 None => None,
             };
             let (Some(turn), Some(attempt)) = (turn, attempt) else {
-                let failure = Failure::new(FailureKind::Transient, place.last_reason());
-                return Err(put_error(blob, place, attempts, started, failure));
+                let failure = Failure::new(FailureKind::Transient, backend.last_reason());
+                return Err(put_error(blob, backend, attempts, started, failure));
             };
             match &attempt {
-                Err(failure) if failure.throttled || failure.slow && !failure.hurried => place.puts.slower(turn),
-                _ => place.puts.faster(turn),
+                Err(failure) if failure.throttled || failure.slow && !failure.cut_short => backend.puts.decrease(turn),
+                _ => backend.puts.increase(turn),
             }
             attempts += 1;
             let failure = match attempt {
                 Ok(()) => {
-                    place.puts.arrive();
-                    place.bucket.note_put();
+                    backend.puts.record_success();
+                    backend.bucket.note_put();
                     return Ok(());
                 }
                 // Why it failed when it had time says more.
-                Err(failure) if failure.hurried => last.take().unwrap_or(failure),
-                Err(failure) => failure.after(place.bucket.has_put()),
+                Err(failure) if failure.cut_short => last.take().unwrap_or(failure),
+                Err(failure) => failure.after(backend.bucket.has_put()),
             };
             let again = match failure.kind {
                 FailureKind::Transient | FailureKind::Unreachable | FailureKind::Revoked => true,
                 FailureKind::Corrupt => attempts < CORRUPT_ATTEMPTS_MAX,
                 FailureKind::Exists if state.different < CORRUPT_ATTEMPTS_MAX => true,
                 FailureKind::Exists => {
-                    return Err(Error::Conflict { id: blob.id, url: place.bucket.url().to_owned() });
+                    return Err(Error::Conflict { id: blob.id, url: backend.bucket.url().to_owned() });
                 }
                 FailureKind::Missing
                 | FailureKind::Denied
@@ -424,15 +426,15 @@ impl Shared {
                 | FailureKind::OverQuota => false,
             };
             let next = Instant::now() + backoff.next_pause();
-            let is_hopeless = attempts >= SHARED_ATTEMPTS_MAX && next >= started + self.limits.deadline;
-            if !again || next >= until() || is_hopeless {
+            let is_exhausted = attempts >= SHARED_ATTEMPTS_MAX && next >= started + self.limits.deadline;
+            if !again || next >= until() || is_exhausted {
                 if state.overwrite {
                     // What it stored instead must not stand in the way of a later attempt.
-                    let _ = timeout(self.limits.stall_timeout, place.bucket.delete_one(&path)).await;
+                    let _ = timeout(self.limits.stall_timeout, backend.bucket.delete_one(&path)).await;
                 }
-                return Err(put_error(blob, place, attempts, started, failure));
+                return Err(put_error(blob, backend, attempts, started, failure));
             }
-            tracing::debug!(blob = %blob.id, bucket = place.bucket.url(), reason = failure.reason, "put again");
+            tracing::debug!(blob = %blob.id, bucket = backend.bucket.url(), reason = failure.reason, "put again");
             last = Some(failure);
             sleep_until(next).await;
         }
@@ -440,21 +442,21 @@ impl Shared {
 
     async fn put_once(
         &self,
-        place: &Place,
+        backend: &Backend,
         path: &Path,
         blob: &BlobRef,
         data: &Bytes,
         state: &mut PutState,
     ) -> Result<(), Failure> {
         let len_bytes = u64::from(blob.len_bytes);
-        place.bucket.verify().await?;
+        backend.bucket.verify().await?;
         let put = if state.overwrite {
-            place.bucket.put_over(path, data.clone()).await
+            backend.bucket.put_over(path, data.clone()).await
         } else {
-            place.bucket.put_new(path, data.clone()).await
+            backend.bucket.put_new(path, data.clone()).await
         };
         match put {
-            Ok(()) => match place.bucket.verify_put(path, len_bytes).await {
+            Ok(()) => match backend.bucket.verify_put(path, len_bytes).await {
                 Err(failure) if failure.kind == FailureKind::Corrupt => {
                     // Nobody refers to it yet and the bucket took it from us: ours to correct.
                     state.overwrite = true;
@@ -464,7 +466,7 @@ impl Shared {
             },
             // Our own earlier attempt, whose answer was lost, or another blob?
             Err(failure) if failure.kind == FailureKind::Exists => {
-                match place.bucket.read(path, len_bytes, self.limits.stall_timeout).await {
+                match backend.bucket.read(path, len_bytes, self.limits.stall_timeout).await {
                     Ok(existing) if blob.matches(&existing) => Ok(()),
                     Ok(_) => {
                         state.different += 1;
@@ -489,64 +491,64 @@ impl Shared {
     /// link. `None` when the deadline came first.
     async fn request<T>(
         &self,
-        place: &Place,
+        backend: &Backend,
         deadline: Instant,
         bytes: usize,
         attempt: impl Future<Output = Result<T, Failure>>,
     ) -> Option<Result<T, Failure>> {
         let permit = loop {
-            match place.breaker.admit() {
+            match backend.breaker.admit() {
                 Admission::Go(permit) => break permit,
                 Admission::Wait(until) if until >= deadline => return None,
                 Admission::Wait(until) => sleep_until(until).await,
             }
         };
-        Some(self.request_admitted(place, permit, deadline, bytes, attempt).await)
+        Some(self.request_admitted(backend, permit, deadline, bytes, attempt).await)
     }
 
     /// One request to a bucket that the breaker has admitted; tells the breaker how it went.
     pub(crate) async fn request_admitted<T>(
         &self,
-        place: &Place,
+        backend: &Backend,
         permit: crate::breaker::Permit<'_>,
         deadline: Instant,
         bytes: usize,
         attempt: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let Some(slot) = place.requests.turn(|| deadline).await else {
+        let Some(slot) = backend.requests.turn(|| deadline).await else {
             return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for it"));
         };
         if bytes > 0 && permit.is_outdated() {
             // Another bucket may have it.
-            return Err(Failure::new(FailureKind::Transient, place.last_reason()));
+            return Err(Failure::new(FailureKind::Transient, backend.last_reason()));
         }
         // What is read arrives in pieces, and one that stalls is noticed: on a narrow line several may need longer together.
         let reads = if bytes > 0 { self.limits.deadline / 2 } else { Duration::ZERO };
         let limit = deadline.min(Instant::now() + self.limits.attempt_timeout.max(reads));
         let allowed = limit.saturating_duration_since(Instant::now());
         // What is left before the deadline may be next to nothing.
-        let hurried = allowed < self.limits.attempt_timeout.min(self.limits.deadline) / 2;
+        let cut_short = allowed < self.limits.attempt_timeout.min(self.limits.deadline) / 2;
         let result = timeout_at(limit, async {
-            if place.region != self.local
-                && let Err(cut) = self.link.cross(self.local, place.region, bytes).await
+            if backend.region != self.local
+                && let Err(cut) = self.link.cross(self.local, backend.region, bytes).await
             {
                 return Err(Failure::new(FailureKind::Unreachable, cut.to_string()));
             }
             attempt.await
         })
         .await
-        .unwrap_or_else(|_| Err(Failure { hurried, ..Failure::slow(allowed) }));
+        .unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
         match &result {
-            Ok(_) => place.requests.faster(slot),
+            Ok(_) => backend.requests.increase(slot),
             // Who goes on as before is refused as before, and so is everybody else.
-            Err(failure) if failure.throttled => place.requests.slower(slot),
+            Err(failure) if failure.throttled => backend.requests.decrease(slot),
             Err(_) => drop(slot),
         }
         match &result {
             Ok(_) => permit.answered(),
-            Err(failure) if failure.hurried => drop(permit),
+            Err(failure) if failure.cut_short => drop(permit),
             Err(failure) => {
-                *place.last_failure.lock() = Some(failure.reason.clone());
+                *backend.last_failure.lock() = Some(failure.reason.clone());
                 match failure.kind {
                     FailureKind::Transient => permit.failed(failure.slow),
                     // Asking again costs nothing, and a healed link is to be noticed at once.
@@ -568,29 +570,29 @@ impl Shared {
     }
 
     /// Deletes a batch at once, or one by one when that does not work. Returns those that failed.
-    async fn delete_batch(&self, place: &Place, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
-        if place.bucket.is_bare() {
+    async fn delete_batch(&self, backend: &Backend, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
+        if backend.bucket.is_bare() {
             // Nothing has ever been put there, so the region's blobs are elsewhere, and must not count as deleted.
             let reason = "the folder has never been a bucket: mount its disk, and give every machine the same one";
             let failure = Failure::new(FailureKind::Foreign, reason);
-            let own = ids.iter().filter(|id| id.origin == place.region);
-            return own.map(|id| (*id, bucket_error(place, "delete", failure.clone()))).collect();
+            let own = ids.iter().filter(|id| id.origin == backend.region);
+            return own.map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
         }
         let path = |id: &BlobId| Path::from(id.object_path());
         let deadline = Instant::now() + self.limits.deadline;
         let all = async || {
-            place.bucket.verify().await?;
-            place.bucket.delete_all(ids.iter().map(path).collect()).await
+            backend.bucket.verify().await?;
+            backend.bucket.delete_all(ids.iter().map(path).collect()).await
         };
-        let Err(failure) = self.try_to_delete(place, deadline, all).await else { return Vec::new() };
+        let Err(failure) = self.try_to_delete(backend, deadline, all).await else { return Vec::new() };
         if [FailureKind::Unreachable, FailureKind::Foreign].contains(&failure.kind) || ids.len() == 1 {
-            return ids.iter().map(|id| (*id, bucket_error(place, "delete", failure.clone()))).collect();
+            return ids.iter().map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
         }
         let mut failed = Vec::new();
         for id in ids {
-            let one = async || place.bucket.delete_one(&path(id)).await;
-            if let Err(failure) = self.try_to_delete(place, deadline, one).await {
-                failed.push((*id, bucket_error(place, "delete", failure)));
+            let one = async || backend.bucket.delete_one(&path(id)).await;
+            if let Err(failure) = self.try_to_delete(backend, deadline, one).await {
+                failed.push((*id, bucket_error(backend, "delete", failure)));
             }
         }
         failed
@@ -598,15 +600,15 @@ impl Shared {
 
     async fn try_to_delete(
         &self,
-        place: &Place,
+        backend: &Backend,
         deadline: Instant,
         mut attempt: impl AsyncFnMut() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let mut attempts = 1;
         loop {
-            let Some(deleted) = self.request(place, deadline, 0, attempt()).await else {
-                return Err(Failure::new(FailureKind::Transient, place.last_reason()));
+            let Some(deleted) = self.request(backend, deadline, 0, attempt()).await else {
+                return Err(Failure::new(FailureKind::Transient, backend.last_reason()));
             };
             match deleted {
                 Err(failure) if failure.kind == FailureKind::Transient && attempts < DELETE_ATTEMPTS_MAX => {
@@ -626,15 +628,15 @@ struct PutState {
     different: u32,
 }
 
-impl Place {
+impl Backend {
     pub(crate) fn last_reason(&self) -> String {
         self.last_failure.lock().clone().unwrap_or_else(|| "no answer before the deadline".to_owned())
     }
 }
 
-impl Memory {
-    fn new() -> Memory {
-        Memory { blobs: Lru::new(), read: Lru::new(), bytes: 0, read_bytes: 0 }
+impl MemoryCache {
+    fn new() -> MemoryCache {
+        MemoryCache { blobs: Lru::new(), read: Lru::new(), bytes: 0, read_bytes: 0 }
     }
 
     /// A range of a blob.
@@ -647,7 +649,7 @@ impl Memory {
         *used = Instant::now();
         let found = part(data);
         if range.end == blob.len_bytes {
-            self.give_up(blob);
+            self.mark_read(blob);
         }
         Some(found)
     }
@@ -659,10 +661,10 @@ impl Memory {
     /// Bytes of blobs that somebody has yet to read.
     pub(crate) fn unread_bytes(&mut self) -> usize {
         while let Some((blob, (used, _))) = self.blobs.oldest()
-            && used.elapsed() > UNREAD_PATIENCE
+            && used.elapsed() > UNREAD_TIMEOUT
         {
             let blob = *blob;
-            self.give_up(&blob);
+            self.mark_read(&blob);
         }
         self.bytes - self.read_bytes
     }
@@ -675,7 +677,7 @@ impl Memory {
         self.bytes += data.len();
         self.blobs.insert(blob, (Instant::now(), data));
         if !is_wanted {
-            self.give_up(&blob);
+            self.mark_read(&blob);
         }
         while self.bytes > bytes_max
             && let Some((_, data)) = self.read.pop_oldest()
@@ -690,7 +692,7 @@ impl Memory {
         }
     }
 
-    fn give_up(&mut self, blob: &BlobRef) {
+    fn mark_read(&mut self, blob: &BlobRef) {
         if let Some((_, data)) = self.blobs.remove(blob) {
             self.read_bytes += data.len();
             self.read.insert(*blob, data);
@@ -698,16 +700,16 @@ impl Memory {
     }
 }
 
-fn put_error(blob: &BlobRef, place: &Place, attempts: u32, started: Instant, failure: Failure) -> Error {
+fn put_error(blob: &BlobRef, backend: &Backend, attempts: u32, started: Instant, failure: Failure) -> Error {
     if let FailureKind::Full | FailureKind::OverQuota = failure.kind {
         let by_quota = failure.kind == FailureKind::OverQuota;
-        return Error::Full { url: place.bucket.url().to_owned(), by_quota, reason: failure.reason };
+        return Error::Full { url: backend.bucket.url().to_owned(), by_quota, reason: failure.reason };
     }
     // A bucket that is not there is a configuration to correct, not a missing blob.
     let class = if failure.kind == FailureKind::Missing { ErrorClass::Caller } else { failure.kind.class() };
     Error::Put {
         id: blob.id,
-        url: place.bucket.url().to_owned(),
+        url: backend.bucket.url().to_owned(),
         attempts,
         elapsed_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
         reason: failure.reason,
@@ -716,10 +718,10 @@ fn put_error(blob: &BlobRef, place: &Place, attempts: u32, started: Instant, fai
     }
 }
 
-pub(crate) fn bucket_error(place: &Place, step: &'static str, failure: Failure) -> Error {
+pub(crate) fn bucket_error(backend: &Backend, step: &'static str, failure: Failure) -> Error {
     Error::Bucket {
         step,
-        url: place.bucket.url().to_owned(),
+        url: backend.bucket.url().to_owned(),
         reason: failure.reason,
         class: failure.kind.class(),
         source: failure.cause,

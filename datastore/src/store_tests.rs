@@ -518,7 +518,7 @@ async fn refusal_that_passes_costs_time_and_no_data_where_it_was_allowed_before(
 async fn bucket_that_is_asked_too_much_is_asked_less() {
     let world = World::new();
     let store = world.store(US);
-    let requests = || store.shared.places.get(US).unwrap().requests.now();
+    let requests = || store.shared.backends.get(US).unwrap().requests.now();
     assert_eq!(requests(), 64);
     world.faults[0].next(Operation::Put, (0..4).map(|_| Some(Fault::Throttle)));
     world.faults[0].always(Operation::Put, Some(Fault::Delay(Duration::from_secs(1))));

@@ -44,10 +44,10 @@ pub struct UploaderStatus {
 /// Cheap to clone.
 #[derive(Clone)]
 pub struct Uploader {
-    shared: Arc<Shared>,
+    shared: Arc<UploaderInner>,
 }
 
-struct Shared {
+struct UploaderInner {
     store: BlobStore,
     config: UploaderConfig,
     buffer: Arc<Semaphore>,
@@ -67,7 +67,7 @@ struct Upload {
 
 #[derive(Clone, Debug)]
 enum State {
-    Going,
+    Pending,
     Done,
     Failed(Error),
     Abandoned,
@@ -82,7 +82,7 @@ impl Uploader {
             config.buffer_bytes_max.max(store.shared.limits.blob_len_bytes_max as usize).min(u32::MAX as usize);
         let config = UploaderConfig { buffer_bytes_max, ..config };
         Uploader {
-            shared: Arc::new(Shared {
+            shared: Arc::new(UploaderInner {
                 store,
                 buffer: Arc::new(Semaphore::new(buffer_bytes_max)),
                 parallel: Semaphore::new(config.parallel_max.clamp(1, Semaphore::MAX_PERMITS)),
@@ -104,7 +104,7 @@ impl Uploader {
             let failed = self.status().failed;
             return Err(Error::BufferFull { bytes_max: shared.config.buffer_bytes_max, failed });
         };
-        let (state, _) = watch::channel(State::Going);
+        let (state, _) = watch::channel(State::Pending);
         let upload = Upload { blob, data, state, _room: room };
         if shared.uploads.lock().insert(id, upload).is_some() {
             tracing::error!(blob = %id, "a blob's name was submitted twice");
@@ -144,13 +144,13 @@ impl Uploader {
         };
         let mut first = Ok(());
         for (id, mut state) in watching {
-            let ended = match state.wait_for(|state| !matches!(state, State::Going)).await {
+            let ended = match state.wait_for(|state| !matches!(state, State::Pending)).await {
                 Ok(state) => state.clone(),
                 // The sender goes with the upload, after its last state was seen.
                 Err(_) => State::Abandoned,
             };
             let result = match ended {
-                State::Going | State::Done => Ok(()),
+                State::Pending | State::Done => Ok(()),
                 State::Failed(error) => Err(error),
                 State::Abandoned => Err(Error::Abandoned { id }),
             };
@@ -165,7 +165,7 @@ impl Uploader {
             let again = {
                 let uploads = self.shared.uploads.lock();
                 uploads.get(id).filter(|upload| matches!(*upload.state.borrow(), State::Failed(_))).map(|upload| {
-                    upload.state.send_replace(State::Going);
+                    upload.state.send_replace(State::Pending);
                     upload.blob
                 })
             };
@@ -201,7 +201,7 @@ impl Uploader {
             status.bytes += upload.data.len();
             match *upload.state.borrow() {
                 State::Failed(_) => status.failed += 1,
-                State::Going | State::Done | State::Abandoned => status.pending += 1,
+                State::Pending | State::Done | State::Abandoned => status.pending += 1,
             }
         }
         status
@@ -210,32 +210,32 @@ impl Uploader {
     fn start(&self, blob: BlobRef) {
         let shared = Arc::clone(&self.shared);
         tokio::spawn(async move {
-            let mut report = Report { shared: &shared, id: blob.id, result: None };
+            let mut completion = CompletionGuard { shared: &shared, id: blob.id, result: None };
             // What waits for its turn is held by the buffer alone, so that what is given up leaves the memory at once.
             if let Ok(_turn) = shared.parallel.acquire().await
-                && let Some(data) = report.wanted()
+                && let Some(data) = completion.wanted()
             {
-                report.result = Some(shared.store.put_described(&blob, data).await);
+                completion.result = Some(shared.store.put_described(&blob, data).await);
             }
         });
     }
 }
 
 /// Tells those who wait how an upload ended, also when the runtime drops it.
-struct Report<'a> {
-    shared: &'a Shared,
+struct CompletionGuard<'a> {
+    shared: &'a UploaderInner,
     id: BlobId,
     result: Option<Result<()>>,
 }
 
-impl Report<'_> {
+impl CompletionGuard<'_> {
     /// The data, unless somebody has abandoned them while they waited for their turn.
     fn wanted(&self) -> Option<Bytes> {
         self.shared.uploads.lock().get(&self.id).map(|upload| upload.data.clone())
     }
 }
 
-impl Drop for Report<'_> {
+impl Drop for CompletionGuard<'_> {
     fn drop(&mut self) {
         let result = self.result.take().unwrap_or(Err(Error::ShuttingDown { id: self.id }));
         let mut uploads = self.shared.uploads.lock();

@@ -37,7 +37,7 @@ pub enum TrySendError {
     Closed,
 }
 
-pub(crate) enum Refused {
+pub(crate) enum OfferError {
     Full(Bytes),
     TooLong,
     Closed(Bytes),
@@ -47,11 +47,11 @@ pub(crate) enum Refused {
 /// what is queued is still sent and the peer then sees the end.
 #[derive(Debug)]
 pub struct FrameSender {
-    shared: Arc<Shared>,
+    shared: Arc<SenderInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct SenderInner {
     queue: Mutex<Queue>,
     work: Notify,
     space: Notify,
@@ -81,7 +81,8 @@ impl FrameSender {
             senders: 1,
             closed: None,
         };
-        let shared = Arc::new(Shared { queue: Mutex::new(queue), work: Notify::new(), space: Notify::new(), limits });
+        let shared =
+            Arc::new(SenderInner { queue: Mutex::new(queue), work: Notify::new(), space: Notify::new(), limits });
         tokio::spawn(write(shared.clone(), stream, first));
         FrameSender { shared }
     }
@@ -113,24 +114,24 @@ impl FrameSender {
     /// Queues a frame if there is space. Never waits, and may be called from any thread.
     pub fn try_send(&self, frame: Bytes) -> Result<(), TrySendError> {
         self.offer(frame).map_err(|refused| match refused {
-            Refused::Full(frame) => TrySendError::Full(frame),
-            Refused::TooLong => TrySendError::TooLong,
-            Refused::Closed(_) => TrySendError::Closed,
+            OfferError::Full(frame) => TrySendError::Full(frame),
+            OfferError::TooLong => TrySendError::TooLong,
+            OfferError::Closed(_) => TrySendError::Closed,
         })
     }
 
     /// As [`FrameSender::try_send`], but also hands the frame back if the channel is gone.
-    pub(crate) fn offer(&self, frame: Bytes) -> Result<(), Refused> {
+    pub(crate) fn offer(&self, frame: Bytes) -> Result<(), OfferError> {
         let limits = &self.shared.limits;
         if frame.len() > limits.frame_len_bytes_max {
-            return Err(Refused::TooLong);
+            return Err(OfferError::TooLong);
         }
         let mut queue = self.shared.queue.lock();
         if queue.closed.is_some() {
-            return Err(Refused::Closed(frame));
+            return Err(OfferError::Closed(frame));
         }
         if !queue.has_space(limits, frame.len()) {
-            return Err(Refused::Full(frame));
+            return Err(OfferError::Full(frame));
         }
         queue.frames_held += 1;
         queue.bytes_held += frame.len();
@@ -198,7 +199,7 @@ impl Queue {
     }
 }
 
-impl Shared {
+impl SenderInner {
     fn close(&self, reason: &str) {
         let mut queue = self.queue.lock();
         queue.closed.get_or_insert_with(|| reason.into());
@@ -207,14 +208,14 @@ impl Shared {
     }
 }
 
-enum Work {
+enum WriterAction {
     Write(Vec<Bytes>),
     Wait,
     Finish,
 }
 
 /// The writer task of a channel.
-async fn write(shared: Arc<Shared>, mut stream: SendStream, first: Bytes) {
+async fn write(shared: Arc<SenderInner>, mut stream: SendStream, first: Bytes) {
     let result = write_batches(&shared, &mut stream, first).await;
     match result {
         Ok(()) => {
@@ -229,21 +230,21 @@ async fn write(shared: Arc<Shared>, mut stream: SendStream, first: Bytes) {
     queue.bytes_held = 0;
 }
 
-async fn write_batches(shared: &Shared, stream: &mut SendStream, first: Bytes) -> Result<(), WriteError> {
+async fn write_batches(shared: &SenderInner, stream: &mut SendStream, first: Bytes) -> Result<(), WriteError> {
     let stopped = stream.stopped();
     tokio::pin!(stopped);
     stream.write_all_chunks(&mut [first]).await?;
     let (mut buffer, mut chunks, mut spare) = (BytesMut::new(), Vec::new(), Vec::new());
     loop {
         match next_work(shared, &mut spare) {
-            Work::Write(frames) => {
+            WriterAction::Write(frames) => {
                 let bytes: usize = frames.iter().map(Bytes::len).sum();
                 frame::coalesce(&frames, &mut buffer, &mut chunks);
                 stream.write_all_chunks(&mut chunks).await?;
                 chunks.clear();
                 spare = release(shared, frames, bytes);
             }
-            Work::Wait => tokio::select! {
+            WriterAction::Wait => tokio::select! {
                 // Whoever else is about to send something gets the chance to: one packet costs more than all they say.
                 () = shared.work.notified() => tokio::task::yield_now().await,
                 stopped = &mut stopped => {
@@ -252,24 +253,24 @@ async fn write_batches(shared: &Shared, stream: &mut SendStream, first: Bytes) -
                     }));
                 }
             },
-            Work::Finish => return Ok(()),
+            WriterAction::Finish => return Ok(()),
         }
     }
 }
 
-fn next_work(shared: &Shared, spare: &mut Vec<Bytes>) -> Work {
+fn next_work(shared: &SenderInner, spare: &mut Vec<Bytes>) -> WriterAction {
     let mut queue = shared.queue.lock();
     if !queue.frames.is_empty() {
-        return Work::Write(mem::replace(&mut queue.frames, mem::take(spare)));
+        return WriterAction::Write(mem::replace(&mut queue.frames, mem::take(spare)));
     }
     if queue.senders == 0 || queue.closed.is_some() {
-        return Work::Finish;
+        return WriterAction::Finish;
     }
     queue.writer_idle = true;
-    Work::Wait
+    WriterAction::Wait
 }
 
-fn release(shared: &Shared, mut frames: Vec<Bytes>, bytes: usize) -> Vec<Bytes> {
+fn release(shared: &SenderInner, mut frames: Vec<Bytes>, bytes: usize) -> Vec<Bytes> {
     let mut queue = shared.queue.lock();
     queue.frames_held -= frames.len();
     queue.bytes_held -= bytes;

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use crate::{
     ChannelKind, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, Result, Role,
     channel::ChannelLimits,
-    handshake_limiter::{HandshakeLimiter, HandshakePermit, Rate},
+    handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket},
     hello::{self, HELLO_LEN},
     pki,
     reset::{RandomIds, ResetKey},
@@ -162,22 +162,22 @@ impl EndpointConfig {
 /// dropped nothing more is accepted, and the socket is closed with the last connection.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    shared: Arc<Shared>,
+    shared: Arc<EndpointInner>,
     /// Ends the accepting tasks when dropped.
     _alive: Arc<watch::Sender<()>>,
 }
 
 /// What changes when a member gets a new certificate, or others count no more.
 #[derive(Debug)]
-struct Member {
+struct TlsState {
     client: ClientConfig,
     trust: Trust,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct EndpointInner {
     quic: quinn::Endpoint,
-    member: RwLock<Member>,
+    tls_state: RwLock<TlsState>,
     /// Those that somebody holds, to be ended when their peer counts no more.
     open: Mutex<Vec<Weak<quinn::Connection>>>,
     /// Some datagram has come back, ever.
@@ -218,10 +218,10 @@ impl Endpoint {
         let quic =
             quinn::Endpoint::new_with_abstract_socket(quic, server, socket, Arc::new(TokioRuntime)).map_err(failed)?;
         let (accepted, incoming) = mpsc::channel(ACCEPT_QUEUE_MAX);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(EndpointInner {
             local: quic.local_addr().map_err(failed)?,
             quic,
-            member: RwLock::new(Member { client, trust: identity.trust.clone() }),
+            tls_state: RwLock::new(TlsState { client, trust: identity.trust.clone() }),
             open: Mutex::default(),
             has_heard: AtomicBool::new(false),
             own: identity.peer_name().clone(),
@@ -260,7 +260,7 @@ impl Endpoint {
         let failed = |problem: String| Error::Connect { node: node.into(), address, problem };
         let connecting = shared
             .quic
-            .connect_with(shared.member.read().client.clone(), address, &expected.to_string())
+            .connect_with(shared.tls_state.read().client.clone(), address, &expected.to_string())
             .map_err(|error| failed(error.to_string()))?;
         let answer = tokio::time::timeout(shared.limits.handshake_timeout, connecting).await;
         let is_silent = matches!(answer, Err(_) | Ok(Err(quinn::ConnectionError::TimedOut)));
@@ -293,7 +293,7 @@ impl Endpoint {
         if server.is_some() {
             shared.quic.set_server_config(server);
         }
-        *shared.member.write() = Member { client, trust: identity.trust.clone() };
+        *shared.tls_state.write() = TlsState { client, trust: identity.trust.clone() };
         let open: Vec<_> = shared.open.lock().iter().filter_map(Weak::upgrade).collect();
         for quic in open {
             let chain = peer_chain(&quic).unwrap_or_default();
@@ -324,12 +324,12 @@ impl Endpoint {
     }
 }
 
-impl Shared {
+impl EndpointInner {
     fn verified_peer(&self, quic: &quinn::Connection) -> std::result::Result<PeerName, String> {
         let chain = peer_chain(quic)?;
         let first = chain.first().ok_or("the peer showed no certificate")?;
         let (peer, cluster) = pki::verified_name(first)?;
-        self.member.read().trust.check(first).map_err(|problem| format!("{peer}: {problem}"))?;
+        self.tls_state.read().trust.check(first).map_err(|problem| format!("{peer}: {problem}"))?;
         if cluster != self.cluster {
             return Err(format!("{peer} belongs to cluster {cluster:?}"));
         }
@@ -465,9 +465,13 @@ pub struct Incoming {
 }
 
 /// Takes new connections as fast as the limits allow.
-async fn accept_connections(shared: Arc<Shared>, accepted: mpsc::Sender<Incoming>, mut ended: watch::Receiver<()>) {
+async fn accept_connections(
+    shared: Arc<EndpointInner>,
+    accepted: mpsc::Sender<Incoming>,
+    mut ended: watch::Receiver<()>,
+) {
     let limits = &shared.limits;
-    let mut rate = Rate::new(limits.handshakes_per_s_max.into());
+    let mut rate = TokenBucket::new(limits.handshakes_per_s_max.into());
     let limiter = HandshakeLimiter::new(limits.handshakes_max, limits.handshakes_per_s_max);
     loop {
         let incoming = tokio::select! {
@@ -485,10 +489,10 @@ async fn accept_connections(shared: Arc<Shared>, accepted: mpsc::Sender<Incoming
             incoming.refuse();
         } else if strained && incoming.may_retry() && !incoming.remote_address_validated() {
             let _ = incoming.retry();
-        } else if let Some(turn) = limiter.admit(incoming.remote_address()).filter(|_| rate.take()) {
+        } else if let Some(permit) = limiter.admit(incoming.remote_address()).filter(|_| rate.take()) {
             // Counted here: many may come before the first task runs.
             shared.handshakes.fetch_add(1, Ordering::Relaxed);
-            tokio::spawn(serve(shared.clone(), (incoming, turn), accepted.clone(), ended.clone()));
+            tokio::spawn(serve(shared.clone(), (incoming, permit), accepted.clone(), ended.clone()));
         } else {
             tracing::debug!(address = %incoming.remote_address(), "connection refused: too fast");
             incoming.refuse();
@@ -497,16 +501,16 @@ async fn accept_connections(shared: Arc<Shared>, accepted: mpsc::Sender<Incoming
 }
 
 /// One of a count; taken off when dropped.
-struct Counted<'a>(&'a AtomicUsize);
+struct CountGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Counted<'a> {
+impl<'a> CountGuard<'a> {
     fn new(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
-        Counted(count)
+        CountGuard(count)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -514,13 +518,13 @@ impl Drop for Counted<'_> {
 
 /// One accepted connection, from handshake to end.
 async fn serve(
-    shared: Arc<Shared>,
-    (incoming, turn): (quinn::Incoming, HandshakePermit),
+    shared: Arc<EndpointInner>,
+    (incoming, permit): (quinn::Incoming, HandshakePermit),
     accepted: mpsc::Sender<Incoming>,
     mut ended: watch::Receiver<()>,
 ) {
     let address = incoming.remote_address();
-    let handshake = Counted(&shared.handshakes);
+    let handshake = CountGuard(&shared.handshakes);
     let connected = async { incoming.accept()?.await };
     let quic = match tokio::time::timeout(shared.limits.handshake_timeout, connected).await {
         Ok(Ok(quic)) => quic,
@@ -534,10 +538,10 @@ async fn serve(
             return quic.close(REFUSED, problem.as_bytes());
         }
     };
-    drop((handshake, turn));
-    let _counted = Counted::new(&shared.connections);
+    drop((handshake, permit));
+    let _counted = CountGuard::new(&shared.connections);
     let is_client = peer.role == Role::Client;
-    let _client = is_client.then(|| Counted::new(&shared.client_connections));
+    let _client = is_client.then(|| CountGuard::new(&shared.client_connections));
     if is_client && shared.client_connections.load(Ordering::Relaxed) > shared.limits.client_connections_max {
         tracing::warn!(%address, %peer, "connection refused: too many clients");
         return quic.close(BUSY, b"too many clients");

@@ -21,7 +21,7 @@ pub struct HandshakeLimiter {
 #[derive(Debug)]
 struct Host {
     busy: usize,
-    rate: Rate,
+    rate: TokenBucket,
 }
 
 /// A handshake under way.
@@ -45,7 +45,7 @@ impl HandshakeLimiter {
             hosts.retain(|_, host| host.busy > 0 || host.rate.is_half_used());
         }
         let all: usize = hosts.values().map(|host| host.busy).sum();
-        let known = hosts.entry(host).or_insert_with(|| Host { busy: 0, rate: Rate::new(self.per_s_max) });
+        let known = hosts.entry(host).or_insert_with(|| Host { busy: 0, rate: TokenBucket::new(self.per_s_max) });
         let left = self.busy_max.saturating_sub(all - known.busy);
         if known.busy >= left.div_ceil(2) || !known.rate.take() {
             return None;
@@ -73,16 +73,16 @@ fn host(address: IpAddr) -> IpAddr {
 
 /// A bucket that holds two seconds' worth, and is full at first: after a restart everybody returns at once.
 #[derive(Debug)]
-pub struct Rate {
+pub struct TokenBucket {
     per_s: f64,
     tokens: f64,
     at: Instant,
 }
 
-impl Rate {
+impl TokenBucket {
     /// So many in a second.
     pub fn new(per_s: f64) -> Self {
-        Rate { per_s, tokens: 2.0 * per_s, at: Instant::now() }
+        TokenBucket { per_s, tokens: 2.0 * per_s, at: Instant::now() }
     }
 
     /// True if less than half is left.

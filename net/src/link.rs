@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::{
-    ChannelKind, Connection, Endpoint, Error, FrameReceiver, FrameSender, Incoming, PeerName, Result, channel::Refused,
+    ChannelKind, Connection, Endpoint, Error, FrameReceiver, FrameSender, Incoming, PeerName, Result,
+    channel::OfferError,
 };
 
 /// How a [`PeerLink`] behaves.
@@ -76,7 +77,7 @@ pub struct LinkStatus {
 /// ever doubled or reordered. The protocol above sends again.
 #[derive(Debug)]
 pub struct PeerLink {
-    shared: Arc<Shared>,
+    shared: Arc<LinkInner>,
     /// Ends the task when dropped.
     _alive: watch::Sender<()>,
 }
@@ -84,13 +85,13 @@ pub struct PeerLink {
 /// Frames that arrive on a [`PeerLink`], across connections.
 #[derive(Debug)]
 pub struct LinkReceiver {
-    shared: Arc<Shared>,
+    shared: Arc<LinkInner>,
     current: Option<FrameReceiver>,
     ended: watch::Receiver<()>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct LinkInner {
     node: String,
     config: LinkConfig,
     state: Mutex<State>,
@@ -164,8 +165,8 @@ impl PeerLink {
             Some((sender, _)) => match sender.offer(frame) {
                 Ok(()) => return true,
                 // The connection's end has not been noticed yet.
-                Err(Refused::Closed(frame)) => frame,
-                Err(Refused::Full(_) | Refused::TooLong) => {
+                Err(OfferError::Closed(frame)) => frame,
+                Err(OfferError::Full(_) | OfferError::TooLong) => {
                     self.shared.dropped.fetch_add(1, Ordering::Relaxed);
                     return false;
                 }
@@ -212,7 +213,7 @@ impl PeerLink {
     fn new(node: String, config: LinkConfig) -> (PeerLink, LinkReceiver, watch::Receiver<()>) {
         let (alive, ended) = watch::channel(());
         let (state, dropped, next, redial) = (Mutex::default(), AtomicU64::new(0), Notify::new(), Notify::new());
-        let shared = Arc::new(Shared { node, config, state, dropped, next, redial });
+        let shared = Arc::new(LinkInner { node, config, state, dropped, next, redial });
         let receiver = LinkReceiver { shared: shared.clone(), current: None, ended: ended.clone() };
         (PeerLink { shared, _alive: alive }, receiver, ended)
     }
@@ -264,7 +265,7 @@ impl Drop for LinkReceiver {
     }
 }
 
-impl Shared {
+impl LinkInner {
     fn become_connected(&self, sender: FrameSender, receiver: FrameReceiver, connection: &Connection) {
         let mut state = self.state.lock();
         state.backlog_bytes = 0;
@@ -315,11 +316,11 @@ impl State {
 }
 
 /// A connection that has lasted so long was not refused.
-const LASTING: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The task of a dialling link.
 async fn run(
-    shared: Arc<Shared>,
+    shared: Arc<LinkInner>,
     endpoint: Endpoint,
     address: String,
     kind: ChannelKind,
@@ -337,7 +338,7 @@ async fn run(
                         _ = ended.changed() => return connection.close("link dropped"),
                     };
                     // Whoever is refused hears of it only once it is connected.
-                    if begun.elapsed() >= LASTING {
+                    if begun.elapsed() >= STABLE_AFTER {
                         failures = 0;
                     }
                     shared.become_disconnected(&connection, &error);
@@ -362,7 +363,7 @@ async fn run(
     }
 }
 
-async fn establish(shared: &Shared, endpoint: &Endpoint, address: &str, kind: ChannelKind) -> Result<Connection> {
+async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind: ChannelKind) -> Result<Connection> {
     let address = resolve(address, endpoint.local_addr()).await?;
     let timeout = shared.config.connect_timeout;
     let late = |_| {

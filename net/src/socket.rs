@@ -71,21 +71,21 @@ pub(crate) struct WanSocket {
     side: WanSide,
     own: usize,
     regions: HashMap<SocketAddr, usize>,
-    chance: Mutex<Chance>,
+    randomness: Mutex<Randomness>,
     inbox: Mutex<Inbox>,
     this: Weak<WanSocket>,
 }
 
 /// Randomness of loss and jitter, and what keeps jitter from reordering.
 #[derive(Debug)]
-struct Chance {
+struct Randomness {
     seed: u64,
     last_due: BTreeMap<(usize, usize), Instant>,
 }
 
 #[derive(Debug, Default)]
 struct Inbox {
-    held: BinaryHeap<Reverse<Received>>,
+    held: BinaryHeap<Reverse<InboundDatagram>>,
     bytes: usize,
     sequence: u64,
     waker: Option<Waker>,
@@ -93,7 +93,7 @@ struct Inbox {
 
 /// A received datagram, or several of one size, until it is due.
 #[derive(Debug)]
-struct Received {
+struct InboundDatagram {
     due: Instant,
     sequence: u64,
     from: usize,
@@ -101,7 +101,7 @@ struct Received {
     contents: Box<[u8]>,
 }
 
-enum Fate {
+enum Delivery {
     Direct,
     Lost,
     Hold(Instant),
@@ -121,13 +121,13 @@ impl WanSocket {
             regions.insert(canonical(*address), region(name)?);
         }
         let seed = u64::from(inner.local_addr().map_or(0, |address| address.port())) + 1;
-        let chance = Mutex::new(Chance { seed, last_due: BTreeMap::new() });
+        let randomness = Mutex::new(Randomness { seed, last_due: BTreeMap::new() });
         Ok(Arc::new_cyclic(|this| WanSocket {
             inner,
             side,
             own,
             regions,
-            chance,
+            randomness,
             inbox: Mutex::default(),
             this: this.clone(),
         }))
@@ -138,31 +138,31 @@ impl WanSocket {
     }
 
     /// What becomes of one datagram.
-    fn fate(&self, from: usize, to: usize) -> Fate {
+    fn delivery(&self, from: usize, to: usize) -> Delivery {
         let matrix = self.side.wan.matrix();
         let shape = *matrix.shape(from, to);
         if shape.cut {
-            return Fate::Lost;
+            return Delivery::Lost;
         }
         if shape.loss == 0.0 && shape.jitter.is_zero() {
             let hold = matrix.hold(shape.one_way);
-            return if hold.is_zero() { Fate::Direct } else { Fate::Hold(Instant::now() + hold) };
+            return if hold.is_zero() { Delivery::Direct } else { Delivery::Hold(Instant::now() + hold) };
         }
-        let mut chance = self.chance.lock();
-        if chance.unit() < shape.loss {
-            return Fate::Lost;
+        let mut randomness = self.randomness.lock();
+        if randomness.unit() < shape.loss {
+            return Delivery::Lost;
         }
-        let hold = matrix.hold(shape.one_way + shape.jitter.mul_f64(chance.unit()));
+        let hold = matrix.hold(shape.one_way + shape.jitter.mul_f64(randomness.unit()));
         if shape.jitter.is_zero() && hold.is_zero() {
-            return Fate::Direct;
+            return Delivery::Direct;
         }
         let due = Instant::now() + hold;
         if shape.jitter.is_zero() {
-            return Fate::Hold(due);
+            return Delivery::Hold(due);
         }
-        let last = chance.last_due.entry((from, to)).or_insert(due);
+        let last = randomness.last_due.entry((from, to)).or_insert(due);
         *last = due.max(*last);
-        Fate::Hold(*last)
+        Delivery::Hold(*last)
     }
 
     fn is_cut(&self, from: usize, to: usize) -> bool {
@@ -174,11 +174,11 @@ impl WanSocket {
     }
 
     fn send_one(&self, transmit: &Transmit, to: usize) -> io::Result<()> {
-        match self.fate(self.own, to) {
-            Fate::Direct => self.inner.try_send(transmit),
-            Fate::Lost => Ok(()),
-            Fate::Hold(due) => {
-                let held = Held {
+        match self.delivery(self.own, to) {
+            Delivery::Direct => self.inner.try_send(transmit),
+            Delivery::Lost => Ok(()),
+            Delivery::Hold(due) => {
+                let held = OutboundDatagram {
                     socket: self.this.clone(),
                     to,
                     destination: transmit.destination,
@@ -215,7 +215,7 @@ impl WanSocket {
     }
 
     /// Holds back what comes from far; leaves the rest in front and returns how many that are.
-    fn sift(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], count: usize) -> usize {
+    fn delay_inbound(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], count: usize) -> usize {
         let mut kept = 0;
         for at in 0..count {
             let Some(from) = self.region(meta[at].addr) else {
@@ -224,14 +224,14 @@ impl WanSocket {
                 kept += 1;
                 continue;
             };
-            match self.fate(from, self.own) {
-                Fate::Direct => {
+            match self.delivery(from, self.own) {
+                Delivery::Direct => {
                     bufs.swap(kept, at);
                     meta.swap(kept, at);
                     kept += 1;
                 }
-                Fate::Lost => {}
-                Fate::Hold(due) => self.hold(due, from, &bufs[at][..meta[at].len], meta[at]),
+                Delivery::Lost => {}
+                Delivery::Hold(due) => self.hold(due, from, &bufs[at][..meta[at].len], meta[at]),
             }
         }
         kept
@@ -245,7 +245,7 @@ impl WanSocket {
         inbox.bytes += contents.len();
         inbox.sequence += 1;
         let sequence = inbox.sequence;
-        inbox.held.push(Reverse(Received { due, sequence, from, meta, contents: contents.into() }));
+        inbox.held.push(Reverse(InboundDatagram { due, sequence, from, meta, contents: contents.into() }));
         drop(inbox);
         self.side.wan.queue().schedule(due, Box::new(WakeUp(self.this.clone())));
     }
@@ -292,7 +292,7 @@ impl AsyncUdpSocket for WanSocket {
         }
         loop {
             let count = ready!(self.inner.poll_recv(cx, bufs, meta))?;
-            let kept = self.sift(bufs, meta, count);
+            let kept = self.delay_inbound(bufs, meta, count);
             if kept > 0 {
                 return Poll::Ready(Ok(kept));
             }
@@ -316,7 +316,7 @@ impl AsyncUdpSocket for WanSocket {
     }
 }
 
-impl Chance {
+impl Randomness {
     /// Uniform in 0..1.
     fn unit(&mut self) -> f64 {
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -325,7 +325,7 @@ impl Chance {
 }
 
 /// A datagram on its way.
-struct Held {
+struct OutboundDatagram {
     socket: Weak<WanSocket>,
     to: usize,
     destination: SocketAddr,
@@ -335,7 +335,7 @@ struct Held {
     contents: Box<[u8]>,
 }
 
-impl Job for Held {
+impl Job for OutboundDatagram {
     fn run(self: Box<Self>) {
         let Some(socket) = self.socket.upgrade() else { return };
         if socket.is_cut(socket.own, self.to) {
@@ -374,21 +374,21 @@ impl Job for WakeUp {
     }
 }
 
-impl PartialEq for Received {
+impl PartialEq for InboundDatagram {
     fn eq(&self, other: &Self) -> bool {
         (self.due, self.sequence) == (other.due, other.sequence)
     }
 }
 
-impl Eq for Received {}
+impl Eq for InboundDatagram {}
 
-impl PartialOrd for Received {
+impl PartialOrd for InboundDatagram {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Received {
+impl Ord for InboundDatagram {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.due, self.sequence).cmp(&(other.due, other.sequence))
     }

@@ -13,7 +13,7 @@ use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
-use super::{Cache, Fill, Place, Stamp};
+use super::{Cache, CacheKey, Fill, Stamp};
 
 /// All pages together, about; at the bound the least used directories go.
 const BYTES_MAX: u64 = 8 << 20;
@@ -71,20 +71,20 @@ impl Page {
 
 /// The beginning of one directory, or all of it.
 #[derive(Debug)]
-pub(super) struct KnownPages {
+pub(super) struct DirectoryPages {
     dir: InodeId,
     pages: Vec<(Stamp, Arc<Page>)>,
     bytes: u64,
 }
 
 /// Directories with their pages. Bounded.
-pub(super) type Pages = quick_cache::sync::Cache<Place, Arc<KnownPages>, PagesWeight>;
+pub(super) type Pages = quick_cache::sync::Cache<CacheKey, Arc<DirectoryPages>, PagesWeight>;
 
 #[derive(Clone, Debug)]
 pub(super) struct PagesWeight;
 
-impl Weighter<Place, Arc<KnownPages>> for PagesWeight {
-    fn weight(&self, _place: &Place, known: &Arc<KnownPages>) -> u64 {
+impl Weighter<CacheKey, Arc<DirectoryPages>> for PagesWeight {
+    fn weight(&self, _cache_key: &CacheKey, known: &Arc<DirectoryPages>) -> u64 {
         known.bytes
     }
 }
@@ -113,13 +113,13 @@ impl Fill<'_> {
     /// Entries of a directory behind `after`, up to its `end` or not. Kept if they are the next ones.
     pub fn page(&self, dir: InodeId, after: u64, entries: &[ListEntry], end: bool) {
         let Fill { cache, group, stamp, .. } = self;
-        if cache.is_mute || !stamp.noted {
+        if cache.is_mute || !stamp.subscribed {
             return;
         }
-        let place = (*group, key_inode(dir));
+        let cache_key = (*group, key_inode(dir));
         let floor = cache.progress.floor(*group);
         let is_usable = |(known, _): &(Stamp, _)| known.epoch == stamp.epoch && known.asked >= floor;
-        let known = cache.pages.peek(&place).filter(|known| known.dir == dir && known.pages.iter().all(is_usable));
+        let known = cache.pages.peek(&cache_key).filter(|known| known.dir == dir && known.pages.iter().all(is_usable));
         let (mut pages, mut bytes) = known.map_or((Vec::new(), 0), |known| (known.pages.clone(), known.bytes));
         let next = match pages.last() {
             None => Some(0),
@@ -133,7 +133,7 @@ impl Fill<'_> {
         bytes += page.bytes();
         if bytes <= DIRECTORY_BYTES_MAX {
             pages.push((*stamp, Arc::new(page)));
-            cache.pages.insert(place, Arc::new(KnownPages { dir, pages, bytes }));
+            cache.pages.insert(cache_key, Arc::new(DirectoryPages { dir, pages, bytes }));
         }
     }
 }

@@ -7,20 +7,20 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 /// See the module.
-pub(crate) struct Pace {
+pub(crate) struct ConcurrencyLimiter {
     turns: Semaphore,
     /// How many turns there are now, taken or free.
     now: Mutex<usize>,
     max: usize,
     /// When the last one was answered as it should be.
-    arrived: Mutex<Option<Instant>>,
+    last_success: Mutex<Option<Instant>>,
 }
 
-impl Pace {
+impl ConcurrencyLimiter {
     /// At most `max` at once, and at least one.
-    pub(crate) fn new(max: usize) -> Pace {
+    pub(crate) fn new(max: usize) -> ConcurrencyLimiter {
         let max = max.clamp(1, Semaphore::MAX_PERMITS);
-        Pace { turns: Semaphore::new(max), now: Mutex::new(max), max, arrived: Mutex::default() }
+        ConcurrencyLimiter { turns: Semaphore::new(max), now: Mutex::new(max), max, last_success: Mutex::default() }
     }
 
     /// Waits for a turn until `until`, which may move while others arrive.
@@ -38,13 +38,13 @@ impl Pace {
     }
 
     /// One has arrived.
-    pub(crate) fn arrive(&self) {
-        *self.arrived.lock() = Some(Instant::now());
+    pub(crate) fn record_success(&self) {
+        *self.last_success.lock() = Some(Instant::now());
     }
 
     /// Since when nothing has arrived, for one that began then.
     pub(crate) fn idle_since(&self, begun: Instant) -> Instant {
-        (*self.arrived.lock()).map_or(begun, |arrived| arrived.max(begun))
+        (*self.last_success.lock()).map_or(begun, |last_success| last_success.max(begun))
     }
 
     /// How many there may be at once now.
@@ -54,7 +54,7 @@ impl Pace {
     }
 
     /// What had this turn was answered in time.
-    pub(crate) fn faster(&self, _turn: SemaphorePermit<'_>) {
+    pub(crate) fn increase(&self, _turn: SemaphorePermit<'_>) {
         let mut now = self.now.lock();
         if *now < self.max {
             *now += 1;
@@ -63,7 +63,7 @@ impl Pace {
     }
 
     /// It was not.
-    pub(crate) fn slower(&self, turn: SemaphorePermit<'_>) {
+    pub(crate) fn decrease(&self, turn: SemaphorePermit<'_>) {
         let mut now = self.now.lock();
         let busy = now.saturating_sub(self.turns.available_permits());
         let surplus = now.saturating_sub((busy / 2).max(1));
@@ -82,23 +82,23 @@ mod tests {
 
     #[tokio::test]
     async fn requests_that_take_too_long_leave_fewer_at_once_and_answers_bring_them_back() {
-        let pace = Pace::new(32);
+        let limiter = ConcurrencyLimiter::new(32);
         let until = || Instant::now() + std::time::Duration::from_secs(1);
         let mut turns = Vec::new();
         for _ in 0..8 {
-            turns.push(pace.turn(until).await.unwrap());
+            turns.push(limiter.turn(until).await.unwrap());
         }
-        pace.slower(turns.pop().unwrap());
-        assert_eq!((*pace.now.lock(), pace.turns.available_permits()), (7, 0));
-        turns.into_iter().for_each(|turn| pace.slower(turn));
-        assert_eq!((*pace.now.lock(), pace.turns.available_permits()), (1, 1));
+        limiter.decrease(turns.pop().unwrap());
+        assert_eq!((*limiter.now.lock(), limiter.turns.available_permits()), (7, 0));
+        turns.into_iter().for_each(|turn| limiter.decrease(turn));
+        assert_eq!((*limiter.now.lock(), limiter.turns.available_permits()), (1, 1));
         for expected in [2, 3, 4] {
-            pace.faster(pace.turn(until).await.unwrap());
-            assert_eq!((*pace.now.lock(), pace.turns.available_permits()), (expected, expected));
+            limiter.increase(limiter.turn(until).await.unwrap());
+            assert_eq!((*limiter.now.lock(), limiter.turns.available_permits()), (expected, expected));
         }
         for _ in 0..100 {
-            pace.faster(pace.turn(until).await.unwrap());
+            limiter.increase(limiter.turn(until).await.unwrap());
         }
-        assert_eq!(pace.turns.available_permits(), 32);
+        assert_eq!(limiter.turns.available_permits(), 32);
     }
 }
