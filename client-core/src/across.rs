@@ -1,5 +1,5 @@
-//! A client's own updates of several groups. Each of these groups executes one by itself: what one of them shows, another may
-//! have yet to do.
+//! Tracks this client's multi-group updates. Each destination group executes such an update independently, so one group
+//! may show its effect before another has executed it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use crate::cache::Cache;
 use crate::fill;
 use crate::progress::StreamId;
 
-/// So many that were answered are remembered until all their groups have told of them; of older ones that is not learned.
+/// Answered updates kept so that their groups' execution reports can fill the cache. Reports of older ones are ignored.
 const ANSWERED_MAX: usize = 256;
-/// More than can be under way: of others nobody will ever know what became of them.
+/// Bound on unanswered updates. More than can be in flight, so only updates that will never be answered are evicted.
 const OPEN_MAX: usize = 1 << 14;
 
-/// See the module.
+/// This client's multi-group updates, by sequence number.
 #[derive(Debug, Default)]
 pub struct Across {
     answered: BTreeMap<u64, TrackedUpdate>,
-    /// Those that nobody has answered yet.
+    /// Updates without a reply so far.
     open: BTreeMap<u64, TrackedUpdate>,
 }
 
@@ -30,12 +30,12 @@ pub struct Across {
 struct TrackedUpdate {
     op: Arc<FsOp>,
     destinations: Arc<[Destination]>,
-    /// Groups of which its answer or its execution has taught something.
+    /// Groups for which the outcome has been applied to the cache, from the reply or from an execution report.
     counted: Vec<GroupId>,
 }
 
 impl Across {
-    /// One is asked for, perhaps again.
+    /// Starts tracking an update that is being sent or resent. Ignores single-group updates.
     pub fn expect(&mut self, sequence: u64, op: &Arc<FsOp>, destinations: &Arc<[Destination]>) {
         if destinations.len() < 2 || self.answered.contains_key(&sequence) {
             return;
@@ -47,13 +47,13 @@ impl Across {
         }
     }
 
-    /// The groups that have told of it already, or of which an answer has.
+    /// The groups for which the update's outcome has already been applied to the cache.
     pub fn counted(&self, sequence: u64) -> &[GroupId] {
         let update = self.open.get(&sequence).or_else(|| self.answered.get(&sequence));
         update.map_or(&[], |update| &update.counted)
     }
 
-    /// It was answered, and of these groups that has taught something.
+    /// Records that the update was answered, and that the reply filled the cache for the groups in `learned`.
     pub fn answer(&mut self, sequence: u64, learned: impl IntoIterator<Item = GroupId>) {
         if let Some(update) = self.open.remove(&sequence) {
             self.answered.insert(sequence, update);
@@ -66,7 +66,7 @@ impl Across {
         }
     }
 
-    /// A group has executed one, as its stream tells.
+    /// Fills the cache from a group's report that it executed the update at `index`.
     pub fn execute(
         &mut self,
         cache: &Cache,
@@ -77,13 +77,13 @@ impl Across {
         let Executed { sequence, done } = executed;
         let Some(update) = self.answered.get_mut(sequence).or_else(|| self.open.get_mut(sequence)) else { return };
         let is_counted = update.counted.contains(&group);
-        // A replica that a later stream comes from may have yet to execute it.
+        // The update stays tracked: a later stream may come from a replica that has yet to execute it.
         if fill::executed(cache, (group, stream), (&update.op, done), index, is_counted) && !is_counted {
             update.counted.push(group);
         }
     }
 
-    /// What was seen may show what some of those without an answer have done: what they change in these groups is forgotten.
+    /// Drops the keys that unanswered updates change in `groups`. Call it when a reply may show those updates' effects.
     pub fn forget_open(&self, cache: &Cache, groups: &[GroupId]) {
         for &group in groups {
             for update in self.open.values() {

@@ -1,12 +1,13 @@
-//! What may be answered without asking anyone, and still be causally right.
+//! The causally consistent metadata cache: answers reads without a request to a replica.
 //!
-//! Everything here is an answer of one group, filled from that group's stream (or from the reply to an own update) and
-//! valid until the stream invalidates its key. An entry answers only while the stream has reached the client's clock
-//! ([`Progress::usable`]); it is void when the stream it came from has ended. While an effect of another client's update of several
-//! groups was seen elsewhere and the stream is not known to be behind it, only what was asked for since answers.
+//! Every entry belongs to one group. It is filled from that group's stream (or from the reply to one of this client's
+//! updates) and is valid until the stream invalidates its key or ends. An entry may be served only while the stream has
+//! reached the client's clock ([`Progress::usable`]). If the client has seen, in another group, the effect of another
+//! client's multi-group update, only entries requested since then are served until the stream is known to have passed
+//! that update.
 //!
-//! Every entry knows the log index that it reflects. An invalidation at index `e` drops what reflects less than `e`, and
-//! a fill that reflects less than the stream's position comes too late: an invalidation of its key may have passed.
+//! Every entry records the log index that it reflects. An invalidation at index `e` drops entries older than `e`. A
+//! fill older than the stream's position is rejected, because it may have missed an invalidation of its key.
 
 #[path = "cache/pages.rs"]
 pub mod pages;
@@ -27,52 +28,53 @@ use crate::content::FileMap;
 use crate::listings::{Listings, NameChange};
 use crate::progress::{Epoch, Progress, StreamId, Usable};
 
-/// Changes that are remembered of each group, for what comes late.
+/// Invalidations remembered per group, to check fills that arrive out of stream order.
 const RECENT_INVALIDATIONS_MAX: usize = 1024;
-/// Longest chain of cached content per inode, in bytes; longer ones are asked for again.
+/// Largest [`FileMap`] that is cached, in bytes of memory.
 const MAP_BYTES_MAX: usize = 256 << 10;
 
 type CacheKey = (GroupId, Key);
 
-/// What others have changed.
+/// The scope of a change made by other clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dropped {
-    /// What stands under this key.
+    /// The data under this key have changed.
     Key(Key),
-    /// Perhaps anything of a group: there was, or will be, nobody to tell what.
+    /// Anything in the group may have changed: invalidations were, or will be, missed.
     Group(GroupId),
 }
 
-/// Hears of it.
+/// Callback for changes made by other clients; see [`Cache::on_drop`].
 pub type DropListener = Box<dyn Fn(Dropped) + Send + Sync>;
 
-/// A bounded cache of one client. Readers never wait for each other; writers take turns.
+/// One client's bounded metadata cache. Readers never wait for each other; writers are serialised.
 pub struct Cache {
     progress: Arc<Progress>,
     names: quick_cache::sync::Cache<CacheKey, Arc<NameSlot>>,
     inodes: quick_cache::sync::Cache<CacheKey, Arc<InodeSlot>>,
-    /// Directories that have names here: when a directory leaves its home or ends, all its names are void at once.
+    /// A mark per directory with cached names. Removing it invalidates all those names at once, when the directory
+    /// moves to another group or is deleted.
     homes: quick_cache::sync::Cache<CacheKey, Arc<HomeMark>>,
     listings: Listings,
     pages: Pages,
-    /// By group. Locked by whoever writes.
+    /// The writers' lock, and each group's recent invalidations.
     writing: Mutex<BTreeMap<GroupId, RecentInvalidations>>,
     dropped: OnceLock<DropListener>,
     borrower: OnceLock<Arc<dyn Borrower>>,
-    /// It answers nothing: whoever reads asks.
+    /// Every lookup misses; see [`Cache::mute`].
     is_mute: bool,
 }
 
-/// Who keeps copies of what is noted here, and must hear of changes before anything newer is told. Called under the cache's
-/// lock, but for [`Borrower::stream_moved`]: must not come back.
+/// A downstream cache that holds copies of subscribed entries, and must be invalidated before anything newer is served.
+/// All methods but [`Borrower::stream_moved`] run under the cache's lock and must not call back into it.
 pub trait Borrower: Send + Sync {
-    /// What stands under these keys is no longer so.
+    /// Copies of the data under these keys are stale.
     fn keys_changed(&self, group: GroupId, keys: &[Key]);
 
-    /// Nothing that was taken from `group` until now may be used any longer.
+    /// All copies taken from `group` so far are stale.
     fn group_void(&self, group: GroupId);
 
-    /// A stream has come further: what waited for it may go on.
+    /// A stream has advanced: work that waited for it may continue.
     fn stream_moved(&self);
 }
 
@@ -82,12 +84,12 @@ impl std::fmt::Debug for Cache {
     }
 }
 
-/// What the present stream of a group has told lately.
+/// The latest invalidations from a group's current stream.
 #[derive(Debug)]
 struct RecentInvalidations {
-    /// Behind this index everything that it has told is here, and its replica has noted what it was to note.
+    /// After this index `keys` is complete, and the replica has registered all subscriptions that it should.
     since: LogIndex,
-    /// Which keys have changed, and where: in order.
+    /// The invalidated keys, in log order.
     keys: VecDeque<(LogIndex, Key)>,
 }
 
@@ -103,7 +105,7 @@ struct NameSlot {
     home: Arc<HomeMark>,
 }
 
-/// What is known of one inode; all of it under one key.
+/// Everything cached about one inode. All parts share one invalidation key.
 #[derive(Clone, Debug)]
 struct InodeSlot {
     ino: InodeId,
@@ -118,21 +120,23 @@ struct InodeSlot {
 struct Stamp {
     epoch: Epoch,
     as_of: LogIndex,
-    /// By who had seen these effects of the group's prepared updates.
+    /// The group's [`Progress::effects`] when the entry was requested.
     asked: LogIndex,
-    /// A stream will tell when it changes. Otherwise it answers only as long as nothing newer of its group was seen.
+    /// The stream will invalidate the entry when it changes. Otherwise the entry is valid only until a newer state of
+    /// its group is seen.
     subscribed: bool,
 }
 
-/// The right to fill: made by [`Cache::fill`] when the answer is not too late.
+/// Inserts the contents of one reply, holding the writers' lock. Returned by [`Cache::fill`] unless the reply is stale.
 #[derive(Debug)]
 pub struct Fill<'a> {
     cache: &'a Cache,
     group: GroupId,
     stamp: Stamp,
-    /// It came in the order of the stream.
+    /// The reply arrived in stream order.
     in_order: bool,
-    /// Of these inodes it will tell, if not of all: of one whose number nobody knew before it cannot.
+    /// If set, only these inode keys are subscribed: the replica cannot subscribe an inode whose number was not known
+    /// in advance.
     subscribed_keys: Option<Vec<Key>>,
     guard: parking_lot::MutexGuard<'a, BTreeMap<GroupId, RecentInvalidations>>,
 }
@@ -158,45 +162,45 @@ impl Cache {
         }
     }
 
-    /// The same, but it answers nothing: every read must be asked, as it is to reflect what others have just done.
+    /// Makes every lookup miss, for clients whose reads must reflect what others have just done.
     #[must_use]
     pub fn mute(self) -> Cache {
         Cache { is_mute: true, ..self }
     }
 
-    /// Names who wants to hear of what others have changed. Called under the cache's lock: must not come back.
+    /// Sets the listener for other clients' changes. It runs under the cache's lock and must not call back into it.
     pub fn on_drop(&self, listener: DropListener) {
         if self.dropped.set(listener).is_err() {
             tracing::error!("the cache has a listener already");
         }
     }
 
-    /// Names who keeps copies.
+    /// Sets the downstream cache. Call it at most once.
     pub fn lend_to(&self, borrower: Arc<dyn Borrower>) {
         if self.borrower.set(borrower).is_err() {
             tracing::error!("the cache has a borrower already");
         }
     }
 
-    /// Clock and streams.
+    /// The client's clock and stream positions.
     #[must_use]
     pub fn progress(&self) -> &Progress {
         &self.progress
     }
 
-    /// Which entries may answer now, if any.
+    /// The condition that entries of `group` must meet to be served now; `None` if none may be.
     #[must_use]
     pub fn usable(&self, group: GroupId) -> Option<Usable> {
         if self.is_mute { None } else { self.progress.usable(group) }
     }
 
-    /// The stream of `group`, however far behind.
+    /// The epoch of the current stream of `group`, however far that lags.
     #[must_use]
     pub fn stream(&self, group: GroupId) -> Option<Epoch> {
         self.progress.stream(group).map(|(epoch, _)| epoch)
     }
 
-    /// An inode of which the stream will tell when it changes.
+    /// As [`Cache::attr`], but only if the entry is subscribed.
     #[must_use]
     pub fn noted_attr(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
         let usable = self.usable(group)?;
@@ -205,7 +209,7 @@ impl Cache {
         (stamp.subscribed && self.is_valid(group, usable, stamp)).then(|| attr.clone())
     }
 
-    /// What `name` in a directory of `group` stands for, if known: `Some(None)` is known to be nothing.
+    /// Looks up `name` in a directory of `group`. `Some(None)` means that the name is known not to exist.
     #[must_use]
     pub fn dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Option<Dirent>> {
         match self.name(group, parent, name) {
@@ -214,20 +218,20 @@ impl Cache {
         }
     }
 
-    /// True if the directory is known as a whole, and has no such name.
+    /// True if the directory's complete listing is cached and lacks the name.
     fn is_absent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> bool {
         let is_absent =
             |dir: &Attr| self.listings.is_absent((group, key_inode(parent)), parent, dir.data_version, name);
         self.attr(group, parent).is_some_and(|dir| dir.nlink > 0 && is_absent(&dir))
     }
 
-    /// A name was looked for in vain in a directory of `group`: true if it is time to ask for all its names.
+    /// Records a lookup of an absent name in `parent`. True if the caller should now fetch the complete listing.
     #[must_use]
     pub fn miss(&self, group: GroupId, parent: InodeId) -> bool {
         !self.is_mute && self.listings.miss((group, key_inode(parent)))
     }
 
-    /// The same, if the stream will tell when it changes.
+    /// As [`Cache::dirent`], but only if the entry is subscribed.
     #[must_use]
     pub fn noted_dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Option<Dirent>> {
         self.name(group, parent, name).filter(|slot| slot.stamp.subscribed).map(|slot| slot.dirent)
@@ -243,7 +247,7 @@ impl Cache {
         Arc::ptr_eq(&home, &slot.home).then_some(slot)
     }
 
-    /// An inode at home in `group`, if known.
+    /// The cached attributes of an inode homed in `group`.
     #[must_use]
     pub fn attr(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
         let usable = self.usable(group)?;
@@ -252,7 +256,7 @@ impl Cache {
         self.is_valid(group, usable, stamp).then(|| attr.clone())
     }
 
-    /// What a name was last known to stand for, however long ago: for hints only.
+    /// The last known dirent of a name, however old: for hints only.
     #[must_use]
     pub fn dirent_hint(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Dirent> {
         let slot = self.names.get(&(group, key_dirent(parent, name)))?;
@@ -265,19 +269,19 @@ impl Cache {
         self.slot(group, ino)?.attr.as_ref().map(|(_, attr)| attr.clone())
     }
 
-    /// How far `group` was seen.
+    /// See [`Progress::seen`].
     #[must_use]
     pub fn seen(&self, group: GroupId) -> LogIndex {
         self.progress.seen(group)
     }
 
-    /// Up to where effects of prepared updates of `group` were seen elsewhere.
+    /// See [`Progress::effects`].
     #[must_use]
     pub fn effects(&self, group: GroupId) -> LogIndex {
         self.progress.effects(group)
     }
 
-    /// What is known of a file's content.
+    /// The cached map of a file's content.
     #[must_use]
     pub fn map(&self, group: GroupId, ino: InodeId) -> Option<Arc<FileMap>> {
         let usable = self.usable(group)?;
@@ -310,18 +314,20 @@ impl Cache {
         self.is_valid(group, usable, stamp).then(|| value.clone())
     }
 
-    /// Begins to fill with what reflects `group` at `as_of` and was asked for by a client whose clock had reached the effects `asked`.
-    /// `None` if that is too late, or if no stream would keep it right. `source`: the stream that it came in, and that will
-    /// tell of changes, if one will.
+    /// Begins a fill from a reply that reflects `group` at `as_of`. `None` if the reply is stale or the group has no
+    /// stream.
+    ///
+    /// `asked` is the group's [`Progress::effects`] when the request was sent. `source` is the stream that carried the
+    /// reply, if that stream will also invalidate its keys.
     #[must_use]
     pub fn fill(&self, group: GroupId, source: Option<StreamId>, as_of: LogIndex, asked: LogIndex) -> Option<Fill<'_>> {
         let guard = self.writing.lock();
-        // Whether the stream goes on was asked before this lock was there.
+        // The stream may have ended between the caller's check and taking the lock.
         if source.is_some_and(|stream| !self.progress.is_current(group, stream)) {
             return None;
         }
         let (epoch, position) = self.progress.stream(group)?;
-        // What comes later raises this above what was asked.
+        // Effects seen since the request raise the floor above `asked`.
         let floor = self.progress.floor(group);
         (as_of >= position && asked >= floor).then_some(Fill {
             cache: self,
@@ -333,9 +339,11 @@ impl Cache {
         })
     }
 
-    /// Begins to fill with what an own update, committed by `group` at `index` and answered elsewhere, will have done there. The
-    /// replica that the stream comes from has noted its names and the keys that it changes when it applied that index, if it was
-    /// asked for the stream before; then what the stream has told since of others does not matter.
+    /// Begins a fill with the future result of this client's update, which `group` committed at `index` and another
+    /// group answered.
+    ///
+    /// If the stream began before `index`, its replica subscribed the client to the update's names and `changed` keys
+    /// when it applied that index. The fill is then valid even if the stream has since invalidated other keys.
     #[must_use]
     pub fn fill_own(&self, group: GroupId, index: LogIndex, changed: Vec<Key>) -> Option<Fill<'_>> {
         let guard = self.writing.lock();
@@ -352,8 +360,8 @@ impl Cache {
         })
     }
 
-    /// Applies an invalidation of a stream of `group` at `index`, then lets the stream's position be known, and that what was
-    /// prepared up to `settled` has executed there. Of a stream that has ended nothing counts.
+    /// Invalidates `keys` at `index`, then publishes the stream's new position and that all updates prepared up to
+    /// `settled` have executed. Does nothing if the stream has ended.
     pub fn invalidate(&self, group: GroupId, stream: StreamId, keys: &[Key], (index, settled): (LogIndex, LogIndex)) {
         let mut guard = self.writing.lock();
         if !self.progress.is_current(group, stream) {
@@ -378,15 +386,16 @@ impl Cache {
         }
     }
 
-    /// An own update, answered by another group, changes these keys here: they are forgotten. Everything else stays.
+    /// Drops the keys that this client's update, answered by another group, changes in `own.group`.
     pub fn see_own(&self, own: &Elsewhere, changed: impl IntoIterator<Item = Key>) {
         let _guard = self.writing.lock();
-        // Before they are forgotten: what comes later and was asked for earlier is refused from here on.
+        // Before the keys are dropped, so that replies to earlier requests cannot bring them back.
         self.progress.see_own(own);
         self.drop_keys(own.group, changed);
     }
 
-    /// Forgets everything of `group`; its stream goes on. At `index` the replica has forgotten what it had noted.
+    /// Invalidates all entries of `group` because the replica dropped its subscriptions at `index`. The stream
+    /// continues.
     pub fn invalidate_all(&self, group: GroupId, stream: StreamId, index: LogIndex) {
         let mut guard = self.writing.lock();
         if !self.progress.is_current(group, stream) {
@@ -397,7 +406,7 @@ impl Cache {
         self.notify_group_invalid(group);
     }
 
-    /// Forgets what an own update has changed in a group that did not answer itself.
+    /// Drops keys that one of this client's updates has changed, or may have changed, in `group`.
     pub fn forget(&self, group: GroupId, keys: impl IntoIterator<Item = Key>) {
         let _guard = self.writing.lock();
         self.drop_keys(group, keys);
@@ -416,7 +425,7 @@ impl Cache {
         }
     }
 
-    /// A stream of `group` begins; it is complete from `position` on.
+    /// Starts a stream of `group` that carries every invalidation from `position` on. Older entries become invalid.
     pub fn begin_stream(&self, group: GroupId, position: LogIndex) -> StreamId {
         let mut guard = self.writing.lock();
         let stream = self.progress.begin_stream(group, position);
@@ -425,7 +434,7 @@ impl Cache {
         stream
     }
 
-    /// The stream of `group` has ended.
+    /// Ends the stream of `group`, which invalidates all the group's entries.
     pub fn end_stream(&self, group: GroupId) {
         let mut guard = self.writing.lock();
         self.progress.end_stream(group);
@@ -442,8 +451,8 @@ impl Cache {
         }
     }
 
-    /// What no replica has noted is told by no event: it holds only while nothing newer at all has happened in the group,
-    /// as far as its stream tells.
+    /// An unsubscribed entry gets no invalidation, so it is valid only while neither the clock nor the stream shows a
+    /// newer state of the group.
     fn is_valid(&self, group: GroupId, usable: Usable, stamp: &Stamp) -> bool {
         let newest = || self.progress.stream(group).is_some_and(|(_, position)| position <= stamp.as_of);
         let is_current = stamp.epoch == usable.epoch && stamp.asked >= usable.floor;
@@ -477,7 +486,7 @@ impl Cache {
         }
         self.pages.remove(&cache_key);
         self.homes.remove(&cache_key);
-        // What is not cached any more may be open all the same. Whoever hears of it and looks must find nothing old here.
+        // A file may be open although it is no longer cached. Notify last, so that the listener finds nothing stale.
         if let Some(listener) = self.dropped.get().filter(|_| !is_known) {
             listener(Dropped::Key(cache_key.1));
         }
@@ -498,7 +507,7 @@ impl RecentInvalidations {
         }
     }
 
-    /// True if it has told of the key behind that index.
+    /// True if `key` was invalidated after `index`.
     fn has_changed(&self, key: Key, index: LogIndex) -> bool {
         self.keys.iter().rev().take_while(|(at, _)| *at > index).any(|(_, changed)| *changed == key)
     }
@@ -515,7 +524,7 @@ impl InodeSlot {
 }
 
 impl Fill<'_> {
-    /// What a name stands for.
+    /// Caches a name's dirent, or its absence.
     pub fn dirent(&self, parent: InodeId, name: &Bytes, dirent: Option<Dirent>) {
         let cache_key = (self.group, key_dirent(parent, name));
         let home_key = (self.group, key_home(parent));
@@ -533,27 +542,27 @@ impl Fill<'_> {
         self.cache.names.insert(cache_key, Arc::new(NameSlot { stamp: self.stamp, parent, name, dirent, home }));
     }
 
-    /// An inode at home in the group.
+    /// Caches an inode's attributes, if it is homed in this group.
     pub fn attr(&self, attr: &Attr) {
         if attr.home == self.group {
             self.change(attr.ino, |slot, stamp| slot.attr = Some((stamp, Arc::new(attr.clone()))));
         }
     }
 
-    /// A file's content.
+    /// Caches the map of a file's content, unless it is too large.
     pub fn map(&self, map: &Arc<FileMap>) {
         if map.attr.home == self.group && map.weight() <= MAP_BYTES_MAX {
             self.change(map.attr.ino, |slot, stamp| slot.map = Some((stamp, map.clone())));
         }
     }
 
-    /// A symlink's target.
+    /// Caches a symlink's target.
     pub fn target(&self, ino: InodeId, target: &Bytes) {
         let target = Bytes::copy_from_slice(target);
         self.change(ino, |slot, stamp| slot.target = Some((stamp, target)));
     }
 
-    /// An xattr's value, or that there is none.
+    /// Caches an xattr's value, or its absence.
     pub fn xattr(&self, ino: InodeId, name: &Bytes, value: Option<&Bytes>) {
         let (name, value) = (Bytes::copy_from_slice(name), value.map(|value| Bytes::copy_from_slice(value)));
         self.change(ino, |slot, stamp| {
@@ -564,12 +573,12 @@ impl Fill<'_> {
         });
     }
 
-    /// All names of a directory, as of now. Kept if its version is known as of the same state.
+    /// Caches a directory's complete listing, if its version is known for the same state.
     pub fn listing<'n>(&self, dir: InodeId, names: impl Iterator<Item = &'n Bytes>) {
         let cache_key = (self.group, key_inode(dir));
         let Some(slot) = self.cache.inodes.peek(&cache_key).filter(|slot| slot.ino == dir) else { return };
         let Some((stamp, attr)) = &slot.attr else { return };
-        // Told in one stream, and not invalidated in between.
+        // The attributes came from the same stream and have not been invalidated since.
         let is_same_state = stamp.epoch == self.stamp.epoch
             && (stamp.as_of == self.stamp.as_of || (stamp.subscribed && stamp.as_of < self.stamp.as_of));
         if is_same_state && self.stamp.subscribed {
@@ -578,13 +587,13 @@ impl Fill<'_> {
         }
     }
 
-    /// An own update has added or taken away names of a directory. `now`: the directory afterwards, if that is told.
+    /// Applies this client's name changes to a listing. `now`: the directory's new attributes, if the reply has them.
     pub fn names(&self, dir: InodeId, changes: &[NameChange<'_>], now: Option<&Attr>) {
         let (cache_key, version) = ((self.group, key_inode(dir)), now.map(|attr| attr.data_version));
         self.cache.listings.change(cache_key, changes, self.stamp.as_of, version, self.in_order);
     }
 
-    /// A directory that is new and therefore empty.
+    /// Caches the empty listing of a new directory.
     pub fn empty_directory(&self, attr: &Attr) {
         if attr.home == self.group {
             let cache_key = (self.group, key_inode(attr.ino));
@@ -592,12 +601,12 @@ impl Fill<'_> {
         }
     }
 
-    /// An inode has changed and the answer does not say how.
+    /// Drops an inode that has changed in a way that the reply does not describe.
     pub fn forget_inode(&self, ino: InodeId) {
         self.cache.inodes.remove(&(self.group, key_inode(ino)));
     }
 
-    /// Everything known of an inode but what the new attributes say is void.
+    /// Replaces everything cached about an inode with these attributes, unless the cached ones are newer.
     pub fn replace(&self, attr: &Attr) {
         let cache_key = (self.group, key_inode(attr.ino));
         let newer = self
@@ -611,7 +620,7 @@ impl Fill<'_> {
         }
     }
 
-    /// True if the stream has told meanwhile that this has changed.
+    /// True if the stream has invalidated `key` after the state that this fill reflects.
     fn is_late(&self, key: Key) -> bool {
         self.guard.get(&self.group).is_some_and(|recent| recent.has_changed(key, self.stamp.as_of))
     }
@@ -632,7 +641,7 @@ impl Fill<'_> {
         let mut slot = match before {
             Some(slot) => {
                 let mut slot = InodeSlot::clone(&slot);
-                // What reflects more than this fill stays alone: mixing two states would show neither.
+                // Leave a newer slot untouched: a mix of two states would reflect neither.
                 let newest = slot.newest(self.stamp.epoch);
                 if newest.is_some_and(|as_of| as_of > self.stamp.as_of) {
                     return;

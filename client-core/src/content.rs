@@ -1,4 +1,4 @@
-//! What the metadata say about a file's bytes, cut into pieces that readers can walk.
+//! A file's content as the metadata describe it: sorted pieces that readers iterate over.
 
 use bytes::Bytes;
 use metadata::types::{Attr, BlobRange, Content, Extent};
@@ -8,31 +8,31 @@ use metadata::types::{Attr, BlobRange, Content, Extent};
 pub enum Source {
     /// In a blob, from `BlobRange::start` on.
     Blob(BlobRange),
-    /// Here.
+    /// Inline in the metadata.
     Inline(Bytes),
-    /// Zeros that hold space.
+    /// Allocated space that reads as zeros.
     Zeros,
 }
 
 /// A range of a file that is not a hole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// Where in the file.
+    /// Offset in the file, in bytes.
     pub offset: u64,
-    /// How many bytes.
+    /// Length in bytes.
     pub len: u64,
-    /// Its bytes.
+    /// Where the data are stored.
     pub source: Source,
 }
 
 impl Piece {
-    /// The first byte behind it.
+    /// The exclusive end offset.
     #[must_use]
     pub fn end(&self) -> u64 {
         self.offset + self.len
     }
 
-    /// The part of it in `from..to`, which overlaps it.
+    /// The part of the piece within `from..to`, which must overlap it.
     #[must_use]
     pub fn slice(&self, from: u64, to: u64) -> Piece {
         let (from, to) = (from.max(self.offset), to.min(self.end()));
@@ -47,7 +47,7 @@ impl Piece {
     }
 }
 
-/// A stretch of one file, as of one state of it.
+/// The layout of a byte range of one file, in one state of that file.
 #[derive(Clone, Debug)]
 pub struct FileMap {
     /// The inode in that state.
@@ -59,8 +59,8 @@ pub struct FileMap {
 }
 
 impl FileMap {
-    /// From the answer to a question for `offset..offset + len`. Pieces that overlap, reach beyond a blob or beyond any
-    /// file are a peer's mistake: `None`.
+    /// Builds the map from the reply to a read of `offset..offset + len`. `None` if the reply is malformed: pieces
+    /// overlap, exceed their blob or overflow the file offset.
     #[must_use]
     pub fn new(attr: Attr, content: Content, offset: u64, len: u64) -> Option<FileMap> {
         let asked = offset.saturating_add(len);
@@ -96,37 +96,37 @@ impl FileMap {
             return None;
         }
         let to = if more { pieces.last().map_or(offset, Piece::end).min(asked) } else { asked };
-        // An answer up to the file's end says that there is nothing behind it either.
+        // A reply that reaches the end of the file also shows that nothing follows.
         let to = if !more && to >= attr.size { u64::MAX } else { to };
         Some(FileMap { attr, from: offset, to, pieces })
     }
 
-    /// The first byte behind what this map knows; `u64::MAX` if it knows the rest of the file.
+    /// The exclusive end of the mapped range; `u64::MAX` if the map covers the rest of the file.
     #[must_use]
     pub fn known_to(&self) -> u64 {
         self.to
     }
 
-    /// True if every byte of `offset..end` is known to be in a piece or in none.
+    /// True if every byte of `offset..end` is known to be either in a piece or in a hole.
     #[must_use]
     pub fn covers(&self, offset: u64, end: u64) -> bool {
         self.from <= offset && end <= self.to
     }
 
-    /// The parts of pieces in `from..to`, in order; none if that is no range.
+    /// The pieces clipped to `from..to`, in order; none if the range is empty.
     pub fn pieces(&self, from: u64, to: u64) -> impl Iterator<Item = Piece> + '_ {
         let to = if from < to { to } else { 0 };
         let first = self.pieces.partition_point(|piece| piece.end() <= from);
         self.pieces[first..].iter().take_while(move |piece| piece.offset < to).map(move |piece| piece.slice(from, to))
     }
 
-    /// The whole pieces that begin at or behind `from`.
+    /// The whole pieces that begin at or after `from`.
     pub fn pieces_behind(&self, from: u64) -> impl Iterator<Item = &Piece> + '_ {
         let first = self.pieces.partition_point(|piece| piece.offset < from);
         self.pieces[first..].iter()
     }
 
-    /// About how many bytes of memory it takes.
+    /// Approximate memory use in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
         let inline = self.pieces.iter().map(|piece| match &piece.source {

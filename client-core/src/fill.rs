@@ -1,4 +1,4 @@
-//! What replies teach the cache. Runs on the connection's task, in the order of the stream.
+//! Fills the cache from replies. Runs on the connection's task, in stream order.
 
 use std::sync::Arc;
 
@@ -15,18 +15,18 @@ use crate::content::FileMap;
 use crate::listings::{ASKED_MAX, NameChange};
 use crate::progress::StreamId;
 
-/// A question that was asked.
+/// The read request that a reply belongs to.
 #[derive(Clone, Copy, Debug)]
 pub struct Question<'a> {
-    /// Of which group.
+    /// The group that was read.
     pub group: GroupId,
-    /// What.
+    /// The read operation.
     pub op: &'a ReadOp,
-    /// By who had seen these effects of prepared updates of the group.
+    /// The group's [`Cache::effects`] when the request was sent.
     pub asked: LogIndex,
 }
 
-/// A read's answer, in the stream that keeps the cache right.
+/// Caches the result of a read. `stream` carried the reply and will invalidate its keys.
 pub fn read(cache: &Cache, stream: StreamId, question: &Question<'_>, result: &ReadResult, as_of: LogIndex) {
     let Question { group, op, asked } = *question;
     let Some(fill) = cache.fill(group, Some(stream), as_of, asked) else { return };
@@ -62,21 +62,21 @@ pub fn read(cache: &Cache, stream: StreamId, question: &Question<'_>, result: &R
     }
 }
 
-/// What keeps right what an own outcome teaches.
+/// How long entries filled from the outcome of this client's update stay valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Validity {
-    /// The stream: the replica has noted the outcome's keys for this session as it does for what it reads, and no prepared
-    /// update is about to change one of them.
+    /// Until this stream invalidates them: the replica has subscribed the session to the outcome's keys, as for a read,
+    /// and no prepared update is about to change one of them.
     Noted(StreamId),
-    /// Nothing: it answers only until something newer of the group was seen. Asked by who had seen these effects.
+    /// Only until a newer state of the group is seen: there is no subscription.
     Unnoted {
-        /// Of prepared updates of the group.
+        /// The group's [`Cache::effects`] when the update was sent.
         asked: LogIndex,
     },
 }
 
-/// An own update's outcome, in the group that answers. What it changed there is forgotten first if no stream keeps it right.
-/// True if something was learned.
+/// Caches the outcome of this client's update for the group that answered. Without a subscription, the changed keys are
+/// dropped first. True if the cache accepted the outcome.
 pub fn update(
     cache: &Cache,
     group: GroupId,
@@ -102,8 +102,8 @@ pub fn update(
     fill.is_some()
 }
 
-/// What another group of an own update has told of its outcome there, in its stream. `is_counted`: the names that came and
-/// went are taken into account already. True if something was learned.
+/// Caches the outcome that another destination of this client's update reports in its stream. `is_counted`: the name
+/// changes have already been applied to the listings. True if the cache accepted the outcome.
 pub fn executed(
     cache: &Cache,
     (group, stream): (GroupId, StreamId),
@@ -118,10 +118,12 @@ pub fn executed(
     fill.is_some()
 }
 
-/// What an own update's outcome means in its groups that did not answer. There it has yet to execute; nobody else changes
-/// the names and inodes that it has locked, so what will become of them holds until the group's stream tells of their keys,
-/// which it has noted since the `Commit`. `asked`: the effects that had been seen of each group when it was asked for.
-/// `told`: groups that have told of it already. Returns the groups of which something was learned.
+/// Caches the outcome of this client's update for the destinations that did not answer. Returns those for which the
+/// cache accepted it.
+///
+/// The update has yet to execute there, but its names and inodes are locked. So their future state is valid until the
+/// group's stream invalidates their keys, which have been subscribed since the `Commit`. `asked` has the effects seen
+/// when the update was sent; `counted` lists the groups for which the outcome has already been applied.
 pub fn elsewhere(
     cache: &Cache,
     destinations: &[Destination],
@@ -133,7 +135,8 @@ pub fn elsewhere(
     for own in elsewhere {
         let before = cache.effects(own.group);
         cache.see_own(own, changed(destinations, own.group));
-        // Who asked knew of everything but of what came before the update in its group, and is in what that has contributed.
+        // Fill only if the request carried all effects seen so far. Those that precede the update in this group are
+        // part of the group's contribution.
         let is_news = asked.effects(own.group) >= before && !counted.contains(&own.group);
         if let (true, Ok(done)) = (is_news, outcome)
             && let Some(fill) = cache.fill_own(own.group, own.index, changed(destinations, own.group).collect())
@@ -194,7 +197,7 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             let exchanged = *mode == RenameMode::Exchange;
             // Two names of one inode: both stay.
             let idle = target.as_ref().is_some_and(|target| target.ino == attr.ino);
-            // Of a whiteout nobody tells the number.
+            // The outcome lacks a whiteout's inode number.
             if from_parent.home == group && !matches!(mode, RenameMode::Whiteout { .. }) {
                 let back = target.as_deref().filter(|_| exchanged || idle).and_then(there);
                 fill.dirent(from_parent.ino, from_name, back);
@@ -202,7 +205,7 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             if to_parent.home == group {
                 fill.dirent(to_parent.ino, to_name, there(attr));
             }
-            // What is said of a directory beside `directories` may be older than what is in it.
+            // A directory's attributes in `attr` may be older than those in `directories`.
             if attr.kind == FileKind::Directory {
                 fill.forget_inode(attr.ino);
             } else {
@@ -215,7 +218,7 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             }
         }
         (FsOp::SetAttr { set, .. }, Done::Node { attr, .. }) => {
-            // A new length makes what is known of the content void.
+            // A new size invalidates the cached content.
             if set.size.is_some() { fill.replace(attr) } else { fill.attr(attr) }
         }
         (FsOp::Write { .. } | FsOp::SetXattr { .. } | FsOp::RemoveXattr { .. }, Done::Node { attr, .. }) => {
@@ -230,7 +233,7 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
     apply_name_changes(fill, group, op, done, is_counted);
 }
 
-/// The names that came and went, each with its directory. A name that stands for something else now is neither.
+/// Applies added and removed names to their directories' listings. A name that only changes its inode is neither.
 fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_counted: bool) {
     let mut changes: Vec<(NodeRef, NameChange<'_>)> = Vec::new();
     let came = |name| NameChange { name, is_there: true };
@@ -264,7 +267,7 @@ fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, i
         let same: Vec<_> =
             changes.extract_if(.., |(other, _)| other.ino == dir.ino).map(|(_, change)| change).collect();
         let now = done.directories().iter().find(|attr| attr.ino == dir.ino);
-        // Counted twice they would stand for somebody else's.
+        // Counting a change twice could hide another client's change.
         let news = if is_counted { &[][..] } else { &same[..] };
         fill.names(dir.ino, news, now);
     }
@@ -294,9 +297,9 @@ mod tests {
         read(cache, stream, &question, &Ok(ReadAnswer::Attr(Box::new(attr.clone()))), LogIndex(10));
     }
 
-    /// A file is renamed into a directory of another group, which prepared that at or before 12. `prior`: other effects that
-    /// the answer shows. `before`: what its stream tells before the answer. What the cache knows of that group then: a bystander,
-    /// the directory's size, the new name.
+    /// Renames a file into a directory of another group, which prepared the rename at or before 12. `prior`: other
+    /// effects that the reply shows. `before`: stream events that precede the reply. Returns what is then cached of
+    /// that group: an unrelated inode, the directory's size, the new name.
     fn renamed_after(
         prior: u64,
         before: impl FnOnce(&Cache, StreamId),
@@ -359,17 +362,17 @@ mod tests {
         };
         assert_eq!(renamed(0, later(others)), (true, Some(1), true));
         assert_eq!(renamed(0, later(the_directory)), (true, None, true));
-        // The same, told before the answer.
+        // The same events, but before the reply.
         assert_eq!(renamed_after(0, others, |_, _, _, _| {}), (true, Some(1), true));
         assert_eq!(renamed_after(0, the_directory, |_, _, _, _| {}), (true, None, true));
-        // The replica has forgotten what it had noted.
+        // The replica has dropped its subscriptions.
         let anew = |cache: &Cache, stream: StreamId| cache.invalidate_all(THERE, stream, LogIndex(12));
         assert_eq!(renamed_after(0, anew, |_, _, _, _| {}), (false, Some(1), true));
         assert_eq!(renamed_after(0, anew, later(others)), (false, None, false));
     }
 
-    /// A directory with no names is known as a whole; then an own name comes, and a stranger's before it. The answer could not
-    /// tell of the directory, the stream does. True if a third name is taken for absent.
+    /// An empty directory's listing is cached; another client adds a name, then this one does. The directory's
+    /// attributes come from the stream, not the reply. True if a third name is considered absent.
     fn is_absent_beside_a_stranger(is_counted: bool) -> bool {
         let cache = Cache::new(Arc::new(Progress::new(OWN, [HERE, THERE])), 100);
         let stream = cache.begin_stream(THERE, LogIndex(10));

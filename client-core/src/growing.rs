@@ -1,14 +1,14 @@
-//! A map to which entries are only added: whoever reads it takes no lock, and what it has found stays where it is.
+//! An append-only map with lock-free reads.
 
 use std::sync::OnceLock;
 
-/// What is added later is looked at one after the other: so much at the most.
+/// Most entries that can be added after construction; they are searched linearly.
 const ADDED_MAX: usize = 1024;
 
-/// See the module.
+/// An append-only map. Reads take no lock, and entries never move, so references stay valid while others are added.
 #[derive(Debug)]
 pub struct Growing<K, V> {
-    /// What it began with, in order.
+    /// The initial entries, sorted by key.
     first: Box<[(K, V)]>,
     added: OnceLock<Box<ListNode<K, V>>>,
 }
@@ -36,7 +36,7 @@ impl<K: Ord, V> Growing<K, V> {
         self.get(key).is_some()
     }
 
-    /// Adds an entry. False, and nothing happens, if the key has a value, or if too much was added.
+    /// Adds an entry. Returns false and changes nothing if the key exists or the map is full.
     pub fn add(&self, key: K, value: V) -> bool {
         if self.first.binary_search_by(|(known, _)| known.cmp(&key)).is_ok() {
             return false;
@@ -56,7 +56,7 @@ impl<K: Ord, V> Growing<K, V> {
         false
     }
 
-    /// All entries: those of the beginning in order, then the others as they came.
+    /// All entries: the initial ones by key, then the others in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         let first = self.first.iter().map(|(key, value)| (key, value));
         first.chain(self.added().map(|added| (&added.key, &added.value)))
@@ -78,7 +78,7 @@ impl<K: Ord, V> Growing<K, V> {
 }
 
 impl<K: Ord, V> FromIterator<(K, V)> for Growing<K, V> {
-    /// Of several values for one key the last counts.
+    /// The last value of a duplicate key wins.
     fn from_iter<T: IntoIterator<Item = (K, V)>>(entries: T) -> Self {
         let sorted: std::collections::BTreeMap<K, V> = entries.into_iter().collect();
         Growing { first: sorted.into_iter().collect(), added: OnceLock::new() }

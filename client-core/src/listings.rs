@@ -1,9 +1,9 @@
-//! Complete listings of small directories: a name that is not in its directory's listing is known to be nothing.
+//! Complete listings of small directories, for negative lookups: a name that is not listed does not exist.
 //!
-//! A listing is a fact about one version of a directory ([`metadata::types::Attr::data_version`] counts the names that came
-//! and went), so nobody need tell when it changes: it answers while the directory's own attributes are known and have its
-//! version. Own updates carry it on. Between two versions that differ by as many names as this client has itself added or
-//! taken away, nobody else has.
+//! A listing describes one version of a directory ([`metadata::types::Attr::data_version`] counts added and removed
+//! names), so it needs no invalidation: it is used while the directory's cached attributes have that version. This
+//! client's updates carry it forward: if the version grew by exactly the number of names that this client added or
+//! removed, no other client has added or removed any.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex};
 use parking_lot::Mutex;
 
-/// Longest listing that is asked for.
+/// Most names in a listing that is fetched.
 pub const ASKED_MAX: u64 = 1000;
-/// Longest listing that is kept; own names make it grow. At the bound it is forgotten.
+/// Most names in a cached listing. One that this client's updates grow beyond that is dropped.
 const NAMES_MAX: usize = 4096;
-/// Listings kept; at the bound the least used go.
+/// Most listings cached; the least used are evicted.
 const LISTINGS_MAX: usize = 512;
-/// Names in all listings, some 80 bytes each; at the bound none gets longer.
+/// Most names in all listings together, at about 80 bytes each.
 const TOTAL_MAX: usize = 200_000;
-/// Where nobody keeps still, a listing is asked for only after so many names were looked for in vain.
+/// Most misses needed before a listing is fetched again. Reached in directories that others keep changing.
 const MISS_THRESHOLD_MAX: u32 = 64;
-/// A listing that has answered so often was worth asking for.
+/// A listing with this many hits was worth fetching.
 const USEFUL_HITS: u32 = 4;
 
 type CacheKey = (GroupId, Key);
 
-/// See the module. Bounded.
+/// A bounded cache of complete directory listings.
 #[derive(Debug)]
 pub struct Listings {
     slots: quick_cache::sync::Cache<CacheKey, Arc<Mutex<Listing>>>,
@@ -43,28 +43,28 @@ pub struct Listings {
 struct Listing {
     dir: InodeId,
     version: u64,
-    /// The state that it was taken from, or the last own update that it knows.
+    /// The index at which the listing was read, or that of the last update applied to it.
     as_of: LogIndex,
-    /// Names that own updates have added or taken away since `version`.
+    /// Number of names that this client has added or removed since `version`.
     pending: u64,
     names: HashSet<Box<[u8]>>,
     hits: u32,
     total: Arc<AtomicUsize>,
 }
 
-/// How many names were looked for in vain since a directory's listing was last asked for, and how many make it worth it.
+/// Lookups of absent names since a directory's listing was last fetched, and how many trigger the next fetch.
 #[derive(Debug)]
 struct MissCounter {
     misses: u32,
     threshold: u32,
 }
 
-/// A name that has come or gone.
+/// A name added to or removed from a directory.
 #[derive(Clone, Copy, Debug)]
 pub struct NameChange<'a> {
-    /// Which.
+    /// The entry's name.
     pub name: &'a Bytes,
-    /// It is there now.
+    /// True if the name was added, false if it was removed.
     pub is_there: bool,
 }
 
@@ -79,7 +79,7 @@ impl Default for Listings {
 }
 
 impl Listings {
-    /// True if the directory, in this version, has certainly no such name.
+    /// True if this version of the directory is known to lack the name.
     pub fn is_absent(&self, cache_key: CacheKey, dir: InodeId, version: u64, name: &[u8]) -> bool {
         let Some(slot) = self.slots.get(&cache_key) else { return false };
         let mut listing = slot.lock();
@@ -89,8 +89,8 @@ impl Listings {
         is_absent
     }
 
-    /// A name was looked for in vain. True if it is time to ask for the listing; the next time will be later, unless that
-    /// proves useful.
+    /// Records a lookup of an absent name. True if the caller should now fetch the listing. The threshold doubles with
+    /// each fetch unless the listing proves useful.
     pub fn miss(&self, cache_key: CacheKey) -> bool {
         let counter = self.miss_counters.get(&cache_key).unwrap_or_else(|| {
             let new = Arc::new(Mutex::new(MissCounter { misses: 0, threshold: 1 }));
@@ -108,7 +108,7 @@ impl Listings {
         true
     }
 
-    /// A directory's complete listing.
+    /// Caches a directory's complete listing, if there is room.
     pub fn put(&self, cache_key: CacheKey, dir: InodeId, version: u64, as_of: LogIndex, names: HashSet<Box<[u8]>>) {
         if self.total.fetch_add(names.len(), Ordering::Relaxed) + names.len() > TOTAL_MAX {
             self.total.fetch_sub(names.len(), Ordering::Relaxed);
@@ -119,8 +119,8 @@ impl Listings {
         self.slots.insert(cache_key, Arc::new(Mutex::new(listing)));
     }
 
-    /// An own update that executed at `index` has added and taken away names. `version`: the directory's afterwards, if
-    /// that was told. `in_order`: told in the order of the stream that the listing may have come from.
+    /// Applies the name changes of this client's update, which executed at `index`. `version`: the directory's new
+    /// version, if reported. `in_order`: the report came in the order of the stream that may have carried the listing.
     pub fn change(
         &self,
         cache_key: CacheKey,
@@ -132,11 +132,11 @@ impl Listings {
         let Some(slot) = self.slots.get(&cache_key) else { return };
         let mut listing = slot.lock();
         if version.is_some_and(|version| listing.is_at(version)) {
-            // The same update was told by another of its groups.
+            // Another destination has already reported this update.
             listing.as_of = index.max(listing.as_of);
             return;
         }
-        // What came out of order is in the listing already, or not: nobody can say.
+        // The listing may or may not include a change that arrives out of order, so it must be dropped.
         let is_news = index > listing.as_of || (in_order && index == listing.as_of);
         if !is_news || !listing.change(changes, index, version) {
             drop(listing);
@@ -146,12 +146,12 @@ impl Listings {
 }
 
 impl Listing {
-    /// True if these are all names of that version.
+    /// True if the listing is exactly that of `version`.
     fn is_at(&self, version: u64) -> bool {
         self.version == version && self.pending == 0
     }
 
-    /// False if it is of no use any more.
+    /// Applies the changes. False if the listing must be dropped: it has missed a change or exceeds a bound.
     fn change(&mut self, changes: &[NameChange<'_>], index: LogIndex, version: Option<u64>) -> bool {
         for change in changes {
             let (before, name) = (self.names.len(), &change.name[..]);
@@ -202,7 +202,7 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// Of this client or another; the reply tells the version or not.
+        /// A change by this client or another; the reply may lack the version.
         Change {
             name: u8,
             own: bool,

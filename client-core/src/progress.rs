@@ -1,7 +1,7 @@
-//! What this client has seen, and how far the streams behind its cache have come.
+//! The client's vector clock and the positions of its invalidation streams.
 //!
-//! The rule that makes caching causal: what is cached of a group may answer only while the group's stream has reached
-//! what this client has seen of it. Both are single numbers, so the check costs two loads.
+//! The rule that makes caching causal: a group's entries may be served only while the group's stream has reached the
+//! highest index that this client has seen of the group. Both are single numbers, so the check costs two loads.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,7 +16,7 @@ use crate::growing::Growing;
 pub struct Progress {
     session: SessionId,
     groups: Growing<GroupId, GroupProgress>,
-    /// What is handed on as it was told: effects, and components of groups that are not known.
+    /// The parts of the clock that are passed on as received: effects, and components of unknown groups.
     forwarded: Mutex<VectorClock>,
 }
 
@@ -25,30 +25,30 @@ struct GroupProgress {
     seen: AtomicU64,
     /// Stream position plus one; zero is "no stream".
     position: AtomicU64,
-    /// Counts what makes entries void: an entry of an earlier one is.
+    /// Incremented to invalidate all entries of the group: those of an earlier epoch are never served.
     epoch: AtomicU64,
-    /// Counts beginnings and ends of streams: what comes late of an earlier one is ignored.
+    /// Incremented when a stream begins or ends, so that late messages of an earlier stream are ignored.
     stream: AtomicU64,
-    /// What was prepared up to there has executed at or before a position of the present stream.
+    /// All updates prepared up to this index have executed at or before the current stream's position.
     settled: AtomicU64,
-    /// Up to there updates of several groups may be prepared here whose effect the client has seen elsewhere, and this
-    /// group's stream says nothing of prepared updates.
+    /// The client may have seen, in other groups, the effects of multi-group updates prepared here up to this index.
+    /// Tracked separately because the stream does not report prepared updates.
     effects: AtomicU64,
-    /// The same of updates of others: of its own ones a client knows what they change.
+    /// As `effects`, but for other clients' updates: a client knows which keys its own change.
     foreign: AtomicU64,
 }
 
-/// A stretch of a stream in which a cached entry is valid.
+/// A generation of a group's cache entries. Only entries of the current epoch are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Epoch(u64);
 
-/// What may answer now.
+/// The condition that a group's cache entries must meet to be served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usable {
-    /// Entries of this stretch.
+    /// The entry must be of this epoch.
     pub epoch: Epoch,
-    /// That were asked for by who had seen these effects. Others may be older than an effect that was seen, until the stream
-    /// has come to where that has executed; then it has told what that changed.
+    /// The entry must have been requested with [`Progress::effects`] at least this high. Others may predate an effect
+    /// that the client has seen. Zero once the stream has passed that update's execution and invalidated its keys.
     pub floor: LogIndex,
 }
 
@@ -57,15 +57,15 @@ pub struct Usable {
 pub struct StreamId(u64);
 
 impl Progress {
-    /// Nothing seen of these groups by this session, whose own updates do not make void what it knows.
+    /// A clock at zero for these groups. Effects of `session` itself do not make cached entries unusable.
     pub fn new(session: SessionId, groups: impl IntoIterator<Item = GroupId>) -> Progress {
         let groups = groups.into_iter().map(|id| (id, GroupProgress::default())).collect();
         Progress { session, groups, forwarded: Mutex::default() }
     }
 
-    /// There is this group, too: what was told of it before counts.
+    /// Starts tracking a group, from the clock components already received for it.
     pub fn add_group(&self, id: GroupId) {
-        // Whoever is about to note something of a group that is not known waits, and looks again.
+        // Held until the group is added: a thread that found the group unknown waits for this lock and checks again.
         let forwarded = self.forwarded.lock();
         let group = GroupProgress {
             seen: AtomicU64::new(forwarded.index(id).0),
@@ -80,8 +80,8 @@ impl Progress {
         self.groups.get(&id)
     }
 
-    /// Which entries may answer now, if any. Ask before looking for the entry: one that is found afterwards has survived
-    /// every invalidation up to what had been seen here.
+    /// The condition that entries of `group` must meet to be served now; `None` if none may be. Call it before the
+    /// lookup: an entry found afterwards has survived every invalidation up to the index seen at this call.
     #[must_use]
     pub fn usable(&self, group: GroupId) -> Option<Usable> {
         let group = self.group(group)?;
@@ -93,7 +93,7 @@ impl Progress {
         (group.position.load(Ordering::Acquire) > seen).then_some(Usable { epoch, floor })
     }
 
-    /// The present stream and its position.
+    /// The current stream's epoch and position.
     #[must_use]
     pub fn stream(&self, group: GroupId) -> Option<(Epoch, LogIndex)> {
         let group = self.group(group)?;
@@ -102,13 +102,13 @@ impl Progress {
         Some((Epoch(epoch), LogIndex(position.checked_sub(1)?)))
     }
 
-    /// True if that stream has begun and not ended. Beginnings and ends, and whoever relies on this, take turns.
+    /// True if `stream` has begun and not ended. Callers that rely on it must exclude concurrent begins and ends.
     #[must_use]
     pub fn is_current(&self, group: GroupId, stream: StreamId) -> bool {
         self.group(group).is_some_and(|group| group.stream.load(Ordering::Acquire) == stream.0)
     }
 
-    /// A stream begins (complete from `position` on); what was cached before is void.
+    /// Starts a stream that carries every invalidation from `position` on. Older entries become invalid.
     pub fn begin_stream(&self, group: GroupId, position: LogIndex) -> StreamId {
         let Some(group) = self.group(group) else { return StreamId(0) };
         group.position.store(0, Ordering::Release);
@@ -119,7 +119,7 @@ impl Progress {
         StreamId(stream)
     }
 
-    /// The stream is lost.
+    /// Ends the stream, which invalidates all entries of the group.
     pub fn end_stream(&self, group: GroupId) {
         if let Some(group) = self.group(group) {
             group.position.store(0, Ordering::Release);
@@ -129,21 +129,21 @@ impl Progress {
         }
     }
 
-    /// The stream goes on, but what was cached before is void.
+    /// Invalidates all entries of the group; the stream continues.
     pub fn void(&self, group: GroupId) {
         if let Some(group) = self.group(group) {
             group.epoch.fetch_add(1, Ordering::AcqRel);
         }
     }
 
-    /// Every invalidation up to `position` has been applied.
+    /// Records that every invalidation up to `position` has been applied.
     pub fn advance_stream(&self, group: GroupId, position: LogIndex) {
         if let Some(group) = self.group(group) {
             group.position.fetch_max(position.0 + 1, Ordering::AcqRel);
         }
     }
 
-    /// Has seen `group` up to `index`.
+    /// Advances the clock of `group` to at least `index`.
     pub fn see(&self, group: GroupId, index: LogIndex) {
         if let Some(known) = self.group(group) {
             known.seen.fetch_max(index.0, Ordering::AcqRel);
@@ -156,8 +156,8 @@ impl Progress {
         }
     }
 
-    /// The part of [`Progress::depend`] that must come before anything of that state can be read here: whoever finds it must not find
-    /// what is older than its causes beside it. What own updates have done stays usable.
+    /// The part of [`Progress::depend`] that must run before a reply becomes visible in the cache: a reader that finds
+    /// it must not also find entries older than its dependencies. Results of this client's updates stay usable.
     pub fn see_causes(&self, dependencies: &VectorClock) {
         dependencies.iter().for_each(|(id, index)| self.see(id, index));
         for (id, _) in dependencies.iter_effects() {
@@ -169,24 +169,26 @@ impl Progress {
         }
     }
 
-    /// The present stream of `group` has come to a state in which everything that was prepared up to `index` has executed:
-    /// whatever its entries say while it has, they say after those.
+    /// Records that all updates prepared up to `index` have executed at the current stream's position, so every entry
+    /// that is still valid reflects them.
     pub fn settle(&self, group: GroupId, index: LogIndex) {
         if let Some(group) = self.group(group) {
             group.settled.fetch_max(index.0, Ordering::AcqRel);
         }
     }
 
-    /// An answer depends on these. Where it shows effects of updates that another group has prepared, what is cached of that
-    /// group may be older than they are: until the stream is behind them, only what is asked for from now on counts. Returns the
-    /// groups of which it may show, besides, own updates that nobody has answered yet: what those change there is void.
+    /// Merges a reply's dependencies into the clock.
+    ///
+    /// If the reply shows effects of updates that another group has prepared, that group's entries may predate them:
+    /// until its stream has passed those updates, only entries requested from now on are served. Returns the groups for
+    /// which the reply may also show this client's unanswered updates; the caller must drop the keys that they change.
     #[must_use]
     pub fn depend(&self, dependencies: &VectorClock) -> Vec<GroupId> {
         let mut shown = Vec::new();
         for (id, index) in dependencies.iter() {
             self.see(id, index);
         }
-        // Before what is cached is judged by them: a question asked from then on names them.
+        // Merge before raising the floor, so that every request sent afterwards carries these effects.
         if dependencies.iter_effects().next().is_some() {
             let mut forwarded = self.forwarded.lock();
             dependencies.iter_effects().for_each(|(id, _)| forwarded.merge_effects(dependencies, id));
@@ -195,7 +197,7 @@ impl Progress {
             let Some(group) = self.group(id) else { continue };
             let others = dependencies.effects_beside(id, self.session);
             let is_known = index.0 <= group.effects.fetch_max(index.0, Ordering::AcqRel);
-            // The newest own one that is known may hide older ones, of others or without an answer.
+            // This client's newest known update may hide older ones: other clients', or its own unanswered ones.
             let foreign = if is_known { others } else { index };
             group.foreign.fetch_max(foreign.0, Ordering::AcqRel);
             if foreign < index && group.settled.load(Ordering::Acquire) < index.0 {
@@ -205,8 +207,8 @@ impl Progress {
         shown
     }
 
-    /// An own update that another group has answered is to execute in this one. What it changes there is void, and the caller
-    /// sees to that; what else the answer shows, [`Progress::depend`] does.
+    /// Records that this client's update, answered by another group, will execute in `own.group`. The caller must drop
+    /// the keys that it changes there; [`Progress::depend`] handles the reply's other dependencies.
     pub fn see_own(&self, own: &Elsewhere) {
         if let Some(group) = self.group(own.group) {
             self.forwarded.lock().advance_effects(own.group, own.index, self.session);
@@ -215,7 +217,7 @@ impl Progress {
         }
     }
 
-    /// What is cached of `group` must have been asked for by a client whose clock had reached these effects.
+    /// The lowest [`Progress::effects`] with which a request must have been sent for its reply to be cached.
     #[must_use]
     pub fn floor(&self, group: GroupId) -> LogIndex {
         let Some(group) = self.group(group) else { return LogIndex::ZERO };
@@ -229,13 +231,13 @@ impl Progress {
         LogIndex(self.group(group).map_or(0, |group| group.effects.load(Ordering::Acquire)))
     }
 
-    /// How far `group` was seen.
+    /// The highest log index of `group` that this client has seen.
     #[must_use]
     pub fn seen(&self, group: GroupId) -> LogIndex {
         LogIndex(self.group(group).map_or(0, |group| group.seen.load(Ordering::Acquire)))
     }
 
-    /// The clock.
+    /// A snapshot of the client's vector clock.
     #[must_use]
     pub fn clock(&self) -> VectorClock {
         let mut clock = self.forwarded.lock().clone();
@@ -304,7 +306,7 @@ mod tests {
         assert_eq!(progress.usable(G), Some(before), "what has changed was told meanwhile");
     }
 
-    /// What depends on these effects, each of somebody.
+    /// Dependencies on these effects, each with its session.
     fn shows(effects: &[(u64, SessionId)]) -> VectorClock {
         let mut dependencies = VectorClock::new();
         effects.iter().for_each(|&(index, by)| dependencies.advance_effects(G, LogIndex(index), by));

@@ -1,28 +1,28 @@
-//! How many blobs are fetched ahead of somebody who reads one after the other.
+//! Adaptive read-ahead: how many blobs are prefetched for a sequential reader.
 //!
-//! Enough that the line never stands still: a reader who waits for a blob that is under way already is given more at once, for as long as blobs
-//! take no longer for that. Once they do they wait for each other, and more at once would only take memory. So neither the distance nor the
-//! bandwidth need be known.
+//! The aim is to keep the link busy. The window doubles when a reader has to wait for a blob that is already in flight,
+//! as long as fetch latency does not rise. Rising latency means that fetches queue, and a larger window would only cost
+//! memory. So neither round trip nor bandwidth needs to be known.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// At once, whatever the line. The budget for fetches says how many there really are.
+/// Largest window. The fetch budget may allow fewer blobs.
 const BLOBS_MAX: usize = 64;
-/// Shorter blobs say little of the line.
+/// Shorter blobs are not sampled: their latency says little about the link.
 const LEN_BYTES_MIN: u32 = 1 << 20;
-/// A blob that takes so many times as long as at best has waited for others: no more at once, and fewer if it takes longer still.
+/// A fetch slower than this multiple of the best latency signals congestion: the window shrinks instead of growing.
 const CONGESTION_FACTOR: u32 = 2;
 
-/// See the module: of one region's blobs.
+/// The read-ahead window for blobs of one origin region.
 #[derive(Debug)]
 pub(crate) struct ReadAhead(Mutex<State>);
 
 #[derive(Debug)]
 struct State {
     blobs: usize,
-    /// Nobody has waited since the last one arrived.
+    /// No reader has waited since the last blob arrived.
     may_grow: bool,
     best: Option<Duration>,
     last: Duration,
@@ -33,30 +33,30 @@ impl ReadAhead {
         ReadAhead(Mutex::new(State { blobs: 1, may_grow: true, best: None, last: Duration::ZERO }))
     }
 
-    /// So many at once, and `least` in any case.
+    /// The window in blobs, after raising it to at least `least`.
     pub(crate) fn blobs(&self, least: usize) -> usize {
         let mut state = self.0.lock();
         state.blobs = state.blobs.max(least);
         state.blobs
     }
 
-    /// Somebody has to wait for a blob that is under way.
+    /// Records that a reader has to wait for a blob in flight.
     pub(crate) fn waited(&self) {
         let mut state = self.0.lock();
         let is_congested = state.best.is_some_and(|best| state.last > best * CONGESTION_FACTOR);
-        // Once for each that arrives: many ask for parts of the same blob.
+        // Grow at most once per arrival: many reads wait for parts of the same blob.
         if std::mem::take(&mut state.may_grow) && !is_congested {
             state.blobs = (state.blobs * 2).min(BLOBS_MAX);
         }
     }
 
-    /// One has arrived.
+    /// Records the latency of a completed fetch.
     pub(crate) fn arrived(&self, len_bytes: u32, took: Duration) {
         if len_bytes < LEN_BYTES_MIN {
             return;
         }
         let mut state = self.0.lock();
-        // What was best is forgotten in time: lines change.
+        // The best latency ages, because links change.
         let best = state.best.map_or(took, |best| (best + best / 1024).min(took));
         (state.best, state.last, state.may_grow) = (Some(best), took, true);
         if took > best * CONGESTION_FACTOR {
@@ -71,7 +71,7 @@ mod tests {
 
     const LEN: u32 = 4 << 20;
 
-    /// A reader who always waits, on a line where a blob takes `alone` and `each` more for every one beside it.
+    /// The final window of a reader that always waits, if a fetch takes `alone` ms plus `each` ms per blob in flight.
     fn settled(alone: u64, each: u64) -> usize {
         let ahead = ReadAhead::new();
         for _ in 0..200 {
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn far_and_wide_lines_have_many_blobs_at_once_and_narrow_ones_few() {
         assert_eq!(settled(250, 0), BLOBS_MAX);
-        // Twice as many as there is room for are tried now and then.
+        // The window occasionally overshoots to twice the link's capacity.
         assert!((20..=BLOBS_MAX).contains(&settled(250, 10)), "{}", settled(250, 10));
         assert!(settled(5, 500) <= 30, "{}", settled(5, 500));
     }

@@ -1,4 +1,4 @@
-//! A circuit breaker for one bucket: after failures in a row it is left alone for a while, then one request tries.
+//! A circuit breaker for one bucket. It opens after consecutive failures, and admits one probe after a pause.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use tokio::time::Instant;
 
 use crate::backoff::jitter;
 
-/// Failures in a row before a bucket is left alone.
+/// Consecutive failures that open the breaker.
 const FAILURES_MAX: u32 = 3;
 /// The first pause; doubles while the bucket keeps failing.
 const PAUSE_FIRST: Duration = Duration::from_millis(200);
-/// The longest pause: an outage is noticed to be over within this time.
+/// The longest pause: the end of an outage is noticed within this time.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Whether a bucket is worth asking.
+/// Decides whether a request may be sent to a bucket.
 #[derive(Debug)]
 pub(crate) struct Breaker {
     state: Mutex<State>,
@@ -23,20 +23,20 @@ pub(crate) struct Breaker {
 #[derive(Debug)]
 struct State {
     failures: u32,
-    /// When it answered last.
+    /// When the bucket last answered.
     answered: Option<Instant>,
     /// While set, only a probe after this time is admitted.
     open_until: Option<Instant>,
-    /// A probe is under way; nobody else is admitted until it ends.
+    /// A probe is in flight; no other request is admitted until it ends.
     probing: bool,
     pause: Duration,
 }
 
-/// What [`Breaker::admit`] says.
+/// The result of [`Breaker::admit`].
 pub(crate) enum Admission<'a> {
-    /// Ask, and report what happened.
+    /// Send the request, and report its result to the permit.
     Go(Permit<'a>),
-    /// Leave it alone until then.
+    /// Do not try again before this time.
     Wait(Instant),
 }
 
@@ -67,7 +67,7 @@ impl Breaker {
         self.state.lock().failures
     }
 
-    /// Whether the bucket is left alone at the moment.
+    /// Whether the breaker is open, and so admits only probes.
     pub(crate) fn is_open(&self) -> bool {
         self.state.lock().open_until.is_some()
     }
@@ -81,12 +81,12 @@ pub(crate) struct Permit<'a> {
 }
 
 impl Permit<'_> {
-    /// The bucket was closed off since, and this is not the request that tries it.
+    /// Whether the breaker has opened since this request was admitted. False for a probe.
     pub(crate) fn is_outdated(&self) -> bool {
         !self.probe && self.breaker.is_open()
     }
 
-    /// The bucket answered, whatever it said.
+    /// Records an answer, even a refusal, and closes the breaker.
     pub(crate) fn answered(self) {
         let mut state = self.breaker.state.lock();
         state.failures = 0;
@@ -95,15 +95,15 @@ impl Permit<'_> {
         state.pause = PAUSE_FIRST;
     }
 
-    /// The bucket did not answer, or with an error of its own. Slow failures count at once: each costs a timeout. But while the bucket
-    /// answers others, it is this request that is slow.
+    /// Records a missing answer or a server error. A timeout (`slow`) is costly and opens the breaker at once, unless
+    /// the bucket has answered other requests meanwhile: then only this request was slow.
     pub(crate) fn failed(self, slow: bool) {
         let mut state = self.breaker.state.lock();
         if slow && state.answered.is_some_and(|answered| answered > self.since) {
             return;
         }
         state.failures = state.failures.saturating_add(if slow { FAILURES_MAX } else { 1 });
-        // Requests that were under way when the bucket was closed off must not prolong it.
+        // Requests that were in flight when the breaker opened must not prolong the pause.
         let first = state.open_until.is_none();
         if state.failures >= FAILURES_MAX && (first || self.probe) {
             state.open_until = Some(Instant::now() + jitter(state.pause));

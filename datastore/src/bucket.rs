@@ -24,16 +24,15 @@ use crate::{BlobId, BucketConfig, Error, Owner, Result, connect, folder};
 const PROBE_FOLDER: &str = "probe";
 /// How long each step of a check may take.
 const CHECK_STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a step of a check is tried when the bucket has a passing fault.
+/// Attempts per step of a check, for transient failures.
 const CHECK_ATTEMPTS_MAX: u32 = 3;
-/// So many blobs tell whose they are.
+/// Blobs listed to infer the owner of a bucket without a stamp.
 const OWNER_SAMPLE_LEN: usize = 200;
-/// After so long without the beginning of an answer, an object is asked for a second time: as a rule it is the request that is slow and not
-/// the bucket.
+/// A get without a response after this time is hedged with a second one: usually the request is slow, not the bucket.
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// Deletions at once where each needs a request.
+/// Concurrent deletions where the store has no bulk delete.
 const DELETIONS_AT_ONCE: usize = 32;
-/// Puts at once into a folder: its disk has other work to do, too.
+/// Concurrent puts into a folder, whose disk has other work too.
 const FOLDER_PUTS_MAX: usize = 8;
 
 /// A folder or a bucket of an object store. Cheap to clone.
@@ -41,31 +40,32 @@ const FOLDER_PUTS_MAX: usize = 8;
 pub struct Bucket {
     url: Arc<str>,
     store: Arc<dyn ObjectStore>,
-    /// The folder, if it is one.
+    /// The path, if the bucket is a folder.
     folder: Option<Arc<FilePath>>,
-    /// Look at the stored length after a put: nothing is known of the server. Pointless for a folder, which was flushed by ourselves.
+    /// Check the stored length after a put, because the server is of an unknown kind. Not needed for a folder, which
+    /// this process flushes itself.
     verify_length: bool,
-    /// The configuration allows that nobody has used it yet.
+    /// The configuration allows a bucket that has never been used (`create = true`).
     may_be_new: bool,
     ownership: Option<Arc<Ownership>>,
     capabilities: Arc<Capabilities>,
 }
 
-/// Whose it should be.
+/// The expected owner of a bucket.
 struct Ownership {
     owner: Owner,
-    /// It has said so itself.
+    /// The bucket's stamp matches `owner`.
     is_confirmed: AtomicBool,
 }
 
-/// What this process has found out about a bucket.
+/// A bucket's features and permissions, as this process has observed them.
 #[derive(Default)]
 struct Capabilities {
-    /// It does not know "only if there is none yet", and need not be sent a blob to say so again.
+    /// The server has rejected put-if-absent. Remembered so that no further blob is uploaded just to be rejected.
     lacks_conditional_put: AtomicBool,
-    /// It does not delete several objects in one request.
+    /// The server has no bulk delete.
     deletes_singly: AtomicBool,
-    /// It keeps what is overwritten or deleted.
+    /// The bucket retains overwritten and deleted objects.
     keeps_versions: AtomicBool,
     has_put: AtomicBool,
     has_read: AtomicBool,
@@ -83,9 +83,9 @@ pub enum Listed {
         /// When it was put there.
         modified: SystemTime,
     },
-    /// Something in the blobs' folder that is no blob.
+    /// An object in the blobs' folder whose name is not a blob's.
     Foreign {
-        /// Where it is.
+        /// The object's path in the bucket.
         path: String,
     },
 }
@@ -104,7 +104,7 @@ impl Bucket {
         connect::connect(config)
     }
 
-    /// Has it checked that the bucket is this region's: by [`Bucket::check`], and else before anything is written or deleted there.
+    /// Sets the expected owner. It is verified by [`Bucket::check`], or else before anything is written or deleted.
     #[must_use]
     pub fn owned_by(self, owner: Owner) -> Bucket {
         let ownership = Ownership { owner, is_confirmed: AtomicBool::new(false) };
@@ -143,23 +143,23 @@ impl Bucket {
         &self.url
     }
 
-    /// Puts at once, at most, whatever else is allowed.
+    /// The bucket's own limit on concurrent puts.
     pub(crate) fn puts_max(&self) -> usize {
         if self.folder.is_some() { FOLDER_PUTS_MAX } else { usize::MAX }
     }
 
     /// Writes, reads back and deletes a small object. The error names the bucket, the step and what to do.
     ///
-    /// A bucket with an owner must also be that region's: one that says so, or one that nobody has used yet and that may be new, or one of
-    /// a release that did not write down whose it is. The latter two are told now.
+    /// A bucket with an expected owner must also have a matching stamp, or be unused and allowed to be new, or come
+    /// from a release that wrote no stamps. In the last two cases the stamp is written now.
     pub async fn check(&self) -> Result<()> {
-        // Before anything is written: it may be another's.
+        // Check the owner before writing anything.
         let is_marked = self.is_marked().await?;
         let id: u128 = rand::random();
         let path = Path::from(format!("{PROBE_FOLDER}/{id:032x}"));
         let content = Bytes::from(format!("GlobalFS looked whether it can use this bucket ({id:032x}).\n"));
         self.check_step("write to it", async || match self.put_new(&path, content.clone()).await {
-            // An attempt whose answer was lost: what is there is read next.
+            // An earlier attempt succeeded but its response was lost. The next step verifies the content.
             Err(failure) if failure.kind == FailureKind::Exists => Ok(()),
             put => put,
         })
@@ -217,11 +217,12 @@ impl Bucket {
         Error::Unusable { url: self.url.to_string(), step, reason: failure.reason, advice, class }
     }
 
-    /// Whether it says that it is its owner's. Fails if it says something else, and if it is a folder that should be a bucket and is none.
+    /// Whether the bucket has its owner's stamp. Fails on any other stamp, and on an unused folder that may not be new.
     async fn is_marked(&self) -> Result<bool> {
         let Some(ownership) = &self.ownership else { return Ok(true) };
         let stamp = self.check_step("read from it", async || match self.read_stamp().await {
-            // What comes next tells better what is wrong. And without the right to list, S3 refuses to say that something is not there.
+            // The next step gives a better diagnosis. Also, without list permission S3 reports a missing object as
+            // denied.
             Err(failure) if [FailureKind::Denied, FailureKind::Misconfigured].contains(&failure.kind) => Ok(None),
             stamp => stamp,
         });
@@ -247,7 +248,8 @@ impl Bucket {
         Ok(())
     }
 
-    /// Writes down whose it is, if that is plausible. Whatever else goes wrong is no reason not to use it: it has worked without.
+    /// Writes the stamp, if the bucket's blobs fit the owner. Only a conflicting stamp is an error: the bucket works
+    /// without one.
     async fn mark(&self, ownership: &Ownership) -> Result<()> {
         let (bucket, owner) = (self.url(), &ownership.owner);
         let sample = self.list(None).take(OWNER_SAMPLE_LEN).collect::<Vec<_>>();
@@ -289,7 +291,7 @@ impl Bucket {
                 ownership.is_confirmed.store(true, Ordering::Relaxed);
                 Ok(())
             }
-            // Somebody was faster.
+            // Another process has stamped the bucket first.
             Err(failure) if failure.kind == FailureKind::Exists => match self.read_stamp().await {
                 Ok(Some(stamp)) => self.compare(ownership, &stamp),
                 _ => Ok(()),
@@ -306,11 +308,11 @@ impl Bucket {
             Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
             found => found?,
         };
-        // One that is too long is no stamp, and will be called damaged.
+        // An oversized stamp is returned as empty, and so reported as damaged.
         Ok(Some(if found.meta.size > STAMP_LEN_MAX { Bytes::new() } else { found.bytes().await? }))
     }
 
-    /// Fails if the bucket says that it is another's. Asks only until it knows.
+    /// Fails if the stamp names another owner. Sends no request once the owner is confirmed.
     pub(crate) async fn verify(&self) -> Result<(), Failure> {
         let Some(ownership) =
             self.ownership.as_ref().filter(|ownership| !ownership.is_confirmed.load(Ordering::Relaxed))
@@ -325,21 +327,22 @@ impl Bucket {
                 ownership.is_confirmed.store(true, Ordering::Relaxed);
                 Ok(())
             }
-            // As an earlier release has left it, or S3 without the right to list.
+            // No stamp: the bucket is from an earlier release, or on S3 without list permission.
             Ok(None) => Ok(()),
             Err(failure) if failure.kind == FailureKind::Denied => Ok(()),
             Err(failure) => Err(failure),
         }
     }
 
-    /// Whether it is a folder that was never used as a bucket: that of a disk that is not mounted, or one that this machine has for itself.
+    /// Whether this is a folder that was never used as a bucket: its disk is not mounted, or it is local to this
+    /// machine.
     pub(crate) fn is_bare(&self) -> bool {
         let Some(folder) = &self.folder else { return false };
         let traces = [STAMP, BlobId::FOLDER, PROBE_FOLDER, folder::TEMPORARY];
         traces.iter().all(|name| !folder.join(name).exists())
     }
 
-    /// Whether it keeps what is overwritten or deleted, as far as its answers have told.
+    /// Whether responses so far show that the bucket retains overwritten and deleted objects.
     #[must_use]
     pub fn keeps_versions(&self) -> bool {
         self.capabilities.keeps_versions.load(Ordering::Relaxed)
@@ -353,12 +356,12 @@ impl Bucket {
         self.capabilities.has_read.store(true, Ordering::Relaxed);
     }
 
-    /// Whether this process could put something there before.
+    /// Whether a put by this process has ever succeeded.
     pub(crate) fn has_put(&self) -> bool {
         self.capabilities.has_put.load(Ordering::Relaxed)
     }
 
-    /// Whether this process could read something there before.
+    /// Whether a read by this process has ever succeeded.
     pub(crate) fn has_read(&self) -> bool {
         self.capabilities.has_read.load(Ordering::Relaxed)
     }
@@ -378,7 +381,7 @@ impl Bucket {
                 }
             }
         }
-        // Two writers never share a name, so nobody comes between.
+        // Two writers never share a name, so checking and then putting is not a race.
         match self.store.head(path).await {
             Ok(_) => Err(Failure::new(FailureKind::Exists, "exists already")),
             Err(object_store::Error::NotFound { .. }) => self.put_over(path, data).await,
@@ -412,7 +415,7 @@ impl Bucket {
         Err(Failure::corrupt(format!("it stored {stored} bytes of {len_bytes}")))
     }
 
-    /// The beginning of an object's answer.
+    /// Starts a get and waits for the response to begin. Hedges after [`HEDGE_DELAY`], except in a folder.
     async fn answer(&self, path: &Path) -> Result<GetResult, Failure> {
         let first = self.store.get(path);
         tokio::pin!(first);
@@ -437,7 +440,7 @@ impl Bucket {
             return Err(Failure::corrupt(format!("it holds {} bytes instead of {len_bytes}", found.meta.size)));
         }
         if let GetResultPayload::File(..) = found.payload {
-            // At once: as a stream it comes in small pieces, each by way of another thread.
+            // Read the file in one call: as a stream it comes in small pieces, each through another thread.
             let whole = found.bytes().await?;
             return match whole.len() as u64 {
                 len if len == len_bytes => Ok(whole),
@@ -500,7 +503,7 @@ impl Bucket {
         deletions.fold(Ok(()), async |first: Result<(), Failure>, deleted| first.and(deleted)).await
     }
 
-    /// Whether a listing can go on behind the last object that it has told of: object stores sort by name, folders do not.
+    /// Whether a listing can resume after its last object: object stores sort by name, folders do not.
     pub(crate) fn lists_in_order(&self) -> bool {
         self.folder.is_none()
     }
@@ -510,7 +513,7 @@ impl Bucket {
         self.list_behind(shard, None).map(|found| found.map(|(_, listed)| listed)).boxed()
     }
 
-    /// As [`Bucket::list`], with the objects' paths. Only those behind `last`, if that is given and the store sorts.
+    /// As [`Bucket::list`], with the objects' paths. Resumes after `last`, if that is given and the store sorts.
     pub(crate) fn list_behind(
         &self,
         shard: Option<u8>,
@@ -532,7 +535,7 @@ impl Bucket {
             };
             Ok((meta.location, listed))
         };
-        // Not every server knows where to go on.
+        // Some servers ignore the offset.
         let is_new = move |found: &Result<(Path, Listed), Failure>| match (found, &last) {
             (Ok((path, _)), Some(last)) => path > last,
             _ => true,

@@ -1,8 +1,8 @@
 //! Whole verified blobs on the local disk.
 //!
-//! One file per blob, `xx/<blob>-<crc32c>-<length>`: the folder alone tells everything, so there is no index to keep
-//! or to lose. Nothing is flushed: a file that a power cut left torn has the wrong length or, at its first use after a
-//! start, the wrong checksum, and is dropped. A blob is only ever inserted after its checksum was compared.
+//! One file per blob, `xx/<blob>-<crc32c>-<length>`: the index is rebuilt from the names, so none is stored. Nothing is
+//! flushed: a file torn by a power cut has the wrong length or, at its first use after a start, the wrong checksum, and
+//! is dropped. A blob is inserted only after its checksum was verified.
 //!
 //! Reads are `pread` from files that the kernel keeps in its page cache. All functions but [`Cache::try_read`] and
 //! [`Cache::try_read_into`] may block on the disk.
@@ -25,14 +25,13 @@ use crate::{BlobId, BlobRef, Error, Result};
 
 /// Held locked while the cache is open.
 const LOCK: &str = "lock";
-/// Where files are written before they get their names.
-/// Ours alone: the folder may hold other things.
+/// Sub-folder for files being written. The name is distinctive because the cache folder may hold unrelated files.
 const TEMPORARY: &str = ".globalfs-unfinished";
-/// After the disk ran full, this part of the cache is given back.
+/// When the disk is full, the capacity divided by this is evicted.
 const FULL_DISK_SHARE: u64 = 16;
 
-/// Where in memory data are read to. An allocator puts large buffers 16 bytes behind a page's begin, and there the
-/// kernel's copy is up to six times slower on some processors (measured on AMD Milan).
+/// Alignment of read buffers, in bytes. Allocators put large buffers 16 bytes after a page boundary, where the kernel's
+/// copy is up to six times slower on some processors (measured on AMD Milan).
 const ALIGNMENT: usize = 64;
 
 /// Size of a cache.
@@ -56,12 +55,12 @@ impl CacheConfig {
     }
 }
 
-/// What a cache holds and did.
+/// A cache's size and counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheStatus {
-    /// Blobs in it.
+    /// Number of cached blobs.
     pub blobs: usize,
-    /// Their bytes, with those that are being written.
+    /// Bytes cached, including blobs being written.
     pub bytes: u64,
     /// Files open.
     pub open_files: usize,
@@ -69,13 +68,13 @@ pub struct CacheStatus {
     pub hits: u64,
     /// Reads not answered.
     pub misses: u64,
-    /// Blobs given up for room.
+    /// Blobs evicted to make room.
     pub evicted: u64,
-    /// Files dropped because they were not what they should be.
+    /// Files dropped as damaged or unreadable.
     pub torn: u64,
 }
 
-/// See the module. Cheap to clone.
+/// An LRU cache of whole blobs on the local disk. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Cache {
     shared: Arc<CacheInner>,
@@ -88,12 +87,12 @@ struct CacheInner {
     _lock: FolderLock,
 }
 
-/// The folder is this process's as long as this lives.
+/// An exclusive lock on the cache folder, released on drop.
 #[derive(Debug)]
 struct FolderLock(File);
 
 impl Drop for FolderLock {
-    /// Not left to closing the file: a child that this process has forked and that has not begun its program yet has it open, too.
+    /// Unlocks explicitly: closing is not enough while a forked child that has not yet called exec shares the file.
     fn drop(&mut self) {
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
@@ -109,11 +108,11 @@ struct Index {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     blob: BlobRef,
-    /// The file was compared with its checksum in this process's life.
+    /// This process has verified the file's checksum.
     verified: bool,
 }
 
-/// What the index knows of a blob.
+/// The result of an index lookup.
 enum Lookup {
     Nothing,
     Open(Arc<File>),
@@ -185,7 +184,7 @@ impl Cache {
         let mut index = self.shared.index.lock();
         let result = match written {
             Ok(file) => {
-                // Someone else may have inserted it meanwhile: one file, counted once.
+                // Another thread may have inserted the blob meanwhile: count its file once.
                 if let Some(twin) = index.blobs.insert(blob.id, Entry { blob: *blob, verified: true }) {
                     index.status.bytes -= u64::from(twin.blob.len_bytes);
                     if twin.blob != *blob {
@@ -210,7 +209,7 @@ impl Cache {
         result
     }
 
-    /// A range of a blob, if that takes no disk: verified before, and in the kernel's page cache.
+    /// Reads a range of a blob without disk I/O. `None` unless the blob is verified, open and in the page cache.
     #[must_use]
     pub fn try_read(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
         let (mut data, start) = buffer_for(blob, &range)?;
@@ -262,7 +261,7 @@ impl Cache {
         self.unlink(&victims);
     }
 
-    /// What it holds and did.
+    /// The current size and counters.
     #[must_use]
     pub fn status(&self) -> CacheStatus {
         let index = self.shared.index.lock();
@@ -304,7 +303,7 @@ impl Cache {
             return self.drop_unreadable(blob, &error);
         }
         let mut index = self.shared.index.lock();
-        // It may have been removed while it was read: nothing to remember then.
+        // The blob may have been removed during the read.
         let Some(entry) = index.blobs.get(&blob.id).filter(|entry| entry.blob == *blob) else { return true };
         entry.verified = true;
         index.keep_open(blob.id, file, &self.shared.config);
@@ -315,7 +314,7 @@ impl Cache {
         let mut victims = Vec::new();
         {
             let mut index = self.shared.index.lock();
-            // When it was given up for room between our look and our read, nothing is wrong with it.
+            // A blob that was evicted between lookup and read is not damaged.
             if index.blobs.peek(&blob.id).is_some_and(|entry| entry.blob == *blob) {
                 index.status.torn += 1;
                 index.forget(&blob.id, &mut victims);
@@ -365,7 +364,7 @@ impl Cache {
 }
 
 impl Index {
-    /// Gives up the blobs used longest ago until `len` more bytes fit. Their files are the caller's to remove.
+    /// Evicts the least recently used blobs until `len` more bytes fit. The caller removes the victims' files.
     fn make_room(&mut self, config: &CacheConfig, len: u64, victims: &mut Vec<BlobRef>) {
         while self.blobs.len() > config.blobs_max || self.status.bytes + len > config.bytes_max {
             if !self.evict_oldest(victims) {
@@ -406,7 +405,8 @@ impl Index {
     }
 }
 
-/// The blobs whose files have the length that their names promise, oldest first; other files with a blob's name are removed.
+/// Returns the blobs whose files have the length in their names, oldest first. Removes and counts other files with a
+/// blob's name.
 fn scan(folder: &Path) -> io::Result<(Vec<BlobRef>, u64)> {
     let mut found: Vec<(SystemTime, BlobRef)> = Vec::new();
     let mut torn = 0;
@@ -417,7 +417,7 @@ fn scan(folder: &Path) -> io::Result<(Vec<BlobRef>, u64)> {
         };
         for entry in entries {
             let entry = entry?;
-            // What has another name is somebody else's.
+            // Files with other names do not belong to the cache.
             let Some(blob) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
             let metadata = entry.metadata()?;
             if blob.id.shard() == shard && metadata.is_file() && metadata.len() == u64::from(blob.len_bytes) {
@@ -455,7 +455,7 @@ fn inside(blob: &BlobRef, offset: u32, len: usize) -> bool {
     u64::from(offset) + len as u64 <= u64::from(blob.len_bytes)
 }
 
-/// Room for a range of a blob, and where in it the range is to begin.
+/// A buffer for a range of a blob, and the aligned offset in it at which the data start.
 fn buffer_for(blob: &BlobRef, range: &Range<u32>) -> Option<(Vec<u8>, usize)> {
     if !inside(blob, range.start, range.len()) {
         return None;

@@ -1,5 +1,5 @@
-//! The clouds' own ways: which server, which credentials, which region. What `cluster.toml` says goes before everything else. Where blobs go is
-//! never taken from the environment: that of one process may differ from that of the next.
+//! Builds the clients for S3, Google Cloud Storage and Azure: endpoint, credentials, region. `cluster.toml` takes
+//! precedence. The endpoint never comes from the environment, which may differ between processes.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle connections kept to one server: as many as there are requests at once.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 
-/// Hosts of clouds that have an identity for each of their machines.
+/// Domains of the clouds that give each machine an identity.
 const OF_AMAZON: [&str; 2] = ["amazonaws.com", "amazonaws.com.cn"];
 const OF_GOOGLE: [&str; 1] = ["googleapis.com"];
 const OF_MICROSOFT: [&str; 3] = ["core.windows.net", "core.chinacloudapi.cn", "core.usgovcloudapi.net"];
-/// Hosts of further stores that are known to check what they are sent.
+/// Domains of other stores that are known to verify uploads.
 const OF_OTHERS: [&str; 4] = ["r2.cloudflarestorage.com", "backblazeb2.com", "wasabisys.com", "digitaloceanspaces.com"];
 
 /// A bucket of a cloud, as configured.
@@ -40,7 +40,7 @@ pub(crate) struct CloudBucket {
 }
 
 impl CloudBucket {
-    /// Whether nothing is known of the server: it may answer that it has stored what it has not.
+    /// Whether the server is of an unknown kind, and so might acknowledge data that it has not stored.
     pub(crate) fn is_unknown_server(&self) -> bool {
         let endpoint = self.config.endpoint.as_deref();
         endpoint
@@ -51,7 +51,7 @@ impl CloudBucket {
         !self.config.anonymous && self.config.credentials_file.is_none()
     }
 
-    /// Another endpoint in the environment would send the blobs elsewhere, from the processes that have it.
+    /// Rejects an endpoint set only in the environment: processes with that variable would store blobs elsewhere.
     fn refuse_endpoint_of_environment(&self, found: Option<String>, variable: &str) -> Result<()> {
         if found.is_none() || self.config.endpoint.is_some() {
             return Ok(());
@@ -62,7 +62,8 @@ impl CloudBucket {
         )))
     }
 
-    /// A server of one's own knows no machine's role, and asking for one takes long where there is none.
+    /// Requires keys for a custom endpoint. Such a server knows no machine roles, and looking for a role is slow on a
+    /// machine that has none.
     fn require_keys(&self, endpoint: Option<&str>, own: &[&str], has_keys: bool, how: &str) -> Result<()> {
         let is_own_server = endpoint.is_some_and(|endpoint| !is_of(endpoint, own));
         if has_keys || !is_own_server || self.config.anonymous || self.config.credentials == Some(Credentials::Machine)
@@ -92,7 +93,7 @@ impl CloudBucket {
     }
 }
 
-/// S3, and servers that speak it. Requests are signed for `region` if the cloud has told of it.
+/// Builds the clients for S3 and compatible servers. `region`, as reported by the server, overrides the configured one.
 pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     let config = &cloud.config;
     let mut builder = if cloud.uses_environment() { AmazonS3Builder::from_env() } else { AmazonS3Builder::new() };
@@ -130,17 +131,17 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
     let has_checksum = has(S3Key::Checksum);
     let how = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
     cloud.require_keys(endpoint.as_deref(), &OF_AMAZON, has_keys, how)?;
-    // No certificate is for a host name with the dots of a bucket's name in it.
+    // The server's certificate does not cover a host name made from a bucket name with dots.
     let path_style = config.path_style.unwrap_or(endpoint.is_some() || cloud.name.contains('.'));
     if let Some(endpoint) = &endpoint {
         let endpoint = if path_style { endpoint.clone() } else { with_bucket_in_host(cloud, endpoint)? };
         builder = builder.with_config(S3Key::S3Endpoint, endpoint);
     }
     if endpoint.is_none_or(|endpoint| is_of(&endpoint, &OF_AMAZON)) && !has_checksum {
-        // Buckets whose objects are locked demand one, and this one is computed anyway.
+        // Buckets with Object Lock require a checksum, and SHA-256 is computed anyway.
         builder = builder.with_checksum_algorithm(Checksum::SHA256);
     }
-    // Without any, the first request tells.
+    // If no region is configured, the first response reports it.
     let configured = config.region.clone().or_else(|| builder.get_config_value(&S3Key::Region));
     let region = region.map(str::to_owned).or(configured).unwrap_or_else(|| "us-east-1".to_owned());
     let connector = RegionHintConnector::new(&cloud.region_hint);
@@ -247,7 +248,7 @@ fn with_bucket_in_host(cloud: &CloudBucket, endpoint: &str) -> Result<String> {
         return Err(cloud
             .refused("`path_style = false` needs an `endpoint` with a host name, to put the bucket's name in front"));
     };
-    // Some write it there themselves.
+    // The configured endpoint may already include the bucket's name.
     if !host.starts_with(&format!("{}.", cloud.name)) {
         let host = format!("{}.{host}", cloud.name);
         url.set_host(Some(&host)).map_err(|error| cloud.refused(format!("{host} is no host name: {error}")))?;

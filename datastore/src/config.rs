@@ -27,11 +27,11 @@ pub struct BucketConfig {
     pub profile: Option<String>,
     /// Send requests without a signature (public buckets).
     pub anonymous: bool,
-    /// Whose credentials are used if neither the environment nor a file has any. Default: the machine's with the clouds themselves, and
-    /// nobody's with an `endpoint` of one's own.
+    /// Credentials to use if neither the environment nor a file has any. Default: the machine's for the clouds' own
+    /// endpoints, none for a custom `endpoint`.
     pub credentials: Option<Credentials>,
-    /// The bucket may be a new one, and a missing folder is created. Default: no, because a folder that is missing or empty is often a disk
-    /// that is not mounted.
+    /// Allow a new bucket, and create a missing folder. Default: no, because a missing or empty folder often means that
+    /// a disk is not mounted.
     pub create: bool,
 }
 
@@ -39,12 +39,12 @@ pub struct BucketConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Credentials {
-    /// Those that the machine has from the cloud that it runs in.
+    /// The role or identity that the cloud has given this machine.
     Machine,
 }
 
 impl BucketConfig {
-    /// The URL of a bucket that is yet to be chosen; whoever opens it is told so.
+    /// Placeholder URL for a bucket that is yet to be chosen. Opening it fails with an explanation.
     pub const UNCHOSEN: &str = "none://";
 
     /// The bucket at `url` with everything else as by default.

@@ -79,7 +79,7 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
 fn folder(config: &BucketConfig, path: PathBuf, shown: &str) -> Result<Bucket> {
     let cannot = |step: &str, error: std::io::Error| invalid(shown, format!("cannot {step} the folder: {error}"));
     if config.create {
-        // Blobs are files' contents, whoever may read those.
+        // Owner only: blobs hold file contents, regardless of those files' permissions.
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
         made.map_err(|error| cannot("create", error))?;
     }

@@ -14,7 +14,7 @@ pub(crate) struct Pair {
     pub(crate) value: String,
 }
 
-/// What a credentials file says.
+/// The settings in one section of a credentials file.
 pub(crate) struct Pairs<'a> {
     shown: &'a str,
     file: &'a FilePath,
@@ -47,13 +47,13 @@ impl<'a> Pairs<'a> {
                 continue;
             }
             if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-                // As the tools' other file calls them.
+                // The AWS config file names its sections `[profile NAME]`.
                 section = name.trim().strip_prefix("profile ").unwrap_or(name).trim();
                 found |= section == wanted;
                 continue;
             }
             let Some((key, value)) = line.split_once('=') else {
-                // The line may be a secret: only its number is told.
+                // The line may hold a secret: report only its number.
                 let reason = format!("credentials file {} line {}: not `key = value`", file.display(), number + 1);
                 return Err(invalid(shown, reason));
             };

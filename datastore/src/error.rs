@@ -8,7 +8,7 @@ use crate::{BlobId, Region};
 /// This crate's result.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// The cause below an error; shared because one failed fetch answers all who waited for it.
+/// An error's source; shared because a failed fetch is reported to all its waiters.
 pub(crate) type Cause = Arc<dyn std::error::Error + Send + Sync>;
 
 /// What the caller should do.
@@ -42,9 +42,9 @@ pub enum Error {
         url: String,
         /// Which step of the check failed.
         step: &'static str,
-        /// What the bucket said.
+        /// The bucket's error message.
         reason: String,
-        /// What to do about it.
+        /// Advice for the operator.
         advice: String,
         /// Whether trying again later makes sense.
         class: ErrorClass,
@@ -72,7 +72,7 @@ pub enum Error {
         id: BlobId,
         /// First byte asked for.
         start: u32,
-        /// One behind the last byte asked for.
+        /// Exclusive end of the requested range.
         end: u32,
         /// The blob's length.
         len_bytes: u32,
@@ -92,9 +92,9 @@ pub enum Error {
         id: BlobId,
         /// The bucket.
         url: String,
-        /// How often it was tried.
+        /// Number of attempts.
         attempts: u32,
-        /// For how long.
+        /// Total time of all attempts.
         elapsed_ms: u64,
         /// Why the last attempt failed.
         reason: String,
@@ -104,34 +104,34 @@ pub enum Error {
         #[source]
         source: Option<Cause>,
     },
-    /// The bucket has no room for the blob. It is asked once: it answers so until somebody makes room.
+    /// The bucket has no room for the blob. Not retried, because the failure lasts until space is freed.
     #[error("bucket {url} is full: {reason}")]
     Full {
         /// The bucket.
         url: String,
-        /// By a limit that somebody has set.
+        /// A quota was reached, rather than the physical capacity.
         by_quota: bool,
-        /// What it said.
+        /// The bucket's error message.
         reason: String,
     },
-    /// No bucket gave the blob.
+    /// No bucket returned the blob.
     #[error("cannot read blob {id}: {}", TriedList(tried))]
     Get {
         /// The blob.
         id: BlobId,
-        /// Where it was looked for, in order, and what was found there.
+        /// The buckets tried, in order, and why each failed.
         tried: Arc<[Tried]>,
         /// Whether it is missing, corrupt or only out of reach.
         class: ErrorClass,
     },
-    /// A bucket did not delete or list.
+    /// A deletion or listing failed.
     #[error("cannot {step} in bucket {url}: {reason}")]
     Bucket {
-        /// What was asked.
+        /// The operation that failed.
         step: &'static str,
         /// The bucket.
         url: String,
-        /// What it said.
+        /// The bucket's error message.
         reason: String,
         /// Whether trying again later makes sense.
         class: ErrorClass,
@@ -144,7 +144,7 @@ pub enum Error {
     Cache {
         /// The folder.
         folder: String,
-        /// What was tried.
+        /// The operation that failed.
         step: &'static str,
         /// The system's error.
         #[source]
@@ -194,16 +194,16 @@ impl Error {
     }
 }
 
-/// One place where a blob was looked for in vain.
+/// A bucket that did not return a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tried {
-    /// Whose bucket.
+    /// The bucket's region.
     pub region: Region,
     /// The bucket.
     pub url: String,
-    /// How often it was asked.
+    /// Number of attempts.
     pub attempts: u32,
-    /// What was found there the last time.
+    /// Why the last attempt failed.
     pub reason: String,
 }
 

@@ -1,4 +1,4 @@
-//! What buckets answer when they do not do as asked: which kind of failure it is, in which words, and what to do about it.
+//! Classifies the errors of buckets, and gives each a short reason and advice for the operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::error::Cause;
 /// Longest explanation taken over from a bucket.
 const REASON_LEN_MAX: usize = 300;
 
-/// What S3 servers answer when it is not about the object but about the bucket or the way to it.
+/// Error codes that concern the bucket or its address, not the object.
 const MISCONFIGURED_CODES: [&str; 7] = [
     "NoSuchBucket",
     "ContainerNotFound",
@@ -20,7 +20,7 @@ const MISCONFIGURED_CODES: [&str; 7] = [
     "MethodNotAllowed",
 ];
 
-/// What they answer about credentials with a status that says something else, and about one object of many.
+/// Error codes for denied access. Needed where the HTTP status says otherwise, and for one object of a bulk request.
 const DENIED_CODES: [&str; 6] = [
     "AccessDenied",
     "AllAccessDisabled",
@@ -30,39 +30,39 @@ const DENIED_CODES: [&str; 6] = [
     "TokenRefreshRequired",
 ];
 
-/// What servers answer when there is no room, beside the status 507.
+/// Error codes for a full store, besides status 507.
 const FULL_CODES: [&str; 2] = ["XMinioStorageFull", "InsufficientStorage"];
-/// What they answer when a limit set by a person is reached.
+/// Error codes for an exceeded quota.
 const QUOTA_CODES: [&str; 3] = ["QuotaExceeded", "XMinioAdminBucketQuotaExceeded", "BucketQuotaExceeded"];
-/// What they answer when they are asked too much, beside the statuses 429 and 503.
+/// Error codes for throttling, besides statuses 429 and 503.
 const THROTTLED_CODES: [&str; 5] = ["SlowDown", "ServerBusy", "RequestLimitExceeded", "Throttling", "TooManyRequests"];
-/// What they answer about objects that somebody has had moved where they cannot be read.
+/// Error codes for objects that were moved to an archive tier and cannot be read.
 const ARCHIVED_CODES: [&str; 2] = ["InvalidObjectState", "BlobArchived"];
 
-/// What kind of answer a bucket gave.
+/// The category of a failed request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FailureKind {
-    /// No answer, or an error of the bucket's own: may pass.
+    /// No answer, or a server error: a retry may succeed.
     Transient,
     /// As [`FailureKind::Transient`], and the link to the bucket is known to be cut: asking cost nothing.
     Unreachable,
     /// The object is not there.
     Missing,
-    /// We may not.
+    /// Access is denied.
     Denied,
-    /// We may not, and could before. New keys and changed rights take minutes to be known everywhere, so this may pass.
+    /// Access is denied but worked before. New keys and permissions take minutes to propagate, so a retry may succeed.
     Revoked,
     /// The bucket itself is not there, or is named, located or addressed wrongly.
     Misconfigured,
     /// The bucket is another region's or another cluster's.
     Foreign,
-    /// What it has or returned is not what was asked for.
+    /// The stored or returned data are not the expected ones.
     Corrupt,
     /// An object of that name is there already.
     Exists,
-    /// It has no room: it says so at once, and will again until somebody makes some.
+    /// The bucket has no room. Every put fails at once until space is freed.
     Full,
-    /// As [`FailureKind::Full`], by a limit that somebody has set.
+    /// As [`FailureKind::Full`], because of a quota.
     OverQuota,
 }
 
@@ -85,13 +85,13 @@ impl FailureKind {
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) kind: FailureKind,
-    /// In words, without secrets.
+    /// A message for people, without secrets.
     pub(crate) reason: String,
-    /// It was a timeout.
+    /// The attempt timed out.
     pub(crate) slow: bool,
-    /// It had so little time that this says nothing about the bucket.
+    /// The deadline left the attempt so little time that its timeout says nothing about the bucket.
     pub(crate) cut_short: bool,
-    /// The bucket is asked too much.
+    /// The bucket is throttling requests.
     pub(crate) throttled: bool,
     /// The server does not know this kind of request.
     pub(crate) unsupported: bool,
@@ -113,7 +113,7 @@ impl Failure {
         Failure { slow: true, ..Failure::new(FailureKind::Transient, reason) }
     }
 
-    /// Nothing can be missing for a put: whoever says so is not the store, or not all of it is there.
+    /// Classifies a put's error. "Not found" is transient here: it comes from a proxy or a partly available store.
     pub(crate) fn of_put(error: object_store::Error) -> Failure {
         let failure = Failure::from(error);
         match failure.kind {
@@ -122,7 +122,7 @@ impl Failure {
         }
     }
 
-    /// As it is to be taken by who knows whether the same was allowed before.
+    /// Turns `Denied` into `Revoked` if the same kind of request has succeeded before.
     pub(crate) fn after(self, worked_before: bool) -> Failure {
         match self.kind {
             FailureKind::Denied if worked_before => Failure { kind: FailureKind::Revoked, ..self },
@@ -130,7 +130,7 @@ impl Failure {
         }
     }
 
-    /// What a person should do about it.
+    /// Advice for the operator.
     pub(crate) fn advice(&self, url: &str) -> String {
         let folder = !url.contains("://") || url.starts_with("file:");
         let advice = match self.kind {
@@ -188,7 +188,7 @@ impl From<object_store::Error> for Failure {
         }
         Failure {
             throttled: THROTTLED_CODES.contains(&code) || [429, 503].contains(&status),
-            // Who does not understand a request complains of it, or answers something else.
+            // A server that does not understand a request rejects it or sends an unrelated response.
             unsupported: kind != FailureKind::Denied
                 && ([400, 405, 501].contains(&status) || text.contains("invalid DeleteObjects response")),
             cause: Some(Arc::new(error)),
@@ -197,22 +197,22 @@ impl From<object_store::Error> for Failure {
     }
 }
 
-/// What is not there need not be deleted; a bucket that is not there is another matter.
+/// Treats deleting a missing object as success. A missing bucket is still an error.
 pub(crate) fn ignore_missing(error: object_store::Error) -> Result<(), Failure> {
-    // Of many that are deleted together none can be missing alone: that is an answer of whatever stands before the store.
+    // "Not found" for a whole bulk delete is not about an object: it comes from a proxy in front of the store.
     let is_of_all = error.to_string().contains("Error performing POST ");
     let failure = if is_of_all { Failure::of_put(error) } else { Failure::from(error) };
     if failure.kind == FailureKind::Missing { Ok(()) } else { Err(failure) }
 }
 
-/// S3 knows puts of new objects only since 2024, and some servers that speak it do not.
+/// Whether the server lacks put-if-absent. S3 has had it only since 2024, and some compatible servers do not.
 pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
     use object_store::Error as E;
     let told = |text: &str| text.contains("<Code>NotImplemented</Code>") || text.contains("501 Not Implemented");
     matches!(error, E::NotImplemented { .. } | E::NotSupported { .. }) || told(&error.to_string())
 }
 
-/// What the system said to a folder, if it did.
+/// Classifies the I/O error in the source chain, as a folder produces it. `Transient` if there is none.
 fn system_failure(error: &(dyn std::error::Error + 'static)) -> FailureKind {
     use std::io::ErrorKind;
     let mut cause = Some(error);
@@ -230,7 +230,7 @@ fn system_failure(error: &(dyn std::error::Error + 'static)) -> FailureKind {
     FailureKind::Transient
 }
 
-/// The server's own word for what is wrong: of a whole answer, or of one object in an answer about many.
+/// The server's error code, from a whole response or from one object's entry in a bulk response.
 fn code(text: &str) -> Option<&str> {
     between(text, "<Code>", "</Code>").or_else(|| between(text, "(code: ", ")"))
 }

@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 
 use crate::Bucket;
 
-/// So often it is looked at who shares a line.
+/// How often a request recomputes its share of a link.
 const LINE_STEP: Duration = Duration::from_millis(10);
 
-/// What a bucket is asked to do.
+/// A kind of request to a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     /// Put an object.
@@ -36,26 +36,26 @@ pub enum Operation {
     List,
 }
 
-/// How it fails.
+/// How a bucket misbehaves on a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Refuses with an error of its own.
+    /// Returns a server error.
     Fail,
-    /// Does it and then reports a failure.
+    /// Executes the request, then reports a failure.
     LoseAnswer,
-    /// Says that we may not.
+    /// Denies access.
     Deny,
     /// Says that there is no room.
     Full,
-    /// Says that it is asked too much.
+    /// Throttles the request.
     Throttle,
     /// Says that there is no such object.
     Lose,
     /// Says that there is such an object already.
     Claim,
-    /// Does it, late.
+    /// Executes the request after this delay.
     Delay(Duration),
-    /// Does it over a line that all such requests of the bucket share: alone it takes so long.
+    /// Executes the request over a link that all such requests share. Alone, a request takes this long.
     Share(Duration),
     /// Never answers.
     Hang,
@@ -75,7 +75,7 @@ pub enum Fault {
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     plan: Arc<Mutex<Plan>>,
-    /// Requests that share a line now.
+    /// Number of requests on the shared link.
     sharing: Arc<AtomicU32>,
 }
 
@@ -173,7 +173,7 @@ struct Injector {
 }
 
 impl Injector {
-    /// Applies what happens before the operation; what is left happens to its data or its answer.
+    /// Injects a fault that precedes the operation. Returns one that the caller must apply to the data or the response.
     async fn before(&self, operation: Operation) -> Result<Option<Fault>> {
         let fault = self.faults.draw(operation);
         match fault {
@@ -280,7 +280,7 @@ impl ObjectStore for FaultyStore {
             match injector.before(Operation::Delete).await {
                 Ok(None) => inner.delete_stream(locations),
                 Ok(Some(_)) => {
-                    // It deletes, and nobody hears of it.
+                    // The deletion succeeds, but its response is lost.
                     let deleted = inner.delete_stream(locations);
                     deleted.map(|_| Err(injected())).boxed()
                 }

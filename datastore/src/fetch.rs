@@ -1,4 +1,4 @@
-//! Reading: what is at hand, and else one fetch for all who want a blob.
+//! The read path: the caches first, then one fetch per blob that all its readers share (singleflight).
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -19,13 +19,13 @@ use crate::failure::{Failure, FailureKind};
 use crate::store::{Backend, CORRUPT_ATTEMPTS_MAX, StoreInner};
 use crate::{BlobRef, Error, ErrorClass, Region, Result, Tried};
 
-/// By then a process has heard of a new region.
+/// How long a read waits for this process to learn of a new region.
 const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
 const NEW_REGION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A fetch under way.
 pub(crate) type Flight = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
-/// The fetches under way. As many as blobs are being waited for; the data are bounded by the fetch budget.
+/// The fetches in flight, one per awaited blob. The fetch budget bounds their data.
 pub(crate) type Flights = Mutex<HashMap<BlobRef, Flight>>;
 
 impl StoreInner {
@@ -57,7 +57,7 @@ impl StoreInner {
         self.flights.lock().contains_key(blob)
     }
 
-    /// False if a blob that is fetched ahead would push another one out of memory that nobody has read yet.
+    /// False if prefetching the blob would evict an unread one from memory.
     pub(crate) fn has_room(&self, blob: &BlobRef) -> bool {
         if self.cache.is_some() {
             return true;
@@ -67,7 +67,7 @@ impl StoreInner {
         unread + flying + blob.len_bytes as usize <= self.limits.memory_bytes_max
     }
 
-    /// Keeps a verified blob: on the disk, and if that is not possible in memory. `is_wanted`: for somebody who reads it.
+    /// Caches a verified blob on disk, or failing that in memory. `is_wanted`: the blob was fetched for a reader.
     pub(crate) async fn cache_blob(&self, blob: &BlobRef, data: &Bytes, is_wanted: bool) {
         if let Some(cache) = self.cache.clone() {
             let (blob, data) = (*blob, data.clone());
@@ -80,8 +80,8 @@ impl StoreInner {
         self.memory.lock().insert(*blob, data.clone(), self.limits.memory_bytes_max, is_wanted);
     }
 
-    /// The whole blob from the buckets. One fetch serves all who ask while it is under way; it goes on when they have
-    /// gone, so that an interrupted reader does not take it from the others.
+    /// Fetches the whole blob from the buckets. Concurrent callers share one fetch. It runs as a task of its own, so
+    /// that an interrupted reader does not cancel it for the others.
     pub(crate) fn fetch(self: &Arc<StoreInner>, blob: &BlobRef) -> Flight {
         let (sender, receiver) = oneshot::channel();
         let id = blob.id;
@@ -95,7 +95,8 @@ impl StoreInner {
             flights.insert(*blob, flight.clone());
             flight
         };
-        // Not under the lock: a runtime that shuts down drops the task, and with it the landing, on the spot.
+        // Not under the lock: a runtime that is shutting down drops the task at once, and the guard then takes the
+        // lock.
         let (shared, guard) = (Arc::clone(self), FlightGuard { shared: Arc::clone(self), blob: *blob });
         tokio::spawn(async move {
             let guard = guard;
@@ -105,7 +106,7 @@ impl StoreInner {
     }
 
     async fn fetch_budgeted(&self, blob: &BlobRef) -> Result<Bytes> {
-        // An earlier flight may have landed between the caller's look and this one's start.
+        // An earlier fetch may have completed since the caller checked the caches.
         if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
             return Ok(data);
         }
@@ -128,7 +129,8 @@ impl StoreInner {
         Ok(data)
     }
 
-    /// A region may be so new that this process has not heard of it: true once it has. False if it knew the region before.
+    /// Waits for an unknown region, which may have just joined the cluster. True if its bucket was added during the
+    /// wait; false if it was known before, is unusable or does not appear.
     async fn await_new_region(&self, origin: Region, deadline: Instant) -> bool {
         if self.backends.has(origin) || self.is_unusable(origin) {
             return false;
@@ -140,7 +142,7 @@ impl StoreInner {
         self.backends.has(origin)
     }
 
-    /// Asks the buckets in order, again and again while one of them may yet answer.
+    /// Tries the buckets in order, and repeats until the deadline while one of them may still succeed.
     async fn fetch_verified(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
         let path = Path::from(blob.id.object_path());
         let mut sources = self.sources(blob.id.origin);
@@ -181,7 +183,7 @@ impl StoreInner {
 
     async fn fetch_once(&self, backend: &Backend, path: &Path, blob: &BlobRef) -> Result<Bytes, Failure> {
         let data = match backend.bucket.read(path, u64::from(blob.len_bytes), self.limits.stall_timeout).await {
-            // It may be missing because this is another's bucket.
+            // The blob may be missing because the URL names another owner's bucket.
             Err(missing) if missing.kind == FailureKind::Missing => {
                 let verified = backend.bucket.verify().await;
                 return Err(verified.err().filter(|failure| failure.kind == FailureKind::Foreign).unwrap_or(missing));
@@ -200,13 +202,13 @@ impl StoreInner {
     /// All buckets: ours first, then the origin's, then the others.
     fn sources(&self, origin: Region) -> Vec<Source> {
         let mut backends = self.backends.all();
-        // Stable: the others stay as they are.
+        // The other buckets stay in the order of their regions.
         backends.sort_by_key(|backend| (backend.region != self.local, backend.region != origin));
         backends.into_iter().map(Source::new).collect()
     }
 }
 
-/// Takes a flight off the list when its task ends, however it ends.
+/// Removes a fetch from [`Flights`] when its task ends, however it ends.
 struct FlightGuard {
     shared: Arc<StoreInner>,
     blob: BlobRef,
@@ -218,7 +220,7 @@ impl Drop for FlightGuard {
     }
 }
 
-/// One bucket in the course of a fetch.
+/// One bucket's attempts during a fetch.
 struct Source {
     backend: Arc<Backend>,
     attempts: u32,
@@ -235,7 +237,7 @@ impl Source {
     fn is_worth_trying(&self) -> bool {
         match self.last.as_ref().map(|failure| failure.kind) {
             None | Some(FailureKind::Transient | FailureKind::Unreachable | FailureKind::Revoked) => true,
-            // No answer to a read, so no reason to give up.
+            // These do not apply to a read, so they are no reason to give up.
             Some(FailureKind::Full | FailureKind::OverQuota) => true,
             Some(FailureKind::Corrupt) => self.corrupt < CORRUPT_ATTEMPTS_MAX,
             Some(
@@ -249,7 +251,7 @@ impl Source {
     }
 
     fn failed(&mut self, blob: &BlobRef, failure: Failure) {
-        // Why it failed when it had time says more.
+        // Keep the earlier failure: it says more than an attempt cut short by the deadline.
         if failure.cut_short && self.last.is_some() {
             return;
         }
@@ -260,7 +262,7 @@ impl Source {
         self.last = Some(failure.after(self.backend.bucket.has_read()));
     }
 
-    /// It was not asked because it has failed too often of late.
+    /// Records that the bucket was skipped because its breaker is open.
     fn paused(&mut self) {
         if self.last.is_none() {
             let reason = format!("not asked, it has been failing: {}", self.backend.last_reason());

@@ -4,9 +4,9 @@
 //! writers that need the same new sub-folder the second does not wait until its creation is on disk. Reading, listing
 //! and deleting are the library's.
 //!
-//! A put writes `.globalfs-unfinished/<unique>`, flushes it, renames it to its place (never over another object, unless asked), and
-//! flushes the folder. A temporary file is locked by its writer for as long as it lives, so whoever opens the bucket
-//! next can tell and remove what a crash has left.
+//! A put writes `.globalfs-unfinished/<unique>`, flushes it, renames it into place (never over another object, unless
+//! asked), and flushes the folder. A writer holds a lock on its temporary file, so the next process to open the bucket
+//! can recognise and remove the files of crashed writers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -31,17 +31,16 @@ use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, flock, linkat, renam
 use crate::stamp::{STAMP, STAMP_LEN_MAX};
 
 const STORE: &str = "folder";
-/// Where files are written before they get their names.
-/// Ours alone: the folder may hold other things.
+/// Sub-folder for files being written. The name is distinctive because the bucket's folder may hold unrelated files.
 pub(crate) const TEMPORARY: &str = ".globalfs-unfinished";
-/// How often a put starts again when somebody removes folders between its steps.
+/// Attempts of a put whose sub-folders are removed concurrently.
 const PUT_ATTEMPTS_MAX: u32 = 3;
-/// So old is what a crash has left, where nobody can tell whether its writer lives.
+/// Age at which a temporary file counts as left by a crash, where locks cannot prove that.
 const LEFTOVER_AGE: Duration = Duration::from_secs(3600);
 /// Sub-folders remembered as durable; blobs need 256.
 const DURABLE_FOLDERS_MAX: usize = 1024;
 
-/// See the module.
+/// An object store in a local folder, with durable and atomic puts.
 #[derive(Debug)]
 pub(crate) struct FolderStore {
     local: LocalFileSystem,
@@ -51,18 +50,18 @@ pub(crate) struct FolderStore {
 #[derive(Debug)]
 struct Folder {
     root: PathBuf,
-    /// Which folder it is, to notice when its disk is not mounted any more.
+    /// Compared to detect that the folder's disk is no longer mounted.
     identity: Mutex<Identity>,
     /// Sub-folders whose own entries this process has flushed.
     durable: Mutex<BTreeSet<PathBuf>>,
 }
 
-/// What tells a folder from another one in its place.
+/// Distinguishes a folder from another one at the same path.
 #[derive(Debug)]
 struct Identity {
-    /// Some file systems have other numbers each time they are mounted.
+    /// Device and inode number. On some file systems they change with every mount.
     numbers: (u64, u64),
-    /// What the folder itself says, if it does.
+    /// The bucket's stamp, if it has one.
     stamp: Option<Vec<u8>>,
 }
 
@@ -85,7 +84,7 @@ impl Folder {
         loop {
             self.ensure_present()?;
             match self.put_once(parent, target, payload, overwrite) {
-                // A sub-folder was removed by someone who tidied up.
+                // Another process has removed a sub-folder.
                 Err(error) if error.kind() == ErrorKind::NotFound && attempts < PUT_ATTEMPTS_MAX => {
                     self.durable.lock().clear();
                     attempts += 1;
@@ -107,7 +106,7 @@ impl Folder {
             Ok(()) => flush_folder(parent),
             Err(error) => {
                 if error.kind() == ErrorKind::AlreadyExists {
-                    // Whoever put it may not have come to this yet, and our caller will count on it.
+                    // The object's writer may not have flushed the folder yet, and the caller relies on durability.
                     flush_folder(parent)?;
                 }
                 Err(error)
@@ -120,7 +119,7 @@ impl Folder {
         let mut known = self.identity.lock();
         match found {
             Ok(found) if found.is_same(&known) => {
-                // The first process to use a bucket gives it its stamp only then.
+                // A new bucket gets its stamp only after it was opened.
                 *known = found;
                 Ok(())
             }
@@ -128,7 +127,7 @@ impl Folder {
         }
     }
 
-    /// Creates a sub-folder and flushes the entries on the way to it, once in this process whoever created it.
+    /// Creates a sub-folder and flushes the entries on its path. Flushes once per process, even if the folder exists.
     fn make_durable_folder(&self, folder: &FilePath) -> io::Result<()> {
         if folder == self.root || self.durable.lock().contains(folder) {
             return Ok(());
@@ -154,7 +153,7 @@ impl Folder {
         let is_gated = flock(&gate, FlockOperation::LockExclusive).is_ok();
         let Ok(entries) = std::fs::read_dir(&folder) else { return };
         for entry in entries.flatten() {
-            // NFS wants a file that is locked against everybody to be open for writing.
+            // On NFS an exclusive lock needs a file that is open for writing.
             let Ok(file) = OpenOptions::new().write(true).open(entry.path()) else { continue };
             let is_old = || file.metadata().and_then(|found| found.modified()).is_ok_and(is_leftover);
             if (is_gated || is_old()) && flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
@@ -175,7 +174,7 @@ impl Temporary {
     fn create(folder: &FilePath) -> io::Result<Temporary> {
         let gate = match File::open(folder) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                // Never the root itself: it would come to life on the disk below a mount point.
+                // Never create the root: with its disk unmounted, it would end up on the underlying file system.
                 match create_like_parent(folder) {
                     Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
                     _ => File::open(folder)?,
@@ -211,7 +210,7 @@ impl Drop for Temporary {
     }
 }
 
-/// As open as the folder that it is in: blobs are files' contents, whoever may read those.
+/// Creates a folder with its parent's mode: blobs hold file contents, regardless of those files' permissions.
 fn create_like_parent(folder: &FilePath) -> io::Result<()> {
     let mode = std::fs::metadata(folder.parent().unwrap_or(folder))?.mode() & 0o777;
     std::fs::DirBuilder::new().mode(mode).create(folder)

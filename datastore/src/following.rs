@@ -1,5 +1,5 @@
-//! A cloud's store that follows what changes outside. It is made anew when the credentials file has changed, and when the cloud says that the
-//! bucket is in another region than was thought.
+//! A cloud store that rebuilds its clients when the credentials file changes, or when the server reports that the
+//! bucket is in another region.
 
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
@@ -23,22 +23,22 @@ use tokio::time::Instant;
 
 use crate::failure::between;
 
-/// So often it is looked whether the credentials file has changed.
+/// How often the credentials file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Where S3 says in which region a bucket is, whenever it refuses a request.
+/// The header in which S3 reports a bucket's region when it refuses a request.
 const REGION_HEADER: &str = "x-amz-bucket-region";
 
-/// What is made of a configuration.
+/// The object store clients built from a configuration.
 #[derive(Clone)]
 pub(crate) struct Clients {
     pub(crate) store: Arc<dyn ObjectStore>,
-    /// The same, but deletes each object with a request of its own: not every server knows another way.
+    /// As `store`, but with one request per deleted object: some servers have no bulk delete.
     pub(crate) single: Option<Arc<dyn ObjectStore>>,
     /// The region that requests are signed for, where that matters.
     pub(crate) region: Option<String>,
 }
 
-/// Makes a store, for the region that the cloud has told of if it has.
+/// Builds the clients. The argument is the region that the server has reported, if any.
 type ClientFactory = Box<dyn Fn(Option<&str>) -> crate::Result<Clients> + Send + Sync>;
 
 pub(crate) struct ReloadingStore {
@@ -51,14 +51,14 @@ pub(crate) struct ReloadingStore {
 
 struct State {
     clients: Clients,
-    /// What the file was when the store was made.
+    /// The version of the credentials file that the clients were built from.
     version: Option<Version>,
     last_poll: Instant,
-    /// Why it could not be made anew, as it was said last.
+    /// The last rebuild error, kept so that it is logged only once.
     complaint: String,
 }
 
-/// What changes with a file: inode, length, time of change in seconds and nanoseconds.
+/// Identifies a version of a file: inode, length, ctime in seconds and nanoseconds.
 type Version = (u64, u64, i64, i64);
 
 fn version(file: Option<&FilePath>) -> Option<Version> {
@@ -73,7 +73,7 @@ impl ReloadingStore {
         region_hint: RegionHint,
         make: impl Fn(Option<&str>) -> crate::Result<Clients> + Send + Sync + 'static,
     ) -> crate::Result<ReloadingStore> {
-        // Before it is read: what changes meanwhile is seen at the next look.
+        // Taken before the file is read, so that the next poll sees a concurrent change.
         let version = version(file);
         let state = State { clients: make(None)?, version, last_poll: Instant::now(), complaint: String::new() };
         Ok(ReloadingStore {
@@ -85,7 +85,7 @@ impl ReloadingStore {
         })
     }
 
-    /// The store as it should be now.
+    /// The clients, rebuilt first if the credentials or the region have changed.
     fn current(&self) -> Clients {
         let mut state = self.state.lock();
         let region_hint = self.region_hint.get();
@@ -116,7 +116,7 @@ impl ReloadingStore {
                 }
                 *state = State { clients, version: found, last_poll: state.last_poll, complaint: String::new() };
             }
-            // It may be half written: the old credentials stay, and it is looked at again.
+            // The file may be half written: keep the old credentials and try again at the next poll.
             Err(error) => {
                 let complaint = error.to_string();
                 if complaint != state.complaint {
@@ -132,7 +132,7 @@ impl ReloadingStore {
         state.clients.clone()
     }
 
-    /// The store to ask again if an error was because the bucket is in another region.
+    /// The clients to retry with, if the request failed because the bucket is in another region.
     fn redirected(&self, clients: &Clients, error: &Error) -> Option<Clients> {
         clients.region.as_ref()?;
         if let Some(region) = between(&error.to_string(), "<Region>", "</Region>") {
@@ -187,7 +187,7 @@ impl ObjectStore for ReloadingStore {
         }
     }
 
-    /// One object alone is deleted in the way that every server knows.
+    /// Uses a plain delete for a single object, which every server supports.
     fn delete_stream(&self, mut locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let Clients { store, single, .. } = self.current();
         let Some(single) = single else { return store.delete_stream(locations) };
@@ -216,7 +216,7 @@ impl ObjectStore for ReloadingStore {
     }
 }
 
-/// In which region the cloud has said that a bucket is.
+/// The bucket's cloud region, as the server last reported it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionHint(Arc<Mutex<Option<String>>>);
 
@@ -230,7 +230,7 @@ impl RegionHint {
     }
 }
 
-/// Makes HTTP clients that hear where a bucket is.
+/// Makes HTTP clients that record the region header of failed responses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionHintConnector {
     region_hint: RegionHint,
@@ -242,7 +242,7 @@ impl RegionHintConnector {
         RegionHintConnector { region_hint: region_hint.clone(), last: Arc::default() }
     }
 
-    /// Gives whoever asks the client that was made last, with its connections.
+    /// A connector that reuses the most recent HTTP client and its connections.
     pub(crate) fn reusing(&self) -> ReusingConnector {
         ReusingConnector { client: self.last.lock().clone(), otherwise: self.clone() }
     }

@@ -91,12 +91,12 @@ fn shorten(name: &str) -> String {
     name.chars().take(100).collect()
 }
 
-/// A name that is no blob's.
+/// A string that is not a valid blob name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a blob's name")]
 pub struct InvalidBlobName(String);
 
-/// What the metadata knows of a blob: enough to find it and to tell it from anything else.
+/// A blob as the metadata refer to it: enough to find and verify it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobRef {
     /// Its name.

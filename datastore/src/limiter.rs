@@ -1,18 +1,20 @@
-//! How many requests a bucket gets at once, and how many of them put blobs. All share one line: on a narrow one many blobs at a time may each
-//! take too long, where one after the other would have arrived. And a store that is asked too much says so. So when one takes too long, or is
-//! refused for that reason, there are half as many at once, and one more for each that is answered as it should be.
+//! Adaptive limits on a bucket's concurrent requests and puts (additive increase, multiplicative decrease).
+//!
+//! All requests share one link. On a slow one, many concurrent blobs may all time out where one after the other would
+//! have succeeded. A store may also throttle. So a timeout or throttling halves the concurrency, and each normal
+//! response raises the limit by one.
 
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
-/// See the module.
+/// A semaphore whose number of permits adapts between one and `max`.
 pub(crate) struct ConcurrencyLimiter {
     turns: Semaphore,
-    /// How many turns there are now, taken or free.
+    /// The current limit: permits taken plus permits free.
     now: Mutex<usize>,
     max: usize,
-    /// When the last one was answered as it should be.
+    /// When a request last succeeded.
     last_success: Mutex<Option<Instant>>,
 }
 
@@ -23,7 +25,7 @@ impl ConcurrencyLimiter {
         ConcurrencyLimiter { turns: Semaphore::new(max), now: Mutex::new(max), max, last_success: Mutex::default() }
     }
 
-    /// Waits for a turn until `until`, which may move while others arrive.
+    /// Waits for a permit. `until` gives the deadline, which may move while other requests succeed.
     pub(crate) async fn turn(&self, until: impl Fn() -> Instant) -> Option<SemaphorePermit<'_>> {
         let turn = self.turns.acquire();
         tokio::pin!(turn);
@@ -37,23 +39,22 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// One has arrived.
     pub(crate) fn record_success(&self) {
         *self.last_success.lock() = Some(Instant::now());
     }
 
-    /// Since when nothing has arrived, for one that began then.
+    /// The time of the last success, or `begun` if that is later.
     pub(crate) fn idle_since(&self, begun: Instant) -> Instant {
         (*self.last_success.lock()).map_or(begun, |last_success| last_success.max(begun))
     }
 
-    /// How many there may be at once now.
+    /// The current limit.
     #[cfg(test)]
     pub(crate) fn now(&self) -> usize {
         *self.now.lock()
     }
 
-    /// What had this turn was answered in time.
+    /// Releases the permit of a request that was answered in time, and raises the limit by one.
     pub(crate) fn increase(&self, _turn: SemaphorePermit<'_>) {
         let mut now = self.now.lock();
         if *now < self.max {
@@ -62,7 +63,7 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// It was not.
+    /// Releases the permit of a slow or throttled request, and lowers the limit towards half the requests in flight.
     pub(crate) fn decrease(&self, turn: SemaphorePermit<'_>) {
         let mut now = self.now.lock();
         let busy = now.saturating_sub(self.turns.available_permits());

@@ -18,11 +18,11 @@ pub trait Link: Send + Sync + 'static {
 pub struct Unreachable {
     /// Where the request came from.
     pub from: Region,
-    /// Where it should have gone.
+    /// The region of the unreachable bucket.
     pub to: Region,
 }
 
-/// No emulation: the network is as far as it is.
+/// A link without emulation: adds no delay and is never cut.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Direct;
 

@@ -1,4 +1,5 @@
-//! Listing a bucket: its shards side by side, as one has a thousand names in a request, and each from where an error has ended it.
+//! Lists a bucket. Shards are listed concurrently, because a request returns only a thousand names. After an error, a
+//! shard's listing resumes where it stopped.
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -14,8 +15,8 @@ use crate::{BlobStore, Error, Listed, Region, Result};
 const SHARDS_AT_ONCE: usize = 16;
 
 impl BlobStore {
-    /// The blobs in one region's bucket, or those of one shard ([`crate::BlobId::shard`]), in no particular order. Ends after the first
-    /// error, which is one that has lasted for the deadline, or that will not pass.
+    /// The blobs in one region's bucket, or in one shard ([`crate::BlobId::shard`]), in no particular order. Transient
+    /// errors are retried until the deadline; the stream ends after the first error that it yields.
     pub fn list(&self, region: Region, shard: Option<u8>) -> BoxStream<'static, Result<Listed>> {
         if !self.knows(region) {
             return stream::iter([Err(Error::NoBucket { region })]).boxed();
@@ -37,12 +38,12 @@ impl BlobStore {
     }
 }
 
-/// One shard's.
+/// The listing of one shard.
 struct Listing {
     store: BlobStore,
     region: Region,
     shard: u8,
-    /// What it has told of last.
+    /// The last path yielded; a retry resumes after it.
     last: Option<Path>,
     objects: Option<BoxStream<'static, Result<(Path, Listed), Failure>>>,
 }

@@ -1,4 +1,4 @@
-//! A map that knows which entry was used longest ago.
+//! A map that tracks its least recently used entry.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -7,7 +7,7 @@ use std::hash::Hash;
 /// otherwise rewrite the order at every step.
 const RECENT: u64 = 8;
 
-/// See the module. The caller bounds it with [`Lru::pop_oldest`].
+/// A map in approximate LRU order. The caller bounds it with [`Lru::pop_oldest`].
 #[derive(Debug)]
 pub(crate) struct Lru<K, V> {
     entries: HashMap<K, (u64, V)>,
@@ -24,12 +24,12 @@ impl<K: Hash + Eq + Copy, V> Lru<K, V> {
         self.entries.len()
     }
 
-    /// Looks without counting as a use.
+    /// Looks up a key without marking it as used.
     pub(crate) fn peek(&self, key: &K) -> Option<&V> {
         self.entries.get(key).map(|(_, value)| value)
     }
 
-    /// Looks, which counts as a use.
+    /// Looks up a key and marks it as used.
     pub(crate) fn get(&mut self, key: &K) -> Option<&mut V> {
         let (tick, value) = self.entries.get_mut(key)?;
         if *tick + RECENT < self.next_tick {

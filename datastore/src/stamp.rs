@@ -1,6 +1,6 @@
-//! Whose a bucket is. A small object in it says so. It is written once, when the bucket is first used, and compared before anything is
-//! written or deleted there: blobs in the wrong bucket are lost for everybody else, and what one cluster does not know of, it
-//! deletes.
+//! The stamp: a small object that names a bucket's owner. It is written when the bucket is first used, and checked
+//! before anything is written or deleted. Other processes cannot find blobs in the wrong bucket, and a cluster deletes
+//! the blobs that it does not know.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::Region;
 pub(crate) const STAMP: &str = "globalfs-bucket";
 /// Longest stamp that is read.
 pub(crate) const STAMP_LEN_MAX: u64 = 4096;
-/// How things are laid out in a bucket. Whoever changes that counts up, and older processes leave the bucket alone.
+/// Version of the bucket layout. Increment it with every change, so that older programs refuse the bucket.
 const LAYOUT: u32 = 1;
 
 /// The region that a bucket is for.
@@ -20,17 +20,17 @@ const LAYOUT: u32 = 1;
 pub struct Owner {
     /// The cluster's name.
     pub cluster: String,
-    /// What tells clusters of one name apart: their authority's fingerprint.
+    /// The authority's fingerprint, which distinguishes clusters of the same name.
     pub authority: String,
     /// The region.
     pub region: Region,
     /// The region's name, for messages.
     pub region_name: String,
-    /// Regions whose bucket is the same one, as far as the configuration tells.
+    /// Regions that are configured with the same bucket.
     pub shared_with: Vec<Region>,
 }
 
-/// What the object holds.
+/// The content of the stamp object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp {
     layout: u32,
@@ -38,7 +38,7 @@ pub(crate) struct Stamp {
     authority: String,
     region: Region,
     region_name: String,
-    /// Tells it from every other bucket, also from one that was made for the same region.
+    /// A random id that distinguishes this bucket from all others, even of the same region.
     id: String,
 }
 
@@ -54,7 +54,7 @@ impl Owner {
         self.region == origin || self.shared_with.contains(&origin)
     }
 
-    /// Why a bucket with these bytes as its stamp is not the owner's.
+    /// The reason why the encoded stamp does not match this owner; `None` if it does.
     pub(crate) fn objection(&self, bytes: &[u8]) -> Option<String> {
         let stamp = match Stamp::decode(bytes) {
             Ok(stamp) => stamp,
@@ -77,7 +77,7 @@ impl fmt::Display for Owner {
 }
 
 impl Stamp {
-    /// For a bucket that nobody has used yet, or that has none from an earlier release.
+    /// A stamp with a fresh id, for a new bucket or one from a release without stamps.
     pub(crate) fn new(owner: &Owner) -> Stamp {
         Stamp {
             layout: LAYOUT,
@@ -89,7 +89,7 @@ impl Stamp {
         }
     }
 
-    /// A line for people and programs, and its checksum.
+    /// One line of JSON, then a line with its checksum.
     pub(crate) fn encode(&self) -> serde_json::Result<String> {
         let line = serde_json::to_string(self)?;
         let crc32c = crc32c::crc32c(line.as_bytes());

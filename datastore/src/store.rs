@@ -21,7 +21,7 @@ use crate::limiter::ConcurrencyLimiter;
 use crate::lru::Lru;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result};
 
-/// How often data that is not what was expected is asked for again at one bucket: the line may have changed it.
+/// Attempts per bucket when data are corrupt: they may have been damaged in transit.
 pub(crate) const CORRUPT_ATTEMPTS_MAX: u32 = 2;
 /// Deletions in one request.
 const DELETE_BATCH: usize = 1000;
@@ -29,18 +29,20 @@ const DELETE_BATCH: usize = 1000;
 const DELETE_ATTEMPTS_MAX: u32 = 3;
 /// A blob that was fetched and not read to its end is kept for its reader for so long after its last use.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a blob is tried beyond the deadline while others arrive: one that is too long for the line never will.
+/// Attempts after which other blobs' progress no longer extends a put's deadline: a blob that is too large for the link
+/// will never arrive.
 const SHARED_ATTEMPTS_MAX: u32 = 16;
 
-/// Limits of a [`BlobStore`]. Every wait ends by `deadline`, but for puts that wait while others arrive over a narrow line.
+/// Limits of a [`BlobStore`]. Every wait ends by `deadline`, except that puts on a slow link wait while others succeed.
 #[derive(Clone, Debug)]
 pub struct StoreLimits {
     /// Longest blob. Default 4 MiB.
     pub blob_len_bytes_max: u32,
-    /// How long a put or a get goes on trying; a put that only lacks room on the line: since the last blob arrived. Default 30 s.
+    /// How long a put or get is retried. For a put that only lacks bandwidth it counts from the last successful put.
+    /// Default 30 s.
     pub deadline: Duration,
-    /// How long one request may take in all: with 4 MiB blobs, 10 s need 3.4 Mbit/s. A read may take half of `deadline` if that is
-    /// more. Default 10 s.
+    /// Total time for one request: with 4 MiB blobs, 10 s need 3.4 Mbit/s. A read may take half of `deadline` if that
+    /// is more. Default 10 s.
     pub attempt_timeout: Duration,
     /// How long one request may take without any progress that can be seen. Default 5 s.
     pub stall_timeout: Duration,
@@ -48,12 +50,13 @@ pub struct StoreLimits {
     pub pause_first: Duration,
     /// Longest pause. Default 2 s.
     pub pause_max: Duration,
-    /// Requests under way at one bucket; more wait. Default 64, of which 8 put something if it is a folder. Memory: none of its own.
+    /// Concurrent requests per bucket; more wait. Default 64, of which at most 8 are puts in a folder. Costs no memory
+    /// by itself.
     pub requests_max: usize,
     /// Bytes of blobs being fetched; more wait. Default 64 MiB. The main part of the store's memory.
     pub fetch_bytes_max: usize,
-    /// Bytes of blobs kept in memory when the disk cache cannot take them, or there is none. Of a reader it holds the blob that he reads and those
-    /// fetched ahead of him: with less than two blobs for each who reads at once they are fetched again and again. Default 48 MiB.
+    /// Bytes of blobs kept in memory when the disk cache is absent or fails. Holds each reader's current and prefetched
+    /// blobs: with less than two blobs per concurrent reader, blobs are fetched repeatedly. Default 48 MiB.
     pub memory_bytes_max: usize,
     /// Insert written blobs into the cache. Default yes.
     pub cache_writes: bool,
@@ -76,16 +79,16 @@ impl Default for StoreLimits {
     }
 }
 
-/// How one bucket is doing.
+/// The health of one bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketStatus {
-    /// Whose bucket.
+    /// The bucket's region.
     pub region: Region,
     /// The bucket.
     pub url: String,
     /// Failures since its last answer.
     pub failures: u32,
-    /// It is left alone for some seconds after failures in a row.
+    /// The circuit breaker is open: requests pause for some seconds after consecutive failures.
     pub paused: bool,
     /// Its last failure, even if it recovered.
     pub last_failure: Option<String>,
@@ -100,7 +103,7 @@ pub struct BlobStore {
 pub(crate) struct StoreInner {
     pub(crate) local: Region,
     pub(crate) backends: Backends,
-    /// Regions of which this process knows that it cannot use their buckets.
+    /// Regions whose buckets this process is known to be unable to use.
     unusable: Mutex<BTreeSet<Region>>,
     pub(crate) cache: Option<Cache>,
     pub(crate) link: Arc<dyn Link>,
@@ -110,7 +113,7 @@ pub(crate) struct StoreInner {
     pub(crate) memory: Mutex<MemoryCache>,
 }
 
-/// The regions' buckets. More come while the store works.
+/// The regions' buckets. Regions can be added at run time, and are never removed.
 #[derive(Default)]
 pub(crate) struct Backends(RwLock<BTreeMap<Region, Arc<Backend>>>);
 
@@ -123,7 +126,7 @@ impl Backends {
         self.0.read().contains_key(&region)
     }
 
-    /// False, and nothing happens, if the region has a bucket.
+    /// Adds a bucket. Returns false and changes nothing if its region already has one.
     fn add(&self, backend: Backend) -> bool {
         let mut backends = self.0.write();
         let is_new = !backends.contains_key(&backend.region);
@@ -133,20 +136,20 @@ impl Backends {
         is_new
     }
 
-    /// All, by region.
+    /// A snapshot of all buckets, sorted by region.
     pub(crate) fn all(&self) -> Vec<Arc<Backend>> {
         self.0.read().values().cloned().collect()
     }
 }
 
-/// A bucket with what is known of its health.
+/// A region's bucket with its health and flow control.
 pub(crate) struct Backend {
     pub(crate) region: Region,
     pub(crate) bucket: Bucket,
     pub(crate) breaker: Breaker,
-    /// As many as it does not complain of.
+    /// Limits all requests; shrinks when the bucket throttles.
     pub(crate) requests: ConcurrencyLimiter,
-    /// Those of them that put something.
+    /// Limits puts; also shrinks when they time out.
     puts: ConcurrencyLimiter,
     /// How far ahead blobs that were written in this region are fetched.
     pub(crate) ahead: ReadAhead,
@@ -168,12 +171,12 @@ impl Backend {
     }
 }
 
-/// Blobs that the disk cache could not take, or all if there is none. Those that nobody waits for go first, however late they came: blobs that are
-/// fetched ahead arrive in any order, and would push out what is being read.
+/// Blobs that the disk cache could not take, or all if there is none. Blobs that no reader needs are evicted first,
+/// however recent: prefetched blobs arrive in any order and would otherwise evict those being read.
 pub(crate) struct MemoryCache {
-    /// Still to be read, or a part of them; and when they were used last.
+    /// Blobs not yet read to their end, with the time of their last use.
     blobs: Lru<BlobRef, (Instant, Bytes)>,
-    /// Read to their end, or written here, or given up.
+    /// Blobs that were read to their end, written by this process, or unused for [`UNREAD_TIMEOUT`].
     read: Lru<BlobRef, Bytes>,
     bytes: usize,
     read_bytes: usize,
@@ -224,12 +227,12 @@ impl BlobStore {
         self.shared.backends.has(region)
     }
 
-    /// From now on a region's bucket is known, too. False, and nothing happens, if it has one.
+    /// Adds a region's bucket. Returns false and changes nothing if the region already has one.
     pub fn add(&self, region: Region, bucket: Bucket) -> bool {
         self.shared.backends.add(Backend::new(region, bucket, &self.shared.limits))
     }
 
-    /// There is such a region, and its bucket cannot be used from here: nobody need wait until it is known.
+    /// Records that a region's bucket cannot be used from here, so that reads do not wait for it to be added.
     pub fn note_unusable(&self, region: Region) {
         self.shared.unusable.lock().insert(region);
     }
@@ -240,7 +243,7 @@ impl BlobStore {
         self.shared.cache.as_ref()
     }
 
-    /// How the buckets are doing, by region.
+    /// The health of all buckets, sorted by region.
     #[must_use]
     pub fn status(&self) -> Vec<BucketStatus> {
         let status = |backend: Arc<Backend>| BucketStatus {
@@ -297,8 +300,7 @@ impl BlobStore {
         Ok(whole.slice(range.start as usize..range.end as usize))
     }
 
-    /// A range of a blob if it is at hand without waiting for disk or network. Never blocks: for threads that answer
-    /// on the spot what they can.
+    /// A range of a blob, if that needs neither disk nor network. For threads that must not block.
     #[must_use]
     pub fn try_get(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
         self.check_range(blob, &range).ok()?;
@@ -317,16 +319,16 @@ impl BlobStore {
         }
     }
 
-    /// How many blobs are to be fetched ahead of somebody who reads one after the other and is at this one: more than `least` where that pays.
-    /// None if that is zero.
+    /// How many blobs to prefetch for a sequential reader that is at `blob`: `least`, or more where that helps. Zero if
+    /// `least` is zero.
     #[must_use]
     pub fn ahead(&self, blob: &BlobRef, least: usize) -> usize {
         let backend = self.shared.backends.get(blob.id.origin).filter(|_| least > 0);
         backend.map_or(least, |backend| backend.ahead.blobs(least))
     }
 
-    /// Starts fetching a blob that will be needed soon, unless it is at hand, being fetched already, or the fetch
-    /// budget is in use, or it would push out another one that waits to be read.
+    /// Starts fetching a blob that will be needed soon, unless it is cached or in flight, the fetch budget is used up,
+    /// or it would evict an unread blob.
     pub fn prefetch(&self, blob: &BlobRef) {
         let fits =
             self.shared.fetch_budget.available_permits() >= blob.len_bytes as usize && self.shared.has_room(blob);
@@ -378,7 +380,8 @@ impl StoreInner {
         let mut state = PutState { overwrite: false, different: 0 };
         let (mut attempts, mut last, mut since) = (0, None, started);
         loop {
-            // Whoever has met nothing worse than a narrow line waits for as long as others' blobs arrive.
+            // Unless the last attempt failed with something other than a timeout, other puts' successes extend the
+            // deadline.
             let shares = last.as_ref().is_none_or(|failure: &Failure| failure.slow);
             if shares {
                 since = backend.puts.idle_since(started);
@@ -407,7 +410,7 @@ impl StoreInner {
                     backend.bucket.note_put();
                     return Ok(());
                 }
-                // Why it failed when it had time says more.
+                // Keep the earlier failure: it says more than an attempt cut short by the deadline.
                 Err(failure) if failure.cut_short => last.take().unwrap_or(failure),
                 Err(failure) => failure.after(backend.bucket.has_put()),
             };
@@ -429,7 +432,7 @@ impl StoreInner {
             let is_exhausted = attempts >= SHARED_ATTEMPTS_MAX && next >= started + self.limits.deadline;
             if !again || next >= until() || is_exhausted {
                 if state.overwrite {
-                    // What it stored instead must not stand in the way of a later attempt.
+                    // The corrupt object must not block a later put.
                     let _ = timeout(self.limits.stall_timeout, backend.bucket.delete_one(&path)).await;
                 }
                 return Err(put_error(blob, backend, attempts, started, failure));
@@ -458,7 +461,7 @@ impl StoreInner {
         match put {
             Ok(()) => match backend.bucket.verify_put(path, len_bytes).await {
                 Err(failure) if failure.kind == FailureKind::Corrupt => {
-                    // Nobody refers to it yet and the bucket took it from us: ours to correct.
+                    // This put created the object and nothing refers to it yet, so overwriting is safe.
                     state.overwrite = true;
                     Err(failure)
                 }
@@ -476,7 +479,7 @@ impl StoreInner {
                         state.different += 1;
                         Err(failure)
                     }
-                    // S3 says so, too, while another put of the object is under way: ours, which was given up.
+                    // S3 also reports "exists" while another put of the object is in flight: our abandoned attempt.
                     Err(read) if read.kind == FailureKind::Missing => {
                         Err(Failure::new(FailureKind::Transient, "the object exists, and then does not"))
                     }
@@ -487,8 +490,8 @@ impl StoreInner {
         }
     }
 
-    /// One request to a bucket, when the bucket is to be asked: waits for its breaker, for a free slot and for the
-    /// link. `None` when the deadline came first.
+    /// Sends one request to a bucket, after waiting for its breaker, a free slot and the link. `None` if the breaker
+    /// stays open until the deadline.
     async fn request<T>(
         &self,
         backend: &Backend,
@@ -506,7 +509,7 @@ impl StoreInner {
         Some(self.request_admitted(backend, permit, deadline, bytes, attempt).await)
     }
 
-    /// One request to a bucket that the breaker has admitted; tells the breaker how it went.
+    /// Sends a request that the breaker has admitted, and reports the result to the breaker.
     pub(crate) async fn request_admitted<T>(
         &self,
         backend: &Backend,
@@ -519,10 +522,10 @@ impl StoreInner {
             return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for it"));
         };
         if bytes > 0 && permit.is_outdated() {
-            // Another bucket may have it.
+            // Fail the read early: another bucket may have the blob.
             return Err(Failure::new(FailureKind::Transient, backend.last_reason()));
         }
-        // What is read arrives in pieces, and one that stalls is noticed: on a narrow line several may need longer together.
+        // Reads get more time: concurrent ones may need it on a slow link, and a stall is detected separately.
         let reads = if bytes > 0 { self.limits.deadline / 2 } else { Duration::ZERO };
         let limit = deadline.min(Instant::now() + self.limits.attempt_timeout.max(reads));
         let allowed = limit.saturating_duration_since(Instant::now());
@@ -540,7 +543,7 @@ impl StoreInner {
         .unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
         match &result {
             Ok(_) => backend.requests.increase(slot),
-            // Who goes on as before is refused as before, and so is everybody else.
+            // Keeping up the rate would get this client and all others throttled again.
             Err(failure) if failure.throttled => backend.requests.decrease(slot),
             Err(_) => drop(slot),
         }
@@ -622,7 +625,7 @@ impl StoreInner {
 }
 
 struct PutState {
-    /// The bucket stored something else than it was given: put over it.
+    /// The bucket stored corrupt data, which the next attempt overwrites.
     overwrite: bool,
     /// How often another object was read under the name.
     different: u32,
@@ -658,7 +661,7 @@ impl MemoryCache {
         self.blobs.peek(blob).is_some() || self.read.peek(blob).is_some()
     }
 
-    /// Bytes of blobs that somebody has yet to read.
+    /// Bytes of blobs that are still to be read. Expires those unused for [`UNREAD_TIMEOUT`] first.
     pub(crate) fn unread_bytes(&mut self) -> usize {
         while let Some((blob, (used, _))) = self.blobs.oldest()
             && used.elapsed() > UNREAD_TIMEOUT
@@ -669,7 +672,7 @@ impl MemoryCache {
         self.bytes - self.read_bytes
     }
 
-    /// `is_wanted`: somebody reads it, or will soon.
+    /// Caches a blob. `is_wanted`: a reader needs it now or soon.
     pub(crate) fn insert(&mut self, blob: BlobRef, data: Bytes, bytes_max: usize, is_wanted: bool) {
         if self.contains(&blob) {
             return;

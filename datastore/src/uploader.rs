@@ -17,7 +17,7 @@ use crate::{BlobId, BlobRef, BlobStore, Error, Result};
 pub struct UploaderConfig {
     /// Bytes of blobs that are not uploaded yet; a writer waits when it is full. Default 64 MiB.
     pub buffer_bytes_max: usize,
-    /// Blobs on their way at once, as far as the bucket takes so many; large ones fill the buffer before. Default 64.
+    /// Most concurrent uploads. The bucket's limit or, with large blobs, the buffer may allow fewer. Default 64.
     pub parallel_max: usize,
     /// How long a writer waits for room. Default 30 s.
     pub submit_deadline: Duration,
@@ -29,7 +29,7 @@ impl Default for UploaderConfig {
     }
 }
 
-/// What an uploader holds.
+/// The contents of an uploader's buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct UploaderStatus {
     /// Blobs waiting or on their way.
@@ -59,7 +59,7 @@ struct UploaderInner {
 struct Upload {
     blob: BlobRef,
     data: Bytes,
-    /// Watched by those who flush.
+    /// Watched by [`Uploader::flush`].
     state: watch::Sender<State>,
     /// Its part of the buffer.
     _room: OwnedSemaphorePermit,
@@ -95,7 +95,7 @@ impl Uploader {
     /// Takes a blob and starts its upload. Returns its reference as soon as there is room in the buffer, long before it
     /// is uploaded: commit the reference only after [`Uploader::flush`]. A name must not be submitted twice.
     ///
-    /// While the buffer is full, what failed in it is tried again; a bucket without room ends the waiting at once.
+    /// If the buffer is full, its failed uploads are retried; a full bucket ends the wait at once.
     pub async fn submit(&self, id: BlobId, data: Bytes) -> Result<BlobRef> {
         let shared = &self.shared;
         let blob = shared.store.describe(id, &data)?;
@@ -124,7 +124,7 @@ impl Uploader {
         let full = async {
             match self.flush(&ids).await {
                 Err(error @ Error::Full { .. }) => error,
-                // Whoever else has failed does so after a while only: there may be room meanwhile.
+                // Other failures take a while to appear, and room may become free meanwhile.
                 Ok(()) | Err(_) => std::future::pending().await,
             }
         };
@@ -146,7 +146,7 @@ impl Uploader {
         for (id, mut state) in watching {
             let ended = match state.wait_for(|state| !matches!(state, State::Pending)).await {
                 Ok(state) => state.clone(),
-                // The sender goes with the upload, after its last state was seen.
+                // The sender is dropped with the upload, after its last state was seen.
                 Err(_) => State::Abandoned,
             };
             let result = match ended {
@@ -175,8 +175,8 @@ impl Uploader {
         }
     }
 
-    /// Gives these blobs up: their room is free at once, and who waits for them gets [`Error::Abandoned`]. What was
-    /// uploaded nevertheless is for the collector.
+    /// Abandons these blobs: their buffer space is freed at once, and waiters get [`Error::Abandoned`]. Any that reach
+    /// the bucket nevertheless are left to the garbage collector.
     pub fn abandon(&self, ids: &[BlobId]) {
         let mut uploads = self.shared.uploads.lock();
         for id in ids {
@@ -192,7 +192,7 @@ impl Uploader {
         self.shared.uploads.lock().get(&id).map(|upload| upload.data.clone())
     }
 
-    /// What it holds.
+    /// Counts the blobs and bytes in the buffer.
     #[must_use]
     pub fn status(&self) -> UploaderStatus {
         let uploads = self.shared.uploads.lock();
@@ -211,7 +211,7 @@ impl Uploader {
         let shared = Arc::clone(&self.shared);
         tokio::spawn(async move {
             let mut completion = CompletionGuard { shared: &shared, id: blob.id, result: None };
-            // What waits for its turn is held by the buffer alone, so that what is given up leaves the memory at once.
+            // A queued task holds no reference to the data, so abandoning the blob frees its memory at once.
             if let Ok(_turn) = shared.parallel.acquire().await
                 && let Some(data) = completion.wanted()
             {
@@ -221,7 +221,7 @@ impl Uploader {
     }
 }
 
-/// Tells those who wait how an upload ended, also when the runtime drops it.
+/// Publishes an upload's result to its waiters on drop, even if the runtime drops the task.
 struct CompletionGuard<'a> {
     shared: &'a UploaderInner,
     id: BlobId,
@@ -229,7 +229,7 @@ struct CompletionGuard<'a> {
 }
 
 impl CompletionGuard<'_> {
-    /// The data, unless somebody has abandoned them while they waited for their turn.
+    /// The data, unless the blob was abandoned while it was queued.
     fn wanted(&self) -> Option<Bytes> {
         self.shared.uploads.lock().get(&self.id).map(|upload| upload.data.clone())
     }

@@ -61,7 +61,7 @@ struct SenderInner {
 #[derive(Debug)]
 struct Queue {
     frames: Vec<Bytes>,
-    /// Queued or being written.
+    /// Frames queued or being written.
     frames_held: usize,
     bytes_held: usize,
     writer_idle: bool,
@@ -245,7 +245,7 @@ async fn write_batches(shared: &SenderInner, stream: &mut SendStream, first: Byt
                 spare = release(shared, frames, bytes);
             }
             WriterAction::Wait => tokio::select! {
-                // Whoever else is about to send something gets the chance to: one packet costs more than all they say.
+                // Yield so that other tasks can add to the batch: a packet costs more than the frames in it.
                 () = shared.work.notified() => tokio::task::yield_now().await,
                 stopped = &mut stopped => {
                     return Err(stopped.map_or_else(WriteError::from, |code| {
@@ -315,7 +315,7 @@ impl FrameReceiver {
         }
     }
 
-    /// Takes no longer frames than this, whatever the endpoint would. Call it before the first frame is received.
+    /// Lowers the frame length limit below the endpoint's. Call it before the first frame is received.
     pub fn limit_frames(&mut self, len_bytes_max: usize) {
         self.decoder.limit(len_bytes_max);
     }
@@ -361,7 +361,7 @@ impl FrameReceiver {
         Ok(())
     }
 
-    /// Reads what there is, at least one chunk; false at the end of the stream.
+    /// Reads the available chunks, waiting for at least one; false at the end of the stream.
     async fn fill(&mut self) -> Result<bool> {
         let mut chunks: [Bytes; READ_CHUNKS] = Default::default();
         let read = self.stream.read_chunks(&mut chunks).await.map_err(|error| match error {

@@ -37,7 +37,7 @@ const REFUSED: VarInt = VarInt::from_u32(1);
 const BROKEN: VarInt = VarInt::from_u32(2);
 const BUSY: VarInt = VarInt::from_u32(3);
 
-/// The peer may receive so many datagrams before it must acknowledge them at once; fewer it acknowledges within 25 ms.
+/// Datagrams that the peer may receive before it must acknowledge at once. It acknowledges fewer within 25 ms.
 const ACK_AFTER: VarInt = VarInt::from_u32(10);
 
 /// Accepted channels that the application has not taken yet.
@@ -51,7 +51,7 @@ pub struct Limits {
     pub connections_max: usize,
     /// How many of them may be clients', so that nodes always get through. Default 896.
     pub client_connections_max: usize,
-    /// Handshakes in progress. From a quarter of it on, addresses must first prove themselves. Default 256.
+    /// Handshakes in progress. From a quarter of this on, addresses are validated with a QUIC Retry. Default 256.
     pub handshakes_max: usize,
     /// New connections a second, on average. Default 200.
     pub handshakes_per_s_max: u32,
@@ -86,21 +86,21 @@ impl Default for Limits {
 /// How connections behave.
 #[derive(Clone, Debug)]
 pub struct Tuning {
-    /// A connection without an answer for so long is lost: this is how a cut is noticed. Default 5 s.
+    /// A connection that is silent for this long is lost: this is how a cut is noticed. Default 5 s.
     pub idle_timeout: Duration,
-    /// An idle connection is probed so often. Default 1 s.
+    /// Interval between probes of an idle connection. Default 1 s.
     pub keep_alive: Duration,
-    /// What a node may send unread; at least bandwidth × round trip. Default 32 MiB.
+    /// Receive window for a node; at least bandwidth × round trip. Default 32 MiB.
     pub node_window_bytes: u32,
-    /// What a client may send unread. Default 4 MiB.
+    /// Receive window for a client. Default 4 MiB.
     pub client_window_bytes: u32,
-    /// What is sent before the peer has acknowledged it. Default 32 MiB.
+    /// Most bytes sent and not yet acknowledged. Default 32 MiB.
     pub send_window_bytes: u64,
     /// Bytes sent in the first round trip. Default 256 KiB.
     pub initial_window_bytes: u64,
     /// Assumed round trip before the first measurement. Default 150 ms.
     pub initial_rtt: Duration,
-    /// Largest datagram to look for. Above 6,400 segmentation offload breaks. Default 6,400.
+    /// Upper bound of MTU discovery. Above 6,400 segmentation offload breaks. Default 6,400.
     pub mtu_bytes_max: u16,
     /// Send and receive buffer of the socket; beyond the system's limit only as root. Default 8 MiB.
     pub socket_buffer_bytes: usize,
@@ -131,11 +131,11 @@ pub struct EndpointConfig {
     pub accepts: bool,
     /// Certificate, key and authority.
     pub identity: Identity,
-    /// Bounds.
+    /// Resource limits.
     pub limits: Limits,
-    /// Behaviour.
+    /// Transport timeouts and windows.
     pub tuning: Tuning,
-    /// Place in an emulated network.
+    /// The endpoint's position in an emulated network, if any.
     pub wan: Option<WanSide>,
 }
 
@@ -167,7 +167,7 @@ pub struct Endpoint {
     _alive: Arc<watch::Sender<()>>,
 }
 
-/// What changes when a member gets a new certificate, or others count no more.
+/// The TLS settings that [`Endpoint::renew`] replaces when certificates are renewed or revoked.
 #[derive(Debug)]
 struct TlsState {
     client: ClientConfig,
@@ -178,9 +178,9 @@ struct TlsState {
 struct EndpointInner {
     quic: quinn::Endpoint,
     tls_state: RwLock<TlsState>,
-    /// Those that somebody holds, to be ended when their peer counts no more.
+    /// Connections with a live handle, to be closed when their peer is no longer trusted.
     open: Mutex<Vec<Weak<quinn::Connection>>>,
-    /// Some datagram has come back, ever.
+    /// At least one attempt to connect has been answered.
     has_heard: AtomicBool,
     own: PeerName,
     accepts: bool,
@@ -276,13 +276,13 @@ impl Endpoint {
         Ok(shared.connection(quic, peer))
     }
 
-    /// Whether anybody has ever answered. Where UDP does not pass nobody does, though all are there.
+    /// Whether any attempt to connect has ever been answered. If not, UDP may be blocked although the nodes are up.
     pub fn has_heard(&self) -> bool {
         self.shared.has_heard.load(Ordering::Relaxed)
     }
 
-    /// Shows another certificate from now on, of the same member, and believes whom its files say. Connections go on, but for those with
-    /// peers that count no more.
+    /// Switches to a new certificate of the same member, and to the identity's authorities and revocations. Closes only
+    /// the connections to peers that are no longer trusted.
     pub fn renew(&self, identity: &Identity) -> Result<()> {
         let shared = &self.shared;
         if (identity.peer_name(), identity.fingerprint()) != (&shared.own, shared.fingerprint) {
@@ -297,7 +297,7 @@ impl Endpoint {
         let open: Vec<_> = shared.open.lock().iter().filter_map(Weak::upgrade).collect();
         for quic in open {
             let chain = peer_chain(&quic).unwrap_or_default();
-            // One that has grown old meanwhile is refused when it connects again.
+            // A peer whose certificate has merely expired is refused when it reconnects.
             let standing = tls::standing(&identity.trust, &chain)?;
             if matches!(standing, Standing::Revoked | Standing::Unknown) {
                 tracing::warn!(address = %quic.remote_address(), certificate = %standing, "connection ended");
@@ -317,7 +317,7 @@ impl Endpoint {
         self.shared.connections.load(Ordering::Relaxed)
     }
 
-    /// Closes all connections and waits, up to a second, until the peers have been told.
+    /// Closes all connections and waits up to a second for the peers to be notified.
     pub async fn close(&self) {
         self.shared.quic.close(CLOSED, b"closed");
         let _ = tokio::time::timeout(Duration::from_secs(1), self.shared.quic.wait_idle()).await;
@@ -345,7 +345,7 @@ impl EndpointInner {
         open.retain(|known| known.strong_count() > 0);
         open.push(Arc::downgrade(&quic));
         drop(open);
-        // Looked at again: what was revoked in between has missed this one.
+        // Check again: a revocation since the first check did not find this connection in `open`.
         if let Err(problem) = self.verified_peer(&quic) {
             quic.close(REFUSED, problem.as_bytes());
         }
@@ -378,12 +378,12 @@ impl Connection {
         &self.peer
     }
 
-    /// The highest dialect that both sides speak: what is new in a later one must not be said here.
+    /// The highest dialect that both sides speak. Messages of a later dialect must not be sent on this connection.
     pub fn dialect(&self) -> u16 {
         self.dialect
     }
 
-    /// Where the peer is.
+    /// The peer's address.
     pub fn remote_address(&self) -> SocketAddr {
         self.quic.remote_address()
     }
@@ -393,8 +393,8 @@ impl Connection {
         self.quic.rtt()
     }
 
-    /// Datagrams that the peer has sent so far, acknowledgements among them: whoever is asked something and is silent for
-    /// much longer than a round trip is probably gone, long before the idle timeout says so.
+    /// Datagrams received from the peer so far, including acknowledgements. If this stalls for much longer than a round
+    /// trip after a request, the peer is probably gone; the idle timeout takes far longer to show that.
     pub fn heard(&self) -> u64 {
         self.quic.stats().udp_rx.datagrams
     }
@@ -452,13 +452,13 @@ impl Connection {
 /// A channel opened by a peer.
 #[derive(Debug)]
 pub struct Incoming {
-    /// Who opened it, verified.
+    /// The verified peer that opened the channel.
     pub peer: PeerName,
-    /// What for.
+    /// The channel's protocol and version.
     pub kind: ChannelKind,
-    /// Towards the peer.
+    /// Sends frames to the peer.
     pub sender: FrameSender,
-    /// From the peer.
+    /// Receives the peer's frames.
     pub receiver: FrameReceiver,
     /// The connection it belongs to.
     pub connection: Connection,
@@ -481,8 +481,8 @@ async fn accept_connections(
         let Some(incoming) = incoming else { return };
         let busy = shared.handshakes.load(Ordering::Relaxed);
         let crowded = shared.connections.load(Ordering::Relaxed) + busy >= limits.connections_max;
-        // Forged addresses may use up half of the allowance; from then on addresses must prove themselves first,
-        // which costs us nothing to remember.
+        // Forged addresses may use up half of the allowance. From then on addresses are validated with a stateless
+        // Retry.
         let strained = busy >= limits.handshakes_max / 4 || rate.is_half_used();
         if busy >= limits.handshakes_max || crowded {
             tracing::debug!(address = %incoming.remote_address(), "connection refused: too many");
@@ -500,7 +500,7 @@ async fn accept_connections(
     }
 }
 
-/// One of a count; taken off when dropped.
+/// Decrements a counter when dropped.
 struct CountGuard<'a>(&'a AtomicUsize);
 
 impl<'a> CountGuard<'a> {
@@ -597,7 +597,7 @@ fn server_config(identity: &Identity, limits: &Limits, transport: Arc<TransportC
     let mut config = ServerConfig::with_crypto(Arc::new(tls::server(identity)?));
     config.transport_config(transport);
     config.max_incoming(limits.handshakes_max);
-    // What may come before a handshake is looked at: one flight.
+    // Buffer at most one flight of packets for a handshake that is not yet accepted.
     config.incoming_buffer_size(64 << 10);
     config.incoming_buffer_size_total(8 << 20);
     Ok(config)
@@ -610,7 +610,7 @@ fn transport(limits: &Limits, tuning: &Tuning) -> Result<Arc<TransportConfig>> {
     mtu.upper_bound(tuning.mtu_bytes_max);
     let mut transport = TransportConfig::default();
     let idle = IdleTimeout::try_from(tuning.idle_timeout).map_err(|error| Error::Invalid(error.to_string()))?;
-    // Most datagrams are answered by something that the acknowledgement can go with.
+    // Most datagrams get a reply that can carry the acknowledgement.
     let mut acknowledgements = AckFrequencyConfig::default();
     acknowledgements.ack_eliciting_threshold(ACK_AFTER);
     transport
@@ -621,7 +621,7 @@ fn transport(limits: &Limits, tuning: &Tuning) -> Result<Arc<TransportConfig>> {
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .datagram_receive_buffer_size(None)
         .stream_receive_window(tuning.node_window_bytes.into())
-        // Until the peer has shown to be a node.
+        // Raised once the peer is verified to be a node.
         .receive_window(tuning.client_window_bytes.into())
         .send_window(tuning.send_window_bytes)
         .initial_rtt(tuning.initial_rtt)

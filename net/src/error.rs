@@ -14,7 +14,7 @@ pub enum Error {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The system's error.
         source: io::Error,
     },
     /// A file was read but its content is not what it should be.
@@ -39,7 +39,7 @@ pub enum Error {
     Socket {
         /// The local address asked for.
         address: SocketAddr,
-        /// Why.
+        /// The system's error.
         source: io::Error,
     },
     /// A host name did not resolve.
@@ -47,7 +47,7 @@ pub enum Error {
     Resolve {
         /// `host:port` as given.
         address: String,
-        /// Why.
+        /// The resolver's error.
         source: io::Error,
     },
     /// No connection to a node within the time allowed, or it was refused.
@@ -55,9 +55,9 @@ pub enum Error {
     Connect {
         /// The node's name.
         node: String,
-        /// Where it was expected.
+        /// The address dialled.
         address: SocketAddr,
-        /// Why.
+        /// Why the attempt failed.
         problem: String,
     },
     /// The other side speaks another wire version or belongs to another cluster, or is not who it should be.
@@ -86,7 +86,7 @@ pub enum Error {
     /// No answer within the time allowed.
     #[error("no answer within {elapsed_ms} ms")]
     Timeout {
-        /// How long was waited.
+        /// Time spent waiting.
         elapsed_ms: u64,
     },
     /// More calls or frames are waiting than allowed.
@@ -106,7 +106,7 @@ pub enum ErrorClass {
 }
 
 impl Error {
-    /// What to do about it.
+    /// Classifies the error by what the caller should do.
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::Connect { .. } | Error::Resolve { .. } | Error::Lost(_) | Error::Timeout { .. } | Error::Full(_) => {

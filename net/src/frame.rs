@@ -26,7 +26,7 @@ impl Decoder {
         Decoder { len_bytes_max, header: [0; HEADER_LEN], header_len: 0, body: BytesMut::new(), missing: 0 }
     }
 
-    /// From now on a longer frame is an error.
+    /// Lowers the frame length limit; never raises it.
     pub(crate) fn limit(&mut self, len_bytes_max: usize) {
         self.len_bytes_max = self.len_bytes_max.min(len_bytes_max);
     }

@@ -1,4 +1,4 @@
-//! Who may begin a handshake: everybody, but no single host all of them.
+//! Per-host admission of handshakes, so that no single host can use up the endpoint's allowance.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// Hosts that are remembered; those that are through are forgotten at the bound.
+/// Number of tracked hosts at which the idle ones are forgotten.
 const HOSTS_MAX: usize = 8192;
 
 /// Handshakes under way, and how fast they were begun, by host.
@@ -32,12 +32,13 @@ pub struct HandshakePermit {
 }
 
 impl HandshakeLimiter {
-    /// Of what others leave of all that is allowed together, one host may take half; of the rate a quarter.
+    /// A limiter for these totals. One host may use half of the slots that others leave free, and a quarter of the
+    /// rate.
     pub fn new(busy_max: usize, per_s_max: u32) -> Arc<HandshakeLimiter> {
         Arc::new(HandshakeLimiter { hosts: Mutex::default(), busy_max, per_s_max: f64::from(per_s_max) / 4.0 })
     }
 
-    /// `None`: there are too many from that host at once, or they come too fast.
+    /// Admits a handshake; `None` if its host exceeds its concurrency or rate limit.
     pub fn admit(self: &Arc<Self>, address: SocketAddr) -> Option<HandshakePermit> {
         let host = host(address.ip());
         let mut hosts = self.hosts.lock();
@@ -63,7 +64,7 @@ impl Drop for HandshakePermit {
     }
 }
 
-/// Of IPv6 a host has a whole network, and may have as many as a household is given.
+/// The key by which a host is limited. For IPv6 that is the /56 prefix: one host may own a household's whole range.
 fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 72 << 72).into(),
@@ -71,7 +72,7 @@ fn host(address: IpAddr) -> IpAddr {
     }
 }
 
-/// A bucket that holds two seconds' worth, and is full at first: after a restart everybody returns at once.
+/// A token bucket with two seconds of burst. It starts full, because all peers reconnect at once after a restart.
 #[derive(Debug)]
 pub struct TokenBucket {
     per_s: f64,
@@ -80,18 +81,18 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// So many in a second.
+    /// A full bucket that gains `per_s` tokens a second.
     pub fn new(per_s: f64) -> Self {
         TokenBucket { per_s, tokens: 2.0 * per_s, at: Instant::now() }
     }
 
-    /// True if less than half is left.
+    /// True if less than half of the tokens are left.
     pub fn is_half_used(&mut self) -> bool {
         self.fill();
         self.tokens < self.per_s
     }
 
-    /// Takes one, if there is one.
+    /// Takes a token; false if there is none.
     pub fn take(&mut self) -> bool {
         self.fill();
         let has_one = self.tokens >= 1.0;

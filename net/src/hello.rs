@@ -6,16 +6,16 @@ use crate::{Error, Fingerprint, Result};
 pub const WIRE_VERSION: u16 = 2;
 
 const MAGIC: [u8; 4] = *b"GlFS";
-/// Enough of the fingerprint to tell clusters apart; who may connect is TLS's business.
+/// Enough of the fingerprint to distinguish clusters. Authentication is left to TLS.
 const FINGERPRINT_LEN: usize = 16;
 pub(crate) const HELLO_LEN: usize = 4 + 2 + 1 + 1 + FINGERPRINT_LEN;
 
 /// What a channel is for, so that the acceptor can hand it to the right part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ChannelKind {
-    /// Which protocol.
+    /// The protocol's number.
     pub kind: u8,
-    /// Which version of it.
+    /// The protocol's version.
     pub version: u8,
 }
 

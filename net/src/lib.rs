@@ -2,7 +2,7 @@
 //! channels of frames, links that reconnect, and emulation of wide-area distances.
 //!
 //! * [`pki`]: the cluster's authority and the certificates of nodes and clients.
-//! * [`Endpoint`]: one UDP socket that dials nodes and accepts whoever the authority vouches for.
+//! * [`Endpoint`]: one UDP socket that dials nodes and accepts peers certified by the authority.
 //! * A channel ([`FrameSender`], [`FrameReceiver`]): one bidirectional stream of length-prefixed frames,
 //!   in order, bounded on both sides.
 //! * [`PeerLink`]: a channel to one node that is kept alive; sending never blocks.

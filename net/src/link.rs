@@ -23,12 +23,12 @@ use crate::{
 /// How a [`PeerLink`] behaves.
 #[derive(Clone, Debug)]
 pub struct LinkConfig {
-    /// Frames kept while there is no connection; the oldest give way. Default 1,024.
+    /// Frames kept while there is no connection; the oldest are dropped. Default 1,024.
     pub backlog_frames_max: usize,
-    /// Bytes kept while there is no connection; the oldest give way. Default 4 MiB.
+    /// Bytes kept while there is no connection; the oldest are dropped. Default 4 MiB.
     pub backlog_bytes_max: usize,
-    /// An attempt to connect is given up after so long without an answer: after a cut a new one is faster than the old one's
-    /// next retransmission. Default 2 s.
+    /// Timeout of an attempt to connect. After a cut, a new attempt is faster than the old one's next retransmission.
+    /// Default 2 s.
     pub connect_timeout: Duration,
     /// First pause between attempts to connect. Default 50 ms.
     pub pause_min: Duration,
@@ -51,19 +51,19 @@ impl Default for LinkConfig {
 /// State of a link, for status displays and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct LinkStatus {
-    /// Since when it is connected.
+    /// When the current connection was established.
     pub connected_since: Option<Instant>,
     /// Estimate of the round trip, if connected.
     pub rtt: Option<Duration>,
     /// The dialect of the connection, if there is one; see [`Connection::dialect`].
     pub dialect: Option<u16>,
-    /// How often it has connected.
+    /// Connections established so far.
     pub connects: u64,
     /// Frames dropped because there was no connection or the peer was too slow.
     pub dropped: u64,
     /// Frames and bytes waiting.
     pub queued: (usize, usize),
-    /// Why it is not connected.
+    /// Why the link is not connected.
     pub last_error: Option<String>,
 }
 
@@ -98,7 +98,7 @@ struct LinkInner {
     dropped: AtomicU64,
     /// Wakes the [`LinkReceiver`] for a new connection.
     next: Notify,
-    /// Ends an attempt to connect, or the pause after one: a new one is to be made.
+    /// Interrupts an attempt to connect, or the pause after one, to start a new attempt.
     redial: Notify,
 }
 
@@ -177,8 +177,8 @@ impl PeerLink {
         dropped == 0
     }
 
-    /// The peer is known to be there, as of now: a link that dials and is not connected begins anew at once. An attempt that
-    /// met a dead peer would go on in vain for seconds.
+    /// Makes a disconnected dialling link try again at once. Call it when the peer is known to be back: an attempt that
+    /// began while it was down would go on for seconds.
     pub fn redial(&self) {
         self.shared.redial.notify_waiters();
     }
@@ -315,7 +315,7 @@ impl State {
     }
 }
 
-/// A connection that has lasted so long was not refused.
+/// A connection that has lasted this long was not refused, and resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// The task of a dialling link.
@@ -337,7 +337,7 @@ async fn run(
                         error = connection.closed() => error,
                         _ = ended.changed() => return connection.close("link dropped"),
                     };
-                    // Whoever is refused hears of it only once it is connected.
+                    // A refusal arrives only after connecting, so a short-lived connection counts as a failure.
                     if begun.elapsed() >= STABLE_AFTER {
                         failures = 0;
                     }
@@ -371,7 +371,7 @@ async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind:
         Error::Connect { node: shared.node.clone(), address, problem }
     };
     let connection = tokio::time::timeout(timeout, endpoint.connect(address, &shared.node)).await.map_err(late)??;
-    // Whoever has answered once is there, however far: he has as long for the next round trips.
+    // The peer has answered, so it is up, however distant: the next round trips get a fresh timeout.
     let open = async {
         let (sender, mut receiver) = connection.open(kind).await?;
         // Only the acceptor's answer shows that it accepts our certificate.

@@ -111,7 +111,7 @@ pub fn check_name(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Hash of an authority's certificate. That of a cluster's first authority is the same on every member, for ever, and on nobody else.
+/// Hash of an authority's certificate. That of a cluster's first authority identifies the cluster for ever.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint(pub [u8; 32]);
 
@@ -164,14 +164,14 @@ impl ClusterCa {
         Ok(ClusterCa { trust: Trust::founding(cluster, certificate.der().clone()), key })
     }
 
-    /// Makes a further authority for a cluster. Members believe it once they have what [`ClusterCa::trust`] says then.
+    /// Makes an additional authority for a cluster. Members trust it once they have loaded its [`ClusterCa::trust`].
     pub fn succeed(mut trust: Trust) -> Result<Self> {
         let key = KeyPair::generate()?;
         trust.authorities.push(ca_params(trust.cluster())?.self_signed(&key)?.der().clone());
         Ok(ClusterCa { trust, key })
     }
 
-    /// Reads an authority: its key, and its certificate among those that members believe.
+    /// Reads an authority: its key, and the file of trusted certificates, which must include its own.
     pub fn load(certificate: &Path, key: &Path) -> Result<Self> {
         let trust = Trust::load(certificate)?;
         let key_pair = KeyPair::from_pem(&read_text(key)?).map_err(|error| bad(key, error.to_string()))?;
@@ -225,18 +225,18 @@ impl ClusterCa {
         self.trust.cluster()
     }
 
-    /// What tells the cluster from others.
+    /// The fingerprint that identifies the cluster.
     pub fn fingerprint(&self) -> Fingerprint {
         self.trust.fingerprint()
     }
 
-    /// Whom members believe, this authority among them.
+    /// The cluster's trust store, which includes this authority.
     pub fn trust(&self) -> &Trust {
         &self.trust
     }
 }
 
-/// What one member of a cluster shows and trusts: its certificate, its key and the authorities.
+/// One member's credentials: its certificate, its key and the authorities that it trusts.
 pub struct Identity {
     peer: PeerName,
     pub(crate) chain: Vec<CertificateDer<'static>>,
@@ -290,12 +290,12 @@ impl Identity {
         self.trust.cluster()
     }
 
-    /// What tells the cluster from others.
+    /// The fingerprint that identifies the cluster.
     pub fn fingerprint(&self) -> Fingerprint {
         self.trust.fingerprint()
     }
 
-    /// What people want to know of its certificate.
+    /// Serial number and expiry of the certificate.
     pub fn facts(&self) -> Result<Facts> {
         let first = self.chain.first().ok_or_else(|| Error::Invalid("no certificate".into()))?;
         Facts::of(first).map_err(Error::Invalid)
@@ -332,7 +332,7 @@ pub(crate) fn verified_name(certificate: &CertificateDer<'_>) -> std::result::Re
     Ok((peer, cluster_of(certificate)?))
 }
 
-/// Whose a certificate is, and what it is worth to who believes these authorities. Its key is not needed.
+/// Reads a certificate's holder, serial number, expiry and status under `trust`. Needs no private key.
 pub fn describe(path: &Path, trust: &Trust) -> Result<(PeerName, Facts, Standing)> {
     let certificate =
         CertificateDer::from_pem_slice(read_text(path)?.as_bytes()).map_err(|error| bad(path, error.to_string()))?;
@@ -383,7 +383,7 @@ fn base_params(cluster: &str, common_name: &str, years: i32) -> Result<Certifica
     Ok(params)
 }
 
-/// As in a file.
+/// Encodes a certificate as PEM.
 pub(crate) fn pem_of(certificate: &CertificateDer<'static>) -> String {
     let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new("CERTIFICATE", certificate.to_vec()), lines)

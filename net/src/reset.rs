@@ -1,8 +1,8 @@
-//! Telling peers at once that a crashed process is back and knows nothing of their connections.
+//! Stateless resets: peers learn at once that a restarted process has lost their connections.
 //!
-//! QUIC does it by a stateless reset, whose token only the endpoint that chose the connection's id can make. Here
-//! its key follows from the member's private key, so that the next process of the same member can make it too
-//! and nobody has to wait for the idle timeout.
+//! Only the endpoint that chose a connection's id can compute its QUIC reset token. The key for that is derived from
+//! the member's private key, so the member's next process can compute it too, and peers need not wait for the idle
+//! timeout.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -44,7 +44,7 @@ impl HmacKey for ResetKey {
     }
 }
 
-/// Random ids. Unlike QUIC's default, an id of the process before is not taken for noise.
+/// Random connection ids. Unlike the default generator, this one does not reject the previous process's ids.
 pub(crate) struct RandomIds {
     key: [u8; 32],
     count: u64,

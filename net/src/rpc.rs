@@ -97,7 +97,7 @@ struct State<T> {
     failed: Option<Arc<str>>,
 }
 
-/// The reply to come. Dropping it gives up the request's place.
+/// A pending reply. Dropping it frees the request's slot.
 #[derive(Debug)]
 pub struct Reply<T> {
     id: RequestId,
@@ -135,7 +135,7 @@ impl<T> Calls<T> {
         Ok((id, Reply { id, receiver, state: self.state.clone() }))
     }
 
-    /// Hands over a reply; false if nobody waits for it any more.
+    /// Delivers a reply; false if its request is no longer pending.
     pub fn complete(&self, id: RequestId, reply: T) -> bool {
         let sender = self.state.lock().waiting.remove(&id);
         sender.is_some_and(|sender| sender.send(reply).is_ok())

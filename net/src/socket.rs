@@ -55,7 +55,7 @@ fn enlarge(socket: &UdpSocket, buffer_bytes: usize) {
     // The kernel reports twice what was set.
     let granted = handle.recv_buffer_size().unwrap_or(0) / 2;
     if granted < buffer_bytes {
-        // Tools, which ask little, do not show this.
+        // Command-line tools, which transfer little, do not show this warning.
         tracing::warn!(
             granted,
             wanted = buffer_bytes,
@@ -76,7 +76,7 @@ pub(crate) struct WanSocket {
     this: Weak<WanSocket>,
 }
 
-/// Randomness of loss and jitter, and what keeps jitter from reordering.
+/// The random state for loss and jitter, and each direction's last due time, which keeps jitter from reordering.
 #[derive(Debug)]
 struct Randomness {
     seed: u64,
@@ -137,7 +137,7 @@ impl WanSocket {
         self.regions.get(&canonical(address)).copied()
     }
 
-    /// What becomes of one datagram.
+    /// Decides whether a datagram is passed on, dropped or delayed.
     fn delivery(&self, from: usize, to: usize) -> Delivery {
         let matrix = self.side.wan.matrix();
         let shape = *matrix.shape(from, to);
@@ -193,7 +193,7 @@ impl WanSocket {
         }
     }
 
-    /// Moves what is due from the inbox into the buffers; registers for the rest.
+    /// Moves due datagrams from the inbox into the buffers, and registers the waker for the rest.
     fn take_due(&self, waker: &Waker, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> usize {
         let mut inbox = self.inbox.lock();
         if inbox.waker.as_ref().is_none_or(|known| !known.will_wake(waker)) {
@@ -214,7 +214,7 @@ impl WanSocket {
         count
     }
 
-    /// Holds back what comes from far; leaves the rest in front and returns how many that are.
+    /// Delays or drops received datagrams as the matrix says. Moves the others to the front and returns their number.
     fn delay_inbound(&self, bufs: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta], count: usize) -> usize {
         let mut kept = 0;
         for at in 0..count {
@@ -324,7 +324,7 @@ impl Randomness {
     }
 }
 
-/// A datagram on its way.
+/// An outgoing datagram that waits for its due time.
 struct OutboundDatagram {
     socket: Weak<WanSocket>,
     to: usize,
@@ -368,7 +368,7 @@ impl Job for WakeUp {
         }
     }
 
-    /// Nothing: a wake-up that does not fit would leave a datagram behind.
+    /// Zero, so that a full queue never drops a wake-up and strands a datagram.
     fn len_bytes(&self) -> usize {
         0
     }

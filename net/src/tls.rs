@@ -18,13 +18,13 @@ use crate::{
     trust::{Standing, Trust},
 };
 
-/// The newest dialect that this program speaks: what the two sides of a connection may say to each other in frames. Each side offers
-/// all that it knows in the handshake, so a connection's dialect is the highest that both speak, and costs no round trip.
+/// The newest dialect (set of messages) that this program speaks. Each side offers all its dialects in the handshake,
+/// so agreeing on the highest common one costs no round trip.
 pub const NEWEST_DIALECT: u16 = 2;
 
 const ALPN: &[u8] = b"globalfs/";
 
-/// Highest first: of these the accepting side takes the first that the other offers, too.
+/// The ALPN names, highest first: the acceptor picks the first that the peer also offers.
 fn dialects() -> Vec<Vec<u8>> {
     (1..=NEWEST_DIALECT).rev().map(|dialect| [ALPN, dialect.to_string().as_bytes()].concat()).collect()
 }
@@ -75,7 +75,7 @@ pub(crate) fn check_identity(identity: &Identity) -> Result<()> {
     Ok(())
 }
 
-/// What a certificate is worth among these authorities.
+/// The status of a certificate chain under `trust`.
 pub(crate) fn standing(trust: &Trust, chain: &[CertificateDer<'static>]) -> Result<Standing> {
     let (first, rest) = chain.split_first().ok_or_else(|| Error::Invalid("no certificate".into()))?;
     if trust.check(first).is_err() {

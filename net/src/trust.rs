@@ -1,9 +1,9 @@
-//! Whom the members of a cluster believe: its authorities, but for certificates that were revoked.
+//! A cluster's trust store: its authorities and its revoked certificates.
 //!
-//! `ca.crt` holds the authorities' certificates. A cluster is told from others by the hash of its first authority, for ever: it stands in
-//! nodes' data and begins every channel. While that authority's certificate is the first in the file, as in all that were written by the
-//! first release, its hash need not be said; a line outside the certificates says it once the authority is gone. `revoked`, beside it, names
-//! certificates that count no more, one serial number in a line.
+//! `ca.crt` holds the authorities' certificates. The hash of the first authority identifies the cluster for ever: it is
+//! stored in the nodes' data and begins every channel. The hash is implicit while that certificate is first in the
+//! file, as in all files of the first release. Once that authority is removed, a line outside the certificates records
+//! it. The file `revoked`, beside `ca.crt`, lists one serial number per line.
 
 use std::{
     collections::BTreeMap,
@@ -21,9 +21,9 @@ use crate::{
     pki::{self, Fingerprint, bad, file_error},
 };
 
-/// Begins the line that says which cluster this is.
+/// Prefix of the line in `ca.crt` that records the cluster's fingerprint.
 const CLUSTER_LINE: &str = "globalfs-cluster ";
-/// The file beside `ca.crt` that names certificates which count no more.
+/// The file beside `ca.crt` that lists revoked certificates.
 const REVOKED: &str = "revoked";
 const REVOKED_HEAD: &str =
     "# Certificates that count no more: serial number, whose. Copy this file to every machine.\n";
@@ -57,27 +57,27 @@ impl FromStr for Serial {
 }
 
 impl Serial {
-    /// A number may begin with zeros that say that it is not negative.
+    /// Strips leading zeros, which DER uses to mark a number as non-negative.
     fn of_bytes(bytes: &[u8]) -> Serial {
         let zeros = bytes.iter().take_while(|byte| **byte == 0).count().min(bytes.len().saturating_sub(1));
         Serial(bytes[zeros..].to_vec())
     }
 }
 
-/// What people want to know of a certificate.
+/// A certificate's serial number and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Facts {
-    /// Its number.
+    /// The serial number.
     pub serial: Serial,
-    /// Until when it holds, in seconds since 1970.
+    /// End of validity, in seconds since 1970.
     pub expires_unix_s: u64,
 }
 
 impl Facts {
-    /// Of a certificate; the error says what is wrong with it.
+    /// Parses a certificate; the error says what is wrong with it.
     pub(crate) fn of(certificate: &CertificateDer<'_>) -> std::result::Result<Facts, String> {
         let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
-        // Until when it holds the library says only to who asks too late.
+        // webpki reveals the expiry only in an error, so verify at a time far in the future.
         let late = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 50));
         let asked =
             parsed.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &[], &[], late, KeyUsage::client_auth(), None, None);
@@ -88,16 +88,16 @@ impl Facts {
     }
 }
 
-/// What a certificate is worth.
+/// The status of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// Its holder is believed.
+    /// The certificate is trusted.
     Valid,
-    /// It counts no more.
+    /// The certificate has been revoked.
     Revoked,
-    /// Its time is over, or has not come.
+    /// The certificate has expired or is not yet valid.
     Expired,
-    /// No authority that is believed has issued it.
+    /// No trusted authority has issued the certificate.
     Unknown,
 }
 
@@ -112,24 +112,24 @@ impl fmt::Display for Standing {
     }
 }
 
-/// See the module.
+/// The authorities that a cluster's members trust, and the certificates that were revoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trust {
     cluster: String,
     fingerprint: Fingerprint,
     pub(crate) authorities: Vec<CertificateDer<'static>>,
-    /// Serial numbers, and what is said of each.
+    /// Revoked serial numbers, each with a note on its holder.
     revoked: BTreeMap<Serial, String>,
 }
 
 impl Trust {
-    /// That of a cluster whose only authority this is.
+    /// The trust store of a new cluster with this one authority.
     pub(crate) fn founding(cluster: &str, authority: CertificateDer<'static>) -> Trust {
         let fingerprint = Fingerprint::of(&authority);
         Trust { cluster: cluster.into(), fingerprint, authorities: vec![authority], revoked: BTreeMap::new() }
     }
 
-    /// Reads `ca.crt` and what is beside it.
+    /// Reads `ca.crt` and the revocation list beside it.
     pub fn load(ca: &Path) -> Result<Trust> {
         let text = pki::read_text(ca)?;
         let authorities = CertificateDer::pem_slice_iter(text.as_bytes())
@@ -165,7 +165,7 @@ impl Trust {
         pki::replace(ca, text.as_bytes(), 0o644)
     }
 
-    /// Writes which certificates were revoked, beside `ca.crt`, through a rename. Where that is.
+    /// Writes the revocation list beside `ca.crt`, through a rename. Returns its path.
     pub fn save_revoked(&self, ca: &Path) -> Result<PathBuf> {
         let path = ca.with_file_name(REVOKED);
         let lines = self.revoked.iter().map(|(serial, whose)| format!("{serial} {whose}").trim_end().to_owned() + "\n");
@@ -178,7 +178,7 @@ impl Trust {
         &self.cluster
     }
 
-    /// What tells the cluster from others, whoever its authorities are now.
+    /// The fingerprint that identifies the cluster. It stays the same when authorities change.
     pub fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
     }
@@ -190,7 +190,7 @@ impl Trust {
         self.authorities.iter().map(facts).collect::<std::result::Result<_, _>>().map_err(Error::Invalid)
     }
 
-    /// Believes one authority less. The last one stays.
+    /// Stops trusting an authority. Fails for the last one.
     pub fn drop_authority(&mut self, authority: Fingerprint) -> Result<()> {
         let is_it = |known: &CertificateDer<'_>| Fingerprint::of(known) == authority;
         if !self.authorities.iter().any(is_it) {
@@ -203,12 +203,12 @@ impl Trust {
         Ok(())
     }
 
-    /// From now on a certificate counts no more. False if it did not before.
+    /// Revokes a certificate. False if it was already revoked.
     pub fn revoke(&mut self, serial: Serial, whose: &str) -> bool {
         self.revoked.insert(serial, whose.replace('\n', " ")).is_none()
     }
 
-    /// Whether a certificate counts no more.
+    /// Whether a certificate has been revoked.
     pub fn is_revoked(&self, serial: &Serial) -> bool {
         self.revoked.contains_key(serial)
     }

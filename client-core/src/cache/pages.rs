@@ -1,8 +1,8 @@
-//! Listings as they were read, page by page: who lists a directory again asks nobody until one of its entries changes.
+//! Cached readdir pages: listing a directory again needs no request until one of its entries changes.
 //!
-//! Every change of an entry touches the key of its directory (see [`metadata::footprint`]), and whoever has read a page is
-//! told of that once. So all pages of a directory go together, and while they are here its entries have not changed. Of each
-//! directory the pages from its beginning on are kept, each behind the one before.
+//! Every change of an entry touches its directory's key (see [`metadata::footprint`]), and a client that has read a
+//! page gets one invalidation for that key. So all pages of a directory are dropped together, and while they are cached
+//! its entries are unchanged. Only consecutive pages from the start of a directory are cached.
 
 use std::sync::Arc;
 
@@ -15,28 +15,28 @@ use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
 use super::{Cache, CacheKey, Fill, Stamp};
 
-/// All pages together, about; at the bound the least used directories go.
+/// Approximate bound on all pages together; the least used directories are evicted.
 const BYTES_MAX: u64 = 8 << 20;
-/// Those of one directory: of a larger one only its first ones stay.
+/// Bound per directory; a larger one has only its first pages cached.
 const DIRECTORY_BYTES_MAX: u64 = BYTES_MAX / 4;
-/// So many directories are expected; there may be more.
+/// Expected number of directories: a sizing hint, not a limit.
 const DIRECTORIES: usize = 256;
 
-/// Entries of a directory, one behind the other.
+/// Consecutive entries of a directory.
 #[derive(Debug)]
 pub struct Page {
-    /// The cookie behind which they begin.
+    /// The page starts after this cookie.
     pub after: u64,
-    /// In the order of their cookies.
+    /// The entries, sorted by cookie.
     pub entries: Vec<ListEntry>,
-    /// There are no more behind them.
+    /// This is the directory's last page.
     pub end: bool,
     /// Attributes were asked for.
     pub plus: bool,
 }
 
 impl Page {
-    /// True if what comes behind `after` is in this page, or it is known that nothing does.
+    /// True if this page has the entries that follow cookie `after`, or shows that there are none.
     #[must_use]
     pub fn holds(&self, after: u64) -> bool {
         match self.entries.last() {
@@ -46,14 +46,14 @@ impl Page {
         }
     }
 
-    /// The entries behind `after`.
+    /// The entries that follow cookie `after`.
     #[must_use]
     pub fn rest(&self, after: u64) -> &[ListEntry] {
         let first = self.entries.partition_point(|entry| entry.cookie <= after);
         &self.entries[first..]
     }
 
-    /// The same to be kept: without attributes, which change by themselves, and without the frame that it came in.
+    /// A copy for the cache. Omits attributes, which change independently, and does not keep the reply's frame alive.
     fn to_keep(after: u64, entries: &[ListEntry], end: bool) -> Page {
         let mut names = BytesMut::with_capacity(entries.iter().map(|entry| entry.name.len()).sum());
         let keep = |entry: &ListEntry| {
@@ -69,7 +69,7 @@ impl Page {
     }
 }
 
-/// The beginning of one directory, or all of it.
+/// Consecutive pages from the start of one directory.
 #[derive(Debug)]
 pub(super) struct DirectoryPages {
     dir: InodeId,
@@ -89,9 +89,9 @@ impl Weighter<CacheKey, Arc<DirectoryPages>> for PagesWeight {
     }
 }
 
-/// None yet.
+/// An empty page cache.
 pub(super) fn no_pages() -> Pages {
-    // One part, or a directory could take no more than its part has.
+    // One shard, because an entry cannot be larger than its shard.
     let mut options = OptionsBuilder::new();
     options.shards(1).estimated_items_capacity(DIRECTORIES).weight_capacity(BYTES_MAX);
     let options = options.build().expect("all that must be set is");
@@ -99,7 +99,7 @@ pub(super) fn no_pages() -> Pages {
 }
 
 impl Cache {
-    /// What comes behind `after` in a directory of `group`, if known. Without attributes.
+    /// The cached page that continues a directory of `group` after cookie `after`. It has no attributes.
     #[must_use]
     pub fn page(&self, group: GroupId, dir: InodeId, after: u64) -> Option<Arc<Page>> {
         let usable = self.usable(group)?;
@@ -110,7 +110,7 @@ impl Cache {
 }
 
 impl Fill<'_> {
-    /// Entries of a directory behind `after`, up to its `end` or not. Kept if they are the next ones.
+    /// Caches the entries that follow cookie `after`, if they continue the cached pages. `end` marks the last page.
     pub fn page(&self, dir: InodeId, after: u64, entries: &[ListEntry], end: bool) {
         let Fill { cache, group, stamp, .. } = self;
         if cache.is_mute || !stamp.subscribed {

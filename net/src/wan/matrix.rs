@@ -207,7 +207,7 @@ impl Matrix {
         &self.shapes[from * self.regions.len() + to]
     }
 
-    /// How long a datagram is held for a delay: the real path's cost and what is not worth it come off.
+    /// How long to hold a datagram to emulate `delay`: less the real path's cost, and zero if below `min-hold`.
     #[must_use]
     pub fn hold(&self, delay: Duration) -> Duration {
         let hold = delay.saturating_sub(self.path);
@@ -244,7 +244,7 @@ impl Matrix {
 
     fn apply(&mut self, words: &[&str]) -> Result<()> {
         match *words {
-            // How many hosts a region has is the cluster's business.
+            // Ignored: the cluster's configuration decides how many hosts a region has.
             ["hosts", _] => Ok(()),
             ["local", rtt] => {
                 let rtt = parse_delay(rtt)?;

@@ -1,9 +1,9 @@
 //! Emulation of a wide-area network between regions, inside the endpoint's UDP socket.
 //!
-//! A [`Matrix`] says how far regions are from each other, what is lost and what is cut. It lives in a file that
-//! all processes of a cluster read again whenever it changes ([`Wan::watch`]); [`update_file`] changes it.
-//! The sender delays datagrams to addresses whose region it knows. A client's address is known to nobody, so a
-//! client's endpoint delays both ways ([`WanSide::both_ways`]).
+//! A [`Matrix`] gives the delays, losses and cuts between regions. It lives in a file that all processes of a cluster
+//! reload when it changes ([`Wan::watch`]); [`update_file`] changes it. The sender delays datagrams to addresses whose
+//! region it knows. Nodes do not know clients' addresses, so a client's endpoint delays both ways
+//! ([`WanSide::both_ways`]).
 //!
 //! **Precision.** Each process has one thread that sleeps on a timer of the kernel and never spins. A datagram that
 //! is held costs two more wake-ups, 30 to 50 µs each on an idle processor, so what it adds is that much longer
@@ -90,7 +90,7 @@ impl Wan {
         Ok(wan)
     }
 
-    /// The network of this moment.
+    /// The current matrix.
     pub fn matrix(&self) -> Arc<Matrix> {
         self.matrix.read().clone()
     }
@@ -131,7 +131,7 @@ impl Wan {
     }
 }
 
-/// Where an endpoint stands in the emulated network.
+/// An endpoint's position in the emulated network.
 #[derive(Clone, Debug)]
 pub struct WanSide {
     /// The network.
@@ -145,12 +145,12 @@ pub struct WanSide {
 }
 
 impl WanSide {
-    /// The place of a node: it delays what it sends.
+    /// A node's side, which delays outgoing datagrams.
     pub fn node(wan: Arc<Wan>, region: impl Into<String>, nodes: Vec<(SocketAddr, String)>) -> Self {
         WanSide { wan, region: region.into(), nodes, both_ways: false }
     }
 
-    /// The place of a client: it delays what it sends and what it receives.
+    /// A client's side, which delays outgoing and incoming datagrams.
     pub fn client(wan: Arc<Wan>, region: impl Into<String>, nodes: Vec<(SocketAddr, String)>) -> Self {
         WanSide { wan, region: region.into(), nodes, both_ways: true }
     }
@@ -166,7 +166,7 @@ pub fn read_file(path: &Path) -> Result<Matrix> {
     Matrix::parse(&text).map_err(|error| Error::BadFile { path: path.into(), problem: error.to_string() })
 }
 
-/// Writes a matrix to its file at once: readers see the old or the new one.
+/// Writes a matrix to its file atomically: readers see the old or the new one.
 pub fn write_file(path: &Path, matrix: &Matrix) -> Result<()> {
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
     let write = || {

@@ -1,4 +1,4 @@
-//! What is due when: one thread, asleep on a timer of the kernel until the earliest entry.
+//! The delay queue: one thread that sleeps on a kernel timer until the earliest job is due.
 
 use std::{
     cmp::Ordering,
@@ -15,17 +15,17 @@ use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, 
 
 /// Entries due this soon after the thread has woken are run with the others: saves wake-ups under load.
 pub(crate) const SLACK: Duration = Duration::from_micros(30);
-/// More than this is dropped, like a router's full queue.
+/// Jobs beyond this many queued bytes are dropped, as by a router's full queue.
 const BYTES_MAX: usize = 64 << 20;
 
 /// "Nice" value of the thread.
 const PRIORITY: i32 = -15;
 
-/// Something to do later.
+/// Work scheduled on a [`DelayQueue`].
 pub(crate) trait Job: Send {
-    /// Does it.
+    /// Called when the job is due.
     fn run(self: Box<Self>);
-    /// What it counts for in the queue's bound.
+    /// Bytes that the job counts towards [`BYTES_MAX`].
     fn len_bytes(&self) -> usize;
 }
 
@@ -59,7 +59,7 @@ impl DelayQueue {
     /// Runs `job` at `due`, on the queue's own thread; false if the queue is full and the job was dropped.
     pub(crate) fn schedule(&self, due: Instant, job: Box<dyn Job>) -> bool {
         let Some(timer) = self.timer.get_or_init(|| self.start()) else {
-            // No timer to be had: late is better than never.
+            // Without a timer, run the job at once rather than lose it.
             job.run();
             return true;
         };
@@ -119,7 +119,7 @@ impl std::fmt::Debug for DelayQueue {
 }
 
 fn run(queue: &Weak<DelayQueue>, timer: &OwnedFd) {
-    // A real network does not wait for a processor: go first where we are privileged.
+    // A real network does not wait for a processor: raise the priority if permitted.
     let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), PRIORITY);
     let (mut expirations, mut due) = ([0; 8], Vec::new());
     loop {
