@@ -171,14 +171,14 @@ impl Cache {
     /// Sets the listener for other clients' changes. It runs under the cache's lock and must not call back into it.
     pub fn on_drop(&self, listener: DropListener) {
         if self.dropped.set(listener).is_err() {
-            tracing::error!("the cache has a listener already");
+            tracing::error!("the cache already has a listener, ignoring the new one; report this as a bug");
         }
     }
 
     /// Sets the downstream cache. Call it at most once.
     pub fn lend_to(&self, borrower: Arc<dyn Borrower>) {
         if self.borrower.set(borrower).is_err() {
-            tracing::error!("the cache has a borrower already");
+            tracing::error!("the cache already has a borrower, ignoring the new one; report this as a bug");
         }
     }
 

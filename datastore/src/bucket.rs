@@ -181,8 +181,8 @@ impl Bucket {
         if self.keeps_versions() {
             tracing::warn!(
                 bucket = self.url(),
-                "this bucket keeps every version: what GlobalFS deletes or overwrites goes on taking room until a lifecycle rule \
-                 of the bucket ends old versions"
+                "this bucket keeps every version: deleted and overwritten blobs still take space; add a lifecycle \
+                 rule that expires old versions"
             );
         }
         match &self.ownership {
@@ -264,30 +264,36 @@ impl Bucket {
                     tracing::warn!(
                         bucket,
                         reason,
-                        "this bucket cannot be listed: neither `fsck` nor the sweep can look at it"
+                        "this bucket cannot be listed: neither `fsck` nor the sweep can examine it; check the list \
+                         permission"
                     );
                     return Ok(());
                 }
             }
         }
         if !origins.is_empty() && !origins.iter().any(|origin| owner.is_home_of(*origin)) {
-            tracing::warn!(bucket, %owner, "this bucket holds only other regions' blobs: is it the right one?");
+            tracing::warn!(bucket, %owner, "this bucket holds only other regions' blobs; check its `url`");
             return Ok(());
         }
         if origins.is_empty() && !self.may_be_new {
-            tracing::warn!(bucket, %owner, "this bucket was empty, and is taken for a new one: if there was another before, files cannot be read");
+            tracing::warn!(
+                bucket,
+                %owner,
+                "this bucket was empty and is treated as new; if the region already has files, they cannot be read: \
+                 check its `url`"
+            );
         }
         let stamp = match Stamp::new(owner).encode() {
             Ok(stamp) => stamp,
             Err(error) => {
-                tracing::error!(bucket, %error, "cannot say whose the bucket is");
+                tracing::error!(bucket, %error, "cannot encode the bucket's owner stamp; report this as a bug");
                 return Ok(());
             }
         };
         let marked = timeout(CHECK_STEP_TIMEOUT, self.put_new(&Path::from(STAMP), stamp.into())).await;
         match marked.unwrap_or_else(|_| Err(Failure::slow(CHECK_STEP_TIMEOUT))) {
             Ok(()) => {
-                tracing::info!(bucket, %owner, "it is written down whose this bucket is");
+                tracing::info!(bucket, %owner, "wrote the bucket's owner stamp");
                 ownership.is_confirmed.store(true, Ordering::Relaxed);
                 Ok(())
             }
@@ -297,7 +303,11 @@ impl Bucket {
                 _ => Ok(()),
             },
             Err(Failure { reason, .. }) => {
-                tracing::warn!(bucket, reason, "cannot write down whose this bucket is");
+                tracing::warn!(
+                    bucket,
+                    reason,
+                    "cannot write the bucket's owner stamp, continuing without it; check the write permission"
+                );
                 Ok(())
             }
         }

@@ -318,7 +318,11 @@ impl Cache {
             if index.blobs.peek(&blob.id).is_some_and(|entry| entry.blob == *blob) {
                 index.status.torn += 1;
                 index.forget(&blob.id, &mut victims);
-                tracing::warn!(%blob, %reason, "drop a file of the cache");
+                tracing::warn!(
+                    %blob,
+                    %reason,
+                    "dropped an unreadable blob from the disk cache; if this recurs, check the cache's disk"
+                );
             }
         }
         self.unlink(&victims);

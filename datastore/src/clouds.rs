@@ -57,8 +57,8 @@ impl CloudBucket {
             return Ok(());
         }
         Err(self.refused(format!(
-            "the environment has {variable}, but where blobs go must be the same for every process: write that as `endpoint` \
-             into cluster.toml if it is meant, or take the variable away"
+            "the environment has {variable}, but where blobs go must be the same for every process: write that as \
+             `endpoint` into cluster.toml if it is meant, or take the variable away"
         )))
     }
 
@@ -71,8 +71,8 @@ impl CloudBucket {
             return Ok(());
         }
         Err(self.refused(format!(
-            "there are no keys for it: set {how} in the environment, or name a `credentials_file`; if this machine's role is meant, \
-             add `credentials = \"machine\"`"
+            "there are no keys for it: set {how} in the environment, or name a `credentials_file`; if this machine's \
+             role is meant, add `credentials = \"machine\"`"
         )))
     }
 
@@ -107,8 +107,8 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         let unsupported = ["credential_process", "sso_session", "sso_start_url", "source_profile", "credential_source"];
         if let Some(key) = unsupported.iter().find(|key| pairs.has(key) && !pairs.has("aws_access_key_id")) {
             return Err(pairs.refused(&format!(
-                "has `{key}`, which GlobalFS does not follow: have keys written there (they are read again whenever the file changes), \
-                 or `role_arn` with `web_identity_token_file`"
+                "has `{key}`, which GlobalFS does not follow: have keys written there (they are read again whenever \
+                 the file changes), or `role_arn` with `web_identity_token_file`"
             )));
         }
         if !is_role {
@@ -174,7 +174,8 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         if key.contains("\"external_account\"") {
             let file = file.display();
             return Err(cloud.refused(format!(
-                "credentials file {file} is of an external account, which GlobalFS cannot use: give it a service account's key"
+                "credentials file {file} is of an external account, which GlobalFS cannot use: give it a service \
+                 account's key"
             )));
         }
         builder = builder.with_service_account_key(key);

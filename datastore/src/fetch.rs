@@ -73,7 +73,11 @@ impl StoreInner {
             let (blob, data) = (*blob, data.clone());
             match tokio::task::spawn_blocking(move || cache.insert(&blob, &data)).await {
                 Ok(Ok(())) => return,
-                Ok(Err(error)) => tracing::warn!(%blob, %error, "the cache did not take a blob"),
+                Ok(Err(error)) => tracing::warn!(
+                    %blob,
+                    %error,
+                    "cannot write a blob to the disk cache, keeping it in memory; check the cache's disk"
+                ),
                 Err(_) => return,
             }
         }
@@ -257,7 +261,12 @@ impl Source {
         }
         if failure.kind == FailureKind::Corrupt {
             self.corrupt += 1;
-            tracing::warn!(blob = %blob.id, bucket = self.backend.bucket.url(), reason = failure.reason, "corrupt blob");
+            tracing::warn!(
+                blob = %blob.id,
+                bucket = self.backend.bucket.url(),
+                reason = failure.reason,
+                "the bucket returned a corrupt blob; if this recurs, restore the object from a backup"
+            );
         }
         self.last = Some(failure.after(self.backend.bucket.has_read()));
     }

@@ -157,7 +157,7 @@ impl Folder {
             let Ok(file) = OpenOptions::new().write(true).open(entry.path()) else { continue };
             let is_old = || file.metadata().and_then(|found| found.modified()).is_ok_and(is_leftover);
             if (is_gated || is_old()) && flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
-                tracing::debug!(path = %entry.path().display(), "remove a file that a crashed writer left");
+                tracing::debug!(path = %entry.path().display(), "removing a crashed writer's temporary file");
                 let _ = std::fs::remove_file(entry.path());
             }
         }

@@ -111,7 +111,7 @@ impl ReloadingStore {
                         bucket,
                         is = clients.region,
                         was,
-                        "the bucket is in another region than was thought"
+                        "switched to the cloud region that the bucket reports"
                     );
                 }
                 *state = State { clients, version: found, last_poll: state.last_poll, complaint: String::new() };
@@ -123,7 +123,8 @@ impl ReloadingStore {
                     tracing::warn!(
                         bucket = self.shown,
                         complaint,
-                        "the credentials file has changed and cannot be used"
+                        "the credentials file has changed and cannot be used, keeping the old credentials; correct \
+                         the file"
                     );
                     state.complaint = complaint;
                 }

@@ -70,7 +70,12 @@ impl Listing {
             if failure.kind != FailureKind::Transient || !can_go_on || next >= deadline {
                 return Some((Err(bucket_error(backend, "list", failure)), None));
             }
-            tracing::debug!(bucket = backend.bucket.url(), shard = self.shard, reason = failure.reason, "list again");
+            tracing::debug!(
+                bucket = backend.bucket.url(),
+                shard = self.shard,
+                reason = failure.reason,
+                "listing failed, retrying"
+            );
             sleep_until(next).await;
         }
     }

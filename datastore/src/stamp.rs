@@ -99,7 +99,8 @@ impl Stamp {
     fn decode(bytes: &[u8]) -> Result<Stamp, String> {
         let damaged = || {
             format!(
-                "the object `{STAMP}` in it, which says whose it is, is damaged; if the bucket is the right one, remove that object"
+                "the object `{STAMP}` in it, which says whose it is, is damaged; if the bucket is the right one, \
+                 remove that object"
             )
         };
         let text = std::str::from_utf8(bytes).map_err(|_| damaged())?;

@@ -437,7 +437,12 @@ impl StoreInner {
                 }
                 return Err(put_error(blob, backend, attempts, started, failure));
             }
-            tracing::debug!(blob = %blob.id, bucket = backend.bucket.url(), reason = failure.reason, "put again");
+            tracing::debug!(
+                blob = %blob.id,
+                bucket = backend.bucket.url(),
+                reason = failure.reason,
+                "put failed, retrying"
+            );
             last = Some(failure);
             sleep_until(next).await;
         }

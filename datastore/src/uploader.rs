@@ -107,7 +107,7 @@ impl Uploader {
         let (state, _) = watch::channel(State::Pending);
         let upload = Upload { blob, data, state, _room: room };
         if shared.uploads.lock().insert(id, upload).is_some() {
-            tracing::error!(blob = %id, "a blob's name was submitted twice");
+            tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
         }
         self.start(blob);
         Ok(blob)

@@ -300,7 +300,11 @@ impl Endpoint {
             // A peer whose certificate has merely expired is refused when it reconnects.
             let standing = tls::standing(&identity.trust, &chain)?;
             if matches!(standing, Standing::Revoked | Standing::Unknown) {
-                tracing::warn!(address = %quic.remote_address(), certificate = %standing, "connection ended");
+                tracing::warn!(
+                    address = %quic.remote_address(),
+                    certificate = %standing,
+                    "connection ended: the peer is no longer trusted; issue it a new certificate if it needs access"
+                );
                 quic.close(REFUSED, format!("the certificate is {standing}").as_bytes());
             }
         }
@@ -485,7 +489,10 @@ async fn accept_connections(
         // Retry.
         let strained = busy >= limits.handshakes_max / 4 || rate.is_half_used();
         if busy >= limits.handshakes_max || crowded {
-            tracing::debug!(address = %incoming.remote_address(), "connection refused: too many");
+            tracing::debug!(
+                address = %incoming.remote_address(),
+                "connection refused: too many connections or handshakes"
+            );
             incoming.refuse();
         } else if strained && incoming.may_retry() && !incoming.remote_address_validated() {
             let _ = incoming.retry();
@@ -494,7 +501,10 @@ async fn accept_connections(
             shared.handshakes.fetch_add(1, Ordering::Relaxed);
             tokio::spawn(serve(shared.clone(), (incoming, permit), accepted.clone(), ended.clone()));
         } else {
-            tracing::debug!(address = %incoming.remote_address(), "connection refused: too fast");
+            tracing::debug!(
+                address = %incoming.remote_address(),
+                "connection refused: handshake rate or per-host limit exceeded"
+            );
             incoming.refuse();
         }
     }
@@ -534,7 +544,7 @@ async fn serve(
     let peer = match shared.verified_peer(&quic) {
         Ok(peer) => peer,
         Err(problem) => {
-            tracing::warn!(%address, problem, "connection refused");
+            tracing::warn!(%address, problem, "connection refused; check the peer's certificate");
             return quic.close(REFUSED, problem.as_bytes());
         }
     };
@@ -543,7 +553,7 @@ async fn serve(
     let is_client = peer.role == Role::Client;
     let _client = is_client.then(|| CountGuard::new(&shared.client_connections));
     if is_client && shared.client_connections.load(Ordering::Relaxed) > shared.limits.client_connections_max {
-        tracing::warn!(%address, %peer, "connection refused: too many clients");
+        tracing::warn!(%address, %peer, "connection refused: too many clients; unmount those that are not needed");
         return quic.close(BUSY, b"too many clients");
     }
     let connection = shared.connection(quic, peer);
@@ -553,7 +563,12 @@ async fn serve(
             if connection.is_closed() {
                 return tracing::debug!(%address, %peer, %error, "connection ended");
             }
-            tracing::warn!(%address, %peer, %error, "connection dropped");
+            tracing::warn!(
+                %address,
+                %peer,
+                %error,
+                "connection dropped: cannot accept a channel; check the peer's version and cluster"
+            );
             connection.quic.close(BROKEN, error.to_string().as_bytes());
         }
         _ = ended.changed() => {}

@@ -141,7 +141,11 @@ impl PeerLink {
     pub fn attach(&self, incoming: Incoming) -> bool {
         let Incoming { peer, sender, receiver, connection, .. } = incoming;
         if peer != PeerName::node(&self.shared.node) {
-            tracing::warn!(peer = self.shared.node, found = %peer, "channel of another member refused");
+            tracing::warn!(
+                peer = self.shared.node,
+                found = %peer,
+                "refused a channel from an unexpected peer; check the nodes' names and certificates"
+            );
             connection.close("not the node expected");
             return false;
         }
@@ -238,7 +242,7 @@ impl LinkReceiver {
                 Ok(count) if count > 0 => return count,
                 Ok(_) => self.current = None,
                 Err(error) => {
-                    tracing::debug!(%error, "link interrupted");
+                    tracing::debug!(peer = self.shared.node, %error, "link interrupted");
                     self.current = None;
                 }
             }

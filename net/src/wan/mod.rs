@@ -204,7 +204,7 @@ fn follow(wan: &Weak<Wan>, path: &Path, mut seen: Option<(u64, i64, i64, u64)>) 
         seen = now;
         match read_file(path).and_then(|matrix| wan.set(matrix)) {
             Ok(()) => tracing::info!(path = %path.display(), "emulated network changed"),
-            Err(error) => tracing::warn!(%error, "emulated network not changed"),
+            Err(error) => tracing::warn!(%error, "cannot reload the emulated network; correct its file"),
         }
     }
 }

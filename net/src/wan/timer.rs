@@ -81,10 +81,17 @@ impl DelayQueue {
 
     fn start(&self) -> Option<Arc<OwnedFd>> {
         let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC);
-        let timer = Arc::new(timer.inspect_err(|error| tracing::error!(%error, "no timer for delays")).ok()?);
+        let timer = Arc::new(
+            timer
+                .inspect_err(|error| tracing::error!(%error, "no timer for WAN delays; raise `ulimit -n` and restart"))
+                .ok()?,
+        );
         let (queue, descriptor) = (self.this.clone(), timer.clone());
         let spawned = thread::Builder::new().name("wan-delay".into()).spawn(move || run(&queue, &descriptor));
-        spawned.inspect_err(|error| tracing::error!(%error, "no thread for delays")).ok().map(|_| timer)
+        spawned
+            .inspect_err(|error| tracing::error!(%error, "no thread for WAN delays; raise `ulimit -u` and restart"))
+            .ok()
+            .map(|_| timer)
     }
 
     /// Takes what is due and arms the timer for the rest.
@@ -125,7 +132,12 @@ fn run(queue: &Weak<DelayQueue>, timer: &OwnedFd) {
     loop {
         match rustix::io::read(timer, &mut expirations) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return tracing::error!(error = %io::Error::from(error), "timer for delays failed"),
+            Err(error) => {
+                return tracing::error!(
+                    error = %io::Error::from(error),
+                    "the WAN delay timer failed; restart this process"
+                );
+            }
         }
         let Some(queue) = queue.upgrade() else { return };
         queue.take_due(timer, &mut due);
@@ -139,7 +151,7 @@ fn arm(timer: &OwnedFd, due: Instant) {
     let value = Timespec { tv_sec: wait.as_secs() as i64, tv_nsec: i64::from(wait.subsec_nanos()) };
     let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
     if let Err(error) = rustix::time::timerfd_settime(timer, TimerfdTimerFlags::empty(), &once) {
-        tracing::error!(%error, "timer for delays failed");
+        tracing::error!(%error, "the WAN delay timer failed; restart this process");
     }
 }
 
