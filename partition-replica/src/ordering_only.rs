@@ -21,7 +21,7 @@ use crate::error::{Error, Result};
 use crate::group::log_records;
 use crate::group::mailbox::{Input, Mailbox};
 use crate::members::Members;
-use crate::node::{endpoint_config, peer_link};
+use crate::node::dialing::{endpoint_config, peer_link};
 use crate::recovery::core_config;
 use crate::server::peers::{Outbox, PEER_CHANNEL, Router};
 use crate::storage::disk::{Disk, DiskFile, RealDisk};

@@ -1,0 +1,94 @@
+//! The node's endpoint and its links to other nodes. Each pair of nodes shares one connection, dialled by the node
+//! with the smaller name.
+
+use std::net::ToSocketAddrs;
+use std::time::Duration;
+
+use multicast::ids::ReplicaId;
+use net::wan::WanSide;
+use net::{Endpoint, EndpointConfig, LinkConfig, LinkReceiver, PeerLink};
+
+use super::Node;
+use crate::config::{NodeConfig, NodeInfo};
+use crate::error::{Error, Result};
+use crate::server::peers::{KNOCK_CHANNEL, PEER_CHANNEL};
+
+/// Longest frame between nodes: the longest message and what is around it.
+const FRAME_BYTES_MAX: usize = multicast::message::MESSAGE_BYTES_MAX + (1 << 20);
+/// A node that does not answer for so long is not there.
+const KNOCK_PATIENCE: Duration = Duration::from_secs(5);
+
+impl Node {
+    /// There are these nodes, too: opens ways to those that are not known yet.
+    pub fn learn_nodes(&self, nodes: Vec<NodeInfo>) {
+        let Some(runtime) = &self.runtime.0 else { return };
+        let shared = &self.shared;
+        let _inside = runtime.enter();
+        let listed: Vec<ReplicaId> = nodes.iter().map(|node| node.number).collect();
+        for node in nodes {
+            let number = node.number;
+            if number == shared.config.number {
+                continue;
+            }
+            let Some(former) = shared.nodes.add(node.clone(), &listed) else { continue };
+            if let Some(former) = former {
+                shared.router.disconnect(former);
+            }
+            if dials(&node.name, &shared.name) {
+                runtime.spawn(knock(self.endpoint.clone(), node.clone()));
+            }
+            let (link, receiver) = peer_link(&self.endpoint, &shared.name, node);
+            shared.router.connect(number, link);
+            runtime.spawn(shared.router.clone().receive(number, receiver));
+        }
+    }
+}
+
+pub(crate) fn endpoint_config(config: &NodeConfig, me: &NodeInfo) -> Result<EndpointConfig> {
+    let limits = &config.limits;
+    let mut endpoint = EndpointConfig::node(config.listen, config.identity.clone());
+    endpoint.limits.frame_len_bytes_max = FRAME_BYTES_MAX;
+    endpoint.limits.queue_frames_max = limits.client_queue_frames_max;
+    endpoint.limits.queue_bytes_max = limits.client_queue_bytes_max;
+    endpoint.limits.client_connections_max = limits.clients_max;
+    // Those that are being made count, too.
+    endpoint.limits.connections_max = limits.clients_max + 4 * config.nodes.len() + endpoint.limits.handshakes_max;
+    if let Some(wan) = &config.wan {
+        let mut nodes = Vec::new();
+        for node in &config.nodes {
+            let unknown = |error| Error::Config(format!("node {}: address {}: {error}", node.name, node.address));
+            let address = node.address.to_socket_addrs().map_err(unknown)?.next();
+            nodes.extend(address.map(|address| (address, node.region.clone())));
+        }
+        endpoint.wan = Some(WanSide::node(wan.clone(), me.region.clone(), nodes));
+    }
+    Ok(endpoint)
+}
+
+/// Which of two nodes opens the connection between them.
+fn dials(name: &str, other: &str) -> bool {
+    name < other
+}
+
+/// Tells a node that dials this one that it can do so now. If it is not there it will dial once it is.
+async fn knock(endpoint: Endpoint, node: NodeInfo) {
+    let heard = async {
+        let address = tokio::net::lookup_host(node.address.as_str()).await.ok()?.next()?;
+        let connection = endpoint.connect(address, &node.name).await.ok()?;
+        let _channel = connection.open(KNOCK_CHANNEL).await.ok()?;
+        connection.closed().await;
+        Some(())
+    };
+    let _ = tokio::time::timeout(KNOCK_PATIENCE, heard).await;
+}
+
+/// The way to another node, and what comes from there. One of the two dials.
+pub(crate) fn peer_link(endpoint: &Endpoint, own_name: &str, node: NodeInfo) -> (PeerLink, LinkReceiver) {
+    // A message that waited long is worth nothing: its sender has repeated it.
+    let backlog = LinkConfig { backlog_frames_max: 64, ..LinkConfig::default() };
+    if dials(own_name, &node.name) {
+        PeerLink::dial(endpoint, node.address, node.name, PEER_CHANNEL, backlog)
+    } else {
+        PeerLink::passive(node.name, backlog)
+    }
+}

@@ -1,0 +1,106 @@
+//! The node's periodic work, on the `keeper` thread: flushing states, saving memberships, watching the log's size, and
+//! prompting the replicas to expire sessions and trim their logs.
+
+use std::sync::Arc;
+use std::thread::{Scope, ScopedJoinHandle};
+use std::time::{Duration, Instant};
+
+use multicast::ids::GroupId;
+
+use super::{Shared, lease_ms};
+use crate::error::Result;
+use crate::group::mailbox::Input;
+use crate::replicas::Group;
+use crate::storage::wal::KeptBy;
+
+const HOUSEKEEPING: Duration = Duration::from_secs(1);
+/// A log that is too long is told of so often.
+const ALARM_PAUSE: Duration = Duration::from_secs(600);
+
+impl Shared {
+    /// Flushes the states now and then, so that the log can be cut, and reminds the replicas of their leases.
+    pub(super) fn keep_house(&self) {
+        std::thread::scope(|scope| {
+            self.keep_house_until_end(scope);
+            self.save_members();
+            // A node that failed stops answering, so that clients turn to others.
+            for group in self.replicas.all() {
+                group.mailbox.push(Input::Stop);
+            }
+        });
+    }
+
+    fn keep_house_until_end<'scope, 'env>(&'env self, scope: &'scope Scope<'scope, 'env>) {
+        // It may take long, and the replicas' leases do not wait.
+        let mut flushing: Option<ScopedJoinHandle<'_, Result<()>>> = None;
+        let mut last_flush = Instant::now();
+        let mut last_alarm: Option<Instant> = None;
+        while !self.ending.wait(HOUSEKEEPING) {
+            let flushed = flushing.take_if(|flushing| flushing.is_finished()).map(ScopedJoinHandle::join);
+            match flushed {
+                Some(Ok(Err(error))) => return self.ending.fail(&error),
+                Some(Err(_)) => return self.ending.fail(&"the thread that flushes the states panicked"),
+                Some(Ok(Ok(()))) | None => {}
+            }
+            let log = self.wal.figures();
+            let is_time = last_flush.elapsed() >= self.config.timeouts.state_flush;
+            // Two segments are always there; a third means that entries pile up.
+            if flushing.is_none() && (is_time || log.bytes > 3 * self.config.limits.log_segment_bytes) {
+                // Few entries do not keep the log: they are written again.
+                let is_much = |kept: &KeptBy| kept.bytes > self.config.limits.log_segment_bytes / 8;
+                let keeper = log.kept_by.filter(is_much).map(|kept| kept.group);
+                let flush = move || self.flush_states(is_time, keeper);
+                match std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, flush) {
+                    Ok(thread) => flushing = Some(thread),
+                    Err(error) => tracing::warn!(%error, "the states are flushed later: no thread could be started"),
+                }
+                if is_time {
+                    last_flush = Instant::now();
+                }
+            }
+            self.save_members();
+            if log.bytes > self.config.limits.log_bytes_max
+                && last_alarm.is_none_or(|last| last.elapsed() >= ALARM_PAUSE)
+            {
+                last_alarm = Some(Instant::now());
+                if let Some(problem) = self.status().storage.log_problem {
+                    tracing::error!(problem, "the log is too long");
+                }
+            }
+            let level = self.replicas.all().iter().map(|group| group.view.front().level).max();
+            if let Err(error) = self.folder.note_level(level.unwrap_or_default()) {
+                tracing::warn!(%error, "the data do not say yet that older programs cannot open them");
+            }
+            self.wal.mark();
+            self.leases.lock().forget_silent(self.clock.now(), 2 * lease_ms(&self.config));
+            // A voter that is away may cost as much of the log as one group may have. Beyond that it would take along those that are not.
+            let is_full = log.bytes > self.config.limits.group_log_bytes_max.max(self.config.limits.log_bytes_max);
+            for group in self.replicas.all() {
+                let is_log_scarce = is_full && log.kept_by.is_some_and(|kept| kept.group == group.id);
+                group.mailbox.push(Input::Housekeep { is_log_scarce });
+            }
+        }
+    }
+
+    fn save_members(&self) {
+        if let Err(error) = self.router.members().save() {
+            tracing::warn!(%error, "who belongs to the groups could not be written down");
+        }
+    }
+
+    /// Flushes all, or only those for which the log waits: not for others if one keeps it, and not if that waits for a voter that is away.
+    fn flush_states(&self, all: bool, keeper: Option<GroupId>) -> Result<()> {
+        let is_awaited = |group: &Group| {
+            keeper.is_none_or(|keeper| keeper == group.id)
+                && self.wal.state(group.id).trimmed.0.next() >= group.state.flushed_index()
+        };
+        for group in self.replicas.all().into_iter().filter(|group| all || is_awaited(group)) {
+            // None ends meanwhile, and what has ended is not flushed.
+            let _hosting = self.hosting.lock();
+            if self.replicas.get(group.id).is_some_and(|found| Arc::ptr_eq(&found, &group)) {
+                group.state.flush(group.view.front().applied)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,105 @@
+//! Assembles the [`NodeStatus`] from the replicas, the storage and the peer links.
+
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use multicast::Level;
+use multicast::ids::{GroupId, ReplicaId};
+
+use super::Shared;
+use crate::config::NodeInfo;
+use crate::replicas::Group;
+use crate::status::{GroupStatus, NodeStatus, PeerStatus, StorageStatus, why_kept};
+
+/// A replica's thread that does not say within this time how it is, is late.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// `statm` counts in these.
+const PAGE_BYTES: u64 = 4096;
+
+impl Shared {
+    pub(crate) fn status(&self) -> NodeStatus {
+        let replicas = self.replicas.all();
+        let reports: Vec<_> = replicas.iter().map(|group| group.report()).collect();
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let timely = |report: mpsc::Receiver<GroupStatus>| {
+            report.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+        };
+        let mut groups: Vec<GroupStatus> = reports.into_iter().filter_map(timely).collect();
+        for group in &mut groups {
+            self.labels.name(&mut group.unfinished);
+            self.labels.name(&mut group.held);
+        }
+        let storage = self.storage_status(&groups);
+        let is_late = |replica: &&Arc<Group>| groups.iter().all(|group| group.group != replica.id.0);
+        let late: Vec<GroupStatus> = replicas.iter().filter(is_late).map(|replica| self.late(replica.id)).collect();
+        groups.extend(late);
+        NodeStatus {
+            newest_level: Level::NEWEST.0,
+            disk: Some(self.folder.incarnation().to_string()),
+            node: self.config.number.0,
+            name: self.name.clone(),
+            region: self.config.node().map(|node| node.region.clone()).unwrap_or_default(),
+            pid: std::process::id(),
+            listen: self.listen.to_string(),
+            uptime_ms: self.clock.uptime_ms(),
+            failure: self.ending.failure(),
+            clients: self.clients.connected(),
+            storage,
+            peers: self
+                .nodes
+                .all()
+                .into_iter()
+                .filter_map(|node| Some((node.name.clone(), self.peer_status(&node)?)))
+                .collect(),
+            collector: self.collector.lock().clone(),
+            bucket: self.bucket.lock().clone(),
+            groups,
+        }
+    }
+
+    /// What is known of a replica whose thread has not said how it is.
+    fn late(&self, group: GroupId) -> GroupStatus {
+        let name = self.group(group).map(|info| info.name).unwrap_or_default();
+        GroupStatus { group: group.0, name, role: "late".into(), ..GroupStatus::default() }
+    }
+
+    fn peer_status(&self, node: &NodeInfo) -> Option<PeerStatus> {
+        let status = self.router.link(node.number)?.status();
+        Some(PeerStatus {
+            connected: status.connected_since.is_some(),
+            rtt_us: status.rtt.map(|rtt| u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX)),
+            dropped_frames: status.dropped,
+            problem: status.last_error,
+        })
+    }
+
+    fn storage_status(&self, groups: &[GroupStatus]) -> StorageStatus {
+        let (log, state) = (self.wal.figures(), self.state.figures());
+        let log_bytes_max = self.config.limits.log_bytes_max;
+        let name = |number: u32| self.nodes.get(ReplicaId(number)).map_or_else(|| number.to_string(), |node| node.name);
+        let why = || log.kept_by.map(|kept| why_kept(kept, groups, name)).unwrap_or_else(|| "it is in use".into());
+        let too_long = (log.bytes > log_bytes_max)
+            .then(|| format!("the log has {} MiB, more than {} MiB: {}", log.bytes >> 20, log_bytes_max >> 20, why()));
+        StorageStatus {
+            log_bytes: log.bytes,
+            log_segments: log.segments,
+            log_flushes: log.flushes,
+            log_records: log.records,
+            log_cache_bytes: log.cache_bytes,
+            state_cache_bytes: state.cache_bytes,
+            state_buffer_bytes: state.buffer_bytes,
+            state_bytes: state.disk_bytes,
+            state_stalled: state.is_stalled,
+            resident_bytes: resident_bytes(),
+            log_bytes_max,
+            log_kept_by: log.kept_by.map(|kept| kept.group.0),
+            log_problem: too_long,
+        }
+    }
+}
+
+fn resident_bytes() -> u64 {
+    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+    let pages: Option<u64> = statm.split(' ').nth(1).and_then(|pages| pages.parse().ok());
+    pages.unwrap_or(0) * PAGE_BYTES
+}

@@ -1,0 +1,55 @@
+//! The signal that stops a node's threads, on request or after a failure.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+
+/// Whether the node is about to end, and why.
+#[derive(Clone, Default)]
+pub(crate) struct Ending {
+    state: Arc<(Mutex<EndingState>, Condvar)>,
+}
+
+#[derive(Default)]
+struct EndingState {
+    failure: Option<String>,
+    stopping: bool,
+}
+
+impl Ending {
+    pub(crate) fn fail(&self, reason: &dyn std::fmt::Display) {
+        tracing::error!(%reason, "the node stops");
+        let (state, changed) = &*self.state;
+        state.lock().failure.get_or_insert_with(|| reason.to_string());
+        changed.notify_all();
+    }
+
+    pub(super) fn stop(&self) {
+        let (state, changed) = &*self.state;
+        state.lock().stopping = true;
+        changed.notify_all();
+    }
+
+    /// The first failure reported, if any.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.state.0.lock().failure.clone()
+    }
+
+    /// True if the node is to end.
+    pub(crate) fn is_set(&self) -> bool {
+        let state = self.state.0.lock();
+        state.stopping || state.failure.is_some()
+    }
+
+    /// Waits, at most so long; true if the node is to end.
+    pub(super) fn wait(&self, timeout: Duration) -> bool {
+        let (state, changed) = &*self.state;
+        let mut state = state.lock();
+        let ending = |state: &mut EndingState| state.stopping || state.failure.is_some();
+        if !ending(&mut state) {
+            changed.wait_while_for(&mut state, |state| !ending(state), timeout);
+        }
+        ending(&mut state)
+    }
+}
