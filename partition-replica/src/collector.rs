@@ -16,8 +16,8 @@ use multicast::core::SessionChange;
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
 
 use crate::group::mailbox::Input;
-use crate::node::Shared;
-use crate::replicas::Group;
+use crate::node::NodeContext;
+use crate::replicas::ReplicaHandle;
 use crate::server::client::Client;
 use crate::status::CollectorStatus;
 
@@ -31,7 +31,7 @@ const BATCH_BLOBS_MAX: usize = 256;
 const RETRY: Duration = Duration::from_secs(600);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// So soon the collector notices that the node ends.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Deletes blobs from all buckets that may hold them, after it has made sure that no group refers to them or ever will.
 pub trait BlobDeleter: Send + Sync {
@@ -74,7 +74,7 @@ impl Default for CollectorTimes {
 
 /// A blob in a group's list.
 #[derive(Clone, Copy)]
-struct Seen {
+struct Candidate {
     /// From when on its grace counts: in the future if it is left alone.
     since: Instant,
     /// It could not be deleted when that was tried: as a rule another group uses it, or its bucket keeps it.
@@ -82,23 +82,23 @@ struct Seen {
 }
 
 pub(crate) struct Collector {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     deleter: Arc<dyn BlobDeleter>,
     times: CollectorTimes,
     client: Arc<Client>,
     replies: Receiver<Reply>,
     session: SessionId,
     sequence: u64,
-    seen: BTreeMap<GroupId, BTreeMap<BlobId, Seen>>,
+    seen: BTreeMap<GroupId, BTreeMap<BlobId, Candidate>>,
     /// Up to where other groups use all that is in the list of those that they may use.
-    passed: BTreeMap<GroupId, u64>,
+    cursors: BTreeMap<GroupId, u64>,
     /// Why buckets keep blobs, until these are tried again.
     refused: BTreeMap<GroupId, (Instant, String)>,
     collected: u64,
 }
 
 impl Collector {
-    pub fn new(shared: Arc<Shared>, deleter: Arc<dyn BlobDeleter>, times: CollectorTimes) -> Collector {
+    pub fn new(shared: Arc<NodeContext>, deleter: Arc<dyn BlobDeleter>, times: CollectorTimes) -> Collector {
         let (answer, replies) = mpsc::sync_channel(16);
         let client = Client::local(shared.clients.next_number(), answer);
         let session = SessionId(crate::random_u64());
@@ -111,7 +111,7 @@ impl Collector {
             session,
             sequence: 0,
             seen: BTreeMap::new(),
-            passed: BTreeMap::new(),
+            cursors: BTreeMap::new(),
             refused: BTreeMap::new(),
             collected: 0,
         }
@@ -120,18 +120,18 @@ impl Collector {
     /// Until the node ends.
     pub fn run(mut self) {
         let mut pause = self.times.interval;
-        while !self.shared.wait_for_end(pause) {
+        while !self.shared.wait_for_stop(pause) {
             let begun = Instant::now();
             let shared = self.shared.clone();
             let mut problem = None;
             for group in shared.replicas.all() {
-                if shared.wait_for_end(Duration::ZERO) {
+                if shared.wait_for_stop(Duration::ZERO) {
                     return;
                 }
                 let id = group.id;
                 if group.view.primary() != Some(shared.config.number) {
                     self.seen.remove(&id);
-                    self.passed.remove(&id);
+                    self.cursors.remove(&id);
                     self.refused.remove(&id);
                 } else if let Err(why) = self.collect(id, &group) {
                     tracing::info!(group = %id, why, "collection put off");
@@ -149,13 +149,13 @@ impl Collector {
 
     /// Garbage of the group's own, and such as others may use: of that those in use are left alone, and others do not wait behind them. As
     /// many as can be deleted by the time that the grace of the last is over.
-    fn list(&mut self, id: GroupId, group: &Group) -> Result<BTreeSet<BlobId>, String> {
+    fn list(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<BTreeSet<BlobId>, String> {
         let seen = self.seen.entry(id).or_default();
         let enough = u64::from(self.times.blobs_per_second) * self.times.grace.as_secs();
         let enough = usize::try_from(enough).unwrap_or(usize::MAX).max(PAGE_BLOBS);
         let mut listed = BTreeSet::new();
         for doubtful in [false, true] {
-            let start = if doubtful { self.passed.get(&id).copied().unwrap_or(0) } else { 0 };
+            let start = if doubtful { self.cursors.get(&id).copied().unwrap_or(0) } else { 0 };
             let (mut after, mut waiting) = (start, 0);
             for _ in 0..PAGES_MAX {
                 let page = group.view.garbage(doubtful, after, PAGE_BLOBS).ok_or("the list cannot be read")?;
@@ -168,20 +168,20 @@ impl Collector {
             }
             if doubtful {
                 // Whatever waits must be seen again until its grace is over.
-                self.passed.insert(id, if waiting == 0 { after } else { start });
+                self.cursors.insert(id, if waiting == 0 { after } else { start });
             }
         }
         Ok(listed)
     }
 
-    fn collect(&mut self, id: GroupId, group: &Group) -> Result<(), String> {
+    fn collect(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<(), String> {
         let now = Instant::now();
         let garbage = self.list(id, group)?;
         let seen = self.seen.entry(id).or_default();
         seen.retain(|blob, seen| garbage.contains(blob) || seen.since > now);
         let grace = self.times.grace;
         let due = garbage.into_iter().filter(|&blob| {
-            let since = seen.entry(blob).or_insert(Seen { since: now, is_used: false }).since;
+            let since = seen.entry(blob).or_insert(Candidate { since: now, is_used: false }).since;
             since <= now && now.duration_since(since) >= grace
         });
         // Other groups have their turn, too.
@@ -192,7 +192,7 @@ impl Collector {
         for batch in due.chunks(BATCH_BLOBS_MAX) {
             refused = refused.or(self.collect_batch(id, group, batch)?);
             let pause = Duration::from_secs(1) * batch.len() as u32 / self.times.blobs_per_second.max(1);
-            if self.shared.wait_for_end(pause) || group.view.primary() != Some(self.shared.config.number) {
+            if self.shared.wait_for_stop(pause) || group.view.primary() != Some(self.shared.config.number) {
                 break;
             }
         }
@@ -202,12 +202,17 @@ impl Collector {
     }
 
     /// Tells why some are left though the bucket answers: others need not wait for them.
-    fn collect_batch(&mut self, id: GroupId, group: &Group, batch: &[BlobId]) -> Result<Option<String>, String> {
+    fn collect_batch(
+        &mut self,
+        id: GroupId,
+        group: &ReplicaHandle,
+        batch: &[BlobId],
+    ) -> Result<Option<String>, String> {
         let Deleted { gone, problem, again } = self.deleter.delete(id, batch);
         if !again {
             let seen = self.seen.entry(id).or_default();
             for blob in batch.iter().filter(|blob| !gone.contains(blob)) {
-                seen.insert(*blob, Seen { since: Instant::now() + RETRY, is_used: true });
+                seen.insert(*blob, Candidate { since: Instant::now() + RETRY, is_used: true });
             }
         }
         if !gone.is_empty() {
@@ -222,7 +227,7 @@ impl Collector {
     }
 
     /// Under a session that lasts no longer: every open session delays the end of unlinked files.
-    fn log(&mut self, id: GroupId, group: &Group, op: FsOp) -> Result<(), String> {
+    fn log(&mut self, id: GroupId, group: &ReplicaHandle, op: FsOp) -> Result<(), String> {
         // Nothing else says that it lives: it might be closed before its only command.
         self.shared.leases.lock().note(self.session, self.shared.clock.now());
         self.change_session(group, SessionChange::Open(self.session))?;
@@ -234,7 +239,7 @@ impl Collector {
         }
     }
 
-    fn change_session(&mut self, group: &Group, change: SessionChange) -> Result<(), String> {
+    fn change_session(&mut self, group: &ReplicaHandle, change: SessionChange) -> Result<(), String> {
         group.mailbox.push(Input::Session { change, ticket: self.client.local_ticket() });
         match self.wait()? {
             Reply::Session(_) => Ok(()),
@@ -242,7 +247,7 @@ impl Collector {
         }
     }
 
-    fn submit(&mut self, group: &Group, op: &FsOp) -> Result<Reply, String> {
+    fn submit(&mut self, group: &ReplicaHandle, op: &FsOp) -> Result<Reply, String> {
         self.sequence += 1;
         let command = Arc::new(Command {
             id: CommandId { session: self.session, sequence: self.sequence },
@@ -258,8 +263,8 @@ impl Collector {
     fn wait(&mut self) -> Result<Reply, String> {
         let until = Instant::now() + REPLY_TIMEOUT;
         // Replicas end before this does, and then nobody answers.
-        while Instant::now() < until && !self.shared.wait_for_end(Duration::ZERO) {
-            if let Ok(reply) = self.replies.recv_timeout(LOOK_INTERVAL) {
+        while Instant::now() < until && !self.shared.wait_for_stop(Duration::ZERO) {
+            if let Ok(reply) = self.replies.recv_timeout(STOP_POLL_INTERVAL) {
                 return Ok(reply);
             }
         }

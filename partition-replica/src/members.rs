@@ -19,12 +19,12 @@ pub struct Members {
     path: PathBuf,
     /// Those of the configuration, as they were founded.
     founded: BTreeMap<GroupId, Membership>,
-    known: Mutex<Known>,
+    known: Mutex<MemberTable>,
 }
 
 /// What differs from that.
 #[derive(Debug, Default)]
-struct Known {
+struct MemberTable {
     groups: BTreeMap<GroupId, Membership>,
     /// Groups that were deleted: others may not know that yet, and tell of them.
     deleted: BTreeSet<GroupId>,
@@ -45,7 +45,11 @@ impl Members {
         let mut groups: BTreeMap<GroupId, Membership> = groups;
         groups.retain(|_, members| members.is_valid());
         let founded = configured.iter().map(|group| (group.id, Membership::genesis(&group.voters))).collect();
-        Ok(Members { path, founded, known: Mutex::new(Known { groups, deleted: BTreeSet::new(), is_saved: true }) })
+        Ok(Members {
+            path,
+            founded,
+            known: Mutex::new(MemberTable { groups, deleted: BTreeSet::new(), is_saved: true }),
+        })
     }
 
     /// True if that was news. A membership of the founding is none, unless the group itself is.

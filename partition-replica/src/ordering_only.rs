@@ -242,7 +242,7 @@ impl OrderingNode {
     /// flushes.
     fn persist(&mut self, token: u64, records: Vec<WalRecord>) {
         let waits = self.config.flush && self.core.primary() == Some(self.config.node.number);
-        if !waits && self.wal.write_here(&records) {
+        if !waits && self.wal.try_write_inline(&records) {
             return self.core.handle_persisted(self.clock.now(), token);
         }
         let mailbox = self.mailbox.clone();

@@ -24,7 +24,7 @@ use crate::error::{Error, Result};
 use crate::group::mailbox::{Input, Mailbox};
 use crate::group::view::View;
 use crate::group::{Driver, DriverParts};
-use crate::node::{Shared, lease_ms};
+use crate::node::{NodeContext, lease_ms};
 use crate::recovery;
 use crate::status::GroupStatus;
 use crate::storage::hosting::Hosting;
@@ -36,7 +36,7 @@ const APPLY_BATCH_MAX: usize = 512;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One replica, seen from outside.
-pub(crate) struct Group {
+pub(crate) struct ReplicaHandle {
     pub id: GroupId,
     /// Which of the replicas that the node has had of the group.
     pub incarnation: Incarnation,
@@ -49,19 +49,19 @@ pub(crate) struct Group {
 
 /// All replicas that run.
 #[derive(Default)]
-pub(crate) struct Replicas(RwLock<BTreeMap<GroupId, Arc<Group>>>);
+pub(crate) struct Replicas(RwLock<BTreeMap<GroupId, Arc<ReplicaHandle>>>);
 
 impl Replicas {
-    pub fn get(&self, group: GroupId) -> Option<Arc<Group>> {
+    pub fn get(&self, group: GroupId) -> Option<Arc<ReplicaHandle>> {
         self.0.read().get(&group).cloned()
     }
 
-    pub fn all(&self) -> Vec<Arc<Group>> {
+    pub fn all(&self) -> Vec<Arc<ReplicaHandle>> {
         self.0.read().values().cloned().collect()
     }
 }
 
-impl Group {
+impl ReplicaHandle {
     pub fn report(&self) -> mpsc::Receiver<GroupStatus> {
         let (report, reported) = mpsc::channel();
         self.mailbox.push(Input::Report(Box::new(move |status| _ = report.send(status))));
@@ -81,7 +81,7 @@ impl Group {
     }
 }
 
-impl Shared {
+impl NodeContext {
     /// A group that there is.
     pub(crate) fn group(&self, id: GroupId) -> Option<GroupInfo> {
         self.groups.read().iter().find(|info| info.id == id).cloned()
@@ -95,7 +95,7 @@ impl Shared {
     /// See [`Node::learn_groups`](crate::Node::learn_groups).
     pub(crate) fn learn_groups(&self, groups: Vec<GroupInfo>, deleted: &[GroupId]) -> Result<()> {
         let mut hosting = self.hosting.lock();
-        if self.ending.is_set() {
+        if self.stop_signal.is_set() {
             return Ok(());
         }
         for &group in deleted {
@@ -131,11 +131,11 @@ impl Shared {
         if let Some(running) = running {
             self.end(&running);
         }
-        self.delete_left(group)
+        self.delete_data(group)
     }
 
     /// A replica from what is on disk; it does not run yet.
-    pub(crate) fn open(&self, info: &GroupInfo, incarnation: Incarnation) -> Result<(Arc<Group>, Driver)> {
+    pub(crate) fn open(&self, info: &GroupInfo, incarnation: Incarnation) -> Result<(Arc<ReplicaHandle>, Driver)> {
         let (config, limits) = (&self.present_config(), &self.config.limits);
         let replica = recovery::open_replica(config, (info, incarnation), &self.state, &self.wal, self.clock)?;
         let view = Arc::new(View::new(info.id, replica.state.clone(), replica.header, limits, self.clock));
@@ -166,10 +166,10 @@ impl Shared {
             wal: self.wal.clone(),
             router: self.router.clone(),
             leases: self.leases.clone(),
-            copies: self.copy_way.clone(),
+            copies: self.copy_transport.clone(),
             clock: self.clock,
         };
-        let group = Group {
+        let group = ReplicaHandle {
             id: info.id,
             incarnation,
             mailbox,
@@ -182,21 +182,21 @@ impl Shared {
     }
 
     /// Runs it, on a thread of its own.
-    pub(crate) fn run(&self, group: Arc<Group>, driver: Driver) -> Result<()> {
-        let (id, ending) = (group.id, self.ending.clone());
+    pub(crate) fn run(&self, group: Arc<ReplicaHandle>, driver: Driver) -> Result<()> {
+        let (id, stop_signal) = (group.id, self.stop_signal.clone());
         let run = move || {
             // A panic is a broken invariant: the other replicas of this node may go on no more than this one.
             match catch_unwind(AssertUnwindSafe(|| driver.run())) {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => ending.fail(&error),
-                Err(_) => ending.fail(&format!("the thread of group {id} panicked")),
+                Ok(Err(error)) => stop_signal.fail(&error),
+                Err(_) => stop_signal.fail(&format!("the thread of group {id} panicked")),
             }
         };
         self.router.open(id, group.mailbox.clone());
         let thread = std::thread::Builder::new().name(format!("group-{}", id.0)).spawn(run);
         let thread = thread.map_err(|source| Error::Thread { what: "a replica's thread", source })?;
         *group.thread.lock() = Some(thread);
-        let parked = self.copy_way.runtime.spawn(serve_parked(group.view.clone(), self.clock));
+        let parked = self.copy_transport.runtime.spawn(serve_parked(group.view.clone(), self.clock));
         *group.parked.lock() = Some(parked.abort_handle());
         self.replicas.0.write().insert(id, group);
         Ok(())
@@ -206,7 +206,7 @@ impl Shared {
     pub(crate) fn host(&self, group: GroupId) -> Result<Incarnation, Refusal> {
         let info = &self.group(group).ok_or(Refusal::UnknownGroup)?;
         let mut hosting = self.hosting.lock();
-        if self.ending.is_set() {
+        if self.stop_signal.is_set() {
             return Err(Refusal::Failed(Error::Stopping.to_string()));
         }
         if let Some(found) = self.replicas.get(group) {
@@ -216,7 +216,7 @@ impl Shared {
         }
         let incarnation = Incarnation(crate::random_u64().max(1));
         let mut begin = || {
-            self.delete_left(group)?;
+            self.delete_data(group)?;
             hosting.begin(group, incarnation)?;
             self.state.add(group)?;
             let (group, driver) = self.open(info, incarnation)?;
@@ -239,7 +239,7 @@ impl Shared {
     }
 
     fn end_replica(&self, hosting: &mut Hosting, group: GroupId, members: Membership) -> Result<(), Refusal> {
-        if self.ending.is_set() {
+        if self.stop_signal.is_set() {
             return Err(Refusal::Failed(Error::Stopping.to_string()));
         }
         let Some(found) = self.replicas.get(group) else { return Ok(()) };
@@ -255,13 +255,13 @@ impl Shared {
         hosting.end(group).map_err(failed)?;
         self.end(&found);
         // What fails from here on is made up for at the next start.
-        self.delete_left(group).map_err(failed)?;
+        self.delete_data(group).map_err(failed)?;
         tracing::warn!(%group, "no replica is wanted here any more: it has ended, its data are deleted");
         Ok(())
     }
 
     /// Its thread ends, and nobody reads it any more.
-    fn end(&self, replica: &Group) {
+    fn end(&self, replica: &ReplicaHandle) {
         self.replicas.0.write().remove(&replica.id);
         self.router.close(replica.id);
         replica.view.close();
@@ -271,7 +271,7 @@ impl Shared {
     }
 
     /// Deletes what a replica that has ended has left.
-    fn delete_left(&self, group: GroupId) -> Result<()> {
+    fn delete_data(&self, group: GroupId) -> Result<()> {
         if !self.wal.end_group(group) {
             return Err(Error::Stopping);
         }

@@ -7,7 +7,7 @@ use multicast::core::{RoleName, Unfinished, Wait};
 use multicast::membership::MemberRole;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::wal::KeptBy;
+use crate::storage::wal::LogRetention;
 
 /// One node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -362,7 +362,11 @@ fn of_unfinished(unfinished: &Unfinished, now: multicast::Time) -> UnfinishedSta
 }
 
 /// Why the log is as long as it is, for people.
-pub(crate) fn why_kept(kept: KeptBy, groups: &[GroupStatus], node_name: impl Fn(u32) -> String) -> String {
+pub(crate) fn retention_reason(
+    kept: LogRetention,
+    groups: &[GroupStatus],
+    node_name: impl Fn(u32) -> String,
+) -> String {
     let from = kept.from.0;
     let Some(group) = groups.iter().find(|group| group.group == kept.group.0) else {
         return format!("group {} needs its entries from {from} on", kept.group);
@@ -403,11 +407,11 @@ mod tests {
             lag: BTreeMap::from([(2, 0), (3, 93)]),
             ..GroupStatus::default()
         };
-        let kept = KeptBy { group: GroupId(2), from: LogIndex(7), bytes: 1 };
-        let said = why_kept(kept, std::slice::from_ref(&group), |number| format!("node-{number}"));
+        let kept = LogRetention { group: GroupId(2), from: LogIndex(7), bytes: 1 };
+        let said = retention_reason(kept, std::slice::from_ref(&group), |number| format!("node-{number}"));
         assert!(said.contains("\"eu\"") && said.contains("node-3 lacks 93 entries"), "{said}");
         let follower = GroupStatus { role: "follower".into(), lag: BTreeMap::new(), ..group };
-        let said = why_kept(kept, &[follower], |number| format!("node-{number}"));
+        let said = retention_reason(kept, &[follower], |number| format!("node-{number}"));
         assert!(said.contains("primary node-1"), "{said}");
     }
 }

@@ -28,7 +28,7 @@ impl Apply for Plain {}
 
 /// What a batch has led to. To be written before it is published.
 #[derive(Debug)]
-pub struct Step {
+pub struct AppliedBatch {
     /// The namespace's rows.
     pub writes: WriteSet,
     /// The ordering's rows.

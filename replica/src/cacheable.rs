@@ -80,7 +80,7 @@ impl BatchKeys {
     }
 
     /// True if an entry behind the one that ends there has changed it, too.
-    pub fn is_changed_behind(&self, end: usize, key: Key) -> bool {
+    pub fn is_changed_after(&self, end: usize, key: Key) -> bool {
         if end == self.keys.len() {
             return false;
         }
@@ -118,10 +118,10 @@ mod tests {
     fn key_is_changed_behind_an_entry_only_by_later_ones() {
         let mut changed = BatchKeys::default();
         let first = changed.push(vec![Key(1), Key(2)]);
-        assert!(!changed.is_changed_behind(first, Key(1)));
+        assert!(!changed.is_changed_after(first, Key(1)));
         let second = changed.push(vec![Key(2), Key(3)]);
         let third = changed.push(Vec::new());
-        let behind = |end, key| changed.is_changed_behind(end, Key(key));
+        let behind = |end, key| changed.is_changed_after(end, Key(key));
         assert_eq!([1, 2, 3, 4].map(|key| behind(first, key)), [false, true, true, false]);
         assert_eq!([1, 2, 3, 4].map(|key| behind(second, key)), [false; 4]);
         assert_eq!([1, 2, 3, 4].map(|key| behind(third, key)), [false; 4]);

@@ -51,7 +51,7 @@ pub(crate) mod tests {
 
     /// A request of it.
     #[derive(Debug, PartialEq, Eq)]
-    pub struct Asked(pub Peer, pub u64);
+    pub struct TestTicket(pub Peer, pub u64);
 
     impl Connection for Peer {
         fn number(&self) -> u64 {
@@ -63,7 +63,7 @@ pub(crate) mod tests {
         }
     }
 
-    impl Ticket for Asked {
+    impl Ticket for TestTicket {
         type Client = Peer;
 
         fn client(&self) -> &Peer {

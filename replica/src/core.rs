@@ -14,13 +14,13 @@ use multicast::{
     Membership, Message, OrderState, Time, Writes,
 };
 
-use crate::apply::{Apply, Batch, Step, changes_locks};
+use crate::apply::{AppliedBatch, Apply, Batch, changes_locks};
 use crate::cacheable;
 use crate::client::{Tell, Ticket};
 use crate::digests::{Digests, Divergence};
 use crate::leases::Leases;
 use crate::reads::{PendingRead, StateHeader, locked_keys};
-use crate::replies::{PendingRequests, StepEnd};
+use crate::replies::{BatchEnd, PendingRequests};
 use crate::subscriptions::{PROGRESS_PAUSE_MS, Subscriptions};
 
 /// Members compare their states at multiples of this index.
@@ -116,9 +116,9 @@ pub struct ReplicaCore<T: Ticket> {
     /// Reads that wait for a record appended after they came to be applied in the same reign.
     barriers: VecDeque<(LogIndex, PendingRead<T>)>,
     outputs: VecDeque<Output<T>>,
-    told_primary: Option<ReplicaId>,
+    published_primary: Option<ReplicaId>,
     ready_since: Option<Time>,
-    housekept: Option<Time>,
+    last_housekeeping: Option<Time>,
     digests: Digests,
     /// Why this replica does nothing but ask for a copy, if so.
     quarantine: Option<String>,
@@ -142,9 +142,9 @@ impl<T: Ticket> ReplicaCore<T> {
             linearize: Vec::new(),
             barriers: VecDeque::new(),
             outputs: VecDeque::new(),
-            told_primary: None,
+            published_primary: None,
             ready_since: None,
-            housekept: None,
+            last_housekeeping: None,
             digests: Digests::default(),
             quarantine: None,
             ask_copy_at: Time::default(),
@@ -223,7 +223,7 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.install_snapshot(now, order)?;
         // It is the group's state again.
         self.quarantine = None;
-        self.digests.begin_anew();
+        self.digests.clear_own();
         header.is_quarantined = false;
         let order = self.ordering.order();
         header.applied = order.applied();
@@ -347,7 +347,8 @@ impl<T: Ticket> ReplicaCore<T> {
             self.ordering.handle_withdraw(now, id);
         }
         // Whoever was not awake has heard nobody.
-        if self.housekept.replace(now).is_some_and(|last| now.ms_since(last) > ASLEEP_MS) && self.ready_since.is_some()
+        if self.last_housekeeping.replace(now).is_some_and(|last| now.ms_since(last) > ASLEEP_MS)
+            && self.ready_since.is_some()
         {
             self.ready_since = Some(now);
         }
@@ -422,7 +423,12 @@ impl<T: Ticket> ReplicaCore<T> {
     ///
     /// # Errors
     /// If the state cannot be read, or makes no sense: the replica cannot go on.
-    pub fn execute<B: Store>(&mut self, now: Time, store: &B, apply: &mut impl Apply) -> Result<Option<Step>, Error> {
+    pub fn execute<B: Store>(
+        &mut self,
+        now: Time,
+        store: &B,
+        apply: &mut impl Apply,
+    ) -> Result<Option<AppliedBatch>, Error> {
         if self.quarantine.is_some() || !self.ordering.can_apply() {
             return Ok(None);
         }
@@ -431,7 +437,7 @@ impl<T: Ticket> ReplicaCore<T> {
         while batch.entries.len() < self.config.batch_entries_max {
             let Some(applied) = apply.apply_next(&mut self.ordering, now, &mut namespace) else { break };
             if applied.index.0.is_multiple_of(self.config.digest_interval) {
-                self.tell_digest(applied.index, namespace.store().digest());
+                self.broadcast_digest(applied.index, namespace.store().digest());
             }
             batch.push(applied, namespace.take_changes());
         }
@@ -451,14 +457,14 @@ impl<T: Ticket> ReplicaCore<T> {
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (namespace.into_store().into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
-        Ok(Some(Step { writes, order_rows, applied, batch }))
+        Ok(Some(AppliedBatch { writes, order_rows, applied, batch }))
     }
 
     /// Moves what readers see on to a step that is written, and tells clients: events first, then replies. Nobody reads the
     /// state meanwhile, or before they are told. Returns the keys in which the state differs.
     pub fn publish(
         &mut self,
-        step: Step,
+        step: AppliedBatch,
         header: &mut StateHeader,
         subscriptions: &mut Subscriptions<T::Client>,
     ) -> Vec<Key> {
@@ -469,12 +475,12 @@ impl<T: Ticket> ReplicaCore<T> {
         header.settled = order.executed_through();
         header.level = order.level();
         header.primary = self.ordering.primary();
-        self.told_primary = header.primary;
+        self.published_primary = header.primary;
         if changes_locks(&entries) {
             header.locked = Arc::new(locked_keys(order));
         }
         let waiting = &mut self.waiting;
-        let mut foreseen = Vec::new();
+        let mut announced = Vec::new();
         for (at, (applied, end)) in entries.iter().enumerate() {
             match &applied.change {
                 Change::Locked(command) => subscriptions.expect(command.id.session),
@@ -486,24 +492,24 @@ impl<T: Ticket> ReplicaCore<T> {
                         let keys = cacheable::announced(self.config.group, command).into_iter();
                         // What has changed behind it is told with this step, what has changed before it is not meant.
                         let (told, kept): (Vec<Key>, Vec<Key>) =
-                            keys.partition(|&key| changed.is_changed_behind(*end, key));
+                            keys.partition(|&key| changed.is_changed_after(*end, key));
                         let tell = &mut |client: &_, event| waiting.tell(client, event);
                         subscriptions.announce(id.session, &told, header.applied, tell);
-                        foreseen.push((id.session, kept));
+                        announced.push((id.session, kept));
                     }
                 }
                 _ => {}
             }
         }
-        let learned = waiting.learned(&entries, &changed, (header, subscriptions));
+        let learned = waiting.cacheable_outcomes(&entries, &changed, (header, subscriptions));
         let tell = &mut |client: &_, event| waiting.tell(client, event);
         subscriptions.publish(header, changed.all(), &orphans, learned, tell);
-        for (session, keys) in foreseen {
+        for (session, keys) in announced {
             subscriptions.announce(session, &keys, header.applied, tell);
         }
         for (applied, end) in entries {
-            let is_changed = |key| changed.is_changed_behind(end, key);
-            self.settle(applied, StepEnd { header, subscriptions, is_changed: &is_changed });
+            let is_changed = |key| changed.is_changed_after(end, key);
+            self.settle(applied, BatchEnd { header, subscriptions, is_changed: &is_changed });
         }
         while self.barriers.front().is_some_and(|&(index, _)| index <= step.applied) {
             let Some((index, read)) = self.barriers.pop_front() else { break };
@@ -518,7 +524,7 @@ impl<T: Ticket> ReplicaCore<T> {
         subscriptions.tell_progress(header, &mut |client, event| waiting.tell(client, event));
     }
 
-    fn settle(&mut self, applied: Applied, mut end: StepEnd<'_, T>) {
+    fn settle(&mut self, applied: Applied, mut end: BatchEnd<'_, T>) {
         let dependencies = &end.header.dependencies;
         match &applied.change {
             Change::Executed(_) => self.executed += 1,
@@ -553,7 +559,7 @@ impl<T: Ticket> ReplicaCore<T> {
             Event::BecameFollower { primary } => {
                 self.ready_since = None;
                 let group = self.config.group;
-                self.waiting.send_away(|| Reply::NotPrimary { group, primary });
+                self.waiting.reject_all(|| Reply::NotPrimary { group, primary });
                 for (_, read) in self.barriers.drain(..) {
                     self.waiting.reply(read.ticket, Reply::NotPrimary { group: self.config.group, primary });
                 }
@@ -567,19 +573,19 @@ impl<T: Ticket> ReplicaCore<T> {
             | Event::Expelled { .. } => {}
             Event::Contradicted { index } => {
                 let why = format!("its group was forced to go on without what it has at index {}", index.0);
-                self.give_up_state(now, why);
+                self.enter_quarantine(now, why);
             }
         }
         self.outputs.push_back(Output::Note(Note::Ordering(event)));
         let primary = self.ordering.primary();
-        if self.told_primary != primary {
-            self.told_primary = primary;
+        if self.published_primary != primary {
+            self.published_primary = primary;
             self.outputs.push_back(Output::Primary(primary));
         }
     }
 
     /// Lets the other members compare their states with this one's.
-    fn tell_digest(&mut self, index: LogIndex, digest: u128) {
+    fn broadcast_digest(&mut self, index: LogIndex, digest: u128) {
         self.digests.note(index, digest);
         let (group, me) = (self.config.group, self.ordering.status().replica);
         for member in &self.ordering.membership().members {
@@ -605,7 +611,7 @@ impl<T: Ticket> ReplicaCore<T> {
         let Some(found) = self.digests.divergence(membership.quorum_size()) else { return false };
         let Divergence { index, own, others } = found;
         let why = format!("at index {index} its state is {own:032x}, that of a quorum of its group is {others:032x}");
-        self.give_up_state(now, why);
+        self.enter_quarantine(now, why);
         true
     }
 
@@ -627,7 +633,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         match status.primary {
             Some(primary) if primary != status.replica => {
-                self.give_up_state(now, "an operator has found rows in it that are not what was written".into());
+                self.enter_quarantine(now, "an operator has found rows in it that are not what was written".into());
                 Ok(())
             }
             Some(_) if self.ordering.hand_over(now).is_none() => {
@@ -637,13 +643,13 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    fn give_up_state(&mut self, now: Time, why: String) {
+    fn enter_quarantine(&mut self, now: Time, why: String) {
         self.quarantine = Some(why.clone());
         // Others lead from now on, and a copy from them must not be refused.
         self.ordering.step_down(now);
         let group = self.config.group;
         // Some are logged, and others may yet execute them.
-        self.waiting.send_away(|| Reply::NotPrimary { group, primary: None });
+        self.waiting.reject_all(|| Reply::NotPrimary { group, primary: None });
         let barriers = self.barriers.drain(..).map(|(_, read)| read);
         for read in barriers.chain(self.linearize.drain(..)) {
             self.waiting.reply(read.ticket, Reply::UnknownGroup { group });

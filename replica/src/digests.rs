@@ -55,7 +55,7 @@ impl Digests {
     }
 
     /// Forgets the own ones: the state is another one now.
-    pub fn begin_anew(&mut self) {
+    pub fn clear_own(&mut self) {
         self.compared = None;
         self.own.clear();
     }

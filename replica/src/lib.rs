@@ -20,7 +20,7 @@ mod replies;
 mod subscriptions;
 
 pub use crate::core::{DIGEST_INTERVAL, Note, Output, ReplicaConfig, ReplicaCore};
-pub use apply::{Apply, Plain, Step};
+pub use apply::{AppliedBatch, Apply, Plain};
 pub use client::{Connection, Tell, Ticket};
 pub use leases::Leases;
 pub use parked::{Parked, Watch};

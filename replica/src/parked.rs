@@ -111,12 +111,19 @@ mod tests {
     use multicast::ids::SessionId;
 
     use super::*;
-    use crate::client::tests::{Asked, Peer};
+    use crate::client::tests::{Peer, TestTicket};
 
-    fn read(client: u64, request: u64, index: u64, deadline: u64) -> PendingRead<Asked> {
+    fn read(client: u64, request: u64, index: u64, deadline: u64) -> PendingRead<TestTicket> {
         let (index, deadline) = (LogIndex(index), Time(deadline));
         let op = ReadOp::GetAttr { ino: InodeId::ROOT };
-        PendingRead { ticket: Asked(Peer(client), request), session: SessionId(1), index, effects: index, op, deadline }
+        PendingRead {
+            ticket: TestTicket(Peer(client), request),
+            session: SessionId(1),
+            index,
+            effects: index,
+            op,
+            deadline,
+        }
     }
 
     #[test]
@@ -127,12 +134,12 @@ mod tests {
             assert!(parked.park(read, &header).is_none());
         }
         let refused = parked.park(read(1, 4, 9, 90), &header);
-        assert!(matches!(refused, Some(Tell::Reply(Asked(_, 4), Reply::Behind { applied: LogIndex(3) }))));
+        assert!(matches!(refused, Some(Tell::Reply(TestTicket(_, 4), Reply::Behind { applied: LogIndex(3) }))));
         assert_eq!((parked.len(), parked.deadline()), (3, Some(Time(50))));
         let mut told = Vec::new();
         let ready = parked.take_ready(Time(50), LogIndex(4), &mut |tell| told.push(tell));
-        assert!(matches!(&ready[..], [PendingRead { ticket: Asked(_, 2), .. }]), "{ready:?}");
-        assert!(matches!(told[..], [Tell::Reply(Asked(_, 1), Reply::Behind { .. })]), "{told:?}");
+        assert!(matches!(&ready[..], [PendingRead { ticket: TestTicket(_, 2), .. }]), "{ready:?}");
+        assert!(matches!(told[..], [Tell::Reply(TestTicket(_, 1), Reply::Behind { .. })]), "{told:?}");
         assert!(parked.is_empty());
     }
 

@@ -14,7 +14,7 @@ use multicast::{Applied, Change, Decline, Refusal, Time};
 use crate::cacheable::{self, BatchKeys};
 use crate::client::{Connection, Tell, Ticket};
 use crate::reads::StateHeader;
-use crate::subscriptions::{Learned, Subscriptions};
+use crate::subscriptions::{CacheableOutcome, Subscriptions};
 
 /// So long a request waits before its client must ask again: longer than the client waits for an answer.
 const TICKET_AGE_MAX_MS: u64 = 10_000;
@@ -23,19 +23,19 @@ const TICKET_AGE_MAX_MS: u64 = 10_000;
 #[derive(Debug)]
 pub struct PendingRequests<T: Ticket> {
     group: GroupId,
-    updates: BTreeMap<CommandId, Place<T>>,
-    sessions: BTreeMap<SessionId, Vec<Place<T>>>,
+    updates: BTreeMap<CommandId, Waiter<T>>,
+    sessions: BTreeMap<SessionId, Vec<Waiter<T>>>,
     tells: VecDeque<Tell<T>>,
 }
 
 #[derive(Debug)]
-struct Place<T> {
+struct Waiter<T> {
     ticket: T,
     since: Time,
 }
 
 /// Where a batch of entries has led to. `is_changed`: an entry behind the one that is settled has changed that key, too.
-pub struct StepEnd<'a, T: Ticket> {
+pub struct BatchEnd<'a, T: Ticket> {
     pub header: &'a StateHeader,
     pub subscriptions: &'a mut Subscriptions<T::Client>,
     pub is_changed: &'a dyn Fn(Key) -> bool,
@@ -64,26 +64,26 @@ impl<T: Ticket> PendingRequests<T> {
 
     /// Waits for an update. An earlier request for the same one is not answered any more.
     pub fn add_update(&mut self, now: Time, id: CommandId, ticket: T) {
-        self.updates.insert(id, Place { ticket, since: now });
+        self.updates.insert(id, Waiter { ticket, since: now });
     }
 
     /// Waits for a session to open or close.
     pub fn add_session(&mut self, now: Time, session: SessionId, ticket: T) {
-        self.sessions.entry(session).or_default().push(Place { ticket, since: now });
+        self.sessions.entry(session).or_default().push(Waiter { ticket, since: now });
     }
 
     /// An update is settled, perhaps long since.
     pub fn settle_update(&mut self, reply: multicast::Reply, dependencies: &VectorClock) {
-        let Some(Place { ticket, .. }) = self.updates.remove(&reply.id) else { return };
+        let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else { return };
         let (position, elsewhere) = (position(reply.index, dependencies), reply.elsewhere.clone());
         self.reply(ticket, updated(reply, |outcome| Reply::Updated { outcome, position, is_noted: false, elsewhere }));
     }
 
     /// An update has executed in this step. If what its outcome says is still so at the step's end, the session may cache it as
     /// it may what it has read there.
-    pub fn settle_executed(&mut self, reply: multicast::Reply, command: &Command, step: &mut StepEnd<'_, T>) {
-        let Some(Place { ticket, .. }) = self.updates.remove(&reply.id) else { return };
-        let StepEnd { header, subscriptions, is_changed } = step;
+    pub fn settle_executed(&mut self, reply: multicast::Reply, command: &Command, step: &mut BatchEnd<'_, T>) {
+        let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else { return };
+        let BatchEnd { header, subscriptions, is_changed } = step;
         let (group, index, session, elsewhere) = (self.group, reply.index, command.id.session, reply.elsewhere.clone());
         let client = ticket.client();
         let tells = &mut self.tells;
@@ -93,7 +93,7 @@ impl<T: Ticket> PendingRequests<T> {
                 && match &mut outcome {
                     // Nothing was changed, and nothing is taught.
                     Err(_) => true,
-                    Ok(done) => lasting(group, command, done, header, is_changed)
+                    Ok(done) => still_cacheable(group, command, done, header, is_changed)
                         .is_some_and(|keys| subscriptions.note(session, client, &keys, header.applied, &mut tell)),
                 };
             // What is noted is as of the step's end.
@@ -105,12 +105,12 @@ impl<T: Ticket> PendingRequests<T> {
 
     /// What sessions with a stream from here learn of what they have done in several groups, and what another one answers:
     /// as far as it is something, and holds at the end of the step.
-    pub fn learned(
+    pub fn cacheable_outcomes(
         &self,
         entries: &[(Applied, usize)],
         changed: &BatchKeys,
         (header, subscriptions): (&StateHeader, &Subscriptions<T::Client>),
-    ) -> Vec<Learned> {
+    ) -> Vec<CacheableOutcome> {
         let learned = entries.iter().filter_map(|(applied, end)| {
             let (Change::Executed(command), Some(reply)) = (&applied.change, &applied.reply) else { return None };
             let CommandId { session, sequence } = command.id;
@@ -119,30 +119,30 @@ impl<T: Ticket> PendingRequests<T> {
                 return None;
             }
             let mut done = codec::decode_outcome(reply.result.as_ref().ok()?).ok()?.ok()?;
-            let is_changed = |key| changed.is_changed_behind(*end, key);
-            let keys = lasting(self.group, command, &mut done, header, &is_changed)?;
-            Some(Learned { session, executed: Executed { sequence, done }, keys })
+            let is_changed = |key| changed.is_changed_after(*end, key);
+            let keys = still_cacheable(self.group, command, &mut done, header, &is_changed)?;
+            Some(CacheableOutcome { session, executed: Executed { sequence, done }, keys })
         });
         learned.collect()
     }
 
     /// A session is open, or closed.
     pub fn settle_session(&mut self, session: SessionId, index: LogIndex, dependencies: &VectorClock) {
-        for Place { ticket, .. } in self.sessions.remove(&session).unwrap_or_default() {
+        for Waiter { ticket, .. } in self.sessions.remove(&session).unwrap_or_default() {
             self.reply(ticket, Reply::Session(position(index, dependencies)));
         }
     }
 
     /// An update was not taken.
     pub fn decline_update(&mut self, id: CommandId, reason: Decline) {
-        if let Some(Place { ticket, .. }) = self.updates.remove(&id) {
+        if let Some(Waiter { ticket, .. }) = self.updates.remove(&id) {
             self.decline(ticket, reason);
         }
     }
 
     /// A session's change was not taken.
     pub fn decline_session(&mut self, session: SessionId, reason: Decline) {
-        for Place { ticket, .. } in self.sessions.remove(&session).unwrap_or_default() {
+        for Waiter { ticket, .. } in self.sessions.remove(&session).unwrap_or_default() {
             self.decline(ticket, reason);
         }
     }
@@ -153,10 +153,10 @@ impl<T: Ticket> PendingRequests<T> {
     }
 
     /// Nobody waits here any more: all ask somewhere else.
-    pub fn send_away(&mut self, body: impl Fn() -> Reply) {
+    pub fn reject_all(&mut self, body: impl Fn() -> Reply) {
         let updates = std::mem::take(&mut self.updates).into_values();
         let sessions = std::mem::take(&mut self.sessions).into_values().flatten();
-        for Place { ticket, .. } in updates.chain(sessions) {
+        for Waiter { ticket, .. } in updates.chain(sessions) {
             self.reply(ticket, body());
         }
     }
@@ -165,15 +165,15 @@ impl<T: Ticket> PendingRequests<T> {
     /// know, else their places would be taken for as long as a lock stays. Returns the updates that nobody waits for.
     pub fn forget_old(&mut self, now: Time) -> Vec<CommandId> {
         let is_over =
-            |place: &Place<T>| place.ticket.client().is_cut_off() || now.ms_since(place.since) >= TICKET_AGE_MAX_MS;
-        let forgotten = self.updates.iter().filter(|(_, place)| is_over(place)).map(|(&id, _)| id);
+            |waiter: &Waiter<T>| waiter.ticket.client().is_cut_off() || now.ms_since(waiter.since) >= TICKET_AGE_MAX_MS;
+        let forgotten = self.updates.iter().filter(|(_, waiter)| is_over(waiter)).map(|(&id, _)| id);
         let forgotten: Vec<CommandId> = forgotten.collect();
-        let mut places: Vec<Place<T>> = forgotten.iter().filter_map(|id| self.updates.remove(id)).collect();
+        let mut waiters: Vec<Waiter<T>> = forgotten.iter().filter_map(|id| self.updates.remove(id)).collect();
         self.sessions.retain(|_, waiting| {
-            places.extend(waiting.extract_if(.., |place| is_over(place)));
+            waiters.extend(waiting.extract_if(.., |waiter| is_over(waiter)));
             !waiting.is_empty()
         });
-        for Place { ticket, .. } in places {
+        for Waiter { ticket, .. } in waiters {
             self.reply(ticket, expired(self.group));
         }
         forgotten
@@ -182,7 +182,7 @@ impl<T: Ticket> PendingRequests<T> {
 
 /// The keys under which a client may cache what an outcome says of this group, if all of that holds at the end of the step.
 /// Takes out what it says of directories if that does not.
-fn lasting(
+fn still_cacheable(
     group: GroupId,
     command: &Command,
     done: &mut Done,
@@ -250,7 +250,7 @@ mod tests {
     use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
     use super::*;
-    use crate::client::tests::{Asked, Peer};
+    use crate::client::tests::{Peer, TestTicket};
 
     const GROUP: GroupId = GroupId::GLOBAL;
     const SESSION: SessionId = SessionId(1);
@@ -285,17 +285,17 @@ mod tests {
             payload: codec::encode_op(&op),
         };
         let mut waiting = PendingRequests::new(GROUP);
-        waiting.add_update(Time(1), id, Asked(client, 2));
+        waiting.add_update(Time(1), id, TestTicket(client, 2));
         let locked = locked.iter().map(|&key| (key, LogIndex(3))).collect();
         let header =
             StateHeader { applied: LogIndex(9), locked: std::sync::Arc::new(locked), ..StateHeader::default() };
         let result = Ok(codec::encode_outcome(outcome));
         let reply = multicast::Reply { id, index: LogIndex(5), result, elsewhere: Vec::new() };
         let is_changed = |key| changed.contains(&key);
-        let mut end = StepEnd { header: &header, subscriptions: &mut subscriptions, is_changed: &is_changed };
+        let mut end = BatchEnd { header: &header, subscriptions: &mut subscriptions, is_changed: &is_changed };
         waiting.settle_executed(reply, &command, &mut end);
         let told = match waiting.poll_tell() {
-            Some(Tell::Reply(Asked(_, 2), Reply::Updated { outcome, position, is_noted, .. })) => {
+            Some(Tell::Reply(TestTicket(_, 2), Reply::Updated { outcome, position, is_noted, .. })) => {
                 (is_noted, position.index, outcome.as_ref().map_or(0, |done| done.directories().len()))
             }
             other => panic!("{other:?}"),
@@ -332,16 +332,16 @@ mod tests {
     fn request_that_has_waited_for_too_long_is_answered_and_so_is_that_of_a_client_that_is_gone() {
         let mut waiting = PendingRequests::new(GROUP);
         let id = |sequence| CommandId { session: SESSION, sequence };
-        waiting.add_update(Time(0), id(1), Asked(Peer(1), 1));
-        waiting.add_update(Time(0).after_ms(1), id(2), Asked(Peer(1), 2));
-        waiting.add_session(Time(0), SESSION, Asked(Peer(1), 3));
+        waiting.add_update(Time(0), id(1), TestTicket(Peer(1), 1));
+        waiting.add_update(Time(0).after_ms(1), id(2), TestTicket(Peer(1), 2));
+        waiting.add_session(Time(0), SESSION, TestTicket(Peer(1), 3));
         assert_eq!(waiting.forget_old(Time(5)), []);
         assert_eq!(waiting.forget_old(Time(0).after_ms(TICKET_AGE_MAX_MS)), [id(1)]);
         for request in [1, 3] {
             let told = waiting.poll_tell();
-            assert!(matches!(told, Some(Tell::Reply(Asked(_, at), Reply::Unavailable { .. })) if at == request));
+            assert!(matches!(told, Some(Tell::Reply(TestTicket(_, at), Reply::Unavailable { .. })) if at == request));
         }
-        waiting.add_update(Time(0).after_ms(1), id(4), Asked(Peer(0), 4));
+        waiting.add_update(Time(0).after_ms(1), id(4), TestTicket(Peer(0), 4));
         assert_eq!(waiting.forget_old(Time(0).after_ms(2)), [id(4)]);
     }
 }

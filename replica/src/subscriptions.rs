@@ -82,7 +82,7 @@ struct Subscriber<C> {
 
 /// What an update of a session has done here, and what the session may cache of it: it holds at the end of the step.
 #[derive(Clone, Debug)]
-pub struct Learned {
+pub struct CacheableOutcome {
     /// Whose update.
     pub session: SessionId,
     /// What it did.
@@ -220,7 +220,7 @@ impl<C: Connection> Subscriptions<C> {
         header: &StateHeader,
         changed: &[Key],
         orphans: &[InodeId],
-        learned: Vec<Learned>,
+        learned: Vec<CacheableOutcome>,
         tell: &mut impl FnMut(&C, Event),
     ) {
         if self.subscribers.is_empty() {
@@ -232,7 +232,7 @@ impl<C: Connection> Subscriptions<C> {
                 invalidated.entry(session).or_default().push(key);
             }
         }
-        let mut own: BTreeMap<SessionId, Vec<Learned>> = BTreeMap::new();
+        let mut own: BTreeMap<SessionId, Vec<CacheableOutcome>> = BTreeMap::new();
         for learned in learned {
             own.entry(learned.session).or_default().push(learned);
         }
@@ -242,7 +242,7 @@ impl<C: Connection> Subscriptions<C> {
                 subscriber.keys.remove(key);
             }
             let mut event = Event { invalidated, settled: header.settled, ..Event::quiet(self.group, header.applied) };
-            for Learned { executed, keys, .. } in own.remove(session).unwrap_or_default() {
+            for CacheableOutcome { executed, keys, .. } in own.remove(session).unwrap_or_default() {
                 if self.readers.count + keys.len() > self.keys_max {
                     continue;
                 }

@@ -22,8 +22,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::status::CopyStatus;
 
-pub use receive::{Prepared, accept};
-pub use send::{Sending, send};
+pub use receive::{ReceivedCopy, accept};
+pub use send::{OutgoingCopy, send};
 
 /// The channel of a copy.
 pub const COPY_CHANNEL: ChannelKind = ChannelKind::new(3, 1);
@@ -31,9 +31,9 @@ pub const COPY_CHANNEL: ChannelKind = ChannelKind::new(3, 1);
 const VERSION: u8 = 1;
 /// So long either side may take for a chunk. A disk that hangs does not keep the network's thread from answering, and as long as one copy
 /// is under way no other is begun.
-const CHUNK_PATIENCE: Duration = Duration::from_secs(120);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// So long the receiver may take to flush all of it, and to check it.
-const INSTALL_PATIENCE: Duration = Duration::from_secs(1800);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Rows are gathered until they have so many bytes.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Whole replicas that are looked through at once.
@@ -92,14 +92,14 @@ enum ToSender {
 pub struct Copies {
     cancel: watch::Sender<bool>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    progress: Mutex<Vec<Arc<Progress>>>,
+    progress: Mutex<Vec<Arc<CopyProgress>>>,
     /// Those who may look through rows at once.
     inspections: Arc<Semaphore>,
 }
 
 /// How far a copy is.
 #[derive(Debug)]
-pub struct Progress {
+pub struct CopyProgress {
     group: GroupId,
     peer: ReplicaId,
     is_sent: bool,
@@ -137,12 +137,12 @@ impl Copies {
     }
 
     /// Registers a copy for [`Copies::status`], as long as the guard lives. None if there is one of that kind: one at a time.
-    fn begin(self: &Arc<Copies>, group: GroupId, peer: ReplicaId, is_sent: bool) -> Option<Guard> {
+    fn begin(self: &Arc<Copies>, group: GroupId, peer: ReplicaId, is_sent: bool) -> Option<CopyGuard> {
         let mut list = self.progress.lock();
         if list.iter().any(|known| known.group == group && known.is_sent == is_sent) {
             return None;
         }
-        let progress = Arc::new(Progress {
+        let progress = Arc::new(CopyProgress {
             group,
             peer,
             is_sent,
@@ -151,7 +151,7 @@ impl Copies {
             rows_expected: AtomicU64::new(0),
         });
         list.push(progress.clone());
-        Some(Guard { copies: self.clone(), progress })
+        Some(CopyGuard { copies: self.clone(), progress })
     }
 
     /// Ends all copies, and waits until they have ended.
@@ -175,7 +175,7 @@ impl Copies {
     }
 }
 
-impl Progress {
+impl CopyProgress {
     fn add(&self, rows: u64, bytes: usize) {
         self.rows.fetch_add(rows, Ordering::Relaxed);
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -195,18 +195,18 @@ impl Progress {
 }
 
 /// What comes of `step`, if it comes in time.
-async fn within<T>(patience: Duration, step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let late = |_| format!("the other side has done nothing for {} s", patience.as_secs());
-    tokio::time::timeout(patience, step).await.map_err(late)?
+async fn within<T>(timeout: Duration, step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let late = |_| format!("the other side has done nothing for {} s", timeout.as_secs());
+    tokio::time::timeout(timeout, step).await.map_err(late)?
 }
 
 /// A copy under way.
-struct Guard {
+struct CopyGuard {
     copies: Arc<Copies>,
-    progress: Arc<Progress>,
+    progress: Arc<CopyProgress>,
 }
 
-impl Drop for Guard {
+impl Drop for CopyGuard {
     fn drop(&mut self) {
         self.copies.progress.lock().retain(|known| !Arc::ptr_eq(known, &self.progress));
     }

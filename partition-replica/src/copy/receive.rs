@@ -11,9 +11,9 @@ use multicast::{OrderState, Snapshot};
 use net::{FrameReceiver, Incoming, codec};
 use tokio::sync::oneshot;
 
-use super::{CHUNK_PATIENCE, FRAME_BYTES_MAX, Guard, ToReceiver, ToSender, VERSION, within};
+use super::{CHUNK_TIMEOUT, CopyGuard, FRAME_BYTES_MAX, ToReceiver, ToSender, VERSION, within};
 use crate::group::mailbox::{Input, Mailbox};
-use crate::node::Shared;
+use crate::node::NodeContext;
 use crate::recovery::Charter;
 use crate::storage::state::{GroupState, StagedState};
 
@@ -26,7 +26,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
 /// A copy that is complete and on disk, beside the state that it is to replace.
-pub struct Prepared {
+pub struct ReceivedCopy {
     /// The rows.
     pub staged: StagedState,
     /// The ordering's part of them.
@@ -34,7 +34,7 @@ pub struct Prepared {
 }
 
 /// Takes a copy that another node offers.
-pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<Shared>) {
+pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
     let (node, runtime) = (shared.clone(), tokio::runtime::Handle::current());
     let spawned = shared.copies.spawn(format!("copy-from-{from}"), move || {
         let Incoming { sender, mut receiver, connection, .. } = incoming;
@@ -69,7 +69,7 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<Shared>) {
     }
 }
 
-async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Shared>) -> Result<LogIndex, String> {
+async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<NodeContext>) -> Result<LogIndex, String> {
     let ToReceiver::Begin { group, incarnation, snapshot, charter, rows } = next(receiver).await? else {
         return Err("it does not begin".into());
     };
@@ -93,7 +93,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Sha
     let order = match received {
         Ok(order) => order,
         Err(why) => {
-            if let Err(error) = staged.give_up() {
+            if let Err(error) = staged.discard() {
                 tracing::warn!(%group, %error, "half a copy of a state is still there");
             }
             if why == NO_ROOM {
@@ -104,7 +104,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Sha
         }
     };
     let (reply, answer) = oneshot::channel();
-    let prepared = Box::new(Prepared { staged, order });
+    let prepared = Box::new(ReceivedCopy { staged, order });
     ask(&replica.mailbox, Input::InstallCopy { prepared, reply }, answer).await?;
     // What went wrong here is made up for at the next start.
     if let Err(error) = replica.state.drop_replaced() {
@@ -113,7 +113,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Sha
     Ok(index)
 }
 
-async fn receive_rows(receiver: &mut FrameReceiver, staged: &StagedState, guard: &Guard) -> Result<(), String> {
+async fn receive_rows(receiver: &mut FrameReceiver, staged: &StagedState, guard: &CopyGuard) -> Result<(), String> {
     let (mut count, mut all) = (0, 0);
     loop {
         match next(receiver).await? {
@@ -174,7 +174,7 @@ async fn ask(
 }
 
 async fn next(receiver: &mut FrameReceiver) -> Result<ToReceiver, String> {
-    let frame = within(CHUNK_PATIENCE, async { receiver.recv().await.map_err(text) }).await?.ok_or("it ended early")?;
+    let frame = within(CHUNK_TIMEOUT, async { receiver.recv().await.map_err(text) }).await?.ok_or("it ended early")?;
     codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(text)
 }
 

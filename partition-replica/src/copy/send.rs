@@ -12,8 +12,8 @@ use multicast::ids::{GroupId, Incarnation, LogIndex};
 use net::{Endpoint, FrameSender, codec};
 
 use super::{
-    CHUNK_BYTES, CHUNK_PATIENCE, COPY_CHANNEL, Copies, FRAME_BYTES_MAX, Guard, INSTALL_PATIENCE, ToReceiver, ToSender,
-    VERSION, within,
+    CHUNK_BYTES, CHUNK_TIMEOUT, COPY_CHANNEL, Copies, CopyGuard, FRAME_BYTES_MAX, INSTALL_TIMEOUT, ToReceiver,
+    ToSender, VERSION, within,
 };
 use crate::config::NodeInfo;
 use crate::group::mailbox::{Input, Mailbox};
@@ -23,7 +23,7 @@ use crate::storage::state::{CopiedRows, GroupState};
 const DAMAGED_PAUSE: Duration = Duration::from_secs(60);
 
 /// What is to be copied where.
-pub struct Sending {
+pub struct OutgoingCopy {
     /// Of which group.
     pub group: GroupId,
     /// The receiver's node.
@@ -44,11 +44,11 @@ pub struct Sending {
 
 /// Begins a copy; returns once the state may change again. How it ends comes as [`Input::CopySent`]. False if it was not
 /// begun.
-pub fn send(copies: &Arc<Copies>, sending: Sending) -> bool {
-    let Some(guard) = copies.begin(sending.group, sending.to.number, true) else { return false };
+pub fn send(copies: &Arc<Copies>, copy: OutgoingCopy) -> bool {
+    let Some(guard) = copies.begin(copy.group, copy.to.number, true) else { return false };
     let (taken, is_taken) = mpsc::channel();
-    let name = format!("copy-to-{}", sending.to.number);
-    let spawned = copies.spawn(name, move || run(&sending, &guard, taken));
+    let name = format!("copy-to-{}", copy.to.number);
+    let spawned = copies.spawn(name, move || run(&copy, &guard, taken));
     if let Err(error) = &spawned {
         tracing::warn!(%error, "a copy of a state was not begun");
     }
@@ -57,15 +57,15 @@ pub fn send(copies: &Arc<Copies>, sending: Sending) -> bool {
     spawned.is_ok()
 }
 
-fn run(sending: &Sending, guard: &Guard, taken: mpsc::Sender<()>) {
-    let (group, to) = (sending.group, sending.to.number);
+fn run(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) {
+    let (group, to) = (copy.group, copy.to.number);
     let transfer = async {
         tokio::select! {
-            sent = transfer(sending, guard, taken) => sent,
+            sent = transfer(copy, guard, taken) => sent,
             () = guard.copies.cancelled() => Err("the node is stopping".to_owned()),
         }
     };
-    let installed = match sending.runtime.block_on(transfer) {
+    let installed = match copy.runtime.block_on(transfer) {
         Ok(index) => {
             tracing::info!(%group, %to, index = index.0, "a copy of the state is in place");
             Some(index)
@@ -75,36 +75,36 @@ fn run(sending: &Sending, guard: &Guard, taken: mpsc::Sender<()>) {
             None
         }
     };
-    sending.mailbox.push(Input::CopySent { to, installed });
+    copy.mailbox.push(Input::CopySent { to, installed });
 }
 
-async fn transfer(sending: &Sending, guard: &Guard, taken: mpsc::Sender<()>) -> Result<LogIndex, String> {
-    let index = sending.snapshot.entry.index;
-    let (group, to) = (sending.group, &sending.to);
+async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) -> Result<LogIndex, String> {
+    let index = copy.snapshot.entry.index;
+    let (group, to) = (copy.group, &copy.to);
     tracing::info!(%group, to = %to.number, index = index.0, "sending a copy of the state");
-    let state = &sending.state;
-    let snapshot = state.noted(state.snapshot()).map_err(text)?;
-    let charter = state.noted(state.charter()).map_err(text)?.ok_or("the group has not been founded here")?;
-    if state.noted(state.applied_index()).map_err(text)? != index {
+    let state = &copy.state;
+    let snapshot = state.record_damage(state.snapshot()).map_err(text)?;
+    let charter = state.record_damage(state.charter()).map_err(text)?.ok_or("the group has not been founded here")?;
+    if state.record_damage(state.applied_index()).map_err(text)? != index {
         return Err("the state is not where its replica is".into());
     }
     drop(taken);
     let rows = state.rows_estimate();
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
     let address = tokio::net::lookup_host(&to.address).await.map_err(text)?.next().ok_or("no such address")?;
-    let connection = sending.endpoint.connect(address, &to.name).await.map_err(text)?;
+    let connection = copy.endpoint.connect(address, &to.name).await.map_err(text)?;
     let (sender, mut receiver) = connection.open(COPY_CHANNEL).await.map_err(text)?;
-    let (incarnation, snapshot_bytes) = (sending.incarnation, sending.snapshot.encode());
+    let (incarnation, snapshot_bytes) = (copy.incarnation, copy.snapshot.encode());
     let begin = ToReceiver::Begin { group, incarnation, snapshot: snapshot_bytes, charter: charter.into(), rows };
-    say(&sender, &begin).await?;
+    send_frame(&sender, &begin).await?;
     // What cannot be read ends this node; else the group would ask it for the same copy again and again.
-    let all_rows = Box::new(snapshot.all_rows().map(|row| state.noted(row)));
+    let all_rows = Box::new(snapshot.all_rows().map(|row| state.record_damage(row)));
     let sent = send_rows(&sender, all_rows, guard);
     let answer = async { receiver.recv().await.map_err(text)?.ok_or_else(|| "it ended the channel".to_owned()) };
     tokio::pin!(answer);
     // It may refuse at any time.
     let answer = tokio::select! {
-        sent = sent => { sent?; within(INSTALL_PATIENCE, answer).await? }
+        sent = sent => { sent?; within(INSTALL_TIMEOUT, answer).await? }
         early = &mut answer => early?,
     };
     connection.close("done");
@@ -115,7 +115,7 @@ async fn transfer(sending: &Sending, guard: &Guard, taken: mpsc::Sender<()>) -> 
     }
 }
 
-async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &Guard) -> Result<(), String> {
+async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &CopyGuard) -> Result<(), String> {
     let (mut chunk, mut in_chunk, mut count, mut all) = (BytesMut::new(), 0, 0, 0);
     let mut digest = DigestCheck::default();
     let mut rows = rows.peekable();
@@ -134,7 +134,7 @@ async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &Guard) ->
         let rows = chunk.split().freeze();
         all = crc32c::crc32c_append(all, &rows);
         let (crc, len) = (crc32c::crc32c(&rows), rows.len());
-        say(sender, &ToReceiver::Rows { crc, rows }).await?;
+        send_frame(sender, &ToReceiver::Rows { crc, rows }).await?;
         guard.progress.add(in_chunk, len);
         count += std::mem::take(&mut in_chunk);
         // The answer, and the end of the node, are looked for in between.
@@ -146,12 +146,12 @@ async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &Guard) ->
         tokio::time::sleep(DAMAGED_PAUSE).await;
         return Err("this replica's rows are not what was written: `globalfs fsck --online` tells more".to_owned());
     }
-    say(sender, &ToReceiver::End { rows: count, crc: all }).await
+    send_frame(sender, &ToReceiver::End { rows: count, crc: all }).await
 }
 
-async fn say(sender: &FrameSender, message: &ToReceiver) -> Result<(), String> {
+async fn send_frame(sender: &FrameSender, message: &ToReceiver) -> Result<(), String> {
     let frame: Bytes = codec::encode(VERSION, message).map_err(text)?;
-    within(CHUNK_PATIENCE, async { sender.send(frame).await.map_err(text) }).await
+    within(CHUNK_TIMEOUT, async { sender.send(frame).await.map_err(text) }).await
 }
 
 fn text(error: impl std::fmt::Display) -> String {

@@ -16,7 +16,7 @@ use super::mailbox::{Input, Mailbox};
 use super::view::{View, tell};
 use crate::clock::Clock;
 use crate::config::GroupInfo;
-use crate::copy::{self, Copies, Prepared, Sending};
+use crate::copy::{self, Copies, OutgoingCopy, ReceivedCopy};
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::recovery::is_member;
@@ -54,14 +54,14 @@ pub struct DriverParts {
     /// When sessions were last heard of.
     pub leases: Arc<Mutex<Leases>>,
     /// The way for copies of the state.
-    pub copies: CopyWay,
+    pub copies: CopyTransport,
     /// The node's time.
     pub clock: Clock,
 }
 
 /// What it takes to send a copy of the state.
 #[derive(Clone)]
-pub struct CopyWay {
+pub struct CopyTransport {
     /// Those under way.
     pub copies: Arc<Copies>,
     /// All nodes.
@@ -259,7 +259,7 @@ impl Driver {
     /// has nothing better to do. A primary goes on meanwhile, as others wait for it. True if they are durable now.
     fn persist(&mut self, token: u64, records: Vec<WalRecord>) -> bool {
         let is_primary = self.parts.core.ordering().primary() == Some(self.parts.me.0);
-        if !is_primary && self.parts.wal.write_here(&records) {
+        if !is_primary && self.parts.wal.try_write_inline(&records) {
             self.parts.core.handle_persisted(self.parts.clock.now(), token);
             return true;
         }
@@ -287,27 +287,27 @@ impl Driver {
             header.is_quarantined |= written.is_err();
             written
         })?;
-        self.look_at_members();
+        self.sync_membership();
         Ok(true)
     }
 
     /// Begins to send a copy of the state as it is now. What cannot be begun is asked for again.
     fn send_copy(&mut self, now: Time, to: ReplicaId, incarnation: Incarnation) {
-        let DriverParts { group, core, state, mailbox, copies: way, .. } = &mut self.parts;
-        let node = way.nodes.get(to);
+        let DriverParts { group, core, state, mailbox, copies: transport, .. } = &mut self.parts;
+        let node = transport.nodes.get(to);
         let is_begun = match (core.ordering().snapshot(), node) {
             (Some(snapshot), Some(node)) => {
-                let sending = Sending {
+                let sending = OutgoingCopy {
                     group: *group,
                     to: node,
                     incarnation,
                     snapshot,
                     state: state.clone(),
                     mailbox: mailbox.clone(),
-                    endpoint: way.endpoint.clone(),
-                    runtime: way.runtime.clone(),
+                    endpoint: transport.endpoint.clone(),
+                    runtime: transport.runtime.clone(),
                 };
-                copy::send(&way.copies, sending)
+                copy::send(&transport.copies, sending)
             }
             _ => false,
         };
@@ -317,13 +317,13 @@ impl Driver {
     }
 
     /// Puts a copy in the place of the state.
-    fn install(&mut self, now: Time, prepared: Prepared) -> Result<std::result::Result<(), InstallRefused>> {
+    fn install(&mut self, now: Time, prepared: ReceivedCopy) -> Result<std::result::Result<(), InstallRefused>> {
         let DriverParts { group, core, state, view, .. } = &mut self.parts;
-        let Prepared { staged, order } = prepared;
+        let ReceivedCopy { staged, order } = prepared;
         let index = order.applied();
         // The state may have moved on by itself meanwhile.
         if let Err(refused) = core.ordering().check_snapshot(index) {
-            if let Err(error) = staged.give_up() {
+            if let Err(error) = staged.discard() {
                 tracing::warn!(%group, %error, "a copy that is of no use any more is still there");
             }
             return Ok(Err(refused));
@@ -336,13 +336,13 @@ impl Driver {
         })?;
         tracing::info!(%group, index = index.0, "a copy has taken the place of the state");
         (self.is_outsider, self.members_seen) = (false, None);
-        self.look_at_members();
+        self.sync_membership();
         Ok(Ok(()))
     }
 
     /// The group's own members may have changed with what was applied: the node's other replicas hear of it, and this one has
     /// something to show while it is a member.
-    fn look_at_members(&mut self) {
+    fn sync_membership(&mut self) {
         let DriverParts { group, me, info, core, router, view, .. } = &mut self.parts;
         let order = core.ordering().order();
         let Some(members) = order.membership().filter(|members| self.members_seen != Some(members.version)) else {
@@ -373,7 +373,7 @@ impl Driver {
                     router.learn_members(*group, *other, members);
                 }
             }
-            Note::Ordering(Event::UnknownGroup { group }) => _ = router.ask_who(*group),
+            Note::Ordering(Event::UnknownGroup { group }) => _ = router.discover_members(*group),
             // Its own log does not say so: as a rule it gets no entries any more.
             Note::Ordering(Event::Expelled { .. }) => {
                 (self.is_outsider, self.members_seen) = (true, None);
@@ -462,7 +462,7 @@ impl Driver {
         let digest = metadata::store::stored_digest(&self.parts.state).unwrap_or_default();
         status.digest = format!("{digest:032x}");
         status.digests = core.digests().iter().map(|(&index, digest)| (index, format!("{digest:032x}"))).collect();
-        (status.subscribers, status.interest_keys, status.parked_reads) = self.parts.view.figures();
+        (status.subscribers, status.interest_keys, status.parked_reads) = self.parts.view.stats();
         status.executed = core.executed();
         status.quarantine = core.quarantine().map(str::to_owned);
         if core.quarantine().is_some() {

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::sync::oneshot::Sender;
 
 use super::view::PendingRead;
-use crate::copy::Prepared;
+use crate::copy::ReceivedCopy;
 use crate::server::client::Ticket;
 use crate::status::GroupStatus;
 
@@ -23,7 +23,7 @@ const WAITING_MAX: usize = 64;
 /// So long an update waits for others, if lately more came together than are there: clients that were answered together ask
 /// again at about the same time. Waiting for the end of the batch under way instead makes larger batches, but leaves
 /// processors idle while the disks flush.
-const COLLECT_PATIENCE: Duration = Duration::from_micros(400);
+const BATCH_DELAY: Duration = Duration::from_micros(400);
 
 /// One thing for a replica's thread.
 pub enum Input {
@@ -71,7 +71,7 @@ pub enum Input {
     /// A copy of the state is complete, and is to take the state's place.
     InstallCopy {
         /// What came.
-        prepared: Box<Prepared>,
+        prepared: Box<ReceivedCopy>,
         /// To the thread that received it.
         reply: Sender<Result<(), InstallRefused>>,
     },
@@ -205,16 +205,16 @@ pub struct Mailbox {
 struct Queue {
     /// What is not gathered.
     inputs: Vec<Input>,
-    updates: Gathered,
+    updates: UpdateBatch,
     requests: usize,
     message_bytes: usize,
-    sleeping: Option<Sleeping>,
+    sleeping: Option<SleepState>,
     closed: bool,
 }
 
 /// The replica's thread sleeps.
 #[derive(Clone, Copy)]
-struct Sleeping {
+struct SleepState {
     /// This would not be worth waking it for.
     unhurried: Unhurried,
     /// It wakes by itself.
@@ -223,7 +223,7 @@ struct Sleeping {
 
 /// Updates that wait to be taken together.
 #[derive(Default)]
-struct Gathered {
+struct UpdateBatch {
     inputs: Vec<Input>,
     /// When the first of them came.
     since: Option<Instant>,
@@ -231,7 +231,7 @@ struct Gathered {
     expected: usize,
 }
 
-impl Gathered {
+impl UpdateBatch {
     fn push(&mut self, input: Input) {
         self.since.get_or_insert_with(Instant::now);
         self.inputs.push(input);
@@ -241,7 +241,7 @@ impl Gathered {
     fn due(&self) -> Option<Instant> {
         let since = self.since?;
         let (count, is_few) = (self.inputs.len(), 16 * self.inputs.len() < 3 * self.expected);
-        Some(if is_few && count < WAITING_MAX { since + COLLECT_PATIENCE } else { since })
+        Some(if is_few && count < WAITING_MAX { since + BATCH_DELAY } else { since })
     }
 
     fn take(&mut self, inputs: &mut Vec<Input>) {
@@ -269,7 +269,7 @@ impl Queue {
             return None;
         }
         let until = updates_due.map_or(end, |due| due.min(end));
-        self.sleeping = Some(Sleeping { unhurried, until });
+        self.sleeping = Some(SleepState { unhurried, until });
         Some(until)
     }
 }
@@ -279,7 +279,7 @@ impl Mailbox {
     pub fn new(group: GroupId, requests_max: usize, message_bytes_max: usize) -> Mailbox {
         let queue = Queue {
             inputs: Vec::new(),
-            updates: Gathered::default(),
+            updates: UpdateBatch::default(),
             requests: 0,
             message_bytes: 0,
             sleeping: None,
@@ -372,7 +372,7 @@ impl Mailbox {
         let mut queue = self.queue.lock();
         queue.closed = true;
         queue.inputs.clear();
-        queue.updates = Gathered::default();
+        queue.updates = UpdateBatch::default();
     }
 }
 
@@ -494,7 +494,7 @@ mod tests {
             let (mut inputs, begun) = (Vec::new(), Instant::now());
             (0..count).for_each(|_| mailbox.push(submission()));
             mailbox.take(&mut inputs, Duration::from_secs(60), UNHURRIED);
-            (inputs.len(), begun.elapsed() >= COLLECT_PATIENCE)
+            (inputs.len(), begun.elapsed() >= BATCH_DELAY)
         };
         assert_eq!(taken(8).0, 8);
         assert_eq!(taken(1), (1, true));

@@ -28,16 +28,16 @@ const READERS_MAX: usize = 2;
 /// Orphans looked at in one go.
 const ORPHAN_ROWS: usize = 1024;
 /// A store that gives up after so many rows.
-pub struct Limited<'s> {
+pub struct RowLimitedStore<'s> {
     state: &'s GroupState,
     left: Cell<usize>,
     is_exhausted: Cell<bool>,
 }
 
-impl<'s> Limited<'s> {
+impl<'s> RowLimitedStore<'s> {
     /// At most `rows` of `state`.
-    pub fn new(state: &'s GroupState, rows: usize) -> Limited<'s> {
-        Limited { state, left: Cell::new(rows), is_exhausted: Cell::new(false) }
+    pub fn new(state: &'s GroupState, rows: usize) -> RowLimitedStore<'s> {
+        RowLimitedStore { state, left: Cell::new(rows), is_exhausted: Cell::new(false) }
     }
 
     /// True if more was asked for: the error that the reader got means nothing else.
@@ -59,7 +59,7 @@ impl<'s> Limited<'s> {
     }
 }
 
-impl Store for Limited<'_> {
+impl Store for RowLimitedStore<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, metadata::Error> {
         self.take(1)?;
         self.state.get(key)
@@ -174,7 +174,7 @@ impl View {
                 while let Some(job) = view.snapshot_reads.next() {
                     match job {
                         Job::Read(read) => view.serve_long(read),
-                        Job::Orphans { session, client } => view.tell_orphans(session, &client),
+                        Job::Orphans { session, client } => view.send_orphans(session, &client),
                     }
                 }
             });
@@ -192,9 +192,9 @@ impl View {
     }
 
     /// Tells a session which orphans it holds. Of those that come later its stream tells.
-    fn tell_orphans(&self, session: SessionId, client: &Client) {
+    fn send_orphans(&self, session: SessionId, client: &Client) {
         let (index, snapshot) = {
-            let header = self.lock_front();
+            let header = self.lock_header();
             match self.state().snapshot() {
                 Ok(snapshot) => (header.applied, snapshot),
                 Err(error) => return self.fail_orphans(error),
@@ -219,7 +219,7 @@ impl View {
     }
 
     fn fail_orphans(&self, error: Error) {
-        let failed: crate::Result<()> = self.state().noted(Err(error));
+        let failed: crate::Result<()> = self.state().record_damage(Err(error));
         if let Err(error) = failed {
             tracing::error!(group = %self.group(), %error, "orphans not told");
         }
@@ -227,7 +227,7 @@ impl View {
 
     /// Takes a snapshot for it, or parks it.
     pub fn begin_long(&self, read: PendingRead) -> Option<LongRead<'_>> {
-        let header = self.lock_front();
+        let header = self.lock_header();
         if let Some(refusal) = header.refusal(self.group()) {
             read.ticket.reply(refusal);
             return None;
@@ -260,7 +260,7 @@ impl View {
     pub fn end_long(&self, long: LongRead<'_>, result: Result<ReadResult, metadata::Error>) {
         let LongRead { read, snapshot, header: before, watch } = long;
         drop(snapshot);
-        let now = self.lock_front();
+        let now = self.lock_header();
         self.snapshot_reads.forget(&watch);
         let result = match result {
             Ok(result) => result,

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use replica::{Parked, StateHeader, Subscriptions, Tell, Verdict};
 use tokio::sync::Notify;
 
-use super::snapshot_reads::{Job, Limited, ROWS_AT_ONCE, SnapshotReads};
+use super::snapshot_reads::{Job, ROWS_AT_ONCE, RowLimitedStore, SnapshotReads};
 use crate::clock::Clock;
 use crate::config::Limits;
 use crate::error::Error;
@@ -23,7 +23,7 @@ use crate::storage::state::{GroupState, StateSnapshot};
 
 /// A read of what this replica has not applied yet waits so long for that: its commits are late by some milliseconds, and if
 /// it is behind for another reason, others can answer. Well above what a busy machine delays.
-const LAG_PATIENCE_NS: u64 = 200_000_000;
+const LAG_WAIT_NS: u64 = 200_000_000;
 
 /// A read on its way.
 pub type PendingRead = replica::PendingRead<Ticket>;
@@ -101,7 +101,7 @@ impl View {
     }
 
     /// What goes with the state.
-    pub fn front(&self) -> StateHeader {
+    pub fn header(&self) -> StateHeader {
         self.header.read().clone()
     }
 
@@ -131,7 +131,7 @@ impl View {
 
     /// Ends the streams of a connection.
     pub fn unsubscribe(&self, client: &Client) {
-        let _front = self.header.read();
+        let _header = self.header.read();
         self.subscriptions.lock().unsubscribe(client.number());
     }
 
@@ -139,7 +139,7 @@ impl View {
     pub fn serve(&self, mut read: PendingRead) {
         let header = self.header.read();
         if header.applied < read.index {
-            read.deadline = read.deadline.min(self.clock.now() + LAG_PATIENCE_NS);
+            read.deadline = read.deadline.min(self.clock.now() + LAG_WAIT_NS);
         }
         if let Some(read) = self.answer(read, &header) {
             self.park(read, &header);
@@ -158,7 +158,7 @@ impl View {
         if header.holds_back(&read, &keys) {
             return Some(read);
         }
-        let rows = Limited::new(&self.state, self.rows_at_once);
+        let rows = RowLimitedStore::new(&self.state, self.rows_at_once);
         match metadata::answer::read(&rows, self.group, &read.op) {
             Ok(result) => {
                 let verdict = read.conclude(self.group, (header, header), |_| false, keys, result);
@@ -181,7 +181,7 @@ impl View {
         let body = header.refusal(self.group).unwrap_or(body);
         let (session, keys) = (read.session, noted.unwrap_or_default());
         let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
-        read.ticket.reply_behind(body, |client| {
+        read.ticket.reply_after(body, |client| {
             let mut subscriptions = self.subscriptions.lock();
             // If there is nothing to note the client is told all the same how far the state is: so it knows that the answer is older,
             // and does not cache it.
@@ -206,7 +206,7 @@ impl View {
 
     /// A row that is not what was written ends the node, as it does when a command comes upon it.
     pub(super) fn fail(&self, ticket: Ticket, error: Error) {
-        let failed: crate::Result<()> = self.state.noted(Err(error));
+        let failed: crate::Result<()> = self.state.record_damage(Err(error));
         if let Err(error) = failed {
             tracing::error!(group = %self.group, %error, "a read failed");
         }
@@ -227,7 +227,7 @@ impl View {
         self.state.end();
     }
 
-    pub(super) fn lock_front(&self) -> RwLockReadGuard<'_, StateHeader> {
+    pub(super) fn lock_header(&self) -> RwLockReadGuard<'_, StateHeader> {
         self.header.read()
     }
 
@@ -239,9 +239,9 @@ impl View {
 
     /// Blobs that nothing refers to, as [`garbage_after`] lists them; nothing if the state cannot be read.
     pub fn garbage(&self, doubtful: bool, after: u64, limit: usize) -> Option<(Vec<BlobId>, Option<u64>)> {
-        let _front = self.header.read();
+        let _header = self.header.read();
         let listed = garbage_after(&self.state, doubtful, after, limit);
-        self.state.noted(listed.map_err(|error| Error::of_store(&error))).ok()
+        self.state.record_damage(listed.map_err(|error| Error::of_store(&error))).ok()
     }
 
     /// Called on the network's runtime when `progress` was made or time has passed. Returns the next deadline, if any read
@@ -273,8 +273,8 @@ impl View {
     }
 
     /// (subscribers, keys noted, reads parked), for people.
-    pub fn figures(&self) -> (usize, usize, usize) {
-        let _front = self.header.read();
+    pub fn stats(&self) -> (usize, usize, usize) {
+        let _header = self.header.read();
         let subscriptions = self.subscriptions.lock();
         (subscriptions.subscribers(), subscriptions.keys(), self.parked_count.load(Ordering::Relaxed))
     }
@@ -413,7 +413,7 @@ pub(super) mod tests {
         advance(view, 4, &[(ReadOp::GetAttr { ino: InodeId::ROOT }.keys()[0], 4)], &[]);
         view.serve(read(&client, 1, 5, later));
         view.serve(read(&client, 2, 4, later));
-        std::thread::sleep(Duration::from_nanos(LAG_PATIENCE_NS));
+        std::thread::sleep(Duration::from_nanos(LAG_WAIT_NS));
         assert_eq!(view.serve_parked(), Some(later));
         assert_eq!(taken(&client), ["behind 1 at 4"]);
     }
@@ -466,10 +466,10 @@ pub(super) mod tests {
             subscriptions
                 .tell_progress(header, &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event)));
         });
-        advance(view, view.front().applied.0 + 1, &[], changed);
+        advance(view, view.header().applied.0 + 1, &[], changed);
         let result = metadata::answer::read(&view.state, GROUP, &ReadOp::GetAttr { ino: InodeId::ROOT });
         view.end_long(long, result);
-        (taken(client), view.figures().1)
+        (taken(client), view.stats().1)
     }
 
     #[test]
@@ -525,7 +525,7 @@ pub(super) mod tests {
         namespace.session_opened(SessionId(2));
         let outcome = namespace.execute(TimeNs(2), &command, &Contributions::new());
         let writes = namespace.into_store().into_writes();
-        view.state.write(writes, &[], view.front().applied).unwrap();
+        view.state.write(writes, &[], view.header().applied).unwrap();
         metadata::codec::decode_outcome(&outcome).unwrap().unwrap()
     }
 
@@ -559,7 +559,7 @@ pub(super) mod tests {
         view.subscribe(SessionId(2), client.ticket(2));
         let told = taken(&client);
         assert!(told[0] == "session at 3" && told[1].contains("Unavailable"), "{told:?}");
-        assert_eq!(view.figures().0, 1);
+        assert_eq!(view.stats().0, 1);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use net::{Connection, FrameReceiver, codec};
 use super::{FRAME_BYTES_MAX, Failed, INSPECT_CHANNEL, Standing, ToAsker, ToNode, VERSION};
 
 /// So long a node may read without a word: a directory of very many names is looked at as a whole.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Lets a node look at its replica of a group; `begin` hears where that stands, then `see` what is seen there: only what is
 /// wrong, or, if `facts`, all that takes part in a check of all groups. The connection is closed at the end.
@@ -62,8 +62,8 @@ async fn exchange(
 
 async fn next(receiver: &mut FrameReceiver) -> Result<ToAsker, Failed> {
     // The network of a node whose disk hangs goes on answering.
-    let received = tokio::time::timeout(PATIENCE, receiver.recv()).await;
-    let received = received.map_err(|_| Failed::new(format!("nothing came for {} s", PATIENCE.as_secs())))?;
+    let received = tokio::time::timeout(RECEIVE_TIMEOUT, receiver.recv()).await;
+    let received = received.map_err(|_| Failed::new(format!("nothing came for {} s", RECEIVE_TIMEOUT.as_secs())))?;
     let frame = received.map_err(Failed::new)?.ok_or_else(|| Failed::new("it ended early"))?;
     codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(Failed::new)
 }

@@ -9,38 +9,38 @@ use tokio::runtime::Handle;
 
 use super::{Batch, FRAME_BYTES_MAX, Failed, Standing, ToAsker, ToNode, VERSION};
 use crate::error::ErrorClass;
-use crate::node::Shared;
+use crate::node::NodeContext;
 
 /// Whoever opens the channel says at once what it wants.
-const PATIENCE: Duration = Duration::from_secs(10);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// So long an asker may take for a batch: a snapshot that nobody reads on keeps all rows that change from then on.
-const BATCH_PATIENCE: Duration = Duration::from_secs(60);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves one inspection, on a thread of its own. Only so many go on at once.
-pub(crate) fn accept(incoming: Incoming, shared: &Arc<Shared>) {
+pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
     let Incoming { sender, mut receiver, connection, peer, .. } = incoming;
-    let Some(turn) = shared.copies.inspection() else {
+    let Some(permit) = shared.copies.inspection() else {
         return connection.close("too many look at this node's rows");
     };
     let (node, runtime) = (shared.clone(), Handle::current());
     let spawned = shared.copies.spawn("inspection".into(), move || {
         receiver.limit_frames(FRAME_BYTES_MAX);
-        let way = Way { sender, connection, shared: &node, runtime };
-        let asked = way.unless_over(async { tokio::time::timeout(PATIENCE, receiver.recv()).await });
+        let responder = Responder { sender, connection, shared: &node, runtime };
+        let asked = responder.unless_cancelled(async { tokio::time::timeout(RECEIVE_TIMEOUT, receiver.recv()).await });
         let asked = asked.and_then(|asked| match asked {
             Ok(Ok(Some(frame))) => codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(Failed::new),
             _ => Err(Failed::new("nothing was asked")),
         });
-        let done = asked.and_then(|asked| inspect(&asked, &node, &way));
+        let done = asked.and_then(|asked| inspect(&asked, &node, &responder));
         if let Err(Failed { why, is_damage }) = done {
             tracing::info!(%peer, why, "an inspection came to nothing");
-            let _gone_already = way.say(&ToAsker::Failed { why, is_damage });
+            let _gone_already = responder.send(&ToAsker::Failed { why, is_damage });
         }
         // The asker closes the connection once it has read all.
-        let _over = way.unless_over(async {
-            let _ = tokio::time::timeout(PATIENCE, way.connection.closed()).await;
+        let _over = responder.unless_cancelled(async {
+            let _ = tokio::time::timeout(RECEIVE_TIMEOUT, responder.connection.closed()).await;
         });
-        drop(turn);
+        drop(permit);
     });
     if let Err(error) = spawned {
         tracing::warn!(%error, "an inspection was not begun");
@@ -48,15 +48,15 @@ pub(crate) fn accept(incoming: Incoming, shared: &Arc<Shared>) {
 }
 
 /// To the asker, until it or the node ends.
-struct Way<'s> {
+struct Responder<'s> {
     sender: FrameSender,
     connection: Connection,
-    shared: &'s Shared,
+    shared: &'s NodeContext,
     runtime: Handle,
 }
 
-impl Way<'_> {
-    fn unless_over<T>(&self, work: impl Future<Output = T>) -> Result<T, Failed> {
+impl Responder<'_> {
+    fn unless_cancelled<T>(&self, work: impl Future<Output = T>) -> Result<T, Failed> {
         self.runtime.block_on(async {
             tokio::select! {
                 done = work => Ok(done),
@@ -66,15 +66,16 @@ impl Way<'_> {
         })
     }
 
-    fn say(&self, message: &ToAsker) -> Result<(), Failed> {
+    fn send(&self, message: &ToAsker) -> Result<(), Failed> {
         let frame = codec::encode(VERSION, message).map_err(Failed::new)?;
         // Not as soon as the queue is full, but when nothing has been taken from it for so long.
-        let sent = self.unless_over(async { tokio::time::timeout(BATCH_PATIENCE, self.sender.send(frame)).await })?;
+        let sent =
+            self.unless_cancelled(async { tokio::time::timeout(BATCH_TIMEOUT, self.sender.send(frame)).await })?;
         sent.map_err(|_| Failed::new("the asker takes too long"))?.map_err(Failed::new)
     }
 }
 
-fn inspect(asked: &ToNode, shared: &Shared, way: &Way<'_>) -> Result<(), Failed> {
+fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> Result<(), Failed> {
     let ToNode::Inspect { group, facts } = *asked;
     let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("no replica of that group here"))?;
     let (header, snapshot) = replica.view.snapshot().map_err(of_store)?;
@@ -83,13 +84,19 @@ fn inspect(asked: &ToNode, shared: &Shared, way: &Way<'_>) -> Result<(), Failed>
     }
     let digest = metadata::store::stored_digest(&snapshot).map_err(Failed::new)?;
     let (index, settled, dependencies) = (header.applied, header.settled, header.dependencies);
-    way.say(&ToAsker::Begin(Standing { index, settled, dependencies, digest, rows: replica.state.rows_estimate() }))?;
+    responder.send(&ToAsker::Begin(Standing {
+        index,
+        settled,
+        dependencies,
+        digest,
+        rows: replica.state.rows_estimate(),
+    }))?;
     let mut batch = Batch::default();
     let mut over = None;
     let mut see = |seen: Seen| {
         batch.add(&seen, facts);
         if batch.is_full()
-            && let Err(failed) = way.say(&ToAsker::Seen(batch.take()))
+            && let Err(failed) = responder.send(&ToAsker::Seen(batch.take()))
         {
             over = Some(failed);
             return Err(metadata::Error::StoreFailed("nobody listens".into()));
@@ -101,8 +108,8 @@ fn inspect(asked: &ToNode, shared: &Shared, way: &Way<'_>) -> Result<(), Failed>
         return Err(over);
     }
     checked.map_err(|error| Failed { why: error.to_string(), is_damage: is_damage(&error) })?;
-    way.say(&ToAsker::Seen(batch.take()))?;
-    way.say(&ToAsker::End)
+    responder.send(&ToAsker::Seen(batch.take()))?;
+    responder.send(&ToAsker::End)
 }
 
 fn of_store(error: crate::Error) -> Failed {

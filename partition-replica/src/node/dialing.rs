@@ -16,7 +16,7 @@ use crate::server::peers::{KNOCK_CHANNEL, PEER_CHANNEL};
 /// Longest frame between nodes: the longest message and what is around it.
 const FRAME_BYTES_MAX: usize = multicast::message::MESSAGE_BYTES_MAX + (1 << 20);
 /// A node that does not answer for so long is not there.
-const KNOCK_PATIENCE: Duration = Duration::from_secs(5);
+const KNOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     /// There are these nodes, too: opens ways to those that are not known yet.
@@ -79,7 +79,7 @@ async fn knock(endpoint: Endpoint, node: NodeInfo) {
         connection.closed().await;
         Some(())
     };
-    let _ = tokio::time::timeout(KNOCK_PATIENCE, heard).await;
+    let _ = tokio::time::timeout(KNOCK_TIMEOUT, heard).await;
 }
 
 /// The way to another node, and what comes from there. One of the two dials.

@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 
 use multicast::ids::GroupId;
 
-use super::{Shared, lease_ms};
+use super::{NodeContext, lease_ms};
 use crate::error::Result;
 use crate::group::mailbox::Input;
-use crate::replicas::Group;
-use crate::storage::wal::KeptBy;
+use crate::replicas::ReplicaHandle;
+use crate::storage::wal::LogRetention;
 
-const HOUSEKEEPING: Duration = Duration::from_secs(1);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 /// A log that is too long is told of so often.
 const ALARM_PAUSE: Duration = Duration::from_secs(600);
 
-impl Shared {
+impl NodeContext {
     /// Flushes the states now and then, so that the log can be cut, and reminds the replicas of their leases.
-    pub(super) fn keep_house(&self) {
+    pub(super) fn run_housekeeping(&self) {
         std::thread::scope(|scope| {
-            self.keep_house_until_end(scope);
+            self.housekeeping_loop(scope);
             self.save_members();
             // A node that failed stops answering, so that clients turn to others.
             for group in self.replicas.all() {
@@ -30,24 +30,24 @@ impl Shared {
         });
     }
 
-    fn keep_house_until_end<'scope, 'env>(&'env self, scope: &'scope Scope<'scope, 'env>) {
+    fn housekeeping_loop<'scope, 'env>(&'env self, scope: &'scope Scope<'scope, 'env>) {
         // It may take long, and the replicas' leases do not wait.
         let mut flushing: Option<ScopedJoinHandle<'_, Result<()>>> = None;
         let mut last_flush = Instant::now();
         let mut last_alarm: Option<Instant> = None;
-        while !self.ending.wait(HOUSEKEEPING) {
+        while !self.stop_signal.wait(HOUSEKEEPING_INTERVAL) {
             let flushed = flushing.take_if(|flushing| flushing.is_finished()).map(ScopedJoinHandle::join);
             match flushed {
-                Some(Ok(Err(error))) => return self.ending.fail(&error),
-                Some(Err(_)) => return self.ending.fail(&"the thread that flushes the states panicked"),
+                Some(Ok(Err(error))) => return self.stop_signal.fail(&error),
+                Some(Err(_)) => return self.stop_signal.fail(&"the thread that flushes the states panicked"),
                 Some(Ok(Ok(()))) | None => {}
             }
-            let log = self.wal.figures();
+            let log = self.wal.stats();
             let is_time = last_flush.elapsed() >= self.config.timeouts.state_flush;
             // Two segments are always there; a third means that entries pile up.
             if flushing.is_none() && (is_time || log.bytes > 3 * self.config.limits.log_segment_bytes) {
                 // Few entries do not keep the log: they are written again.
-                let is_much = |kept: &KeptBy| kept.bytes > self.config.limits.log_segment_bytes / 8;
+                let is_much = |kept: &LogRetention| kept.bytes > self.config.limits.log_segment_bytes / 8;
                 let keeper = log.kept_by.filter(is_much).map(|kept| kept.group);
                 let flush = move || self.flush_states(is_time, keeper);
                 match std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, flush) {
@@ -67,7 +67,7 @@ impl Shared {
                     tracing::error!(problem, "the log is too long");
                 }
             }
-            let level = self.replicas.all().iter().map(|group| group.view.front().level).max();
+            let level = self.replicas.all().iter().map(|group| group.view.header().level).max();
             if let Err(error) = self.folder.note_level(level.unwrap_or_default()) {
                 tracing::warn!(%error, "the data do not say yet that older programs cannot open them");
             }
@@ -90,7 +90,7 @@ impl Shared {
 
     /// Flushes all, or only those for which the log waits: not for others if one keeps it, and not if that waits for a voter that is away.
     fn flush_states(&self, all: bool, keeper: Option<GroupId>) -> Result<()> {
-        let is_awaited = |group: &Group| {
+        let is_awaited = |group: &ReplicaHandle| {
             keeper.is_none_or(|keeper| keeper == group.id)
                 && self.wal.state(group.id).trimmed.0.next() >= group.state.flushed_index()
         };
@@ -98,7 +98,7 @@ impl Shared {
             // None ends meanwhile, and what has ended is not flushed.
             let _hosting = self.hosting.lock();
             if self.replicas.get(group.id).is_some_and(|found| Arc::ptr_eq(&found, &group)) {
-                group.state.flush(group.view.front().applied)?;
+                group.state.flush(group.view.header().applied)?;
             }
         }
         Ok(())

@@ -20,18 +20,18 @@ use replica::Leases;
 use tokio::runtime::Runtime;
 
 use self::dialing::endpoint_config;
-use self::stop_signal::Ending;
+use self::stop_signal::StopSignal;
 use crate::clock::Clock;
 use crate::collector::{BlobDeleter, Collector, CollectorTimes};
 use crate::config::{GroupInfo, NodeConfig};
 use crate::copy::Copies;
 use crate::error::{Error, Result};
-use crate::group::CopyWay;
+use crate::group::CopyTransport;
 use crate::group::mailbox::Input;
 use crate::members::Members;
 use crate::nodes::Nodes;
 use crate::recovery;
-use crate::replicas::{Group, Replicas};
+use crate::replicas::{ReplicaHandle, Replicas};
 use crate::server::accept;
 use crate::server::client::Clients;
 use crate::server::peers::Router;
@@ -53,7 +53,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// A running node. Dropping it without [`Node::shutdown`] is a crash as far as its data are concerned.
 pub struct Node {
-    shared: Arc<Shared>,
+    shared: Arc<NodeContext>,
     threads: Vec<JoinHandle<()>>,
     /// It may be waiting for buckets and for other nodes.
     collector: Option<JoinHandle<()>>,
@@ -73,7 +73,7 @@ impl Drop for NetRuntime {
 }
 
 /// What a node's tasks and threads share.
-pub(crate) struct Shared {
+pub(crate) struct NodeContext {
     pub config: NodeConfig,
     pub name: String,
     pub replicas: Replicas,
@@ -84,7 +84,7 @@ pub(crate) struct Shared {
     pub clients: Clients,
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
-    pub copy_way: CopyWay,
+    pub copy_transport: CopyTransport,
     /// Held while a replica begins or ends.
     pub hosting: Mutex<Hosting>,
     /// When sessions were last heard of, for whichever replicas are primaries.
@@ -95,7 +95,7 @@ pub(crate) struct Shared {
     pub state: StateDb,
     pub clock: Clock,
     listen: SocketAddr,
-    pub ending: Ending,
+    pub stop_signal: StopSignal,
     /// What the collector has last said of itself.
     pub collector: Mutex<Option<CollectorStatus>>,
     bucket: Mutex<Option<BucketStatus>>,
@@ -110,10 +110,10 @@ impl Node {
         config.check()?;
         let me = config.node()?.clone();
         let folder = DataFolder::open(&config.data_dir, &recovery::stamp(&config), config.first_start)?;
-        let ending = Ending::default();
+        let stop_signal = StopSignal::default();
         let wal = {
-            let ending = ending.clone();
-            Arc::new(recovery::open_log(&folder, &config, Box::new(move |error| ending.fail(&error)))?)
+            let stop_signal = stop_signal.clone();
+            Arc::new(recovery::open_log(&folder, &config, Box::new(move |error| stop_signal.fail(&error)))?)
         };
         let hosting = Hosting::open(folder.hosting(), folder.incarnation())?;
         let mut hosted = hosting.groups(&config, folder.incarnation());
@@ -127,7 +127,7 @@ impl Node {
             let _inside = handle.enter();
             Endpoint::bind(endpoint_config(&config, &me)?)?
         };
-        let copy_way = CopyWay {
+        let copy_transport = CopyTransport {
             copies: Arc::default(),
             nodes: Arc::new(Nodes::new(vec![me.clone()])),
             endpoint: endpoint.clone(),
@@ -138,16 +138,16 @@ impl Node {
             tracing::info!(%incarnation, "this is not the disk of the founding: it counts in groups that have taken it in");
         }
         let groups = config.groups.clone();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(NodeContext {
             router: Arc::new(Router::new(config.number, members)),
-            nodes: copy_way.nodes.clone(),
+            nodes: copy_transport.nodes.clone(),
             clients: Clients::new(config.limits.clients_max),
             config,
             name: me.name,
             replicas: Replicas::default(),
             groups: RwLock::new(groups),
-            copies: copy_way.copies.clone(),
-            copy_way,
+            copies: copy_transport.copies.clone(),
+            copy_transport,
             hosting: Mutex::new(hosting),
             leases: Arc::new(Mutex::new(Leases::default())),
             labels: SessionLabels::default(),
@@ -155,7 +155,7 @@ impl Node {
             state,
             clock: Clock::start(),
             listen: endpoint.local_addr(),
-            ending,
+            stop_signal,
             collector: Mutex::default(),
             bucket: Mutex::default(),
             folder,
@@ -185,7 +185,7 @@ impl Node {
     /// Why the node has stopped by itself, if it has: its log failed, its state is damaged. Its process should end.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        self.shared.ending.failure()
+        self.shared.stop_signal.failure()
     }
 
     /// There are these groups now, and those that were `deleted` no more. Replicas that this node is to have of new groups begin; of
@@ -242,7 +242,7 @@ impl Node {
             self.shared.run(group, driver)?;
         }
         let shared = self.shared.clone();
-        self.spawn("keeper".into(), move || shared.keep_house())
+        self.spawn("keeper".into(), move || shared.run_housekeeping())
     }
 
     fn spawn(&mut self, name: String, run: impl FnOnce() + Send + 'static) -> Result<()> {
@@ -256,7 +256,7 @@ impl Node {
         if orderly {
             self.hand_over();
         }
-        self.shared.ending.stop();
+        self.shared.stop_signal.stop();
         if !orderly {
             self.shared.wal.abandon();
         }
@@ -291,7 +291,7 @@ impl Node {
 
     /// Lets other voters be primaries, so that clients need not wait until an election.
     fn hand_over(&self) {
-        let hand_over = |group: &Arc<Group>| {
+        let hand_over = |group: &Arc<ReplicaHandle>| {
             let (done, is_done) = mpsc::channel();
             group.mailbox.push(Input::HandOver(done));
             is_done
@@ -327,16 +327,16 @@ impl std::fmt::Debug for Node {
     }
 }
 
-impl Shared {
+impl NodeContext {
     /// Waits, at most so long; true if the node is to end.
-    pub(crate) fn wait_for_end(&self, timeout: Duration) -> bool {
-        self.ending.wait(timeout)
+    pub(crate) fn wait_for_stop(&self, timeout: Duration) -> bool {
+        self.stop_signal.wait(timeout)
     }
 
     fn flush_before(&self, deadline: Instant) {
         let (done, wait) = mpsc::channel();
         let groups: Vec<_> =
-            self.replicas.all().iter().map(|group| (group.state.clone(), group.view.front().applied)).collect();
+            self.replicas.all().iter().map(|group| (group.state.clone(), group.view.header().applied)).collect();
         let flush = move || {
             for (state, applied) in groups {
                 if let Err(error) = state.flush(applied) {

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
 
-use super::Shared;
+use super::NodeContext;
 use crate::config::NodeInfo;
-use crate::replicas::Group;
-use crate::status::{GroupStatus, NodeStatus, PeerStatus, StorageStatus, why_kept};
+use crate::replicas::ReplicaHandle;
+use crate::status::{GroupStatus, NodeStatus, PeerStatus, StorageStatus, retention_reason};
 
 /// A replica's thread that does not say within this time how it is, is late.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// `statm` counts in these.
 const PAGE_BYTES: u64 = 4096;
 
-impl Shared {
+impl NodeContext {
     pub(crate) fn status(&self) -> NodeStatus {
         let replicas = self.replicas.all();
         let reports: Vec<_> = replicas.iter().map(|group| group.report()).collect();
@@ -30,7 +30,7 @@ impl Shared {
             self.labels.name(&mut group.held);
         }
         let storage = self.storage_status(&groups);
-        let is_late = |replica: &&Arc<Group>| groups.iter().all(|group| group.group != replica.id.0);
+        let is_late = |replica: &&Arc<ReplicaHandle>| groups.iter().all(|group| group.group != replica.id.0);
         let late: Vec<GroupStatus> = replicas.iter().filter(is_late).map(|replica| self.late(replica.id)).collect();
         groups.extend(late);
         NodeStatus {
@@ -42,7 +42,7 @@ impl Shared {
             pid: std::process::id(),
             listen: self.listen.to_string(),
             uptime_ms: self.clock.uptime_ms(),
-            failure: self.ending.failure(),
+            failure: self.stop_signal.failure(),
             clients: self.clients.connected(),
             storage,
             peers: self
@@ -74,10 +74,11 @@ impl Shared {
     }
 
     fn storage_status(&self, groups: &[GroupStatus]) -> StorageStatus {
-        let (log, state) = (self.wal.figures(), self.state.figures());
+        let (log, state) = (self.wal.stats(), self.state.stats());
         let log_bytes_max = self.config.limits.log_bytes_max;
         let name = |number: u32| self.nodes.get(ReplicaId(number)).map_or_else(|| number.to_string(), |node| node.name);
-        let why = || log.kept_by.map(|kept| why_kept(kept, groups, name)).unwrap_or_else(|| "it is in use".into());
+        let why =
+            || log.kept_by.map(|kept| retention_reason(kept, groups, name)).unwrap_or_else(|| "it is in use".into());
         let too_long = (log.bytes > log_bytes_max)
             .then(|| format!("the log has {} MiB, more than {} MiB: {}", log.bytes >> 20, log_bytes_max >> 20, why()));
         StorageStatus {

@@ -7,17 +7,17 @@ use parking_lot::{Condvar, Mutex};
 
 /// Whether the node is about to end, and why.
 #[derive(Clone, Default)]
-pub(crate) struct Ending {
-    state: Arc<(Mutex<EndingState>, Condvar)>,
+pub(crate) struct StopSignal {
+    state: Arc<(Mutex<StopState>, Condvar)>,
 }
 
 #[derive(Default)]
-struct EndingState {
+struct StopState {
     failure: Option<String>,
     stopping: bool,
 }
 
-impl Ending {
+impl StopSignal {
     pub(crate) fn fail(&self, reason: &dyn std::fmt::Display) {
         tracing::error!(%reason, "the node stops");
         let (state, changed) = &*self.state;
@@ -46,10 +46,10 @@ impl Ending {
     pub(super) fn wait(&self, timeout: Duration) -> bool {
         let (state, changed) = &*self.state;
         let mut state = state.lock();
-        let ending = |state: &mut EndingState| state.stopping || state.failure.is_some();
-        if !ending(&mut state) {
-            changed.wait_while_for(&mut state, |state| !ending(state), timeout);
+        let is_set = |state: &mut StopState| state.stopping || state.failure.is_some();
+        if !is_set(&mut state) {
+            changed.wait_while_for(&mut state, |state| !is_set(state), timeout);
         }
-        ending(&mut state)
+        is_set(&mut state)
     }
 }

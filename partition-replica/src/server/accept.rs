@@ -11,10 +11,10 @@ use super::peers::{KNOCK_CHANNEL, PEER_CHANNEL};
 use super::requests;
 use crate::copy::{self, COPY_CHANNEL};
 use crate::inspect::{self, INSPECT_CHANNEL};
-use crate::node::Shared;
+use crate::node::NodeContext;
 
 /// Takes channels until the endpoint is closed.
-pub async fn accept(endpoint: Endpoint, shared: Arc<Shared>) {
+pub async fn accept(endpoint: Endpoint, shared: Arc<NodeContext>) {
     while let Some(incoming) = endpoint.accept().await {
         let (role, kind) = (incoming.peer.role, incoming.kind);
         if role == Role::Node && kind == PEER_CHANNEL {
@@ -35,7 +35,7 @@ pub async fn accept(endpoint: Endpoint, shared: Arc<Shared>) {
     }
 }
 
-fn accept_peer(incoming: Incoming, shared: &Shared) {
+fn accept_peer(incoming: Incoming, shared: &NodeContext) {
     match shared.nodes.named(&incoming.peer.name).and_then(|node| shared.router.link(node.number)) {
         // The node with the smaller name dials, so that there is one connection for both directions.
         Some(link) if incoming.peer.name < shared.name => {
@@ -47,21 +47,21 @@ fn accept_peer(incoming: Incoming, shared: &Shared) {
 }
 
 /// That node is there again.
-fn hear_knock(incoming: &Incoming, shared: &Shared) {
+fn hear_knock(incoming: &Incoming, shared: &NodeContext) {
     if let Some(link) = shared.nodes.named(&incoming.peer.name).and_then(|node| shared.router.link(node.number)) {
         link.redial();
     }
     incoming.connection.close("heard");
 }
 
-fn accept_copy(incoming: Incoming, shared: &Arc<Shared>) {
+fn accept_copy(incoming: Incoming, shared: &Arc<NodeContext>) {
     match shared.nodes.named(&incoming.peer.name) {
         Some(node) => copy::accept(incoming, node.number, shared),
         None => refuse(&incoming, "not a node of this cluster's configuration"),
     }
 }
 
-fn accept_client(incoming: Incoming, shared: &Arc<Shared>) {
+fn accept_client(incoming: Incoming, shared: &Arc<NodeContext>) {
     if u16::from(incoming.kind.version) != CLIENT_PROTOCOL_VERSION {
         return refuse(&incoming, "another version of the client protocol");
     }
@@ -72,7 +72,7 @@ fn accept_client(incoming: Incoming, shared: &Arc<Shared>) {
     // Only nodes have longer ones to say.
     receiver.limit_frames(codec::MESSAGE_BYTES_MAX);
     let client = Client::new(shared.clients.next_number(), peer, sender, connection.clone());
-    client.tell_levels(&shared.replicas);
+    client.send_levels(&shared.replicas);
     let shared = shared.clone();
     tokio::spawn(async move {
         tokio::select! {

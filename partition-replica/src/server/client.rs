@@ -55,7 +55,7 @@ impl InFlight {
 
 /// Updates may wait for as long as another group is away; what else is asked meanwhile must not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RequestClass {
     /// An update, or a session's beginning or end.
     Update,
     /// Answered soon in any case.
@@ -123,24 +123,24 @@ impl Client {
     }
 
     /// Tells at which levels the groups are that have replicas here, if it can hear that.
-    pub fn tell_levels(&self, replicas: &Replicas) {
+    pub fn send_levels(&self, replicas: &Replicas) {
         let Outlet::Channel { connection, .. } = &self.outlet else { return };
         if connection.dialect() < DIALECT_OF_LEVELS {
             return;
         }
-        let levels = replicas.all().into_iter().map(|group| (group.id, group.view.front()));
+        let levels = replicas.all().into_iter().map(|group| (group.id, group.view.header()));
         let readable = levels.filter(|(_, header)| !header.is_quarantined);
         self.push(&ToClient::Levels(readable.map(|(group, header)| (group, header.level)).collect()));
     }
 
     /// Queues a message. A client that does not read is cut off: what it misses it could never make up.
     pub fn push(&self, message: &ToClient) {
-        self.push_behind(message, || ());
+        self.push_after(message, || ());
     }
 
     /// Queues a message behind what `first` queues, and drops what that gives afterwards: a lock under which both go out. The message is
     /// encoded before.
-    fn push_behind<T>(&self, message: &ToClient, first: impl FnOnce() -> T) {
+    fn push_after<T>(&self, message: &ToClient, first: impl FnOnce() -> T) {
         match &self.outlet {
             Outlet::Channel { sender, connection } => {
                 if self.is_cut_off() {
@@ -202,12 +202,18 @@ impl Client {
 
     /// Takes a request in; its ticket answers it. The caller is the only one that admits for this client. Beyond the bound an
     /// update is not taken, so that what comes behind it is read; everything else waits for room.
-    pub async fn admit(self: &Arc<Client>, request: u64, bytes: usize, kind: Kind, max: InFlightMax) -> Option<Ticket> {
+    pub async fn admit(
+        self: &Arc<Client>,
+        request: u64,
+        bytes: usize,
+        kind: RequestClass,
+        max: InFlightMax,
+    ) -> Option<Ticket> {
         loop {
             // Created before the look at the counters: a wake-up in between is not lost.
             let freed = self.freed.notified();
             let ticket = self.admit_now(request, bytes, kind, max);
-            if ticket.is_some() || kind == Kind::Update {
+            if ticket.is_some() || kind == RequestClass::Update {
                 return ticket;
             }
             freed.await;
@@ -215,18 +221,24 @@ impl Client {
     }
 
     /// Takes a request in if there is room.
-    pub fn admit_now(self: &Arc<Client>, request: u64, bytes: usize, kind: Kind, max: InFlightMax) -> Option<Ticket> {
+    pub fn admit_now(
+        self: &Arc<Client>,
+        request: u64,
+        bytes: usize,
+        kind: RequestClass,
+        max: InFlightMax,
+    ) -> Option<Ticket> {
         self.in_flight(kind).has_room(bytes, max).then(|| self.issue(request, bytes, kind))
     }
 
-    fn in_flight(&self, kind: Kind) -> &InFlight {
+    fn in_flight(&self, kind: RequestClass) -> &InFlight {
         match kind {
-            Kind::Update => &self.updates,
-            Kind::Other => &self.others,
+            RequestClass::Update => &self.updates,
+            RequestClass::Other => &self.others,
         }
     }
 
-    fn issue(self: &Arc<Client>, request: u64, bytes: usize, kind: Kind) -> Ticket {
+    fn issue(self: &Arc<Client>, request: u64, bytes: usize, kind: RequestClass) -> Ticket {
         self.in_flight(kind).add(bytes);
         Ticket { client: self.clone(), request, bytes, kind }
     }
@@ -235,7 +247,7 @@ impl Client {
 impl Client {
     /// A ticket for this node's own request.
     pub fn local_ticket(self: &Arc<Client>) -> Ticket {
-        self.issue(0, 0, Kind::Other)
+        self.issue(0, 0, RequestClass::Other)
     }
 }
 
@@ -317,7 +329,7 @@ pub struct Ticket {
     client: Arc<Client>,
     request: u64,
     bytes: usize,
-    kind: Kind,
+    kind: RequestClass,
 }
 
 impl Ticket {
@@ -328,9 +340,9 @@ impl Ticket {
     }
 
     /// Answers behind what `first` tells the client, and holds what that gives until then.
-    pub fn reply_behind<T>(self, body: Reply, first: impl FnOnce(&Arc<Client>) -> T) {
+    pub fn reply_after<T>(self, body: Reply, first: impl FnOnce(&Arc<Client>) -> T) {
         tracing::debug!(client = self.client.name(), request = self.request, "answered");
-        self.client.push_behind(&ToClient::Reply { request: self.request, body }, || first(&self.client));
+        self.client.push_after(&ToClient::Reply { request: self.request, body }, || first(&self.client));
     }
 
     /// Who asked.
@@ -363,7 +375,7 @@ impl Client {
 
     /// A ticket without limits.
     pub fn ticket(self: &Arc<Client>, request: u64) -> Ticket {
-        self.issue(request, 0, Kind::Update)
+        self.issue(request, 0, RequestClass::Update)
     }
 }
 
@@ -376,11 +388,11 @@ mod tests {
     async fn client_with_too_many_updates_under_way_may_read_and_gets_its_place_back_with_the_answer() {
         let client = Client::test(1);
         let max = InFlightMax { requests: 1, bytes: 100 };
-        let ticket = client.admit(1, 60, Kind::Update, max).await.unwrap();
-        assert!(client.admit(2, 60, Kind::Update, max).await.is_none());
-        drop(client.admit(3, 60, Kind::Other, max).await.unwrap());
+        let ticket = client.admit(1, 60, RequestClass::Update, max).await.unwrap();
+        assert!(client.admit(2, 60, RequestClass::Update, max).await.is_none());
+        drop(client.admit(3, 60, RequestClass::Other, max).await.unwrap());
         ticket.reply(Reply::Alive);
-        assert!(client.admit(4, 60, Kind::Update, max).await.is_some());
+        assert!(client.admit(4, 60, RequestClass::Update, max).await.is_some());
     }
 
     #[test]

@@ -10,13 +10,13 @@ use multicast::ids::GroupId;
 
 use super::client::Ticket;
 use crate::group::mailbox::Input;
-use crate::node::Shared;
+use crate::node::NodeContext;
 
 /// Who belongs to the groups, as far as the replicas here know: whoever asks may never have heard of some of them.
-pub fn directory(shared: &Shared) -> Directory {
+pub fn directory(shared: &NodeContext) -> Directory {
     let known = shared.router.members();
     let group = |group: GroupId| {
-        let header = shared.replicas.get(group).map(|replica| replica.view.front());
+        let header = shared.replicas.get(group).map(|replica| replica.view.header());
         let applied = header.filter(|header| !header.is_quarantined).map(|header| header.applied);
         Some(GroupMembers { group, members: known.of(group)?, applied })
     };
@@ -30,7 +30,7 @@ pub fn directory(shared: &Shared) -> Directory {
 }
 
 /// Does what an operator wants, or says why not.
-pub fn handle(shared: &Arc<Shared>, operation: Operation, ticket: Ticket) {
+pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     let refuse = |ticket: Ticket, why| ticket.reply(Reply::Operated(Operated::Refused(why)));
     if !ticket.client().is_operator() {
         tracing::warn!(client = ticket.client().name(), ?operation, "refused what only operators may do");
@@ -50,7 +50,7 @@ pub fn handle(shared: &Arc<Shared>, operation: Operation, ticket: Ticket) {
             tracing::warn!(%group, "an operator has this replica rebuilt");
             replica.mailbox.push(Input::Rebuild { named: (named, incarnation), ticket });
         }
-        (Operation::RaiseLevel { level, .. }, Some(replica)) => match who_lacks(shared, group, level) {
+        (Operation::RaiseLevel { level, .. }, Some(replica)) => match level_blocker(shared, group, level) {
             Some(problem) => refuse(ticket, Refusal::Failed(problem)),
             None => {
                 tracing::info!(%group, %level, "an operator raises the group's level");
@@ -65,7 +65,7 @@ pub fn handle(shared: &Arc<Shared>, operation: Operation, ticket: Ticket) {
             None,
         ) => ticket.reply(Reply::UnknownGroup { group }),
         (operation @ (Operation::Host { .. } | Operation::Unhost { .. }), _) => {
-            let Some(turn) = shared.clients.report() else {
+            let Some(permit) = shared.clients.report() else {
                 return refuse(ticket, Refusal::Failed("the node is busy".into()));
             };
             let shared = shared.clone();
@@ -76,14 +76,14 @@ pub fn handle(shared: &Arc<Shared>, operation: Operation, ticket: Ticket) {
                     _ => shared.host(group).map(Operated::Hosted),
                 };
                 ticket.reply(Reply::Operated(done.unwrap_or_else(Operated::Refused)));
-                drop(turn);
+                drop(permit);
             });
         }
     }
 }
 
 /// Why the group cannot be at that level, if it cannot: a member's program that does not know it could read no further.
-fn who_lacks(shared: &Shared, group: GroupId, level: Level) -> Option<String> {
+fn level_blocker(shared: &NodeContext, group: GroupId, level: Level) -> Option<String> {
     if level > Level::NEWEST {
         return Some(format!("this node's program knows no level above {}", Level::NEWEST));
     }

@@ -34,12 +34,12 @@ const FRAME_ROOM_MAX: usize = 64 << 10;
 const LOCAL_MESSAGE_BYTES: usize = 256;
 const RECEIVE_FRAMES_MAX: usize = 256;
 /// Who belongs to a group that is not known is asked at most so often, and of so many groups at a time: clients may make them up.
-const ASK_PAUSE: Duration = Duration::from_millis(200);
-const ASKED_MAX: usize = 64;
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(200);
+const LOOKUPS_MAX: usize = 64;
 /// After so long without an answer there is no such group. Ways to nodes that are new may take a while to open.
-const ASK_PATIENCE: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Who wants to know asks again sooner than that; else it begins anew.
-const ASK_MEMORY: Duration = Duration::from_secs(2);
+const LOOKUP_IDLE_MAX: Duration = Duration::from_secs(2);
 
 /// Frames that one replica's thread is filling.
 pub struct Outbox {
@@ -77,11 +77,11 @@ pub struct Router {
     links: RwLock<BTreeMap<ReplicaId, Arc<PeerLink>>>,
     members: Members,
     /// Groups that are not known.
-    asked: Mutex<BTreeMap<GroupId, Asked>>,
+    asked: Mutex<BTreeMap<GroupId, MemberLookup>>,
 }
 
 /// A group about which all nodes are being asked.
-struct Asked {
+struct MemberLookup {
     since: Instant,
     sent: Instant,
     wanted: Instant,
@@ -122,11 +122,11 @@ impl Router {
     /// The replica of `from` has learned who belongs to a group: the others here are told.
     pub fn learn_members(&self, from: GroupId, group: GroupId, members: &Membership) {
         if self.members.learn(group, members) {
-            self.tell_members(from, group, members);
+            self.broadcast_members(from, group, members);
         }
     }
 
-    fn tell_members(&self, from: GroupId, group: GroupId, members: &Membership) {
+    fn broadcast_members(&self, from: GroupId, group: GroupId, members: &Membership) {
         let mailboxes = self.mailboxes.read();
         for mailbox in mailboxes.iter().filter(|(id, _)| **id != from && **id != group).map(|(_, mailbox)| mailbox) {
             mailbox.push(Input::Members { group, members: members.clone() });
@@ -135,26 +135,26 @@ impl Router {
 
     /// Something names a group of which a replica here, or this node, has never heard. All nodes are asked who belongs to it; what
     /// they answer goes to one of the replicas here, and from that to the others. False if that has been in vain for long.
-    pub fn ask_who(&self, group: GroupId) -> bool {
+    pub fn discover_members(&self, group: GroupId) -> bool {
         if let Some(members) = self.members.of(group) {
-            self.tell_members(group, group, &members);
+            self.broadcast_members(group, group, &members);
             return true;
         }
         let now = Instant::now();
         let (is_due, is_hopeful) = {
             let mut all = self.asked.lock();
-            all.retain(|_, asked| now.duration_since(asked.wanted) < ASK_MEMORY);
-            if all.len() >= ASKED_MAX && !all.contains_key(&group) {
+            all.retain(|_, asked| now.duration_since(asked.wanted) < LOOKUP_IDLE_MAX);
+            if all.len() >= LOOKUPS_MAX && !all.contains_key(&group) {
                 return false;
             }
             let is_new = !all.contains_key(&group);
-            let asked = all.entry(group).or_insert(Asked { since: now, sent: now, wanted: now });
+            let asked = all.entry(group).or_insert(MemberLookup { since: now, sent: now, wanted: now });
             asked.wanted = now;
-            let is_due = is_new || now.duration_since(asked.sent) >= ASK_PAUSE;
+            let is_due = is_new || now.duration_since(asked.sent) >= LOOKUP_INTERVAL;
             if is_due {
                 asked.sent = now;
             }
-            (is_due, now.duration_since(asked.since) < ASK_PATIENCE)
+            (is_due, now.duration_since(asked.since) < LOOKUP_TIMEOUT)
         };
         if is_due {
             self.ask_all(group);
@@ -254,14 +254,14 @@ impl Router {
             match mailboxes.get(&to) {
                 // Of another group's messages the core checks that it has a voter on that node.
                 Some(mailbox) => burst.push(mailbox, Input::Message { from: (sender, from), message, bytes: len }),
-                None => self.send_on(to, (sender, from), &message),
+                None => self.redirect(to, (sender, from), &message),
             }
         }
         Some(())
     }
 
     /// Somebody looks for a member of a group here, where there is none (any more): he is told who they are, if that is known.
-    fn send_on(&self, group: GroupId, from: (GroupId, ReplicaId), message: &Message) {
+    fn redirect(&self, group: GroupId, from: (GroupId, ReplicaId), message: &Message) {
         if let Some(members) = self.members.of(group).filter(|_| message.looks_for_members()) {
             let mut outbox = Outbox::new(group);
             self.post(&mut outbox, from, Message::Members(members));
@@ -342,11 +342,11 @@ mod tests {
     #[test]
     fn replica_that_has_missed_a_group_is_told_what_the_node_knows() {
         let (router, mailbox) = router();
-        router.ask_who(GroupId(3));
+        router.discover_members(GroupId(3));
         assert_eq!(router.asked.lock().len(), 1, "nobody here knows it");
         let members = Membership::genesis(&[ReplicaId(7)]);
         router.members().learn(GroupId(3), &members);
-        router.ask_who(GroupId(3));
+        router.discover_members(GroupId(3));
         let mut inputs = Vec::new();
         mailbox.take(&mut inputs, Duration::ZERO, Unhurried::default());
         assert!(matches!(&inputs[..], [Input::Members { group: GroupId(3), members: told }] if *told == members));
@@ -355,9 +355,9 @@ mod tests {
     #[test]
     fn made_up_groups_are_asked_about_a_few_at_a_time() {
         let (router, _mailbox) = router();
-        (100..1000).for_each(|group| _ = router.ask_who(GroupId(group)));
-        assert_eq!(router.asked.lock().len(), ASKED_MAX);
-        assert!(router.ask_who(GroupId(100)) && !router.ask_who(GroupId(999)));
+        (100..1000).for_each(|group| _ = router.discover_members(GroupId(group)));
+        assert_eq!(router.asked.lock().len(), LOOKUPS_MAX);
+        assert!(router.discover_members(GroupId(100)) && !router.discover_members(GroupId(999)));
     }
 
     proptest! {

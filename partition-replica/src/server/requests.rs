@@ -15,13 +15,13 @@ use multicast::core::SessionChange;
 use multicast::ids::GroupId;
 use net::FrameReceiver;
 
-use super::client::{Client, InFlightMax, Kind, Ticket};
+use super::client::{Client, InFlightMax, RequestClass, Ticket};
 use super::operate;
 use crate::config::Limits;
 use crate::group::mailbox::{Burst, Input};
 use crate::group::view::PendingRead;
-use crate::node::Shared;
-use crate::replicas::Group;
+use crate::node::NodeContext;
+use crate::replicas::ReplicaHandle;
 
 /// Requests of one client in a row before others have their turn.
 const RECEIVE_FRAMES_MAX: usize = 64;
@@ -36,7 +36,7 @@ const ATTR_BYTES: usize = 100;
 const CONTENT_BYTES: usize = 4096;
 
 /// Serves a client until it goes, or breaks the protocol.
-pub async fn serve(shared: &Arc<Shared>, client: &Arc<Client>, mut receiver: FrameReceiver) {
+pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver: FrameReceiver) {
     let limits = &shared.config.limits;
     let max = InFlightMax { requests: limits.client_requests_max, bytes: limits.client_request_bytes_max };
     let mut frames = Vec::new();
@@ -77,7 +77,7 @@ pub async fn serve(shared: &Arc<Shared>, client: &Arc<Client>, mut receiver: Fra
                 Some(ticket) => handle(shared, message.body, ticket, &mut burst),
                 None => client.push(&ToClient::Reply {
                     request: message.request,
-                    body: crowded(updated, "the client has too many updates under way"),
+                    body: unavailable(updated, "the client has too many updates under way"),
                 }),
             }
         }
@@ -120,25 +120,25 @@ fn reply_bytes(request: &Request) -> usize {
 }
 
 /// What a request counts as, and the group that it would change.
-fn kind(request: &Request) -> (Kind, GroupId) {
+fn kind(request: &Request) -> (RequestClass, GroupId) {
     match request {
         Request::Update { group, .. } | Request::OpenSession { group, .. } | Request::CloseSession { group, .. } => {
-            (Kind::Update, *group)
+            (RequestClass::Update, *group)
         }
-        Request::KeepAlive { .. } | Request::Status | Request::Members => (Kind::Other, GroupId::GLOBAL),
-        Request::Operate(operation) => (Kind::Update, operation.group()),
-        Request::Subscribe { group, .. } | Request::Read { group, .. } => (Kind::Other, *group),
+        Request::KeepAlive { .. } | Request::Status | Request::Members => (RequestClass::Other, GroupId::GLOBAL),
+        Request::Operate(operation) => (RequestClass::Update, operation.group()),
+        Request::Subscribe { group, .. } | Request::Read { group, .. } => (RequestClass::Other, *group),
     }
 }
 
-fn crowded(group: GroupId, why: &str) -> Reply {
+fn unavailable(group: GroupId, why: &str) -> Reply {
     Reply::Unavailable { group, why: why.into() }
 }
 
-fn handle(shared: &Arc<Shared>, request: Request, ticket: Ticket, burst: &mut Burst) {
+fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &mut Burst) {
     match request {
         Request::OpenSession { group, session, label } => {
-            let label = shared.labels.opens(session, ticket.client().name(), &label);
+            let label = shared.labels.on_open(session, ticket.client().name(), &label);
             tracing::info!(%group, %session, label, client = ticket.client().name(), "session opens");
             shared.leases.lock().note(session, shared.clock.now());
             to_thread(shared, group, ticket, burst, |ticket| Input::Session {
@@ -147,16 +147,16 @@ fn handle(shared: &Arc<Shared>, request: Request, ticket: Ticket, burst: &mut Bu
             });
         }
         Request::CloseSession { group, session } => {
-            shared.labels.ends(session);
+            shared.labels.on_close(session);
             to_thread(shared, group, ticket, burst, |ticket| Input::Session {
                 change: SessionChange::Close(session),
                 ticket,
             });
         }
         Request::KeepAlive { session } => {
-            shared.labels.lives(session, ticket.client().name());
+            shared.labels.on_keep_alive(session, ticket.client().name());
             shared.leases.lock().note(session, shared.clock.now());
-            ticket.client().tell_levels(&shared.replicas);
+            ticket.client().send_levels(&shared.replicas);
             ticket.reply(Reply::Alive);
         }
         Request::Subscribe { group, session } => {
@@ -172,8 +172,8 @@ fn handle(shared: &Arc<Shared>, request: Request, ticket: Ticket, burst: &mut Bu
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
             }
             if let Some(group) = unknown_group(shared, &command) {
-                if shared.router.ask_who(group) {
-                    return ticket.reply(crowded(group, "no node has said yet who belongs to it"));
+                if shared.router.discover_members(group) {
+                    return ticket.reply(unavailable(group, "no node has said yet who belongs to it"));
                 }
                 let (outcome, position) = (Err(OpError::Errno(Errno::Invalid)), Position::default());
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
@@ -194,8 +194,8 @@ fn handle(shared: &Arc<Shared>, request: Request, ticket: Ticket, burst: &mut Bu
         }
         Request::Status => {
             let shared = shared.clone();
-            let Some(turn) = shared.clients.report() else {
-                return ticket.reply(crowded(GroupId::GLOBAL, "too many ask for the node's state"));
+            let Some(permit) = shared.clients.report() else {
+                return ticket.reply(unavailable(GroupId::GLOBAL, "too many ask for the node's state"));
             };
             // Asks every replica's thread.
             tokio::task::spawn_blocking(move || {
@@ -203,7 +203,7 @@ fn handle(shared: &Arc<Shared>, request: Request, ticket: Ticket, burst: &mut Bu
                     Ok(json) => ticket.reply(Reply::Status(Bytes::from(json))),
                     Err(error) => ticket.reply(Reply::Invalid(error.to_string())),
                 }
-                drop(turn);
+                drop(permit);
             });
         }
         Request::Members => ticket.reply(Reply::Members(operate::directory(shared))),
@@ -219,7 +219,7 @@ fn changes_topology(command: &Command) -> bool {
 
 /// Nothing may be placed where nothing can live: that does not depend on the state, so it is never logged. A group that is not
 /// known here may have been founded lately.
-fn unknown_group(shared: &Shared, command: &Command) -> Option<GroupId> {
+fn unknown_group(shared: &NodeContext, command: &Command) -> Option<GroupId> {
     let is_unknown = |group: &GroupId| !shared.router.members().knows(*group);
     let placed = || match codec::decode_op(&command.payload) {
         Ok(FsOp::SetPlacement { placement, .. }) => Some(placement),
@@ -229,13 +229,13 @@ fn unknown_group(shared: &Shared, command: &Command) -> Option<GroupId> {
     named.or_else(|| if command.is_multi_group() { None } else { placed().filter(is_unknown) })
 }
 
-fn find(shared: &Shared, group: GroupId, ticket: Ticket) -> Option<(Arc<Group>, Ticket)> {
+fn find(shared: &NodeContext, group: GroupId, ticket: Ticket) -> Option<(Arc<ReplicaHandle>, Ticket)> {
     match shared.replicas.get(group) {
         Some(found) => Some((found, ticket)),
         None => {
             if !shared.router.members().knows(group) {
                 // Whoever asks may look here next for who belongs to it.
-                shared.router.ask_who(group);
+                shared.router.discover_members(group);
             }
             ticket.reply(Reply::UnknownGroup { group });
             None
@@ -243,7 +243,13 @@ fn find(shared: &Shared, group: GroupId, ticket: Ticket) -> Option<(Arc<Group>, 
     }
 }
 
-fn to_thread(shared: &Shared, group: GroupId, ticket: Ticket, burst: &mut Burst, input: impl FnOnce(Ticket) -> Input) {
+fn to_thread(
+    shared: &NodeContext,
+    group: GroupId,
+    ticket: Ticket,
+    burst: &mut Burst,
+    input: impl FnOnce(Ticket) -> Input,
+) {
     if let Some((found, ticket)) = find(shared, group, ticket) {
         burst.push(&found.mailbox, input(ticket));
     }

@@ -13,7 +13,7 @@ const SESSIONS_MAX: usize = 16_384;
 const LABEL_CHARS_MAX: usize = 200;
 
 #[derive(Clone, Debug, Default)]
-struct Who {
+struct SessionOwner {
     /// The name in the certificate.
     client: String,
     label: String,
@@ -22,27 +22,27 @@ struct Who {
 /// See the module.
 #[derive(Debug, Default)]
 pub struct SessionLabels {
-    sessions: Mutex<BTreeMap<SessionId, Who>>,
+    sessions: Mutex<BTreeMap<SessionId, SessionOwner>>,
 }
 
 impl SessionLabels {
     /// A session is opened, by that client, which calls itself so. Gives what is kept of that.
-    pub fn opens(&self, session: SessionId, client: &str, label: &str) -> String {
+    pub fn on_open(&self, session: SessionId, client: &str, label: &str) -> String {
         let label: String = label.chars().take(LABEL_CHARS_MAX).collect();
-        self.put(session, Who { client: client.to_owned(), label: label.clone() });
+        self.put(session, SessionOwner { client: client.to_owned(), label: label.clone() });
         label
     }
 
     /// A session is that client's. Another node may know more of it.
-    pub fn lives(&self, session: SessionId, client: &str) {
+    pub fn on_keep_alive(&self, session: SessionId, client: &str) {
         let is_known = self.sessions.lock().contains_key(&session);
         if !is_known {
-            self.put(session, Who { client: client.to_owned(), label: String::new() });
+            self.put(session, SessionOwner { client: client.to_owned(), label: String::new() });
         }
     }
 
     /// Nothing comes of it any more.
-    pub fn ends(&self, session: SessionId) {
+    pub fn on_close(&self, session: SessionId) {
         self.sessions.lock().remove(&session);
     }
 
@@ -51,18 +51,18 @@ impl SessionLabels {
         let sessions = self.sessions.lock();
         for command in commands {
             let session = u64::from_str_radix(&command.session, 16).ok().map(SessionId);
-            let Some(who) = session.and_then(|session| sessions.get(&session)) else { continue };
-            command.client = Some(who.client.clone());
-            command.label = Some(who.label.clone()).filter(|label| !label.is_empty());
+            let Some(owner) = session.and_then(|session| sessions.get(&session)) else { continue };
+            command.client = Some(owner.client.clone());
+            command.label = Some(owner.label.clone()).filter(|label| !label.is_empty());
         }
     }
 
-    fn put(&self, session: SessionId, who: Who) {
+    fn put(&self, session: SessionId, owner: SessionOwner) {
         let mut sessions = self.sessions.lock();
         if sessions.len() >= SESSIONS_MAX && !sessions.contains_key(&session) {
             sessions.pop_first();
         }
-        sessions.insert(session, who);
+        sessions.insert(session, owner);
     }
 }
 
@@ -73,9 +73,9 @@ mod tests {
     #[test]
     fn command_is_named_after_its_session_s_client_however_many_there_are() {
         let labels = SessionLabels::default();
-        labels.lives(SessionId(0xb), "eu");
-        assert_eq!(labels.opens(SessionId(0xa), "us", &"x".repeat(300)).len(), LABEL_CHARS_MAX);
-        labels.lives(SessionId(0xa), "us");
+        labels.on_keep_alive(SessionId(0xb), "eu");
+        assert_eq!(labels.on_open(SessionId(0xa), "us", &"x".repeat(300)).len(), LABEL_CHARS_MAX);
+        labels.on_keep_alive(SessionId(0xa), "us");
         let of = |session: u64| UnfinishedStatus { session: SessionId(session).to_string(), ..Default::default() };
         let mut commands = [of(0xa), of(0xb), of(0xc)];
         labels.name(&mut commands);
@@ -83,7 +83,7 @@ mod tests {
         assert_eq!((a.client.as_deref(), a.label.as_deref()), (Some("us"), Some(&*"x".repeat(LABEL_CHARS_MAX))));
         assert_eq!((b.client.as_deref(), b.label.as_deref(), c.client.as_deref()), (Some("eu"), None, None));
         for session in 0..2 * SESSIONS_MAX as u64 {
-            labels.lives(SessionId(1 << 40 | session), "many");
+            labels.on_keep_alive(SessionId(1 << 40 | session), "many");
         }
         assert_eq!(labels.sessions.lock().len(), SESSIONS_MAX);
     }

@@ -72,7 +72,7 @@ pub struct RealDisk {
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 const UNFINISHED: &str = ".new";
 /// Memory that is kept between writes.
-const ROOM_MAX: usize = 256 << 10;
+const BUFFER_BYTES_MAX: usize = 256 << 10;
 
 impl RealDisk {
     /// The folder, made if missing. What a crashed [`Disk::create`] left is removed.
@@ -98,7 +98,7 @@ impl RealDisk {
 
     fn file(&self, name: &str, file: File, len: u64) -> Arc<dyn DiskFile> {
         let path = self.folder.join(name);
-        Arc::new(RealFile { file, direct: Mutex::new(Way::Unknown(path.clone())), path, len })
+        Arc::new(RealFile { file, direct: Mutex::new(DirectIo::Unknown(path.clone())), path, len })
     }
 
     fn unfinished(&self, name: &str) -> PathBuf {
@@ -168,15 +168,15 @@ impl Disk for RealDisk {
 struct RealFile {
     file: File,
     path: PathBuf,
-    direct: Mutex<Way>,
+    direct: Mutex<DirectIo>,
     len: u64,
 }
 
 /// The way past the page cache: one call writes and flushes, and no page is copied, marked and looked for again.
-enum Way {
+enum DirectIo {
     /// Nobody has written durably yet to the file of this name.
     Unknown(PathBuf),
-    Open(Direct),
+    Open(DirectFile),
     /// The file system cannot do that, or the disk's blocks are larger.
     Closed,
 }
@@ -209,12 +209,12 @@ impl DiskFile for RealFile {
     }
 
     fn rest(&self) {
-        *self.direct.lock() = Way::Closed;
+        *self.direct.lock() = DirectIo::Closed;
     }
 
     fn has_on_disk(&self, offset: u64, bytes: &[u8]) -> bool {
         let before = (offset % BLOCK as u64) as usize;
-        let mut room = Room::default();
+        let mut room = AlignedBuffer::default();
         let found = room.take((before + bytes.len()).next_multiple_of(BLOCK)).and_then(|found| {
             let flags = OFlags::DIRECT.bits().cast_signed();
             let file = OpenOptions::new().read(true).custom_flags(flags).open(&self.path)?;
@@ -225,18 +225,19 @@ impl DiskFile for RealFile {
     }
 }
 
-impl Way {
+impl DirectIo {
     /// False if there is none; then nothing was written.
     fn write(&mut self, offset: u64, bytes: &[u8], padded: usize) -> io::Result<bool> {
-        if let Way::Unknown(path) = self {
+        if let DirectIo::Unknown(path) = self {
             let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
             let opened = OpenOptions::new().write(true).custom_flags(flags).open(path);
-            *self = opened.map_or(Way::Closed, |file| Way::Open(Direct { file, room: Room::default() }));
+            *self = opened
+                .map_or(DirectIo::Closed, |file| DirectIo::Open(DirectFile { file, room: AlignedBuffer::default() }));
         }
-        let Way::Open(direct) = self else { return Ok(false) };
+        let DirectIo::Open(direct) = self else { return Ok(false) };
         match direct.write(offset, bytes, padded) {
             Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
-                *self = Way::Closed;
+                *self = DirectIo::Closed;
                 Ok(false)
             }
             written => written.map(|()| true),
@@ -244,16 +245,16 @@ impl Way {
     }
 }
 
-struct Direct {
+struct DirectFile {
     file: File,
-    room: Room,
+    room: AlignedBuffer,
 }
 
 /// Memory that begins at a multiple of [`BLOCK`].
 #[derive(Default)]
-struct Room(Vec<u8>);
+struct AlignedBuffer(Vec<u8>);
 
-impl Room {
+impl AlignedBuffer {
     fn take(&mut self, len: usize) -> io::Result<&mut [u8]> {
         if self.0.len() < len + BLOCK {
             self.0.resize(len + BLOCK, 0);
@@ -263,14 +264,14 @@ impl Room {
     }
 }
 
-impl Direct {
+impl DirectFile {
     fn write(&mut self, offset: u64, bytes: &[u8], padded: usize) -> io::Result<()> {
         let aligned = self.room.take(padded)?;
         aligned[..bytes.len()].copy_from_slice(bytes);
         aligned[bytes.len()..].fill(0);
         let written = self.file.write_all_at(aligned, offset);
-        if self.room.0.len() > ROOM_MAX {
-            self.room = Room::default();
+        if self.room.0.len() > BUFFER_BYTES_MAX {
+            self.room = AlignedBuffer::default();
         }
         written
     }
@@ -306,7 +307,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let disk = RealDisk::open(folder.path().to_owned()).unwrap();
         // The last block is not whole.
-        let len = 3 * ROOM_MAX as u64 + 100;
+        let len = 3 * BUFFER_BYTES_MAX as u64 + 100;
         let file = disk.create("a", b"head", len).unwrap();
         let read = |file: &dyn DiskFile, offset, len| {
             let mut bytes = vec![1; len];
@@ -319,7 +320,7 @@ mod tests {
         assert_eq!(read(&*file, BLOCK as u64, 100), [7; 100]);
         assert_eq!(read(&*file, 2 * BLOCK as u64, BLOCK), [9; BLOCK]);
         // Larger than the memory that is kept, at no block's begin, and in the block that is not whole.
-        for (offset, count) in [(BLOCK as u64, ROOM_MAX + 5), (77, 1000), (len - 100, 100)] {
+        for (offset, count) in [(BLOCK as u64, BUFFER_BYTES_MAX + 5), (77, 1000), (len - 100, 100)] {
             let bytes: Vec<u8> = (0..count).map(|at| at as u8).collect();
             file.write_durably(offset, &bytes).unwrap();
             assert_eq!(read(&*file, offset, count), bytes);

@@ -16,16 +16,16 @@ use crate::error::Result;
 
 /// What is written down.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Book {
+struct HostingFile {
     /// The disk's incarnation: on another disk nothing of this is true, also if the file has been carried over.
     disk: u64,
-    groups: BTreeMap<u16, Hosted>,
+    groups: BTreeMap<u16, HostingEntry>,
 }
 
 /// What the node has of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Hosted {
+enum HostingEntry {
     /// A replica with this incarnation.
     Here(u64),
     /// None any more, whatever the configuration says. What is left of one is to be deleted.
@@ -36,26 +36,26 @@ enum Hosted {
 #[derive(Debug)]
 pub struct Hosting {
     path: PathBuf,
-    book: Book,
+    file: HostingFile,
 }
 
 impl Hosting {
     /// As it was written down.
     pub fn open(path: PathBuf, disk: Incarnation) -> Result<Hosting> {
-        let found: Option<Book> = sealed::read(&path)?;
-        let fresh = || Book { disk: disk.0, groups: BTreeMap::new() };
-        let book = found.filter(|book| book.disk == disk.0).unwrap_or_else(fresh);
-        Ok(Hosting { path, book })
+        let found: Option<HostingFile> = sealed::read(&path)?;
+        let fresh = || HostingFile { disk: disk.0, groups: BTreeMap::new() };
+        let file = found.filter(|file| file.disk == disk.0).unwrap_or_else(fresh);
+        Ok(Hosting { path, file })
     }
 
     /// The groups with a replica here, with its incarnation: as a rule those of the configuration have the disk's.
     pub fn groups(&self, config: &NodeConfig, disk: Incarnation) -> BTreeMap<GroupId, Incarnation> {
         let founded = config.local_groups().filter_map(|group| Some((group.id, group.incarnation_on(disk)?)));
         let mut groups: BTreeMap<GroupId, Incarnation> = founded.collect();
-        for (&group, hosted) in &self.book.groups {
+        for (&group, hosted) in &self.file.groups {
             match *hosted {
-                Hosted::Here(incarnation) => groups.insert(GroupId(group), Incarnation(incarnation)),
-                Hosted::Gone => groups.remove(&GroupId(group)),
+                HostingEntry::Here(incarnation) => groups.insert(GroupId(group), Incarnation(incarnation)),
+                HostingEntry::Gone => groups.remove(&GroupId(group)),
             };
         }
         groups
@@ -63,35 +63,35 @@ impl Hosting {
 
     /// The groups of which nothing is to be here.
     pub fn gone(&self) -> impl Iterator<Item = GroupId> + '_ {
-        self.book.groups.iter().filter(|(_, hosted)| **hosted == Hosted::Gone).map(|(&group, _)| GroupId(group))
+        self.file.groups.iter().filter(|(_, hosted)| **hosted == HostingEntry::Gone).map(|(&group, _)| GroupId(group))
     }
 
     /// True if nothing of that group is to be here.
     pub fn is_gone(&self, group: GroupId) -> bool {
-        self.book.groups.get(&group.0) == Some(&Hosted::Gone)
+        self.file.groups.get(&group.0) == Some(&HostingEntry::Gone)
     }
 
     /// True if somebody has said so of the group's replica here: else at most the configuration has.
     pub fn is_wanted(&self, group: GroupId) -> bool {
-        matches!(self.book.groups.get(&group.0), Some(Hosted::Here(_)))
+        matches!(self.file.groups.get(&group.0), Some(HostingEntry::Here(_)))
     }
 
     /// From now on there is a replica of that group. Durable on return.
     pub fn begin(&mut self, group: GroupId, incarnation: Incarnation) -> Result<()> {
-        self.note(group, Hosted::Here(incarnation.0))
+        self.note(group, HostingEntry::Here(incarnation.0))
     }
 
     /// From now on there is none. Durable on return.
     pub fn end(&mut self, group: GroupId) -> Result<()> {
-        self.note(group, Hosted::Gone)
+        self.note(group, HostingEntry::Gone)
     }
 
-    fn note(&mut self, group: GroupId, hosted: Hosted) -> Result<()> {
-        let mut groups = self.book.groups.clone();
+    fn note(&mut self, group: GroupId, hosted: HostingEntry) -> Result<()> {
+        let mut groups = self.file.groups.clone();
         groups.insert(group.0, hosted);
-        let book = Book { disk: self.book.disk, groups };
-        sealed::write(&self.path, &book)?;
-        self.book = book;
+        let file = HostingFile { disk: self.file.disk, groups };
+        sealed::write(&self.path, &file)?;
+        self.file = file;
         Ok(())
     }
 }
@@ -109,7 +109,7 @@ mod tests {
         open(0).end(GroupId(4)).unwrap();
         assert!(open(0).is_wanted(GroupId(3)) && !open(0).is_wanted(GroupId(4)) && !open(0).is_wanted(GroupId(5)));
         assert_eq!(open(0).gone().collect::<Vec<_>>(), [GroupId(4)]);
-        assert_eq!(open(0).book.groups.len(), 2);
-        assert!(open(7).book.groups.is_empty(), "its log and promises are gone");
+        assert_eq!(open(0).file.groups.len(), 2);
+        assert!(open(7).file.groups.is_empty(), "its log and promises are gone");
     }
 }

@@ -39,11 +39,11 @@ pub enum Fault {
 /// A disk in memory.
 #[derive(Clone, Default)]
 pub struct SimDisk {
-    shared: Arc<Mutex<Shared>>,
+    shared: Arc<Mutex<DiskState>>,
 }
 
 #[derive(Default)]
-struct Shared {
+struct DiskState {
     files: BTreeMap<String, Vec<u8>>,
     /// What is there at the start of the recording.
     base: BTreeMap<String, Vec<u8>>,
@@ -52,7 +52,7 @@ struct Shared {
     faults: Vec<Fault>,
 }
 
-impl Shared {
+impl DiskState {
     fn takes(&mut self, fault: &Fault) -> bool {
         let at = self.faults.iter().position(|other| other == fault);
         at.is_some_and(|at| self.faults.remove(at) == *fault)
@@ -117,14 +117,14 @@ impl SimDisk {
                 at = end;
             }
         }
-        let shared = Shared { files: durable.clone(), base: durable, ..Shared::default() };
+        let shared = DiskState { files: durable.clone(), base: durable, ..DiskState::default() };
         SimDisk { shared: Arc::new(Mutex::new(shared)) }
     }
 
     /// Another disk with the same files.
     pub fn copy(&self) -> SimDisk {
         let files = self.shared.lock().files.clone();
-        let shared = Shared { files: files.clone(), base: files, ..Shared::default() };
+        let shared = DiskState { files: files.clone(), base: files, ..DiskState::default() };
         SimDisk { shared: Arc::new(Mutex::new(shared)) }
     }
 
@@ -135,7 +135,7 @@ impl SimDisk {
         }
     }
 
-    fn record(shared: &mut Shared, op: Op) -> io::Result<()> {
+    fn record(shared: &mut DiskState, op: Op) -> io::Result<()> {
         if shared.fail_after.is_some_and(|count| shared.ops.len() >= count) {
             return Err(io::Error::other("the disk failed"));
         }

@@ -27,7 +27,7 @@ use rocksdb::{
 
 pub use copy::{CopiedRows, StagedState};
 use family::{block_cache, family_name, family_options, is_of_group, known_families, live_family, pointer};
-use pending::Pending;
+use pending::PendingRows;
 
 use crate::error::{Error, ErrorClass, Result};
 
@@ -62,7 +62,7 @@ pub struct StateDb {
 
 /// Figures for people, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct StateFigures {
+pub struct StateStats {
     /// Block cache.
     pub cache_bytes: u64,
     /// Write buffers.
@@ -169,7 +169,7 @@ impl StateDb {
             db: self.db.clone(),
             family: Arc::new(RwLock::new(live_family(&self.db, group)?)),
             flushing: Arc::default(),
-            making: (self.cache.clone(), self.memory_bytes),
+            family_settings: (self.cache.clone(), self.memory_bytes),
             group,
             flushed: Arc::new(AtomicU64::new(0)),
             rows: Arc::new(Cache::with_weighter(
@@ -189,9 +189,9 @@ impl StateDb {
 
     /// Figures for people.
     #[must_use]
-    pub fn figures(&self) -> StateFigures {
+    pub fn stats(&self) -> StateStats {
         let live = self.db.live_files().map(|files| files.iter().map(|file| file.size as u64).sum());
-        StateFigures {
+        StateStats {
             cache_bytes: self.cache.get_usage() as u64,
             buffer_bytes: self.buffers.get_usage() as u64,
             disk_bytes: live.unwrap_or_default(),
@@ -219,12 +219,12 @@ pub struct GroupState {
     /// Held while a column family is flushed, so that none is dropped meanwhile.
     flushing: Arc<Mutex<()>>,
     /// What a column family is made with.
-    making: (BlockCache, usize),
+    family_settings: (BlockCache, usize),
     group: GroupId,
     flushed: Arc<AtomicU64>,
     /// Read lately, and not pending.
     rows: Arc<RowCache>,
-    pending: Arc<RwLock<Pending>>,
+    pending: Arc<RwLock<PendingRows>>,
     /// Somebody has come upon rows that are not what was written.
     damage: Arc<OnceLock<String>>,
     /// RocksDB did not take what is pending.
@@ -301,8 +301,8 @@ impl GroupState {
     }
 
     /// Nothing is lost if that fails, but the node had better end before all wait for it: see [`GroupState::check`].
-    fn write_out(&self, pending: &mut Pending) -> Result<()> {
-        self.noted(self.try_write_out(pending)).inspect_err(|error| {
+    fn write_out(&self, pending: &mut PendingRows) -> Result<()> {
+        self.record_damage(self.try_write_out(pending)).inspect_err(|error| {
             let _known_already = self.refused.set(match error {
                 Error::State(why) => why.clone(),
                 other => other.to_string(),
@@ -310,7 +310,7 @@ impl GroupState {
         })
     }
 
-    fn try_write_out(&self, pending: &mut Pending) -> Result<()> {
+    fn try_write_out(&self, pending: &mut PendingRows) -> Result<()> {
         let Some(applied) = pending.applied() else { return Ok(()) };
         // Neighbours in a table find their place sooner one after the other.
         let mut rows: Vec<_> = pending.rows().collect();
@@ -410,7 +410,7 @@ impl GroupState {
     }
 
     /// Passes a result on. If it tells of damage, the replica's thread will see that, wherever it was found, and end the node.
-    pub fn noted<T>(&self, result: Result<T>) -> Result<T> {
+    pub fn record_damage<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result
             && error.class() == ErrorClass::Corrupt
         {

@@ -41,7 +41,7 @@ impl GroupState {
         if self.db.cf_handle(&name).is_some() {
             self.db.drop_cf(&name).map_err(failed)?;
         }
-        let (cache, memory_bytes) = &self.making;
+        let (cache, memory_bytes) = &self.family_settings;
         self.db.create_cf(&name, &family_options(cache, *memory_bytes)).map_err(failed)?;
         Ok(StagedState {
             state: GroupState {
@@ -111,7 +111,7 @@ impl StagedState {
     }
 
     /// Frees what has come of a copy that cannot be completed.
-    pub fn give_up(self) -> Result<()> {
+    pub fn discard(self) -> Result<()> {
         let name = self.state.family.read().clone();
         self.state.db.drop_cf(&name).map_err(failed)
     }

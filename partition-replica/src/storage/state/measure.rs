@@ -59,15 +59,15 @@ fn measure_memory_of_many_inodes() {
         }
         most = most.max(resident_bytes() - before);
         if batch % 100 == 99 {
-            let figures = db.figures();
+            let stats = db.stats();
             println!(
                 "{} inodes: {} MiB beyond the start, cache {} MiB, buffers {} MiB, rows {} MiB, on disk {} MiB",
                 (batch + 1) * 500,
                 (resident_bytes() - before) >> 20,
-                figures.cache_bytes >> 20,
-                figures.buffer_bytes >> 20,
+                stats.cache_bytes >> 20,
+                stats.buffer_bytes >> 20,
                 state.rows.weight() >> 20,
-                figures.disk_bytes >> 20,
+                stats.disk_bytes >> 20,
             );
         }
     }

@@ -15,16 +15,16 @@ const BYTES_MAX: usize = 1 << 20;
 
 /// What was written and is in no table of RocksDB's, by key. `None`: deleted.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingRows {
     rows: HashMap<Box<[u8]>, Option<Bytes>>,
-    heads: Heads,
+    filter: PrefixFilter,
     /// Of values, those included that were replaced since.
     bytes: usize,
     /// What the rows lead to.
     applied: Option<LogIndex>,
 }
 
-impl Pending {
+impl PendingRows {
     /// The row, if it is pending.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
         self.rows.get(key).cloned()
@@ -32,7 +32,7 @@ impl Pending {
 
     /// False only if no row with that prefix is pending.
     pub(super) fn may_have(&self, prefix: &[u8]) -> bool {
-        self.heads.may_have(prefix)
+        self.filter.may_have(prefix)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -64,7 +64,7 @@ impl Pending {
 
     fn put(&mut self, key: Vec<u8>, value: Option<Bytes>) {
         self.bytes += value.as_ref().map_or(0, Bytes::len);
-        self.heads.add(&key);
+        self.filter.add(&key);
         self.rows.insert(key.into(), value);
     }
 
@@ -74,19 +74,19 @@ impl Pending {
 
     /// Takes out all rows: RocksDB has them.
     pub(super) fn take(&mut self) -> impl Iterator<Item = (Box<[u8]>, Option<Bytes>)> + '_ {
-        (self.bytes, self.applied, self.heads) = (0, None, Heads::default());
+        (self.bytes, self.applied, self.filter) = (0, None, PrefixFilter::default());
         self.rows.drain()
     }
 
     /// Forgets all: another state has taken the place of this one, or none.
     pub(super) fn clear(&mut self) {
-        *self = Pending::default();
+        *self = PendingRows::default();
     }
 }
 
 /// Whose rows, and of which kind, may be pending. Who lists rows asks, and to go through all keys would cost more than the listing.
 #[derive(Debug)]
-struct Heads {
+struct PrefixFilter {
     /// A bit for each first byte.
     kinds: [u64; 4],
     /// A bit for each first byte with the number behind it, some of which share one.
@@ -95,24 +95,24 @@ struct Heads {
 
 const NUMBER_BITS: usize = 1 << 14;
 
-impl Default for Heads {
-    fn default() -> Heads {
-        Heads { kinds: [0; 4], numbers: [0; NUMBER_BITS / 64] }
+impl Default for PrefixFilter {
+    fn default() -> PrefixFilter {
+        PrefixFilter { kinds: [0; 4], numbers: [0; NUMBER_BITS / 64] }
     }
 }
 
-impl Heads {
+impl PrefixFilter {
     fn add(&mut self, key: &[u8]) {
         if let Some(&kind) = key.first() {
             self.kinds[usize::from(kind) / 64] |= 1 << (kind % 64);
         }
-        if let Some(at) = Heads::number(key) {
+        if let Some(at) = PrefixFilter::number(key) {
             self.numbers[at / 64] |= 1 << (at % 64);
         }
     }
 
     fn may_have(&self, prefix: &[u8]) -> bool {
-        match (Heads::number(prefix), prefix.first()) {
+        match (PrefixFilter::number(prefix), prefix.first()) {
             (Some(at), _) => self.numbers[at / 64] >> (at % 64) & 1 == 1,
             (None, Some(&kind)) => self.kinds[usize::from(kind) / 64] >> (kind % 64) & 1 == 1,
             (None, None) => true,
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn listing_finds_out_whether_rows_of_its_own_are_pending() {
-        let mut pending = Pending::default();
+        let mut pending = PendingRows::default();
         let key = |kind: u8, number: u64| [&[kind], number.to_be_bytes().as_slice(), b"rest"].concat();
         let written = [key(4, 7), key(7, 9), vec![3]].map(|key| (key, None));
         pending.put_all(written.into_iter().collect(), &[(vec![1, 2], None)], LogIndex(1));

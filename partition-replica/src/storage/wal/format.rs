@@ -80,7 +80,7 @@ pub enum WalRecord {
 
 impl WalRecord {
     /// True if what is before it in its group's log may go.
-    pub fn lets_go(&self) -> bool {
+    pub fn frees_entries(&self) -> bool {
         matches!(self, WalRecord::Trim { .. } | WalRecord::End { .. })
     }
 

@@ -19,12 +19,12 @@ use parking_lot::{Condvar, Mutex};
 pub use self::format::WalRecord;
 pub use self::index::{LogEntry, LogState};
 pub use self::writer::WalConfig;
-use self::writer::{Found, Tables, Writer};
+use self::writer::{EntryRef, Tables, Writer};
 use crate::error::{Error, Result};
 use crate::storage::disk::Disk;
 
 /// Called by the log's thread when a write is durable. Must be quick and must not wait for the log.
-pub type Done = Box<dyn FnOnce() + Send>;
+pub type OnDurable = Box<dyn FnOnce() + Send>;
 
 /// Called once when the log has failed; nothing is written any more from then on.
 pub type OnFailure = Box<dyn FnOnce(Error) + Send>;
@@ -37,7 +37,7 @@ const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// Figures for people.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct WalFigures {
+pub struct WalStats {
     /// Bytes of segments on disk.
     pub bytes: u64,
     /// Segments on disk.
@@ -49,12 +49,12 @@ pub struct WalFigures {
     /// Bytes of entries in memory.
     pub cache_bytes: u64,
     /// Whose entries keep the oldest segment, if that is not the one being written.
-    pub kept_by: Option<KeptBy>,
+    pub kept_by: Option<LogRetention>,
 }
 
 /// Why the log is as long as it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeptBy {
+pub struct LogRetention {
     /// The group with the oldest entry that is needed.
     pub group: GroupId,
     /// Its first entry.
@@ -85,7 +85,7 @@ struct Queue {
 #[derive(Default)]
 struct QueueState {
     records: Vec<WalRecord>,
-    done: Vec<Done>,
+    done: Vec<OnDurable>,
     bytes: usize,
     /// Somebody writes.
     writing: bool,
@@ -118,7 +118,7 @@ impl Wal {
                     Err(_) => Error::State("the log's thread panicked".into()),
                 };
                 queue.fail();
-                tell_failure(&on_failure, error);
+                report_failure(&on_failure, error);
             }
         };
         let thread = std::thread::Builder::new()
@@ -131,7 +131,7 @@ impl Wal {
 
     /// Writes records of one group; `done` is called when they are durable. Writes become durable in the order of these
     /// calls. Waits only if very much is queued. After a failure or [`Wal::stop`] nothing happens any more.
-    pub fn submit(&self, records: Vec<WalRecord>, done: Done) {
+    pub fn submit(&self, records: Vec<WalRecord>, done: OnDurable) {
         let bytes: usize = records.iter().map(WalRecord::encoded_len_max).sum();
         let mut state = self.queue.state.lock();
         while state.bytes > QUEUE_BYTES_MAX && !state.stop && !state.failed {
@@ -176,22 +176,22 @@ impl Wal {
 
     /// Writes records of one group in the caller's thread, if nothing else is written or waits, and returns true when they
     /// are durable: saves two changes of threads. Otherwise false: [`Wal::submit`] them. After a failure it is false, too.
-    pub fn write_here(&self, records: &[WalRecord]) -> bool {
+    pub fn try_write_inline(&self, records: &[WalRecord]) -> bool {
         let mut state = self.queue.state.lock();
         let is_busy = state.writing || !state.done.is_empty();
         // What follows a trim may take long.
-        if is_busy || state.stop || state.failed || records.iter().any(WalRecord::lets_go) {
+        if is_busy || state.stop || state.failed || records.iter().any(WalRecord::frees_entries) {
             return false;
         }
         state.writing = true;
         drop(state);
-        let writing = Writing::begin(&self.queue);
+        let writing = WriteGuard::begin(&self.queue);
         let written = self.writer.lock().write(records);
         match written {
             Ok(()) => writing.end(),
             Err(error) => {
                 drop(writing);
-                tell_failure(&self.on_failure, error);
+                report_failure(&self.on_failure, error);
                 return false;
             }
         }
@@ -230,15 +230,15 @@ impl Wal {
             }
         }
         let read =
-            |(index, found): (LogIndex, Found)| Ok(LogEntry { index, ballot: found.ballot, bytes: found.read()? });
+            |(index, found): (LogIndex, EntryRef)| Ok(LogEntry { index, ballot: found.ballot, bytes: found.read()? });
         found.into_iter().map(read).collect()
     }
 
     /// Figures for people.
     #[must_use]
-    pub fn figures(&self) -> WalFigures {
+    pub fn stats(&self) -> WalStats {
         let tables = self.tables.lock();
-        WalFigures {
+        WalStats {
             bytes: tables.segments.values().map(|segment| segment.file.len_bytes()).sum(),
             segments: tables.segments.len() as u64,
             flushes: tables.flushes,
@@ -282,7 +282,7 @@ impl Drop for Wal {
     }
 }
 
-fn kept_by(tables: &Tables) -> Option<KeptBy> {
+fn kept_by(tables: &Tables) -> Option<LogRetention> {
     let segment = tables.logs.values().filter_map(index::GroupLog::oldest_segment).min()?;
     let newest = tables.segments.keys().next_back()?;
     if u64::from(segment) + 1 >= *newest {
@@ -291,12 +291,12 @@ fn kept_by(tables: &Tables) -> Option<KeptBy> {
     // Of several the one with the most: what little others have there is written again elsewhere.
     let keepers = tables.logs.iter().filter(|(_, log)| log.oldest_segment() == Some(segment));
     let (&group, log) = keepers.max_by_key(|(_, log)| log.live_bytes())?;
-    Some(KeptBy { group, from: log.live()?.0, bytes: log.live_bytes() })
+    Some(LogRetention { group, from: log.live()?.0, bytes: log.live_bytes() })
 }
 
 fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
     while let Some((records, done)) = next_batch(queue) {
-        let writing = Writing::begin(queue);
+        let writing = WriteGuard::begin(queue);
         let mut writer = writer.lock();
         if records.is_empty() {
             writer.mark()?;
@@ -305,7 +305,7 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
         for done in done {
             done();
         }
-        if records.iter().any(WalRecord::lets_go) {
+        if records.iter().any(WalRecord::frees_entries) {
             writer.move_quiet_entries()?;
             if let Err(error) = writer.remove_unneeded() {
                 // Nothing is lost by a segment too many; the next trim tries again.
@@ -324,14 +324,14 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
 
 /// Somebody writes, and has set [`QueueState::writing`]. If it does not come to its end, nobody writes any more: what is on
 /// disk is not known.
-struct Writing<'a> {
+struct WriteGuard<'a> {
     queue: &'a Queue,
     is_whole: bool,
 }
 
-impl Writing<'_> {
-    fn begin(queue: &Queue) -> Writing<'_> {
-        Writing { queue, is_whole: false }
+impl WriteGuard<'_> {
+    fn begin(queue: &Queue) -> WriteGuard<'_> {
+        WriteGuard { queue, is_whole: false }
     }
 
     fn end(mut self) {
@@ -339,7 +339,7 @@ impl Writing<'_> {
     }
 }
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         if !self.is_whole {
             self.queue.fail();
@@ -354,7 +354,7 @@ impl Drop for Writing<'_> {
     }
 }
 
-fn tell_failure(on_failure: &Mutex<Option<OnFailure>>, error: Error) {
+fn report_failure(on_failure: &Mutex<Option<OnFailure>>, error: Error) {
     let on_failure = on_failure.lock().take();
     if let Some(on_failure) = on_failure {
         on_failure(error);
@@ -373,7 +373,7 @@ impl Queue {
     }
 }
 
-fn next_batch(queue: &Queue) -> Option<(Vec<WalRecord>, Vec<Done>)> {
+fn next_batch(queue: &Queue) -> Option<(Vec<WalRecord>, Vec<OnDurable>)> {
     let mut state = queue.state.lock();
     while state.writing || state.done.is_empty() {
         if state.stop && !state.writing {

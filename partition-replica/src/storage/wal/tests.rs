@@ -309,8 +309,8 @@ fn group_that_keeps_the_log_is_named() {
         wal.submit(vec![append(1), append(2), trim], Box::new(move || done.send(()).unwrap()));
         written.recv_timeout(Duration::from_secs(5)).unwrap();
     }
-    let kept = wal.figures().kept_by.unwrap();
-    assert_eq!(kept, KeptBy { group: GroupId(2), from: LogIndex(1), bytes: 100_000 });
+    let kept = wal.stats().kept_by.unwrap();
+    assert_eq!(kept, LogRetention { group: GroupId(2), from: LogIndex(1), bytes: 100_000 });
 }
 
 /// No space, or no answer, at any write: nothing behind it is acknowledged, and what was is there after a restart.
@@ -596,10 +596,10 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
         let (ballot, bytes) = (ballot(1), Bytes::from_static(b"x"));
         WalRecord::Append { group: GroupId(0), index: LogIndex(index), ballot, bytes }
     };
-    assert!(wal.write_here(&[append(1)]));
+    assert!(wal.try_write_inline(&[append(1)]));
     assert_eq!(wal.state(GroupId(0)).last.0, LogIndex(1));
     let trim = WalRecord::Trim { group: GroupId(0), through: LogIndex(1), ballot: ballot(1) };
-    assert!(!wal.write_here(&[trim]), "what follows a trim may take long");
+    assert!(!wal.try_write_inline(&[trim]), "what follows a trim may take long");
 
     // While the thread is not through with a batch, nobody else writes.
     let (begun, has_begun) = mpsc::channel();
@@ -610,10 +610,10 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     };
     wal.submit(vec![append(2)], Box::new(done));
     has_begun.recv_timeout(Duration::from_secs(5)).unwrap();
-    assert!(!wal.write_here(&[append(3)]));
+    assert!(!wal.try_write_inline(&[append(3)]));
     let (third, is_third) = mpsc::channel();
     wal.submit(vec![append(3)], Box::new(move || third.send(()).unwrap()));
-    assert!(!wal.write_here(&[append(4)]), "it would overtake what waits");
+    assert!(!wal.try_write_inline(&[append(4)]), "it would overtake what waits");
     go.send(()).unwrap();
     is_third.recv_timeout(Duration::from_secs(5)).unwrap();
     assert_eq!(wal.state(GroupId(0)).last.0, LogIndex(3));
@@ -623,11 +623,11 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
         std::thread::yield_now();
     }
     disk.fail_after(disk.op_count() + 1);
-    assert!(!wal.write_here(&[append(4)]));
+    assert!(!wal.try_write_inline(&[append(4)]));
     assert!(matches!(failure.recv_timeout(Duration::from_secs(5)), Ok(Error::LogFailed { .. })));
     disk.fail_after(usize::MAX);
     let before = disk.op_count();
-    assert!(!wal.write_here(&[append(4)]));
+    assert!(!wal.try_write_inline(&[append(4)]));
     wal.submit(vec![append(4)], Box::new(|| panic!("it has failed")));
     wal.stop();
     assert_eq!(disk.op_count(), before);
@@ -652,7 +652,7 @@ fn log_on_a_real_disk_is_read_back_from_memory_and_file() {
     for index in 1..=2000 {
         assert_eq!(acknowledged.recv().unwrap(), index);
     }
-    assert!(wal.figures().flushes < 2000, "writes that come during a flush share the next one");
+    assert!(wal.stats().flushes < 2000, "writes that come during a flush share the next one");
     wal.abandon();
     let wal = open();
     let entries = wal.read(GroupId(1), LogIndex(1), LogIndex(2000), usize::MAX).unwrap();

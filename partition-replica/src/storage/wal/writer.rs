@@ -79,38 +79,38 @@ pub(super) struct Tables {
 }
 
 /// An entry that was found under the tables' lock, to be read without it.
-pub(super) struct Found {
+pub(super) struct EntryRef {
     pub ballot: Ballot,
     pub len_bytes: usize,
-    bytes: FoundBytes,
+    bytes: EntrySource,
 }
 
-enum FoundBytes {
+enum EntrySource {
     Cached(Bytes),
     OnDisk(Segment, Position),
 }
 
 impl Tables {
     /// An entry of one of its groups.
-    pub fn find(&self, log: &GroupLog, index: LogIndex) -> Option<Found> {
+    pub fn find(&self, log: &GroupLog, index: LogIndex) -> Option<EntryRef> {
         let (position, ballot) = (log.position(index)?, log.ballot(index)?);
         let bytes = log.cached(index).cloned().map_or_else(
             || {
                 let segment = self.segments.get(&u64::from(position.segment)).cloned();
-                FoundBytes::OnDisk(segment.expect("a segment with live entries is kept"), position)
+                EntrySource::OnDisk(segment.expect("a segment with live entries is kept"), position)
             },
-            FoundBytes::Cached,
+            EntrySource::Cached,
         );
-        Some(Found { ballot, len_bytes: position.len as usize, bytes })
+        Some(EntryRef { ballot, len_bytes: position.len as usize, bytes })
     }
 }
 
-impl Found {
+impl EntryRef {
     /// Its bytes, as they were written.
     pub fn read(self) -> Result<Bytes> {
         match self.bytes {
-            FoundBytes::Cached(bytes) => Ok(bytes),
-            FoundBytes::OnDisk(segment, position) => segment.read(position),
+            EntrySource::Cached(bytes) => Ok(bytes),
+            EntrySource::OnDisk(segment, position) => segment.read(position),
         }
     }
 }
@@ -230,7 +230,7 @@ impl Writer {
         // A mark must have room behind it.
         let end = format::align(self.offset + self.buffer.len() as u64) + BLOCK as u64;
         if end > self.current.file.len_bytes() || !self.has_own_block() {
-            self.turn_segment()?;
+            self.rotate_segment()?;
         }
         self.flush()?;
         self.enter(records)?;
@@ -265,7 +265,7 @@ impl Writer {
     }
 
     /// The next segment begins with every group's promise and trim, so that those before can go as soon as no group has an entry there.
-    fn turn_segment(&mut self) -> Result<()> {
+    fn rotate_segment(&mut self) -> Result<()> {
         let number = self.current.header.number + 1;
         if self.marked == self.batch_number {
             // The mark was only written. Were its block lost while later segments are there, it would look like damage.
@@ -307,13 +307,13 @@ impl Writer {
 
     fn quiet_entries(&self) -> Result<Vec<WalRecord>> {
         // Only the writer removes segments, so that what was found can be read when the lock is gone.
-        let read = |(group, index, found): (GroupId, LogIndex, Found)| {
+        let read = |(group, index, found): (GroupId, LogIndex, EntryRef)| {
             Ok(WalRecord::Append { group, index, ballot: found.ballot, bytes: found.read()? })
         };
         self.find_quiet().into_iter().map(read).collect()
     }
 
-    fn find_quiet(&self) -> Vec<(GroupId, LogIndex, Found)> {
+    fn find_quiet(&self) -> Vec<(GroupId, LogIndex, EntryRef)> {
         let tables = self.tables.lock();
         let Some(&oldest) = tables.segments.keys().next() else { return Vec::new() };
         if self.current.header.number - oldest < QUIET_SEGMENTS_MIN {
