@@ -22,6 +22,7 @@ mod node;
 mod nodes;
 mod recovery;
 mod replicas;
+mod request_log;
 mod server;
 mod storage;
 

@@ -38,6 +38,13 @@ pub struct AppliedBatch {
     pub(crate) batch: Batch,
 }
 
+impl AppliedBatch {
+    /// The applied entries, in log order.
+    pub fn entries(&self) -> impl Iterator<Item = &Applied> {
+        self.batch.entries.iter().map(|(applied, _)| applied)
+    }
+}
+
 /// Entries that are applied in one step, each with its end in the keys that they changed.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {

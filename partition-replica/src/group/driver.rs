@@ -20,6 +20,7 @@ use crate::copy::{self, Copies, OutgoingCopy, ReceivedCopy};
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::recovery::is_member;
+use crate::request_log;
 use crate::server::client::Ticket;
 use crate::server::peers::{Outbox, Router};
 use crate::status::GroupStatus;
@@ -141,9 +142,18 @@ impl Driver {
         match input {
             Input::Message { from, message, .. } => core.handle_message(now, from, message),
             Input::Persisted(token) => core.handle_persisted(now, token),
-            Input::Submit { command, ticket } => core.handle_update(now, command, ticket),
-            Input::Session { change, ticket } => core.handle_session(now, change, ticket),
-            Input::Linearize(read) => core.handle_linearize(read),
+            Input::Submit { command, ticket } => {
+                request_log::dequeued(self.parts.group, &ticket);
+                core.handle_update(now, command, ticket);
+            }
+            Input::Session { change, ticket } => {
+                request_log::dequeued(self.parts.group, &ticket);
+                core.handle_session(now, change, ticket);
+            }
+            Input::Linearize(read) => {
+                request_log::dequeued(self.parts.group, &read.ticket);
+                core.handle_linearize(read);
+            }
             Input::Housekeep { is_log_scarce } => self.housekeep(now, is_log_scarce),
             Input::Report(report) => report(self.status()),
             // Whoever asked may have ended.
@@ -275,7 +285,7 @@ impl Driver {
         let Some(mut step) = core.execute(clock.now(), state, &mut Plain).map_err(damaged)? else { return Ok(false) };
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
-        tracing::debug!(%group, index = %applied, "applied");
+        request_log::applied(*group, &step);
         view.advance(|header, subscriptions| {
             let changed = core.publish(step, header, subscriptions);
             view.note_changed(&changed);

@@ -18,6 +18,7 @@ use super::snapshot_reads::{Job, ROWS_AT_ONCE, RowLimitedStore, SnapshotReads};
 use crate::clock::Clock;
 use crate::config::Limits;
 use crate::error::Error;
+use crate::request_log;
 use crate::server::client::{Client, Ticket};
 use crate::storage::state::{GroupState, StateSnapshot};
 
@@ -194,6 +195,7 @@ impl View {
 
     /// Leaves a long read to threads of its own.
     fn postpone(&self, read: PendingRead) {
+        request_log::postponed(self.group, &read.ticket);
         let mut read = Some(read);
         if self.snapshot_reads.push(|| Job::Read(read.take().expect("a job is made once"))) {
             self.progress.notify_one();
@@ -281,6 +283,7 @@ impl View {
 
     /// Called while `front` is locked, so that no progress is missed.
     pub(super) fn park(&self, read: PendingRead, header: &StateHeader) {
+        request_log::parked(self.group, &read, header.applied);
         let mut parked = self.parked.lock();
         let refused = parked.park(read, header);
         self.parked_count.store(parked.len(), Ordering::Release);

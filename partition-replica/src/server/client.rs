@@ -12,6 +12,7 @@ use net::{Connection, FrameSender, PeerName, Role, TrySendError};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::replicas::Replicas;
+use crate::request_log;
 
 /// From this dialect on a client knows [`ToClient::Levels`].
 const DIALECT_OF_LEVELS: u16 = 2;
@@ -141,6 +142,9 @@ impl Client {
     /// Queues a message behind what `first` queues, and drops what that gives afterwards: a lock under which both go out. The message is
     /// encoded before.
     fn push_after<T>(&self, message: &ToClient, first: impl FnOnce() -> T) {
+        if let ToClient::Reply { request, body } = message {
+            request_log::replied(self, *request, body);
+        }
         match &self.outlet {
             Outlet::Channel { sender, connection } => {
                 if self.is_cut_off() {
@@ -335,14 +339,17 @@ pub struct Ticket {
 impl Ticket {
     /// Answers.
     pub fn reply(self, body: Reply) {
-        tracing::debug!(client = self.client.name(), request = self.request, "answered");
         self.client.push(&ToClient::Reply { request: self.request, body });
     }
 
     /// Answers behind what `first` tells the client, and holds what that gives until then.
     pub fn reply_after<T>(self, body: Reply, first: impl FnOnce(&Arc<Client>) -> T) {
-        tracing::debug!(client = self.client.name(), request = self.request, "answered");
         self.client.push_after(&ToClient::Reply { request: self.request, body }, || first(&self.client));
+    }
+
+    /// The client's number for this request.
+    pub fn request(&self) -> u64 {
+        self.request
     }
 
     /// Who asked.

@@ -22,6 +22,7 @@ use crate::group::mailbox::{Burst, Input};
 use crate::group::view::PendingRead;
 use crate::node::NodeContext;
 use crate::replicas::ReplicaHandle;
+use crate::request_log;
 
 /// Requests of one client in a row before others have their turn.
 const RECEIVE_FRAMES_MAX: usize = 64;
@@ -65,8 +66,8 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
                 burst.wake();
                 drain(client, limits).await;
             }
-            let (kind, updated) = kind(&message.body);
-            tracing::debug!(client = client.name(), request = message.request, group = %updated, ?kind, "asked");
+            let (kind, group) = kind(&message.body);
+            request_log::received(client, message.request, group, &message.body);
             let bytes = frame.len().max(reply_bytes(&message.body));
             let mut ticket = client.admit_now(message.request, bytes, kind, max);
             if ticket.is_none() {
@@ -77,7 +78,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
                 Some(ticket) => handle(shared, message.body, ticket, &mut burst),
                 None => client.push(&ToClient::Reply {
                     request: message.request,
-                    body: unavailable(updated, "the client has too many updates under way"),
+                    body: unavailable(group, "the client has too many updates under way"),
                 }),
             }
         }

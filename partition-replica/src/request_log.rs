@@ -1,0 +1,110 @@
+//! Debug events that follow one client request through a node: `RUST_LOG=info,partition_replica::request_log=debug`.
+//!
+//! `request` is the number in the mount's `call` span. Each mount counts for itself, and mounts may share a certificate
+//! name (`peer`), so `connection` and `request` together identify a request here. `command` identifies an update on
+//! every replica of every group, across retries.
+//!
+//! Fields are computed inside the macros, so a disabled event costs only the level check.
+
+use metadata::protocol::{Reply, Request};
+use multicast::Change;
+use multicast::ids::{CommandId, GroupId, LogIndex};
+use replica::AppliedBatch;
+use tracing::{Level, debug, enabled, field};
+
+use crate::group::view::PendingRead;
+use crate::server::client::{Client, Ticket};
+
+/// The network thread has decoded a request.
+pub fn received(client: &Client, request: u64, group: GroupId, body: &Request) {
+    debug!(
+        peer = client.name(),
+        connection = client.number(),
+        request,
+        op = request_name(body),
+        group = group.0,
+        command = command_id(body).map(field::display),
+        "request received"
+    );
+}
+
+/// The replica's thread has taken a request from its mailbox.
+pub fn dequeued(group: GroupId, ticket: &Ticket) {
+    debug!(connection = ticket.client().number(), request = ticket.request(), group = group.0, "request dequeued");
+}
+
+/// A read waits: for the log if `applied` is below the index that it needs, otherwise for a locked key.
+pub fn parked(group: GroupId, read: &PendingRead, applied: LogIndex) {
+    debug!(
+        connection = read.ticket.client().number(),
+        request = read.ticket.request(),
+        group = group.0,
+        needs = read.index.0,
+        applied = applied.0,
+        "read parked"
+    );
+}
+
+/// A read touches too many rows to be answered on the current thread.
+pub fn postponed(group: GroupId, ticket: &Ticket) {
+    debug!(connection = ticket.client().number(), request = ticket.request(), group = group.0, "read needs a snapshot");
+}
+
+/// One event for each entry of the batch that advances a command.
+pub fn applied(group: GroupId, batch: &AppliedBatch) {
+    if !enabled!(Level::DEBUG) {
+        return;
+    }
+    for entry in batch.entries() {
+        let (command, stage) = match (&entry.change, &entry.reply) {
+            (Change::Locked(command), _) => (command.id, "prepared"),
+            (Change::Committed(id), _) => (*id, "committed"),
+            (Change::Executed(command), _) => (command.id, "executed"),
+            (_, Some(reply)) => (reply.id, "not executed"),
+            (_, None) => continue,
+        };
+        debug!(group = group.0, index = entry.index.0, %command, stage, "entry applied");
+    }
+}
+
+/// A reply is about to enter the client's send queue.
+pub fn replied(client: &Client, request: u64, body: &Reply) {
+    debug!(peer = client.name(), connection = client.number(), request, reply = reply_name(body), "request answered");
+}
+
+fn command_id(request: &Request) -> Option<CommandId> {
+    if let Request::Update { command, .. } = request { Some(command.id) } else { None }
+}
+
+fn request_name(request: &Request) -> &'static str {
+    match request {
+        Request::OpenSession { .. } => "open session",
+        Request::CloseSession { .. } => "close session",
+        Request::KeepAlive { .. } => "keep alive",
+        Request::Subscribe { .. } => "subscribe",
+        Request::Update { .. } => "update",
+        Request::Read { .. } => "read",
+        Request::Status => "status",
+        Request::Members => "members",
+        Request::Operate(_) => "operate",
+    }
+}
+
+/// Summarises a reply without its payload, which may hold file names and contents.
+fn reply_name(reply: &Reply) -> &str {
+    match reply {
+        Reply::Updated { outcome: Err(_), .. } | Reply::Read { result: Err(_), .. } => "operation failed",
+        Reply::Updated { .. }
+        | Reply::Read { .. }
+        | Reply::Session(_)
+        | Reply::Alive
+        | Reply::Status(_)
+        | Reply::Members(_) => "ok",
+        Reply::Operated(_) => "operated",
+        Reply::NotPrimary { .. } => "not primary",
+        Reply::Behind { .. } => "behind",
+        Reply::UnknownSession { .. } => "unknown session",
+        Reply::UnknownGroup { .. } => "unknown group",
+        Reply::Unavailable { why, .. } | Reply::Invalid(why) => why,
+    }
+}
