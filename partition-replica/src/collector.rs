@@ -134,7 +134,7 @@ impl Collector {
                     self.cursors.remove(&id);
                     self.refused.remove(&id);
                 } else if let Err(why) = self.collect(id, &group) {
-                    tracing::info!(group = %id, why, "collection put off");
+                    tracing::info!(group = %id, why, "blob collection postponed");
                     problem = Some(format!("group {id}: {why}"));
                 } else if let Some((_, why)) = self.refused.get(&id).filter(|(until, _)| *until > Instant::now()) {
                     problem = Some(format!("group {id}: {why}"));

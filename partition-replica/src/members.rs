@@ -37,7 +37,7 @@ impl Members {
         let groups = match sealed::read(&path) {
             Ok(found) => found.unwrap_or_default(),
             Err(error @ Error::Corrupt { .. }) => {
-                tracing::warn!(%error, "the groups' members are asked for anew");
+                tracing::warn!(%error, "ignoring the damaged members file; memberships are fetched from peers");
                 BTreeMap::new()
             }
             Err(error) => return Err(error),

@@ -124,7 +124,7 @@ fn open_log(config: &OrderingConfig) -> Result<Wal> {
         stamp: u64::from(config.node.number.0),
         prepare_ahead: true,
     };
-    Wal::open(disk, wal, Box::new(|error| tracing::error!(%error, "the log failed")))
+    Wal::open(disk, wal, Box::new(|error| tracing::error!(%error, "the log failed; check the disk")))
 }
 
 /// As nodes do it: the one with the smaller name dials.
@@ -225,7 +225,7 @@ impl OrderingNode {
                 Output::ReadLog { from, bytes_max } => self.read_log(from, bytes_max)?,
                 Output::Reply(reply) => self.settled.push((reply.id, reply.result.is_ok())),
                 Output::Declined { id, .. } => self.settled.push((id, false)),
-                Output::Event(event) => tracing::info!(group = %self.group, ?event, "replica"),
+                Output::Event(event) => tracing::info!(group = %self.group, ?event, "ordering event"),
                 Output::SessionDeclined { .. } | Output::SendSnapshot { .. } => {}
             }
         }

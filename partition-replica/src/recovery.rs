@@ -144,7 +144,7 @@ fn check_charter(config: &NodeConfig, info: &GroupInfo, state: &GroupState, foun
     if found.genesis() != expected.genesis() {
         tracing::warn!(
             group = %info.id, ?found, configured = ?expected,
-            "the volume was made with other settings than are configured now: those that it was made with count"
+            "ignoring volume settings that changed since its creation; restore them in the configuration"
         );
     }
     Ok(())

@@ -105,7 +105,7 @@ impl NodeContext {
             if self.group(info.id).is_some() {
                 continue;
             }
-            tracing::info!(group = %info.id, name = info.name, "there is a new group");
+            tracing::info!(group = %info.id, name = info.name, "learned of a new group");
             self.groups.write().push(info.clone());
             self.router.learn_members(info.id, info.id, &Membership::genesis(&info.voters));
             let hosted = hosting.groups(&self.present_config(), self.folder.incarnation());
@@ -126,7 +126,7 @@ impl NodeContext {
         if running.is_none() && (hosting.is_gone(group) || !self.state.has(group)) {
             return Ok(());
         }
-        tracing::warn!(%group, "the group was deleted, and so is what is left of it here");
+        tracing::warn!(%group, "the group was deleted; deleting its local data");
         hosting.end(group)?;
         if let Some(running) = running {
             self.end(&running);
@@ -148,7 +148,10 @@ impl NodeContext {
         };
         let mut core = ReplicaCore::new(core, replica.core);
         if let Some(why) = replica.state.quarantined()? {
-            tracing::error!(group = %info.id, why, "this replica's state is not its group's: it stays quarantined");
+            tracing::error!(
+                group = %info.id, why,
+                "this replica's state is not its group's: it stays quarantined until the primary sends a copy"
+            );
             core.restore_quarantine(why);
             view.close();
         }
@@ -223,7 +226,7 @@ impl NodeContext {
             self.run(group, driver)
         };
         begin().map_err(failed)?;
-        tracing::warn!(%group, %incarnation, "a replica is wanted here: it has begun");
+        tracing::warn!(%group, %incarnation, "started a new, empty replica; it serves once its group adds it");
         Ok(incarnation)
     }
 
@@ -256,7 +259,7 @@ impl NodeContext {
         self.end(&found);
         // What fails from here on is made up for at the next start.
         self.delete_data(group).map_err(failed)?;
-        tracing::warn!(%group, "no replica is wanted here any more: it has ended, its data are deleted");
+        tracing::warn!(%group, "stopped a replica that is not a member of its group, and deleted its data");
         Ok(())
     }
 

@@ -48,7 +48,7 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
         let answer = match runtime.block_on(run) {
             Ok(index) => ToSender::Installed { index },
             Err(why) => {
-                tracing::warn!(%from, why, "a copy of a state was not taken");
+                tracing::warn!(peer = %from, why, "receiving a state copy failed; the primary will retry");
                 ToSender::Refused { why }
             }
         };
@@ -65,7 +65,7 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
         }
     });
     if let Err(error) = spawned {
-        tracing::warn!(%from, %error, "a copy of a state was not taken");
+        tracing::warn!(peer = %from, %error, "receiving a state copy failed; the primary will retry");
     }
 }
 
@@ -84,7 +84,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
     let index = snapshot.entry.index;
     let (reply, answer) = oneshot::channel();
     ask(&replica.mailbox, Input::CopyOffered { index, reply }, answer).await?;
-    tracing::info!(%group, %from, index = index.0, "receiving a copy of the state");
+    tracing::info!(%group, peer = %from, index = index.0, "receiving a copy of the state");
     let staged = replica.state.stage().map_err(text)?;
     let received = match receive_rows(receiver, &staged, &guard).await {
         Ok(()) => complete(group, &replica.state, &staged, snapshot, &charter),
@@ -94,7 +94,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
         Ok(order) => order,
         Err(why) => {
             if let Err(error) = staged.discard() {
-                tracing::warn!(%group, %error, "half a copy of a state is still there");
+                tracing::warn!(%group, %error, "cannot delete a partial state copy; a restart will");
             }
             if why == NO_ROOM {
                 // The group offers another at once, and all would come for nothing.
@@ -108,7 +108,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
     ask(&replica.mailbox, Input::InstallCopy { prepared, reply }, answer).await?;
     // What went wrong here is made up for at the next start.
     if let Err(error) = replica.state.drop_replaced() {
-        tracing::warn!(%group, %error, "the state that was replaced is still there");
+        tracing::warn!(%group, %error, "cannot delete the replaced state; a restart will");
     }
     Ok(index)
 }
@@ -160,7 +160,7 @@ fn complete(
     let mut order = OrderState::load(group, staged.state().order_rows().map_err(text)?).map_err(text)?;
     order.begin_at(snapshot).map_err(text)?;
     staged.finish(&order.drain_changes(), charter, index).map_err(text)?;
-    tracing::debug!(%group, index = index.0, own = ?own.flushed_index(), "a copy is complete");
+    tracing::debug!(%group, index = index.0, own = ?own.flushed_index(), "state copy received");
     Ok(order)
 }
 

@@ -50,7 +50,7 @@ pub fn send(copies: &Arc<Copies>, copy: OutgoingCopy) -> bool {
     let name = format!("copy-to-{}", copy.to.number);
     let spawned = copies.spawn(name, move || run(&copy, &guard, taken));
     if let Err(error) = &spawned {
-        tracing::warn!(%error, "a copy of a state was not begun");
+        tracing::warn!(%error, "cannot start sending a state copy; will retry");
     }
     // Either way: when the thread has the state, or has failed.
     let _ = is_taken.recv();
@@ -67,11 +67,14 @@ fn run(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) {
     };
     let installed = match copy.runtime.block_on(transfer) {
         Ok(index) => {
-            tracing::info!(%group, %to, index = index.0, "a copy of the state is in place");
+            tracing::info!(%group, peer = %to, index = index.0, "the peer has installed the state copy");
             Some(index)
         }
         Err(problem) => {
-            tracing::warn!(%group, %to, problem, "a copy of the state did not get there");
+            tracing::warn!(
+                %group, peer = %to, problem,
+                "sending a state copy failed; if it recurs, see the peer's log"
+            );
             None
         }
     };
@@ -81,7 +84,7 @@ fn run(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) {
 async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) -> Result<LogIndex, String> {
     let index = copy.snapshot.entry.index;
     let (group, to) = (copy.group, &copy.to);
-    tracing::info!(%group, to = %to.number, index = index.0, "sending a copy of the state");
+    tracing::info!(%group, peer = %to.number, index = index.0, "sending a copy of the state");
     let state = &copy.state;
     let snapshot = state.record_damage(state.snapshot()).map_err(text)?;
     let charter = state.record_damage(state.charter()).map_err(text)?.ok_or("the group has not been founded here")?;

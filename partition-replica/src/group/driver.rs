@@ -167,7 +167,10 @@ impl Driver {
                 ticket.reply(Reply::Operated(changed.map_or_else(Operated::Refused, Operated::Logged)));
             }
             Input::Force { named, keep, ticket } => {
-                tracing::warn!(group = %self.parts.group, ?keep, "an operator makes this replica its group's only voter");
+                tracing::warn!(
+                    group = %self.parts.group, ?keep,
+                    "an operator forces this replica to be the only voter"
+                );
                 let forced =
                     self.unless_quarantined(|core| core.force_membership(now, named, &keep).map_err(Refusal::Force));
                 ticket.reply(Reply::Operated(forced.map_or_else(Operated::Refused, Operated::Logged)));
@@ -334,7 +337,7 @@ impl Driver {
         // The state may have moved on by itself meanwhile.
         if let Err(refused) = core.ordering().check_snapshot(index) {
             if let Err(error) = staged.discard() {
-                tracing::warn!(%group, %error, "a copy that is of no use any more is still there");
+                tracing::warn!(%group, %error, "cannot delete an obsolete state copy; a restart will");
             }
             return Ok(Err(refused));
         }
@@ -366,10 +369,10 @@ impl Driver {
             return;
         }
         if is_outsider {
-            tracing::warn!(%group, "this replica is no member of its group any more");
+            tracing::warn!(%group, "replica removed from its group; it no longer serves clients");
             view.close();
         } else {
-            tracing::info!(%group, "this replica is a member of its group now");
+            tracing::info!(%group, "replica joined its group");
             view.advance(|header, _| header.is_quarantined = false);
         }
     }
@@ -405,7 +408,10 @@ impl Driver {
 
     /// Nobody reads this state from now on, nor after a restart.
     fn quarantine(&self, why: &str) -> Result<()> {
-        tracing::error!(group = %self.parts.group, why, "this replica's state is not its group's: it is quarantined");
+        tracing::error!(
+            group = %self.parts.group, why,
+            "this replica's state is not its group's: it is quarantined until a copy arrives; check disk and memory"
+        );
         self.parts.view.close();
         self.parts.state.quarantine(why)
     }
@@ -414,35 +420,44 @@ impl Driver {
         let group = self.parts.group;
         match note {
             Note::Ordering(Event::BecamePrimary { ballot }) => {
-                tracing::info!(%group, ballot = ballot.round, "primary");
+                tracing::info!(%group, ballot = ballot.round, "became primary");
             }
             Note::Ordering(Event::BecameReady { ballot }) => {
-                tracing::info!(%group, ballot = ballot.round, "primary, up to date");
+                tracing::info!(%group, ballot = ballot.round, "primary has caught up and accepts updates");
             }
             Note::Ordering(Event::BecameFollower { primary }) => {
-                tracing::info!(%group, primary = primary.map(|primary| primary.0), "follower");
+                tracing::info!(%group, primary = primary.map(|primary| primary.0), "became follower");
             }
             Note::Ordering(Event::IgnoredMessage { from, reason }) => {
                 tracing::debug!(%group, from_group = %from.0, replica = %from.1, reason, "ignored a message");
             }
             Note::Ordering(Event::FollowerBeyondHelp { replica, from }) => {
-                tracing::error!(%group, %replica, index = from.0, "a follower needs log entries that are gone");
+                tracing::error!(
+                    %group, peer = %replica, index = from.0,
+                    "a follower needs trimmed log entries; check in `globalfs status` that it gets a state copy"
+                );
             }
             Note::Ordering(Event::DiskReplaced { replica, incarnation }) => {
-                tracing::warn!(%group, %replica, %incarnation, "a member came back with another disk");
+                tracing::warn!(
+                    %group, peer = %replica, %incarnation,
+                    "a member came back with another disk; check in `globalfs status` that it rejoins"
+                );
             }
             Note::Ordering(Event::PeerMembers { group: other, version }) => {
-                tracing::info!(%group, %other, version, "another group has other members");
+                tracing::info!(%group, %other, version, "learned another group's new membership");
             }
             Note::Ordering(Event::UnknownGroup { group: other }) => {
-                tracing::debug!(%group, %other, "a group that is not known here is named");
+                tracing::debug!(%group, %other, "looking up the members of an unknown group");
             }
             Note::Ordering(Event::Contradicted { index }) => tracing::error!(
                 %group, index = index.0,
-                "the group was forced to go on without what this replica has: it waits for a copy of the group's state"
+                "a forced membership change discarded entries that this replica has; it waits for a state copy"
             ),
             Note::Ordering(Event::Expelled { version }) => {
-                tracing::warn!(%group, version, "this replica is no member any more");
+                tracing::warn!(
+                    %group, version,
+                    "peers report that this replica was removed; it no longer serves clients"
+                );
             }
             Note::SessionExpired(session) => tracing::info!(%group, %session, "session expired"),
         }

@@ -221,7 +221,7 @@ impl View {
     fn fail_orphans(&self, error: Error) {
         let failed: crate::Result<()> = self.state().record_damage(Err(error));
         if let Err(error) = failed {
-            tracing::error!(group = %self.group(), %error, "orphans not told");
+            tracing::error!(group = %self.group(), %error, "cannot list a session's orphans; check the disk");
         }
     }
 

@@ -210,7 +210,7 @@ impl View {
     pub(super) fn fail(&self, ticket: Ticket, error: Error) {
         let failed: crate::Result<()> = self.state.record_damage(Err(error));
         if let Err(error) = failed {
-            tracing::error!(group = %self.group, %error, "a read failed");
+            tracing::error!(group = %self.group, %error, "cannot read the state store; check the disk");
         }
         let why = "this replica's state cannot be read".into();
         ticket.reply(Reply::Unavailable { group: self.group, why });

@@ -33,7 +33,7 @@ pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
         });
         let done = asked.and_then(|asked| inspect(&asked, &node, &responder));
         if let Err(Failed { why, is_damage }) = done {
-            tracing::info!(%peer, why, "an inspection came to nothing");
+            tracing::info!(%peer, why, "inspection failed");
             let _gone_already = responder.send(&ToAsker::Failed { why, is_damage });
         }
         // The asker closes the connection once it has read all.
@@ -43,7 +43,7 @@ pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
         drop(permit);
     });
     if let Err(error) = spawned {
-        tracing::warn!(%error, "an inspection was not begun");
+        tracing::warn!(%error, "cannot start an inspection; run the check again");
     }
 }
 

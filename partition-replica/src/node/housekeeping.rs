@@ -52,7 +52,10 @@ impl NodeContext {
                 let flush = move || self.flush_states(is_time, keeper);
                 match std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, flush) {
                     Ok(thread) => flushing = Some(thread),
-                    Err(error) => tracing::warn!(%error, "the states are flushed later: no thread could be started"),
+                    Err(error) => tracing::warn!(
+                        %error,
+                        "state flush postponed: cannot start a thread; check the process limits"
+                    ),
                 }
                 if is_time {
                     last_flush = Instant::now();
@@ -69,7 +72,7 @@ impl NodeContext {
             }
             let level = self.replicas.all().iter().map(|group| group.view.header().level).max();
             if let Err(error) = self.folder.note_level(level.unwrap_or_default()) {
-                tracing::warn!(%error, "the data do not say yet that older programs cannot open them");
+                tracing::warn!(%error, "cannot record the new data format; check the disk, and do not downgrade");
             }
             self.wal.mark();
             self.leases.lock().forget_silent(self.clock.now(), 2 * lease_ms(&self.config));
@@ -84,7 +87,7 @@ impl NodeContext {
 
     fn save_members(&self) {
         if let Err(error) = self.router.members().save() {
-            tracing::warn!(%error, "who belongs to the groups could not be written down");
+            tracing::warn!(%error, "cannot save the members file; check the data directory's disk");
         }
     }
 

@@ -135,7 +135,10 @@ impl Node {
         };
         if folder.incarnation() != Incarnation::GENESIS {
             let incarnation = folder.incarnation();
-            tracing::info!(%incarnation, "this is not the disk of the founding: it counts in groups that have taken it in");
+            tracing::info!(
+                %incarnation,
+                "this disk is newer than the cluster; its replicas count once their groups add them"
+            );
         }
         let groups = config.groups.clone();
         let shared = Arc::new(NodeContext {
@@ -166,7 +169,10 @@ impl Node {
         if let Some(runtime) = &node.runtime.0 {
             runtime.spawn(accept::accept(node.endpoint.clone(), node.shared.clone()));
         }
-        tracing::info!(node = %node.shared.config.number, name = node.shared.name, listen = %node.shared.listen, "node started");
+        tracing::info!(
+            node = %node.shared.config.number, name = node.shared.name, listen = %node.shared.listen,
+            "node started"
+        );
         Ok(node)
     }
 
@@ -340,7 +346,7 @@ impl NodeContext {
         let flush = move || {
             for (state, applied) in groups {
                 if let Err(error) = state.flush(applied) {
-                    tracing::warn!(%error, "state not flushed at shutdown; the log has it");
+                    tracing::warn!(%error, "state not flushed at shutdown; the next start replays the log");
                 }
             }
             let _ = done.send(());

@@ -19,7 +19,7 @@ struct StopState {
 
 impl StopSignal {
     pub(crate) fn fail(&self, reason: &dyn std::fmt::Display) {
-        tracing::error!(%reason, "the node stops");
+        tracing::error!(%reason, "the node stops after a failure; fix the cause and restart it");
         let (state, changed) = &*self.state;
         state.lock().failure.get_or_insert_with(|| reason.to_string());
         changed.notify_all();

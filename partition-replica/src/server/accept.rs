@@ -90,6 +90,9 @@ fn accept_client(incoming: Incoming, shared: &Arc<NodeContext>) {
 }
 
 fn refuse(incoming: &Incoming, why: &str) {
-    tracing::warn!(peer = %incoming.peer, kind = incoming.kind.kind, why, "refused a channel");
+    tracing::warn!(
+        peer = %incoming.peer, kind = incoming.kind.kind, why,
+        "refused a channel; check the peer's certificate, version and configuration"
+    );
     incoming.connection.close(why);
 }

@@ -157,7 +157,10 @@ impl Client {
                     Err(TrySendError::Closed) => self.cut_off.store(true, Ordering::Relaxed),
                     Err(TrySendError::Full(_) | TrySendError::TooLong) => {
                         self.cut_off.store(true, Ordering::Relaxed);
-                        tracing::warn!(client = self.name, "cutting off a client that does not read");
+                        tracing::warn!(
+                            peer = self.name,
+                            "disconnecting a client whose send queue is full; check its host and network"
+                        );
                         connection.close("too much unread");
                     }
                 }

@@ -33,7 +33,11 @@ pub fn directory(shared: &NodeContext) -> Directory {
 pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     let refuse = |ticket: Ticket, why| ticket.reply(Reply::Operated(Operated::Refused(why)));
     if !ticket.client().is_operator() {
-        tracing::warn!(client = ticket.client().name(), ?operation, "refused what only operators may do");
+        tracing::warn!(
+            peer = ticket.client().name(),
+            ?operation,
+            "refused a request that needs the operator certificate"
+        );
         return refuse(ticket, Refusal::NotPermitted);
     }
     let group = operation.group();
@@ -47,7 +51,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             replica.mailbox.push(Input::Force { named: (named, incarnation), keep, ticket });
         }
         (Operation::Rebuild { replica: named, incarnation, .. }, Some(replica)) => {
-            tracing::warn!(%group, "an operator has this replica rebuilt");
+            tracing::warn!(%group, "an operator requested a rebuild of this replica from a state copy");
             replica.mailbox.push(Input::Rebuild { named: (named, incarnation), ticket });
         }
         (Operation::RaiseLevel { level, .. }, Some(replica)) => match level_blocker(shared, group, level) {

@@ -228,7 +228,7 @@ impl Router {
             let mut burst = Burst::default();
             for frame in frames.drain(..) {
                 if self.deliver(from, frame, &mut burst).is_none() {
-                    tracing::warn!(node = %from, "ignored a frame that makes no sense");
+                    tracing::warn!(peer = %from, "ignored a malformed frame; check the peer's version");
                 }
             }
             // What has come from other nodes by now goes into the same turn.

@@ -46,7 +46,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
             Ok(0) => return,
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!(client = client.name(), %error, "client lost");
+                tracing::debug!(peer = client.name(), %error, "client connection lost");
                 return;
             }
         }
@@ -55,7 +55,10 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
             let message = match codec::decode_to_node(&frame) {
                 Ok(message) => message,
                 Err(error) => {
-                    tracing::warn!(client = client.name(), %error, "cutting off a client that makes no sense");
+                    tracing::warn!(
+                        peer = client.name(), %error,
+                        "disconnecting a client after a malformed request; check its version"
+                    );
                     return;
                 }
             };
@@ -140,7 +143,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
     match request {
         Request::OpenSession { group, session, label } => {
             let label = shared.labels.on_open(session, ticket.client().name(), &label);
-            tracing::info!(%group, %session, label, client = ticket.client().name(), "session opens");
+            tracing::info!(%group, %session, label, peer = ticket.client().name(), "opening a session");
             shared.leases.lock().note(session, shared.clock.now());
             to_thread(shared, group, ticket, burst, |ticket| Input::Session {
                 change: SessionChange::Open(session),
@@ -168,7 +171,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         Request::Update { group, command } => {
             shared.leases.lock().note(command.id.session, shared.clock.now());
             if changes_topology(&command) && !ticket.client().is_operator() {
-                tracing::warn!(client = ticket.client().name(), "refused what only operators may do");
+                tracing::warn!(peer = ticket.client().name(), "refused a request that needs the operator certificate");
                 let (outcome, position) = (Err(OpError::Errno(Errno::NotPermitted)), Position::default());
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
             }

@@ -150,7 +150,10 @@ impl DataFolder {
         (folder.format, folder.incarnation) = (AtomicU32::new(format), incarnation);
         // Only now is it known to be ours. Whoever may read the log needs no permission for the files in it.
         if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(0o700)) {
-            tracing::warn!(path = %path.display(), %error, "other users of this machine may be able to read the data");
+            tracing::warn!(
+                path = %path.display(), %error,
+                "other local users may be able to read the data directory; set its mode to 0700"
+            );
         }
         Ok(folder)
     }
@@ -173,7 +176,7 @@ impl DataFolder {
         let path = self.path.join("stamp");
         self.write_stamp(&path, &self.stamp.text(format, self.incarnation)).map_err(Error::file(&path))?;
         self.format.store(format, Ordering::Relaxed);
-        tracing::info!(format, %level, "older programs cannot open these data any more");
+        tracing::info!(format, %level, "data format raised; older versions can no longer open this directory");
         Ok(())
     }
 

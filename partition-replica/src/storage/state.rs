@@ -414,7 +414,7 @@ impl GroupState {
         if let Err(error) = &result
             && error.class() == ErrorClass::Corrupt
         {
-            tracing::error!(group = %self.group, %error, "the state is damaged");
+            tracing::error!(group = %self.group, %error, "the state is damaged; the node will stop");
             let _known_already = self.damage.set(match error {
                 Error::CorruptState(why) => why.clone(),
                 other => other.to_string(),

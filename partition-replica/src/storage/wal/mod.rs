@@ -309,7 +309,7 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
             writer.move_quiet_entries()?;
             if let Err(error) = writer.remove_unneeded() {
                 // Nothing is lost by a segment too many; the next trim tries again.
-                tracing::warn!(%error, "an old log segment could not be removed");
+                tracing::warn!(%error, "cannot remove an old log segment; the next trim retries");
             }
         }
         drop(writer);
