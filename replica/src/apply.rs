@@ -1,4 +1,4 @@
-//! A batch of committed entries: executed in memory, written by the driver in one go, then told to clients.
+//! A batch of committed entries: executed in memory, written atomically by the driver, and published to clients.
 
 use metadata::types::InodeId;
 use metadata::{Namespace, Overlay, Store, WriteSet};
@@ -7,7 +7,7 @@ use multicast::{Applied, Change, Core, Time};
 
 use crate::cacheable::BatchKeys;
 
-/// How one entry is executed. Nodes do it the [`Plain`] way; a simulator looks on, and plants its bugs here.
+/// A hook around the execution of one entry. Nodes use [`Plain`]; the simulator observes and injects bugs here.
 pub trait Apply {
     /// Lets the core execute its next entry, if there is one.
     fn apply_next<B: Store>(
@@ -20,20 +20,20 @@ pub trait Apply {
     }
 }
 
-/// The way in which entries are executed.
+/// Executes entries without a hook.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Plain;
 
 impl Apply for Plain {}
 
-/// What a batch has led to. To be written before it is published.
+/// The result of executing a batch. The driver must write its rows before readers see the published state.
 #[derive(Debug)]
 pub struct AppliedBatch {
-    /// The namespace's rows.
+    /// Changed rows of the namespace.
     pub writes: WriteSet,
-    /// The ordering's rows.
+    /// Changed rows of the ordering state.
     pub order_rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-    /// The log up to here is in them.
+    /// The index of the batch's last entry.
     pub applied: LogIndex,
     pub(crate) batch: Batch,
 }
@@ -45,7 +45,7 @@ impl AppliedBatch {
     }
 }
 
-/// Entries that are applied in one step, each with its end in the keys that they changed.
+/// The entries of one batch, each with the end offset of its keys in `changed`.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub entries: Vec<(Applied, usize)>,
@@ -60,7 +60,7 @@ impl Batch {
     }
 }
 
-/// True if readers must know which keys are locked now.
+/// True if the entries may have changed the set of locked keys.
 pub(crate) fn changes_locks(entries: &[(Applied, usize)]) -> bool {
     entries.iter().any(|(applied, _)| match &applied.change {
         Change::Locked(_) | Change::Aborted(_) => true,

@@ -1,5 +1,5 @@
-//! What an update's reply teaches: the keys under which its client may cache what the outcome says. They are noted for the
-//! session as those of a read are, if they still are as the outcome says in the state that the reply stands for.
+//! The keys under which a client may cache an update's outcome. The session is subscribed to them, as for a read, if
+//! the outcome still holds at the reply's position.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -12,23 +12,23 @@ use metadata::types::{Attr, FileKind};
 use multicast::command::{Command, Key};
 use multicast::ids::GroupId;
 
-/// What the client takes from an outcome, but for [`Done::directories`].
+/// The keys that a client caches from an outcome, except for [`Done::directories`].
 pub fn keys(group: GroupId, op: &FsOp, done: &Done) -> Vec<Key> {
     let mut keys = names(group, op);
     let is_kept = |attr: &Attr| attr.home == group && attr.nlink > 0;
     let kept = match done {
         Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } => None,
-        // Also of what has no name any more: whoever holds it open reads and writes it, and so do others.
+        // Includes unlinked inodes: this client and others may still read and write them through open files.
         Done::Node { attr, .. } => Some(attr).filter(|attr| attr.home == group),
         Done::Removed { attr, .. } => Some(attr).filter(|attr| is_kept(attr)),
-        // Of a renamed directory this is not the last word.
+        // A renamed directory's attributes in the outcome are not final.
         Done::Renamed { attr, .. } => Some(attr).filter(|attr| is_kept(attr) && attr.kind != FileKind::Directory),
     };
     keys.extend(kept.map(|attr| key_inode(attr.ino)));
     keys
 }
 
-/// What the client may take from the outcome of a command that is committed here, whichever group tells it.
+/// The keys that a client may cache from a command committed in this group, whichever group replies.
 pub fn announced(group: GroupId, command: &Command) -> Vec<Key> {
     let mut keys = codec::decode_op(&command.payload).map_or_else(|_| Vec::new(), |op| names(group, &op));
     let footprint = command.footprint(group).into_iter().flatten();
@@ -36,14 +36,14 @@ pub fn announced(group: GroupId, command: &Command) -> Vec<Key> {
     keys
 }
 
-/// The names that it makes, changes or takes away.
+/// The keys of the names that `op` creates, changes or removes in `group`.
 fn names(group: GroupId, op: &FsOp) -> Vec<Key> {
     let outline = op.outline();
     let names = outline.names_in(group);
     names.flat_map(|name| [key_dirent(name.parent.ino, name.name), key_home(name.parent.ino)]).collect()
 }
 
-/// Drops what the outcome says of directories.
+/// Removes the directory attributes from an outcome.
 pub fn forget_directories(done: &mut Done) {
     match done {
         Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } => {}
@@ -57,29 +57,29 @@ pub fn forget_directories(done: &mut Done) {
 #[derive(Debug, Default)]
 pub struct BatchKeys {
     keys: Vec<Key>,
-    /// Where each was changed last; made when it is first asked for.
+    /// The offset of each key's last change; built on first use.
     last: OnceCell<BTreeMap<Key, usize>>,
 }
 
 impl BatchKeys {
-    /// The next entry has changed these. Returns how many have been changed up to and with it: its end.
+    /// Appends the next entry's changed keys and returns their end offset.
     pub fn push(&mut self, changed: Vec<Key>) -> usize {
         self.keys.extend(changed);
         self.last.take();
         self.keys.len()
     }
 
-    /// All of them. May repeat.
+    /// All changed keys, possibly with duplicates.
     pub fn all(&self) -> &[Key] {
         &self.keys
     }
 
-    /// All of them, to keep.
+    /// Like [`BatchKeys::all`], by value.
     pub fn into_all(self) -> Vec<Key> {
         self.keys
     }
 
-    /// True if an entry behind the one that ends there has changed it, too.
+    /// True if `key` was changed by an entry after the one that ends at offset `end`.
     pub fn is_changed_after(&self, end: usize, key: Key) -> bool {
         if end == self.keys.len() {
             return false;

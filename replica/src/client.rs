@@ -1,4 +1,4 @@
-//! Clients, as far as the rules need to know them.
+//! The core's abstraction of clients and their requests.
 
 use std::sync::Arc;
 
@@ -6,10 +6,10 @@ use metadata::protocol::{Event, Reply};
 
 /// A client's connection.
 pub trait Connection {
-    /// Tells connections apart.
+    /// A number unique to the connection.
     fn number(&self) -> u64;
 
-    /// True if nothing reaches it any more.
+    /// True if messages no longer reach the client.
     fn is_cut_off(&self) -> bool;
 }
 
@@ -25,19 +25,19 @@ impl<C: Connection> Connection for Arc<C> {
 
 /// The right to answer one request, once.
 pub trait Ticket: std::fmt::Debug {
-    /// Whom it answers.
+    /// The driver's type of connection.
     type Client: Connection + Clone + std::fmt::Debug;
 
-    /// Who asked.
+    /// The connection on which the request arrived.
     fn client(&self) -> &Self::Client;
 }
 
-/// Something to tell a client. All that one client is told keeps its order.
+/// A message to a client. The driver must deliver each client's messages in order.
 #[derive(Debug)]
 pub enum Tell<T: Ticket> {
-    /// An answer.
+    /// The reply to a request.
     Reply(T, Reply),
-    /// News on a session's stream.
+    /// An event on a session's stream.
     Event(T::Client, Event),
 }
 
@@ -49,7 +49,7 @@ pub(crate) mod tests {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Peer(pub u64);
 
-    /// A request of it.
+    /// A client and its request number.
     #[derive(Debug, PartialEq, Eq)]
     pub struct TestTicket(pub Peer, pub u64);
 

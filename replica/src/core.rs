@@ -1,4 +1,4 @@
-//! The replica as a value.
+//! The replica's state machine, free of I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,18 +26,18 @@ use crate::subscriptions::{PROGRESS_PAUSE_MS, Subscriptions};
 /// Members compare their states at multiples of this index.
 pub const DIGEST_INTERVAL: u64 = 1000;
 
-/// Between ticks that go on with what is left to be removed: whatever else executes goes on with it, too.
+/// Interval between ticks that advance deferred deletes. Any other executed entry advances them too.
 const TICK_PAUSE_MS: u64 = 20;
 
-/// Housekeeping comes every second: after a longer pause the process, or the machine, has been asleep.
+/// Housekeeping runs every second; a gap longer than this means that the process or machine was suspended.
 const ASLEEP_MS: u64 = 5_000;
 /// How often a quarantined replica asks for a copy of its group's state.
 const ASK_COPY_PAUSE_MS: u64 = 1000;
 
-/// What a replica does beyond ordering.
+/// A replica's settings beyond those of its ordering core.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplicaConfig {
-    /// Its group.
+    /// The replica's group.
     pub group: GroupId,
     /// How long a session may be silent.
     pub session_lease_ms: u64,
@@ -47,92 +47,96 @@ pub struct ReplicaConfig {
     pub digest_interval: u64,
 }
 
-/// Something for the driver to do, in this order.
+/// An action for the driver. Outputs must be handled in order.
 #[derive(Debug)]
 pub enum Output<T> {
-    /// Make durable, then tell [`ReplicaCore::handle_persisted`].
+    /// Make the writes durable, then call [`ReplicaCore::handle_persisted`].
     Persist {
-        /// Telling a token tells all before it.
+        /// Acknowledging a token also acknowledges all earlier ones.
         token: u64,
-        /// What.
+        /// The changes to the log.
         writes: Writes,
     },
-    /// Send; may get lost.
+    /// Send a message; it may be lost.
     Send {
-        /// To that replica of that group.
+        /// The receiver's group and replica.
         to: (GroupId, ReplicaId),
-        /// What.
+        /// The message to send.
         message: Message,
     },
-    /// Read the log, hand what is found to [`ReplicaCore::handle_log_read`] before anything is dropped from the log.
+    /// Read log entries and pass them to [`ReplicaCore::handle_log_read`] before the log is next trimmed.
     ReadLog {
-        /// From there on.
+        /// The first index to read.
         from: LogIndex,
-        /// About so many bytes.
+        /// An approximate limit on the bytes to read.
         bytes_max: usize,
     },
     /// Send a copy of the state, see [`multicast::snapshot`], then call [`ReplicaCore::handle_snapshot_sent`].
     SendSnapshot {
-        /// To that replica of this group …
+        /// The receiving member of this group.
         to: ReplicaId,
-        /// … with that disk.
+        /// The receiver's incarnation.
         incarnation: Incarnation,
     },
-    /// Serve as any other read: what it waited for has been applied.
+    /// Serve a linearizable read like any other: its barrier has been applied.
     Serve(PendingRead<T>),
-    /// Readers are to be told who is primary now.
+    /// Publish the new primary to readers.
     Primary(Option<ReplicaId>),
-    /// [`ReplicaCore::tell_progress`] is to be called, while nobody reads.
+    /// Call [`ReplicaCore::tell_progress`] with readers locked out.
     Progress,
-    /// This replica's state is not its group's: nobody may read it, now or after a restart. It does nothing but ask for a
-    /// copy, until one is in the place of its state.
+    /// The state has diverged from the group's: refuse all reads, also after a restart. The replica only requests a
+    /// state copy until one is installed.
     Quarantine(String),
-    /// Worth a line in a log.
+    /// Log an event.
     Note(Note),
 }
 
-/// What happened, for people.
+/// An event of interest to operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// In the ordering core.
+    /// An event of the ordering core.
     Ordering(Event),
-    /// A session was silent for too long, and is closed.
+    /// A session's lease has expired, and the session is being closed.
     SessionExpired(SessionId),
 }
 
-/// A replica: its ordering core, and whatever depends on its order.
+/// A replica: its ordering core and all state that depends on the log's order.
 ///
-/// A turn of its driver: hand in all inputs (`handle_*`), then [`ReplicaCore::handle_turn`]; do what
-/// [`ReplicaCore::poll_output`] says; [`ReplicaCore::execute`] a batch, and if there was one, write its [`Step`], move the
-/// readers' [`StateHeader`] on with [`ReplicaCore::publish`], and before anybody reads it tell clients what
-/// [`ReplicaCore::poll_tell`] says; until nothing is left. Time never goes back.
+/// In each turn the driver:
+/// 1. passes in all inputs (`handle_*`), then calls [`ReplicaCore::handle_turn`];
+/// 2. handles every [`ReplicaCore::poll_output`];
+/// 3. calls [`ReplicaCore::execute`] and, if there is an [`AppliedBatch`], locks readers out, writes it, advances the
+///    [`StateHeader`] with [`ReplicaCore::publish`], and sends every [`ReplicaCore::poll_tell`];
+/// 4. repeats 2 and 3 until nothing is left.
+///
+/// Time must never go backwards.
 #[derive(Debug)]
 pub struct ReplicaCore<T: Ticket> {
     config: ReplicaConfig,
     ordering: Core,
     waiting: PendingRequests<T>,
-    /// Reads of this turn that must see everything executed before they came.
+    /// Linearizable reads of this turn that have no barrier yet.
     linearize: Vec<PendingRead<T>>,
-    /// Reads that wait for a record appended after they came to be applied in the same reign.
+    /// Linearizable reads, each waiting for its barrier entry to be applied in the same ballot.
     barriers: VecDeque<(LogIndex, PendingRead<T>)>,
     outputs: VecDeque<Output<T>>,
     published_primary: Option<ReplicaId>,
     ready_since: Option<Time>,
     last_housekeeping: Option<Time>,
     digests: Digests,
-    /// Why this replica does nothing but ask for a copy, if so.
+    /// The reason for the replica's quarantine, if any.
     quarantine: Option<String>,
-    /// When it asks next.
+    /// When a quarantined replica next requests a copy.
     ask_copy_at: Time,
     executed: u64,
-    /// When to see whether something is left to be removed, and to log a tick if so.
+    /// When to check for deferred deletes, and to log a tick if there are any.
     tick_at: Option<Time>,
-    /// When clients that ask nothing hear how far the state is.
+    /// When idle subscribers are next sent the applied index.
     progress_at: Option<Time>,
 }
 
 impl<T: Ticket> ReplicaCore<T> {
-    /// Around a recovered ordering core.
+    /// Wraps a recovered ordering core.
     #[must_use]
     pub fn new(config: ReplicaConfig, ordering: Core) -> ReplicaCore<T> {
         ReplicaCore {
@@ -154,7 +158,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    /// The ordering core, to look at.
+    /// The ordering core.
     #[must_use]
     pub fn ordering(&self) -> &Core {
         &self.ordering
@@ -166,13 +170,13 @@ impl<T: Ticket> ReplicaCore<T> {
         self.digests.own()
     }
 
-    /// Why this replica does nothing but ask for a copy, if so: its state is not its group's.
+    /// The reason for the replica's quarantine, if its state has diverged from its group's.
     #[must_use]
     pub fn quarantine(&self) -> Option<&str> {
         self.quarantine.as_deref()
     }
 
-    /// On start: it was quarantined before, see [`Output::Quarantine`].
+    /// Restores a quarantine after a restart; see [`Output::Quarantine`].
     pub fn restore_quarantine(&mut self, why: String) {
         self.quarantine = Some(why);
     }
@@ -183,7 +187,7 @@ impl<T: Ticket> ReplicaCore<T> {
         self.executed
     }
 
-    /// A message from another replica, as proven by its connection.
+    /// Handles a message from another replica. The driver has authenticated `from`.
     pub fn handle_message(&mut self, now: Time, from: (GroupId, ReplicaId), message: Message) {
         match message {
             _ if self.quarantine.is_some() => {}
@@ -195,25 +199,25 @@ impl<T: Ticket> ReplicaCore<T> {
 
     /// The log is durable up to this token.
     pub fn handle_persisted(&mut self, now: Time, token: u64) {
-        // Also in quarantine: what is on disk stays there, and nobody would tell again.
+        // Also in quarantine: the records stay on disk, and the token is not reported again.
         self.ordering.handle_persisted(now, token);
     }
 
-    /// What was found in the log; see [`Output::ReadLog`].
+    /// Delivers the entries requested by [`Output::ReadLog`].
     pub fn handle_log_read(&mut self, now: Time, entries: Vec<Entry>) {
         self.ordering.handle_log_read(now, entries);
     }
 
-    /// The copy that [`Output::SendSnapshot`] asked for is in place at its receiver, up to that index; or it failed.
+    /// Reports the result of [`Output::SendSnapshot`]: the index installed at the receiver, or `None` on failure.
     pub fn handle_snapshot_sent(&mut self, now: Time, to: ReplicaId, installed: Option<LogIndex>) {
         self.ordering.handle_snapshot_sent(now, to, installed);
     }
 
-    /// A copy of another replica's state is in the place of the own one on this disk: see [`Core::install_snapshot`]. Clients
-    /// that follow this replica's state have missed what changed, so they must begin anew.
+    /// Adopts a copy that has replaced the state on disk; see [`Core::install_snapshot`]. Subscribers have missed
+    /// changes and must subscribe again.
     ///
     /// # Errors
-    /// If it was not taken over. Nothing was changed here.
+    /// If the copy is refused; the core is then unchanged.
     pub fn install_snapshot(
         &mut self,
         now: Time,
@@ -221,7 +225,7 @@ impl<T: Ticket> ReplicaCore<T> {
         header: &mut StateHeader,
     ) -> Result<(), InstallRefused> {
         self.ordering.install_snapshot(now, order)?;
-        // It is the group's state again.
+        // The state matches the group's again.
         self.quarantine = None;
         self.digests.clear_own();
         header.is_quarantined = false;
@@ -264,29 +268,29 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.force_membership(now, named, keep)
     }
 
-    /// Another voter takes over, as this one is about to stop: see [`Core::hand_over`].
+    /// Hands leadership to another voter before this one stops: see [`Core::hand_over`].
     pub fn hand_over(&mut self, now: Time) -> Option<ReplicaId> {
         self.ordering.hand_over(now)
     }
 
-    /// Another group's members, from elsewhere: see [`Core::learn_members`].
+    /// Records another group's membership: see [`Core::learn_members`].
     pub fn learn_members(&mut self, now: Time, group: GroupId, members: Membership) {
         self.ordering.learn_members(now, group, members);
     }
 
-    /// This group's members, from elsewhere: see [`Core::hear_removal`].
+    /// Handles an outside report of this group's membership: see [`Core::hear_removal`].
     pub fn hear_removal(&mut self, now: Time, members: &Membership) {
         self.ordering.hear_removal(now, members);
     }
 
-    /// A client's update.
+    /// Submits a client's update.
     pub fn handle_update(&mut self, now: Time, command: Arc<Command>, ticket: T) {
         let Some(ticket) = self.admit(ticket) else { return };
         self.waiting.add_update(now, command.id, ticket);
         self.ordering.handle_submit(now, command);
     }
 
-    /// A client's session begins or ends.
+    /// Opens or closes a client's session.
     pub fn handle_session(&mut self, now: Time, change: SessionChange, ticket: T) {
         let Some(ticket) = self.admit(ticket) else { return };
         let (SessionChange::Open(session) | SessionChange::Close(session)) = change;
@@ -294,7 +298,7 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.handle_session(now, change);
     }
 
-    /// A read that must see everything that was executed before now.
+    /// Queues a linearizable read, which must see everything executed before now.
     pub fn handle_linearize(&mut self, read: PendingRead<T>) {
         match &self.quarantine {
             Some(_) => self.waiting.reply(read.ticket, Reply::UnknownGroup { group: self.config.group }),
@@ -302,7 +306,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    /// Whoever asks a replica that is none any more goes elsewhere.
+    /// Returns the ticket, unless the replica is quarantined; then it sends the client elsewhere.
     fn admit(&mut self, ticket: T) -> Option<T> {
         if self.quarantine.is_none() {
             return Some(ticket);
@@ -311,7 +315,7 @@ impl<T: Ticket> ReplicaCore<T> {
         None
     }
 
-    /// All inputs of a turn are in: does what is due.
+    /// Appends the read barrier and fires due timers. Called after all inputs of a turn.
     ///
     /// # Errors
     /// If the state cannot be read.
@@ -326,7 +330,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         if self.tick_at.is_some_and(|due| due <= now) {
             self.tick_at = None;
-            // What is removed in steps goes on in an idle group, too.
+            // Deferred deletes must advance in an idle group too.
             if metadata::namespace::left_for_later(store)? > 0 && self.ordering.is_ready() {
                 self.ordering.handle_tick(now);
             }
@@ -338,7 +342,7 @@ impl<T: Ticket> ReplicaCore<T> {
         Ok(())
     }
 
-    /// Now and then: requests that have waited for too long, sessions that are silent.
+    /// Expires old requests and silent sessions. Called about once a second.
     pub fn handle_housekeeping(&mut self, now: Time, leases: &Leases) {
         if self.quarantine.is_some() {
             return;
@@ -346,7 +350,7 @@ impl<T: Ticket> ReplicaCore<T> {
         for id in self.waiting.forget_old(now) {
             self.ordering.handle_withdraw(now, id);
         }
-        // Whoever was not awake has heard nobody.
+        // A suspended process has received no keep-alives, so restart all leases.
         if self.last_housekeeping.replace(now).is_some_and(|last| now.ms_since(last) > ASLEEP_MS)
             && self.ready_since.is_some()
         {
@@ -360,11 +364,11 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    /// The log below this index is needed neither for other voters nor for a store that has flushed up to there. The entry at
-    /// the flushed index stays: it tells where the log goes on. `is_scarce`: there is no room for what voters lack that are away.
+    /// The first index still needed by other voters or by a store that is durable up to `flushed`. The entry at
+    /// `flushed` stays, to anchor the log. With `is_scarce`, entries are not retained for absent voters.
     #[must_use]
     pub fn log_needed_from(&self, flushed: LogIndex, is_scarce: bool) -> LogIndex {
-        // Without room the others' groups count more: a copy stands behind what is flushed here.
+        // When space is scarce the other groups take priority; a copy will be newer than the flushed state.
         if self.quarantine.is_some() && !is_scarce {
             return LogIndex::ZERO;
         }
@@ -386,7 +390,7 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.poll_timeout().into_iter().chain(self.tick_at).chain(self.progress_at).min()
     }
 
-    /// What to do next.
+    /// The driver's next action.
     pub fn poll_output(&mut self, now: Time) -> Option<Output<T>> {
         loop {
             if let Some(output) = self.outputs.pop_front() {
@@ -414,15 +418,15 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    /// What to tell clients next.
+    /// The next message to a client.
     pub fn poll_tell(&mut self) -> Option<Tell<T>> {
         self.waiting.poll_tell()
     }
 
-    /// Executes a batch of what is committed, if there is anything.
+    /// Executes a batch of committed entries, if there are any.
     ///
     /// # Errors
-    /// If the state cannot be read, or makes no sense: the replica cannot go on.
+    /// If the state is unreadable or corrupt; the replica must stop.
     pub fn execute<B: Store>(
         &mut self,
         now: Time,
@@ -445,7 +449,7 @@ impl<T: Ticket> ReplicaCore<T> {
             return Ok(None);
         }
         if let Some(error) = namespace.failure() {
-            // As it is: rows that make no sense are another matter than a disk that is full.
+            // Pass the error on unchanged: corrupt rows and a full disk need different handling.
             return Err(error.clone());
         }
         if self.is_diverged(now) {
@@ -460,8 +464,8 @@ impl<T: Ticket> ReplicaCore<T> {
         Ok(Some(AppliedBatch { writes, order_rows, applied, batch }))
     }
 
-    /// Moves what readers see on to a step that is written, and tells clients: events first, then replies. Nobody reads the
-    /// state meanwhile, or before they are told. Returns the keys in which the state differs.
+    /// Advances the header past a batch and queues messages to clients: events first, then replies. Readers must be
+    /// locked out until the batch is written and the messages are sent. Returns the changed keys.
     pub fn publish(
         &mut self,
         step: AppliedBatch,
@@ -485,12 +489,12 @@ impl<T: Ticket> ReplicaCore<T> {
             match &applied.change {
                 Change::Locked(command) => subscriptions.expect(command.id.session),
                 Change::Executed(command) => subscriptions.tell_next(command.id.session),
-                // Its client may hear of the outcome by another group, long before it executes here.
+                // Another group may send the client the outcome long before the command executes here.
                 Change::Committed(id) if subscriptions.has_stream(id.session) => {
                     let finished = || entries[at..].iter().find_map(|(later, _)| executed(later, *id));
                     if let Some(command) = order.unfinished(*id).or_else(finished) {
                         let keys = cacheable::announced(self.config.group, command).into_iter();
-                        // What has changed behind it is told with this step, what has changed before it is not meant.
+                        // Later changes in this batch must invalidate these keys; earlier ones must not.
                         let (told, kept): (Vec<Key>, Vec<Key>) =
                             keys.partition(|&key| changed.is_changed_after(*end, key));
                         let tell = &mut |client: &_, event| waiting.tell(client, event);
@@ -518,7 +522,7 @@ impl<T: Ticket> ReplicaCore<T> {
         changed.into_all()
     }
 
-    /// Tells clients that ask nothing how far the state is. Nobody reads meanwhile, as in [`ReplicaCore::publish`].
+    /// Sends idle subscribers the applied index. Readers must be locked out, as for [`ReplicaCore::publish`].
     pub fn tell_progress(&mut self, header: &StateHeader, subscriptions: &mut Subscriptions<T::Client>) {
         let waiting = &mut self.waiting;
         subscriptions.tell_progress(header, &mut |client, event| waiting.tell(client, event));
@@ -604,7 +608,8 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    /// True if a quorum has another state, which ends this replica: it might acknowledge and show what is not so.
+    /// True if a quorum has a different state. The replica is then quarantined, since it might acknowledge or serve
+    /// wrong data.
     fn is_diverged(&mut self, now: Time) -> bool {
         let membership = self.ordering.membership();
         self.digests.retain(|replica| membership.voters().any(|voter| voter.replica == replica));
@@ -615,11 +620,11 @@ impl<T: Ticket> ReplicaCore<T> {
         true
     }
 
-    /// An operator has seen that this replica's rows are not its group's: it gives them up, and gets a copy. One that leads lets
-    /// another do so first. That the others are a quorum without this one is for the operator to see.
+    /// Quarantines the replica at an operator's request, so that it gets a state copy. A primary hands over first. The
+    /// operator must ensure that the others form a quorum without it.
     ///
     /// # Errors
-    /// If nothing was done, or not yet.
+    /// If the rebuild is refused, or cannot start yet.
     pub fn rebuild(&mut self, now: Time, named: (ReplicaId, Incarnation)) -> Result<(), Refusal> {
         if self.quarantine.is_some() {
             return Ok(());
@@ -645,10 +650,10 @@ impl<T: Ticket> ReplicaCore<T> {
 
     fn enter_quarantine(&mut self, now: Time, why: String) {
         self.quarantine = Some(why.clone());
-        // Others lead from now on, and a copy from them must not be refused.
+        // Step down, so that a copy from the next primary is not refused.
         self.ordering.step_down(now);
         let group = self.config.group;
-        // Some are logged, and others may yet execute them.
+        // Some of these updates are logged, and the next primary may still execute them.
         self.waiting.reject_all(|| Reply::NotPrimary { group, primary: None });
         let barriers = self.barriers.drain(..).map(|(_, read)| read);
         for read in barriers.chain(self.linearize.drain(..)) {
@@ -657,7 +662,7 @@ impl<T: Ticket> ReplicaCore<T> {
         self.outputs.push_back(Output::Quarantine(why));
     }
 
-    /// The members' primary is asked; who else hears it takes no notice.
+    /// Requests a copy from all members; only the primary responds.
     fn ask_copy(&mut self, now: Time) {
         if now < self.ask_copy_at {
             return;
@@ -671,7 +676,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    /// A member whose state is not the group's wants this one's.
+    /// Handles a quarantined member's request for a copy.
     fn handle_ask_copy(&mut self, now: Time, from: (GroupId, ReplicaId), incarnation: Incarnation, applied: LogIndex) {
         let is_member = from.0 == self.config.group && self.ordering.membership().has(from.1, incarnation);
         if !is_member || !self.ordering.is_ready() {
@@ -680,13 +685,13 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.ordering.order().applied() > applied {
             self.outputs.push_back(Output::SendSnapshot { to: from.1, incarnation });
         } else if self.ordering.status().last <= applied {
-            // It takes a later one only. By the time that it asks again there will be one.
+            // The member accepts only a newer state. Log a tick, so that there is one when it asks again.
             self.ordering.handle_tick(now);
         }
     }
 
-    /// One record for all reads of this turn that must see everything executed before they came. When this primary applies
-    /// it in the same reign, a quorum has confirmed that nobody else appended in between.
+    /// Appends one barrier entry for all linearizable reads of this turn. If this primary applies it in the same
+    /// ballot, a quorum has confirmed that no other primary appended in between.
     fn append_barrier(&mut self, now: Time) {
         if self.linearize.is_empty() {
             return;
@@ -714,7 +719,7 @@ impl<T: Ticket> ReplicaCore<T> {
     }
 }
 
-/// The command, if that is its execution.
+/// The command `id`, if this entry executed it.
 fn executed(applied: &Applied, id: CommandId) -> Option<&Arc<Command>> {
     match &applied.change {
         Change::Executed(command) if command.id == id => Some(command),

@@ -1,20 +1,20 @@
-//! Whether the group's states are one: each member tells the others what its own came to at every so many entries.
+//! Divergence detection: members exchange digests of their states at fixed intervals of the log.
 
 use std::collections::BTreeMap;
 
 use multicast::ids::{LogIndex, ReplicaId};
 
-/// Digests kept for comparison, of each member.
+/// Most digests kept per member.
 const DIGESTS_MAX: usize = 64;
 
-/// A replica whose state is not what a quorum of its group's voters has.
+/// Evidence that this replica's state differs from that of a quorum of voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Divergence {
-    /// At which index.
+    /// The index at which the digests differ.
     pub index: LogIndex,
-    /// Its own digest there.
+    /// This replica's digest.
     pub own: u128,
-    /// That of the others.
+    /// The quorum's digest.
     pub others: u128,
 }
 
@@ -23,29 +23,29 @@ pub struct Divergence {
 pub struct Digests {
     own: BTreeMap<u64, u128>,
     others: BTreeMap<ReplicaId, BTreeMap<u64, u128>>,
-    /// What the last comparison has found, with which size of a quorum, unless something is new since.
+    /// The quorum size and result of the last comparison; cleared by any change.
     compared: Option<(usize, Option<Divergence>)>,
 }
 
 impl Digests {
-    /// The own ones.
+    /// This replica's digests, by index.
     pub fn own(&self) -> &BTreeMap<u64, u128> {
         &self.own
     }
 
-    /// The own state at an index.
+    /// Records this replica's digest at an index.
     pub fn note(&mut self, index: LogIndex, digest: u128) {
         self.compared = None;
         keep(&mut self.own, index, digest);
     }
 
-    /// What another member says of its state.
+    /// Records another member's digest.
     pub fn hear(&mut self, from: ReplicaId, index: LogIndex, digest: u128) {
         self.compared = None;
         keep(self.others.entry(from).or_default(), index, digest);
     }
 
-    /// Forgets who is no voter any more.
+    /// Forgets the digests of former voters.
     pub fn retain(&mut self, is_voter: impl Fn(ReplicaId) -> bool) {
         let before = self.others.len();
         self.others.retain(|&replica, _| is_voter(replica));
@@ -54,16 +54,16 @@ impl Digests {
         }
     }
 
-    /// Forgets the own ones: the state is another one now.
+    /// Forgets this replica's digests, after its state was replaced.
     pub fn clear_own(&mut self) {
         self.compared = None;
         self.own.clear();
     }
 
-    /// What a quorum of others agrees upon, where the own state differs. Who merely differs from some says nothing: it may be
-    /// they who are wrong.
+    /// Finds an index where a quorum of others agrees on a digest that differs from this replica's. Fewer prove
+    /// nothing: they may be the ones that are wrong.
     pub fn divergence(&mut self, quorum_size: usize) -> Option<Divergence> {
-        // It is asked for with each step, and seldom is anything new.
+        // Called for every batch, while digests seldom change.
         match self.compared {
             Some((size, found)) if size == quorum_size => found,
             _ => {

@@ -1,24 +1,24 @@
-//! When sessions were last heard of.
+//! Session leases: the time of each session's last sign of life.
 
 use std::collections::BTreeMap;
 
 use multicast::Time;
 use multicast::ids::SessionId;
 
-/// Sessions that can be noted; a client that makes up more of them only pushes out others' notes, and those get the benefit
-/// of the doubt for one more lease.
+/// Most sessions tracked. A client that invents more only evicts other entries, and evicted sessions get one more
+/// lease.
 const SESSIONS_MAX: usize = 200_000;
 
-/// When a node last heard of each session, for whichever of its replicas are primaries.
+/// A node's session leases, used by those of its replicas that are primaries.
 #[derive(Debug, Default)]
 pub struct Leases {
     heard: BTreeMap<SessionId, Time>,
-    /// When a session was last pushed out.
+    /// The time of the last eviction.
     pushed_out: Option<Time>,
 }
 
 impl Leases {
-    /// Heard of it just now.
+    /// Renews a session's lease.
     pub fn note(&mut self, session: SessionId, now: Time) {
         if self.heard.len() >= SESSIONS_MAX && !self.heard.contains_key(&session) {
             self.heard.pop_first();
@@ -27,12 +27,12 @@ impl Leases {
         self.heard.insert(session, now);
     }
 
-    /// Forgets sessions that have been silent for so long that all replicas know it.
+    /// Forgets sessions silent for `silence_ms`, which must be long enough for all replicas to have noticed.
     pub fn forget_silent(&mut self, now: Time, silence_ms: u64) {
         self.heard.retain(|_, heard| now.ms_since(*heard) < silence_ms);
     }
 
-    /// Those of `sessions` that have been silent for longer than the lease, which began at `since` for those unheard of.
+    /// The `sessions` whose lease has expired. No lease is counted from earlier than `since`.
     pub fn expired(
         &self,
         sessions: impl Iterator<Item = SessionId>,

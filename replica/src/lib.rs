@@ -1,12 +1,12 @@
 //! One replica of one group, without threads, sockets, clocks and disks.
 //!
-//! * [`ReplicaCore`]: the ordering core and everything around it: who waits for an answer, barriers of linearizable reads,
-//!   leases of sessions, removals in steps, applying batches of committed entries. `handle_*` in, `poll_*` out.
-//! * [`StateHeader`], [`Verdict`], [`Parked`], [`Watch`]: what may be read when, and what of it may be cached.
-//! * [`Subscriptions`]: who has read what, and is told when it changes.
+//! * [`ReplicaCore`]: the ordering core plus pending requests, barriers for linearizable reads, session leases,
+//!   deferred deletes and the execution of committed entries. `handle_*` in, `poll_*` out.
+//! * [`StateHeader`], [`Verdict`], [`Parked`], [`Watch`]: when a read may be answered, and whether it may be cached.
+//! * [`Subscriptions`]: the keys that each session may have cached, and their invalidation.
 //!
-//! A node runs the core on a thread and puts the rest behind locks, so that reads go past that thread; the simulator holds
-//! all of it as values. Neither decides anything.
+//! A node runs the core on a thread and puts the rest behind locks, so that reads bypass that thread; the simulator
+//! holds everything as plain values. Neither driver decides anything.
 
 mod apply;
 mod cacheable;

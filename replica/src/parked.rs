@@ -1,4 +1,4 @@
-//! Reads that wait for the state to move on, and reads that take long while it does.
+//! Reads that wait for the state to advance, and change tracking for long reads.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use multicast::ids::LogIndex;
 use crate::client::{Connection, Tell, Ticket};
 use crate::reads::{PendingRead, StateHeader};
 
-/// Keys remembered of what changes during one read; beyond, everything counts as changed.
+/// Most changed keys tracked during one read; beyond this, every key counts as changed.
 const WATCHED_KEYS_MAX: usize = 100_000;
 
 /// Reads that cannot be answered yet.
@@ -21,25 +21,25 @@ pub struct Parked<T> {
 }
 
 impl<T: Ticket> Parked<T> {
-    /// None; at most so many.
+    /// Creates an empty list for at most `reads_max` reads.
     #[must_use]
     pub fn new(reads_max: usize) -> Parked<T> {
         Parked { reads: Vec::new(), reads_max }
     }
 
-    /// How many wait.
+    /// The number of parked reads.
     #[must_use]
     pub fn len(&self) -> usize {
         self.reads.len()
     }
 
-    /// True if none waits.
+    /// True if no read is parked.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.reads.is_empty()
     }
 
-    /// Lets a read wait; without room its client hears that this replica is behind.
+    /// Parks a read, or returns a `Behind` reply if the list is full.
     pub fn park(&mut self, read: PendingRead<T>, header: &StateHeader) -> Option<Tell<T>> {
         if self.reads.len() >= self.reads_max {
             return Some(behind(read, header.applied));
@@ -48,7 +48,7 @@ impl<T: Ticket> Parked<T> {
         None
     }
 
-    /// Takes out what is worth a try at this state. Those that have waited for too long are answered.
+    /// Removes the reads worth retrying at `applied`. Reads past their deadline are answered `Behind`.
     pub fn take_ready(&mut self, now: Time, applied: LogIndex, tell: &mut impl FnMut(Tell<T>)) -> Vec<PendingRead<T>> {
         let (ready, rest): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.reads).into_iter().partition(|read| read.index <= applied || read.deadline <= now);
@@ -64,7 +64,7 @@ impl<T: Ticket> Parked<T> {
         left
     }
 
-    /// When the first of them has waited for too long.
+    /// The earliest deadline of a parked read.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         self.reads.iter().map(|read| read.deadline).min()
@@ -75,7 +75,7 @@ fn behind<T: Ticket>(read: PendingRead<T>, applied: LogIndex) -> Tell<T> {
     Tell::Reply(read.ticket, Reply::Behind { applied })
 }
 
-/// What has changed since a read began.
+/// The keys changed since a long read began.
 #[derive(Debug, Default)]
 pub struct Watch {
     keys: BTreeSet<Key>,
@@ -83,7 +83,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// The next state differs in these keys.
+    /// Records changed keys.
     pub fn note(&mut self, keys: &[Key]) {
         if self.keys.len() + keys.len() > WATCHED_KEYS_MAX {
             self.note_all();
@@ -92,12 +92,12 @@ impl Watch {
         }
     }
 
-    /// The next state may differ in any key.
+    /// Marks all keys as changed.
     pub fn note_all(&mut self) {
         *self = Watch { keys: BTreeSet::new(), is_lost: true };
     }
 
-    /// True if it has, as far as known.
+    /// True if `key` may have changed.
     #[must_use]
     pub fn is_changed(&self, key: Key) -> bool {
         self.is_lost || self.keys.contains(&key)

@@ -1,4 +1,5 @@
-//! What may be read of a replica's state, and when. The answers are the namespace's; whether one may be given is said here.
+//! The consistency rules for reads. The namespace computes an answer; this module decides whether it may be sent and
+//! cached.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,55 +14,55 @@ use multicast::{Level, OrderState, Time};
 /// Keys that unfinished commands will change: key → the first log index at which one was prepared.
 pub type LockedKeys = BTreeMap<Key, LogIndex>;
 
-/// What goes with the state that can be read.
+/// Describes the state that readers currently see.
 #[derive(Clone, Debug, Default)]
 pub struct StateHeader {
     /// The state reflects the log up to here.
     pub applied: LogIndex,
-    /// What it depends on in other groups.
+    /// The state's dependencies on other groups.
     pub dependencies: VectorClock,
-    /// What was prepared up to there has executed in the state.
+    /// Every command prepared up to this index has executed.
     pub settled: LogIndex,
-    /// What must not be read by those who have seen that it is about to change.
+    /// Keys that block readers who may have seen the locking command's effects in another group.
     pub locked: Arc<LockedKeys>,
-    /// What the group's log may hold.
+    /// The group's level.
     pub level: Level,
-    /// Who is primary, as far as known.
+    /// The last known primary.
     pub primary: Option<ReplicaId>,
-    /// The state is not the group's: nobody may read it.
+    /// Reads are refused: the state has diverged, or the replica is not a member.
     pub is_quarantined: bool,
 }
 
-/// A read on its way.
+/// A read that has not been answered yet.
 #[derive(Debug)]
 pub struct PendingRead<T> {
-    /// Whom to answer.
+    /// The ticket for the reply.
     pub ticket: T,
-    /// Whose cache the answer goes into.
+    /// The session that may cache the answer.
     pub session: SessionId,
     /// The reader has seen the group's log up to here.
     pub index: LogIndex,
     /// The reader may have seen effects, elsewhere, of what this group prepared up to here.
     pub effects: LogIndex,
-    /// The question.
+    /// The read operation.
     pub op: ReadOp,
-    /// From then on the answer is `Behind`.
+    /// The time from which a waiting read is answered `Behind`.
     pub deadline: Time,
 }
 
-/// What becomes of a read that was tried.
+/// The decision on an evaluated read.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "an answer leaves at once, and there is one for nearly every question")]
 pub enum Verdict {
-    /// The state must move on first.
+    /// Retry after the state has advanced.
     Wait,
-    /// It may be answered, once the reader is noted to know these keys, if there are any.
+    /// Send the reply, after subscribing the session to the keys, if any.
     Answer(Reply, Option<Vec<Key>>),
 }
 
 impl<T> PendingRead<T> {
-    /// As asked by somebody who has seen the log up to `index`, and what was prepared up to there at work: it may have executed
-    /// in another group already.
+    /// Requires the read to reflect the log up to `index`, including all commands prepared up to there: they may
+    /// already have executed in another group.
     #[must_use]
     pub fn not_before(mut self, index: LogIndex) -> PendingRead<T> {
         self.index = self.index.max(index);
@@ -69,12 +70,12 @@ impl<T> PendingRead<T> {
         self
     }
 
-    /// What the result of a look at the state means for its reader.
+    /// Decides whether `result` may be sent and cached.
     ///
-    /// The look began at the state of `before` and ends at that of `now`, since when nothing has moved on; `is_changed` tells
-    /// what has changed in between. If the answer's own keys did not, it is as good as one given now, and is noted as such.
-    /// Else it shows the state at which it began, and no client caches it: its event of a later state came before. `keys`:
-    /// those of the question.
+    /// The read was evaluated at `before`; `now` is the current state, and `is_changed` reports changes in between.
+    /// `keys` are those of the read operation. If none of them changed, the answer is current and they are subscribed.
+    /// Otherwise it carries the position of `before`, and the client does not cache it, having already received an
+    /// event with a later index.
     pub fn conclude(
         &self,
         group: GroupId,
@@ -89,12 +90,12 @@ impl<T> PendingRead<T> {
         }
         let is_current = !keys.iter().any(|&key| is_changed(key));
         if let Ok(answer) = &mut result {
-            // What is attached must not be older than effects that the rest of the answer may show.
+            // Attached attributes must not be older than effects that the rest of the answer may show.
             let effects = self.effects.max(before.dependencies.effects(group));
             answer.detach(|key| before.blocks(&[key], effects) || (is_current && is_changed(key)));
             keys.extend(answer.attached());
         }
-        // An error may rest on more than the question's keys.
+        // An error may depend on more than the operation's keys.
         let is_noted = is_current && (result.is_ok() || now.applied == before.applied);
         let position = if is_noted { now.position() } else { before.position() };
         Verdict::Answer(Reply::Read { result, position }, is_noted.then_some(keys))
@@ -102,7 +103,7 @@ impl<T> PendingRead<T> {
 }
 
 impl StateHeader {
-    /// Of a replica that starts.
+    /// The header of a recovered replica.
     #[must_use]
     pub fn of(order: &OrderState) -> StateHeader {
         let (dependencies, settled) = (order.depends_on().clone(), order.executed_through());
@@ -111,7 +112,7 @@ impl StateHeader {
         StateHeader { applied, dependencies, settled, locked, level, primary: None, is_quarantined: false }
     }
 
-    /// What whoever wants to know something hears instead, if nobody may read the state.
+    /// The reply to every read while the state is closed to readers.
     #[must_use]
     pub fn refusal(&self, group: GroupId) -> Option<Reply> {
         self.is_quarantined.then_some(Reply::UnknownGroup { group })
@@ -123,27 +124,27 @@ impl StateHeader {
         Position { index: self.applied, dependencies: self.dependencies.clone(), settled: self.settled }
     }
 
-    /// As of an index up to which was applied.
+    /// The position at an index that has already been applied.
     #[must_use]
     pub fn position_at(&self, index: LogIndex) -> Position {
         let settled = if index == self.applied { self.settled } else { LogIndex::ZERO };
         Position { index, dependencies: self.dependencies.clone(), settled }
     }
 
-    /// True if a read of these keys must wait until the state has moved on.
+    /// True if a read of `keys` must wait for the state to advance.
     #[must_use]
     pub fn holds_back<T>(&self, read: &PendingRead<T>, keys: &[Key]) -> bool {
         self.applied < read.index || self.blocks(keys, read.effects)
     }
 
-    /// True if whoever may have seen `effects` of prepared commands must not yet look at one of these keys.
+    /// True if one of `keys` is locked by a command prepared at or before `effects`.
     #[must_use]
     pub fn blocks(&self, keys: &[Key], effects: LogIndex) -> bool {
         !self.locked.is_empty() && keys.iter().any(|key| self.locked.get(key).is_some_and(|&at| at <= effects))
     }
 }
 
-/// What readers must wait for, the first lock of each key.
+/// The earliest lock on each key that an unfinished command will change.
 pub(crate) fn locked_keys(order: &OrderState) -> LockedKeys {
     let mut locked = LockedKeys::new();
     for (key, index, _) in order.changing_locks() {

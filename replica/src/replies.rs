@@ -1,4 +1,4 @@
-//! Who waits for what, and what the core's words mean to a client.
+//! Tracks pending requests and turns the ordering core's results into replies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,10 +16,10 @@ use crate::client::{Connection, Tell, Ticket};
 use crate::reads::StateHeader;
 use crate::subscriptions::{CacheableOutcome, Subscriptions};
 
-/// So long a request waits before its client must ask again: longer than the client waits for an answer.
+/// Age at which a pending request is dropped and its client must retry; longer than the client's own timeout.
 const TICKET_AGE_MAX_MS: u64 = 10_000;
 
-/// Requests under way in one group, of clients that are connected here, and what to tell them.
+/// One group's unanswered requests on this node, and the queue of messages to clients.
 #[derive(Debug)]
 pub struct PendingRequests<T: Ticket> {
     group: GroupId,
@@ -34,7 +34,7 @@ struct Waiter<T> {
     since: Time,
 }
 
-/// Where a batch of entries has led to. `is_changed`: an entry behind the one that is settled has changed that key, too.
+/// The state at the end of a batch. `is_changed` is true for keys changed after the entry that is being answered.
 pub struct BatchEnd<'a, T: Ticket> {
     pub header: &'a StateHeader,
     pub subscriptions: &'a mut Subscriptions<T::Client>,
@@ -42,45 +42,45 @@ pub struct BatchEnd<'a, T: Ticket> {
 }
 
 impl<T: Ticket> PendingRequests<T> {
-    /// Nobody.
+    /// Creates an empty table.
     pub fn new(group: GroupId) -> PendingRequests<T> {
         PendingRequests { group, updates: BTreeMap::new(), sessions: BTreeMap::new(), tells: VecDeque::new() }
     }
 
-    /// What to tell next.
+    /// The next message to a client.
     pub fn poll_tell(&mut self) -> Option<Tell<T>> {
         self.tells.pop_front()
     }
 
-    /// An answer to somebody who does not wait in here.
+    /// Queues the reply to a request that is not in the table.
     pub fn reply(&mut self, ticket: T, body: Reply) {
         self.tells.push_back(Tell::Reply(ticket, body));
     }
 
-    /// News for a subscriber.
+    /// Queues an event for a subscriber.
     pub fn tell(&mut self, client: &T::Client, event: Event) {
         self.tells.push_back(Tell::Event(client.clone(), event));
     }
 
-    /// Waits for an update. An earlier request for the same one is not answered any more.
+    /// Registers an update. An earlier request for the same command is dropped unanswered.
     pub fn add_update(&mut self, now: Time, id: CommandId, ticket: T) {
         self.updates.insert(id, Waiter { ticket, since: now });
     }
 
-    /// Waits for a session to open or close.
+    /// Registers a request to open or close a session.
     pub fn add_session(&mut self, now: Time, session: SessionId, ticket: T) {
         self.sessions.entry(session).or_default().push(Waiter { ticket, since: now });
     }
 
-    /// An update is settled, perhaps long since.
+    /// Answers an update whose result may be old, and is therefore not cacheable.
     pub fn settle_update(&mut self, reply: multicast::Reply, dependencies: &VectorClock) {
         let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else { return };
         let (position, elsewhere) = (position(reply.index, dependencies), reply.elsewhere.clone());
         self.reply(ticket, updated(reply, |outcome| Reply::Updated { outcome, position, is_noted: false, elsewhere }));
     }
 
-    /// An update has executed in this step. If what its outcome says is still so at the step's end, the session may cache it as
-    /// it may what it has read there.
+    /// Answers an update executed in this batch. If its outcome still holds at the batch's end, the session may cache
+    /// it like a read at that index.
     pub fn settle_executed(&mut self, reply: multicast::Reply, command: &Command, step: &mut BatchEnd<'_, T>) {
         let Some(Waiter { ticket, .. }) = self.updates.remove(&reply.id) else { return };
         let BatchEnd { header, subscriptions, is_changed } = step;
@@ -91,20 +91,20 @@ impl<T: Ticket> PendingRequests<T> {
         let body = updated(reply, |mut outcome| {
             let is_noted = subscriptions.is_subscribed(session, client)
                 && match &mut outcome {
-                    // Nothing was changed, and nothing is taught.
+                    // A failed update changes nothing and yields nothing to cache.
                     Err(_) => true,
                     Ok(done) => still_cacheable(group, command, done, header, is_changed)
                         .is_some_and(|keys| subscriptions.note(session, client, &keys, header.applied, &mut tell)),
                 };
-            // What is noted is as of the step's end.
+            // Subscribed keys are valid as of the batch's end.
             let index = if is_noted { header.applied } else { index };
             Reply::Updated { outcome, position: header.position_at(index), is_noted, elsewhere }
         });
         self.reply(ticket, body);
     }
 
-    /// What sessions with a stream from here learn of what they have done in several groups, and what another one answers:
-    /// as far as it is something, and holds at the end of the step.
+    /// The local outcomes of subscribers' multi-group commands that another replica answers. Only successful outcomes
+    /// that still hold at the batch's end are included.
     pub fn cacheable_outcomes(
         &self,
         entries: &[(Applied, usize)],
@@ -126,33 +126,33 @@ impl<T: Ticket> PendingRequests<T> {
         learned.collect()
     }
 
-    /// A session is open, or closed.
+    /// Answers the requests that wait for a session to open or close.
     pub fn settle_session(&mut self, session: SessionId, index: LogIndex, dependencies: &VectorClock) {
         for Waiter { ticket, .. } in self.sessions.remove(&session).unwrap_or_default() {
             self.reply(ticket, Reply::Session(position(index, dependencies)));
         }
     }
 
-    /// An update was not taken.
+    /// Answers an update that the core declined.
     pub fn decline_update(&mut self, id: CommandId, reason: Decline) {
         if let Some(Waiter { ticket, .. }) = self.updates.remove(&id) {
             self.decline(ticket, reason);
         }
     }
 
-    /// A session's change was not taken.
+    /// Answers a session change that the core declined.
     pub fn decline_session(&mut self, session: SessionId, reason: Decline) {
         for Waiter { ticket, .. } in self.sessions.remove(&session).unwrap_or_default() {
             self.decline(ticket, reason);
         }
     }
 
-    /// Something is not taken.
+    /// Queues the reply for a declined request.
     pub fn decline(&mut self, ticket: T, reason: Decline) {
         self.reply(ticket, declined(self.group, reason));
     }
 
-    /// Nobody waits here any more: all ask somewhere else.
+    /// Answers all pending requests with `body`, so that their clients go elsewhere.
     pub fn reject_all(&mut self, body: impl Fn() -> Reply) {
         let updates = std::mem::take(&mut self.updates).into_values();
         let sessions = std::mem::take(&mut self.sessions).into_values().flatten();
@@ -161,8 +161,8 @@ impl<T: Ticket> PendingRequests<T> {
         }
     }
 
-    /// Forgets clients that are gone, and answers those that have waited for too long: they ask again if they still want to
-    /// know, else their places would be taken for as long as a lock stays. Returns the updates that nobody waits for.
+    /// Drops the requests of disconnected clients and answers those that are too old, which would otherwise hold their
+    /// slots as long as a lock lasts; interested clients retry. Returns the abandoned updates.
     pub fn forget_old(&mut self, now: Time) -> Vec<CommandId> {
         let is_over =
             |waiter: &Waiter<T>| waiter.ticket.client().is_cut_off() || now.ms_since(waiter.since) >= TICKET_AGE_MAX_MS;
@@ -180,8 +180,8 @@ impl<T: Ticket> PendingRequests<T> {
     }
 }
 
-/// The keys under which a client may cache what an outcome says of this group, if all of that holds at the end of the step.
-/// Takes out what it says of directories if that does not.
+/// The keys under which a client may cache this group's part of an outcome; `None` unless all of it holds at the
+/// batch's end. Outdated directory attributes are first removed from `done`.
 fn still_cacheable(
     group: GroupId,
     command: &Command,
@@ -202,7 +202,7 @@ fn still_cacheable(
     keys.iter().all(is_settled).then_some(keys)
 }
 
-/// What a client hears when something is not taken.
+/// The reply for a declined request.
 fn declined(group: GroupId, reason: Decline) -> Reply {
     let unavailable = |group, why: &str| Reply::Unavailable { group, why: why.into() };
     match reason {
@@ -230,8 +230,8 @@ fn expired(group: GroupId) -> Reply {
 
 fn refused(rejection: Rejection) -> Reply {
     match rejection.reason {
-        // Nothing was done, and never will be under this sequence: the client asks that group for its session and takes
-        // another sequence, which acknowledges more.
+        // The command did not execute, and never will under this sequence. The client opens its session in that group
+        // and retries with a new sequence, which acknowledges more.
         Refusal::UnknownSession | Refusal::BeyondWindow => Reply::UnknownSession { group: rejection.by },
         Refusal::StaleSequence => Reply::Invalid(STALE.into()),
         Refusal::IdReused => Reply::Invalid("the command's id was used for something else".into()),
@@ -261,8 +261,8 @@ mod tests {
         Attr { parent, ..Attr::blank(NodeRef { ino, kind, home: GROUP }) }
     }
 
-    /// What a client hears of a file that entry 5 of a step to 9 has created: (noted, as of, directories told) and the keys
-    /// noted for it. `changed` are the keys that later entries have changed too.
+    /// What a client hears of a file that entry 5 of a step to 9 has created: (noted, as of, directories told) and the
+    /// keys noted for it. `changed` are the keys that later entries have changed too.
     fn told(
         outcome: &Outcome,
         is_subscribed: bool,

@@ -1,4 +1,4 @@
-//! Which clients may cache what of a group: whoever has read a key is told when it changes.
+//! Cache invalidation: a session that has read a key is sent an event when the key changes.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -15,8 +15,8 @@ use crate::reads::StateHeader;
 
 /// The subscribers of one group on one node.
 ///
-/// Invariant: as long as a session is subscribed, every key that it was told and that has not been invalidated since is in
-/// here. So whatever takes keys out tells the session.
+/// Invariant: while a session is subscribed, every key that it was allowed to cache and that has not been invalidated
+/// since is recorded here. Removing a key therefore requires an invalidation.
 #[derive(Debug)]
 pub struct Subscriptions<C> {
     group: GroupId,
@@ -25,19 +25,19 @@ pub struct Subscriptions<C> {
     keys_max: usize,
 }
 
-/// The same in each run; nothing depends on the order of what is hashed so.
+/// A deterministic hasher; nothing depends on iteration order.
 type Hash = BuildHasherDefault<DefaultHasher>;
 
-/// Who has read what.
+/// The sessions subscribed to each key.
 #[derive(Debug, Default)]
 struct Readers {
     sessions: HashMap<Key, SmallVec<[SessionId; 1]>, Hash>,
-    /// Each key as often as it has readers.
+    /// The number of (key, session) pairs.
     count: usize,
 }
 
 impl Readers {
-    /// False if that was known.
+    /// Adds a pair; false if it was present.
     fn insert(&mut self, key: Key, session: SessionId) -> bool {
         let sessions = self.sessions.entry(key).or_default();
         let is_new = !sessions.contains(&session);
@@ -68,57 +68,56 @@ impl Readers {
 #[derive(Debug)]
 struct Subscriber<C> {
     client: C,
-    /// What it has read: the same as in [`Subscriptions::readers`].
+    /// The session's keys: the inverse of [`Subscriptions::readers`].
     keys: HashSet<Key, Hash>,
-    /// It has asked something since progress was last told to everybody.
+    /// The session has made a request since the last progress broadcast.
     is_active: bool,
-    /// It waits to hear that the state has come as far as the next step.
+    /// The session needs the next batch's event even if it is empty.
     awaits: bool,
-    /// It has not been told how far the state is …
+    /// The session has not been sent the current applied index.
     is_behind: bool,
-    /// … and of these orphans: nobody waits for its word on them.
+    /// Orphans not sent yet; their release is not urgent.
     orphans: Vec<InodeId>,
 }
 
-/// What an update of a session has done here, and what the session may cache of it: it holds at the end of the step.
+/// The local outcome of a session's update. It holds at the batch's end, so the session may cache it.
 #[derive(Clone, Debug)]
 pub struct CacheableOutcome {
-    /// Whose update.
+    /// The session that sent the update.
     pub session: SessionId,
-    /// What it did.
+    /// The update's sequence and outcome.
     pub executed: Executed,
-    /// Under which keys it is cached.
+    /// The keys under which the outcome is cached.
     pub keys: Vec<Key>,
 }
 
-/// Sessions of one connection with a stream of one group. A mount has one.
+/// Most sessions of one connection subscribed to one group. A mount has one.
 const SUBSCRIPTIONS_MAX: usize = 16;
 
-/// So long clients that ask nothing wait for news of progress that changes nothing for them. A packet to each of them for
-/// each batch would cost the group more than the batch.
+/// Delay before idle subscribers learn of progress that invalidates none of their keys. A packet to each of them for
+/// every batch would cost more than the batch.
 pub const PROGRESS_PAUSE_MS: u64 = 20;
 
 impl<C: Connection> Subscriptions<C> {
-    /// Nobody yet. At most `keys_max` keys over all sessions.
+    /// Creates an empty table for at most `keys_max` keys over all sessions.
     #[must_use]
     pub fn new(group: GroupId, keys_max: usize) -> Subscriptions<C> {
         Subscriptions { group, subscribers: BTreeMap::new(), readers: Readers::default(), keys_max }
     }
 
-    /// Subscribers.
+    /// The number of subscribed sessions.
     #[must_use]
     pub fn subscribers(&self) -> usize {
         self.subscribers.len()
     }
 
-    /// Keys noted.
+    /// The number of subscribed keys, summed over all sessions.
     #[must_use]
     pub fn keys(&self) -> usize {
         self.readers.count
     }
 
-    /// Starts a session's stream. What an earlier connection of it had noted is forgotten: the new one begins empty. False if
-    /// the connection has too many.
+    /// Starts a session's stream without keys, replacing any earlier stream. False if the connection has too many.
     pub fn subscribe(&mut self, session: SessionId, client: C) -> bool {
         let others = |(known, subscriber): &(&SessionId, &Subscriber<C>)| {
             **known != session && subscriber.client.number() == client.number()
@@ -153,8 +152,8 @@ impl<C: Connection> Subscriptions<C> {
         self.subscribers.get(&session).is_some_and(|subscriber| subscriber.client.number() == client.number())
     }
 
-    /// Notes that a session has read these keys, if it is subscribed through that connection. `applied` is what it reads. Its
-    /// answer goes out behind what `tell` is told.
+    /// Subscribes a session to keys that it has read at `applied`; false if it has no stream on that connection. The
+    /// reply must be sent after the events passed to `tell`.
     pub fn note(
         &mut self,
         session: SessionId,
@@ -169,16 +168,16 @@ impl<C: Connection> Subscriptions<C> {
         self.announce(session, keys, applied, tell);
         let Some(subscriber) = self.subscribers.get_mut(&session) else { return false };
         if std::mem::take(&mut subscriber.is_behind) {
-            // Else what it has cached could not be used beside this answer.
+            // Otherwise the client could not use its cache together with this newer answer.
             let orphans = std::mem::take(&mut subscriber.orphans);
             tell(&subscriber.client, Event { orphans, ..Event::quiet(self.group, applied) });
         }
         true
     }
 
-    /// Notes these keys for a session that has a stream: another group may tell it what will become of them.
+    /// Subscribes a session that has a stream to keys whose new values it may learn from another group.
     pub fn announce(&mut self, session: SessionId, keys: &[Key], applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
-        // Before the keys are noted: their answer comes behind the event.
+        // Evict before adding the keys: their reply follows the eviction's event.
         if self.readers.count + keys.len() > self.keys_max {
             self.shed(applied, tell);
         }
@@ -191,16 +190,17 @@ impl<C: Connection> Subscriptions<C> {
         }
     }
 
-    /// An update of the session that another group answers has got its place in this group's log: what the answer says of this
-    /// group counts once the session knows that the state has come so far.
+    /// Marks a session as active because its multi-group update was prepared here. Another group may reply, and the
+    /// client can use this group's part of the reply only once this stream has caught up.
     pub fn expect(&mut self, session: SessionId) {
         if let Some(subscriber) = self.subscribers.get_mut(&session) {
             subscriber.is_active = true;
         }
     }
 
-    /// An update of the session has executed in the step that is published next. Whichever replica answers it, the client uses what it
-    /// has cached, and what it has lent to its kernel, only once this stream has come as far as the answer.
+    /// Ensures that the session gets an event for the next published batch, which executed one of its updates.
+    /// Whichever replica replies, the client uses its own and the kernel's caches only once this stream has reached the
+    /// reply's index.
     pub fn tell_next(&mut self, session: SessionId) {
         if let Some(subscriber) = self.subscribers.get_mut(&session) {
             subscriber.awaits = true;
@@ -213,8 +213,8 @@ impl<C: Connection> Subscriptions<C> {
         self.subscribers.contains_key(&session)
     }
 
-    /// Tells all subscribers how far the log has been applied, what of theirs has changed, and what it has become where that
-    /// was their own doing and there is room to note it.
+    /// Sends subscribers the applied index, their invalidated keys and, if there is room for the keys, the outcomes of
+    /// their own updates. Idle subscribers without changes are skipped.
     pub fn publish(
         &mut self,
         header: &StateHeader,
@@ -265,8 +265,8 @@ impl<C: Connection> Subscriptions<C> {
         }
     }
 
-    /// Tells those who were not told how far the state is; to be called [`PROGRESS_PAUSE_MS`] after [`Subscriptions::publish`]. Who
-    /// has asked nothing since the last time needs to know only now and then.
+    /// Sends the applied index to the subscribers that [`Subscriptions::publish`] skipped, and marks all as idle until
+    /// their next request. Called [`PROGRESS_PAUSE_MS`] after publishing.
     pub fn tell_progress(&mut self, header: &StateHeader, tell: &mut impl FnMut(&C, Event)) {
         for subscriber in self.subscribers.values_mut() {
             subscriber.is_active = false;
@@ -278,7 +278,7 @@ impl<C: Connection> Subscriptions<C> {
         }
     }
 
-    /// There will be no news any more: all drop what they have cached.
+    /// Ends all streams and invalidates all their keys.
     pub fn end(&mut self, index: LogIndex, tell: &mut impl FnMut(&C, Event)) {
         self.readers = Readers::default();
         for Subscriber { client, orphans, .. } in std::mem::take(&mut self.subscribers).into_values() {
@@ -286,7 +286,7 @@ impl<C: Connection> Subscriptions<C> {
         }
     }
 
-    /// Makes room: the session with the most keys drops all that it has cached.
+    /// Makes room by invalidating everything of the session with the most keys.
     fn shed(&mut self, applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
         let Some((&session, _)) = self.subscribers.iter().max_by_key(|(_, subscriber)| subscriber.keys.len()) else {
             return;
