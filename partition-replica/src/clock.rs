@@ -1,12 +1,12 @@
-//! The node's time: the wall clock once, then the time since the machine started.
+//! The node's clock: the wall clock at start, advanced by the machine's boot time.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use multicast::Time;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Never goes back while the process lives, and does not follow a wall clock that is set. But it goes on while the machine sleeps,
-/// as the other members' do.
+/// A monotonic clock that ignores changes to the wall clock. It keeps running while the machine is suspended, as the
+/// other members' clocks do.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Duration,
@@ -20,13 +20,13 @@ impl Clock {
         Clock { start: since_boot(), start_ns: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX) }
     }
 
-    /// Now.
+    /// The current time.
     pub fn now(&self) -> Time {
         let elapsed = u64::try_from(self.elapsed().as_nanos()).unwrap_or(u64::MAX);
         Time(self.start_ns.saturating_add(elapsed))
     }
 
-    /// Since the start.
+    /// Milliseconds since [`Clock::start`].
     pub fn uptime_ms(&self) -> u64 {
         u64::try_from(self.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
@@ -36,7 +36,7 @@ impl Clock {
     }
 }
 
-/// The time in which it slept included, unlike that of [`std::time::Instant`].
+/// Time since boot. Unlike [`std::time::Instant`], it includes suspension.
 fn since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     Duration::new(u64::try_from(now.tv_sec).unwrap_or_default(), u32::try_from(now.tv_nsec).unwrap_or_default())

@@ -1,6 +1,6 @@
-//! Deletes blobs that nothing refers to any more: the node of a group's primary reads which, has them deleted, and logs that
-//! they are gone. A node that dies in between leaves them in the list: deleting again does no harm. What must hold before a
-//! blob is deleted is said in `metadata`, where `Collected` is executed.
+//! Blob garbage collection. The node of a group's primary reads the group's garbage list, deletes the blobs, and logs
+//! that they are gone. A crash in between leaves them listed, which is harmless: deletion is idempotent. The
+//! preconditions for deleting a blob are documented in `metadata`, where `Collected` is executed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,44 +23,44 @@ use crate::status::CollectorStatus;
 
 /// Blobs that are read from a group's list at once.
 const PAGE_BLOBS: usize = 1024;
-/// Pages of a list that are looked at in one round: those beyond wait.
+/// Most pages of a list read in one round; the rest wait for a later round.
 const PAGES_MAX: usize = 64;
 /// Blobs that are deleted together.
 const BATCH_BLOBS_MAX: usize = 256;
-/// A blob that could not be deleted is left alone for so long: it may be in use in another group for years.
+/// Delay before retrying a blob that could not be deleted: another group may use it for years.
 const RETRY: Duration = Duration::from_secs(600);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// So soon the collector notices that the node ends.
+/// How often the collector checks for shutdown while it waits for a reply.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Deletes blobs from all buckets that may hold them, after it has made sure that no group refers to them or ever will.
 pub trait BlobDeleter: Send + Sync {
-    /// Tries to delete these, which are garbage in `group`. May block.
+    /// Tries to delete `blobs`, which are garbage in `group`. May block.
     fn delete(&self, group: GroupId, blobs: &[BlobId]) -> Deleted;
 
-    /// How many blobs it has deleted besides, that no group ever knew.
+    /// The number of stray blobs deleted so far: uploaded, but never known to any group.
     fn strays(&self) -> u64 {
         0
     }
 }
 
-/// What became of blobs that were to be deleted.
+/// The result of [`BlobDeleter::delete`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deleted {
-    /// Those that are certainly gone, also those that were not there.
+    /// Blobs that are certainly gone, including those that did not exist.
     pub gone: Vec<BlobId>,
-    /// Why others are not, for people. Empty if they are in use: there is nothing wrong with that.
+    /// Why the others remain, for operators. `None` if they are merely in use.
     pub problem: Option<String>,
     /// True if the others may be tried again soon.
     pub again: bool,
 }
 
-/// When blobs are collected.
+/// Timing and rate of blob collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CollectorTimes {
-    /// How often the lists are looked at. Default 20 s.
+    /// How often the garbage lists are read. Default 20 s.
     pub interval: Duration,
-    /// How long a blob stays after it was first seen in a list: readers may still be at it. Default 10 min.
+    /// How long a blob stays after it was first listed, for readers that still use it. Default 10 min.
     pub grace: Duration,
     /// Blobs that one node deletes in a second, at most. Default 100.
     pub blobs_per_second: u32,
@@ -72,12 +72,12 @@ impl Default for CollectorTimes {
     }
 }
 
-/// A blob in a group's list.
+/// A blob in a group's garbage list.
 #[derive(Clone, Copy)]
 struct Candidate {
-    /// From when on its grace counts: in the future if it is left alone.
+    /// Start of the grace period; in the future while a retry is delayed.
     since: Instant,
-    /// It could not be deleted when that was tried: as a rule another group uses it, or its bucket keeps it.
+    /// An attempt left the blob in place, usually because another group uses it or its bucket retains it.
     is_used: bool,
 }
 
@@ -90,9 +90,9 @@ pub(crate) struct Collector {
     session: SessionId,
     sequence: u64,
     seen: BTreeMap<GroupId, BTreeMap<BlobId, Candidate>>,
-    /// Up to where other groups use all that is in the list of those that they may use.
+    /// Per group, the position in the doubtful list up to which all blobs are in use by other groups.
     cursors: BTreeMap<GroupId, u64>,
-    /// Why buckets keep blobs, until these are tried again.
+    /// Per group, when the blobs that a bucket refused to delete are retried, and the bucket's reason.
     refused: BTreeMap<GroupId, (Instant, String)>,
     collected: u64,
 }
@@ -117,7 +117,7 @@ impl Collector {
         }
     }
 
-    /// Until the node ends.
+    /// Collects until the node stops.
     pub fn run(mut self) {
         let mut pause = self.times.interval;
         while !self.shared.wait_for_stop(pause) {
@@ -147,8 +147,8 @@ impl Collector {
         }
     }
 
-    /// Garbage of the group's own, and such as others may use: of that those in use are left alone, and others do not wait behind them. As
-    /// many as can be deleted by the time that the grace of the last is over.
+    /// Lists the group's own garbage and the doubtful blobs, which other groups may use: as many as can be deleted
+    /// within one grace period. Blobs found in use do not count, so they do not hold up the rest.
     fn list(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<BTreeSet<BlobId>, String> {
         let seen = self.seen.entry(id).or_default();
         let enough = u64::from(self.times.blobs_per_second) * self.times.grace.as_secs();
@@ -167,7 +167,7 @@ impl Collector {
                 }
             }
             if doubtful {
-                // Whatever waits must be seen again until its grace is over.
+                // Waiting blobs must be listed again until their grace period is over.
                 self.cursors.insert(id, if waiting == 0 { after } else { start });
             }
         }
@@ -184,7 +184,7 @@ impl Collector {
             let since = seen.entry(blob).or_insert(Candidate { since: now, is_used: false }).since;
             since <= now && now.duration_since(since) >= grace
         });
-        // Other groups have their turn, too.
+        // Limit the round so that other groups are not starved.
         let at_once = u64::from(self.times.blobs_per_second) * self.times.interval.as_secs();
         let mut due: Vec<BlobId> = due.collect();
         due.truncate(usize::try_from(at_once).unwrap_or(usize::MAX).max(BATCH_BLOBS_MAX));
@@ -201,7 +201,7 @@ impl Collector {
         Err(why)
     }
 
-    /// Tells why some are left though the bucket answers: others need not wait for them.
+    /// Returns `Ok(Some(reason))` if a reachable bucket kept some blobs; later batches can still proceed.
     fn collect_batch(
         &mut self,
         id: GroupId,
@@ -226,9 +226,9 @@ impl Collector {
         if again { problem.map_or(Ok(None), Err) } else { Ok(problem) }
     }
 
-    /// Under a session that lasts no longer: every open session delays the end of unlinked files.
+    /// Executes `op` in a session opened just for it: every open session delays the removal of unlinked files.
     fn log(&mut self, id: GroupId, group: &ReplicaHandle, op: FsOp) -> Result<(), String> {
-        // Nothing else says that it lives: it might be closed before its only command.
+        // Nothing else renews the lease, so the session might expire before its only command.
         self.shared.leases.lock().note(self.session, self.shared.clock.now());
         self.change_session(group, SessionChange::Open(self.session))?;
         let reply = self.submit(group, &op);
@@ -262,13 +262,13 @@ impl Collector {
 
     fn wait(&mut self) -> Result<Reply, String> {
         let until = Instant::now() + REPLY_TIMEOUT;
-        // Replicas end before this does, and then nobody answers.
+        // Replicas stop before the collector does, and then no reply comes.
         while Instant::now() < until && !self.shared.wait_for_stop(Duration::ZERO) {
             if let Ok(reply) = self.replies.recv_timeout(STOP_POLL_INTERVAL) {
                 return Ok(reply);
             }
         }
-        // A late answer must not pass for the next one's.
+        // Use a new channel, so that a late reply is not mistaken for the next request's.
         let (answer, replies) = mpsc::sync_channel(16);
         self.client.cut_off();
         self.client = Client::local(self.shared.clients.next_number(), answer);

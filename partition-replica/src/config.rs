@@ -1,4 +1,4 @@
-//! What a node is told at its start. Parsing files is the caller's business; here the values are checked.
+//! A node's configuration and its validation. The caller parses the files.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,19 +9,19 @@ use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 
 use crate::error::{Error, Result};
 
-/// What becomes of a data directory without data. The default, to refuse it, is right for all starts but the first: a voter that
-/// has lost its disk has forgotten what it promised, and must not pass for the one that promised it.
+/// How to treat an empty data directory. The default, to refuse it, is right for every start but the first: a voter
+/// that has lost its disk has forgotten its promises and must not reuse its identity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FirstStart {
-    /// It is refused, unless it has a file named [`INITIALISE_MARKER`](crate::INITIALISE_MARKER): then the cluster is being
-    /// founded.
+    /// Refuse it, unless it holds a file named [`INITIALISE_MARKER`](crate::INITIALISE_MARKER), which means that the
+    /// cluster is being founded.
     #[default]
     No,
-    /// The cluster is being founded, and this node has never run: its replicas are the voters that the configuration names.
-    /// A lie here makes a voter of one that has forgotten what it promised.
+    /// The cluster is being founded and this node has never run: its replicas are the configured voters. Using this
+    /// wrongly creates a voter that has forgotten its promises.
     Founding,
-    /// The node's disk is new, its groups may exist for long: its replicas are others than those on the disk before. They
-    /// count once the groups have taken them in.
+    /// The disk is new, but the groups may be old. The replicas get a new incarnation and count only once their groups
+    /// have added them.
     NewDisk,
 }
 
@@ -36,65 +36,65 @@ pub struct NodeConfig {
     pub first_start: FirstStart,
     /// UDP address to listen on.
     pub listen: SocketAddr,
-    /// Names the cluster for ever; data of another cluster are refused.
+    /// The cluster's permanent identity; another cluster's data is refused.
     pub cluster_id: String,
     /// All nodes of the cluster, this one included.
     pub nodes: Vec<NodeInfo>,
     /// All groups of the cluster, those without a replica here included.
     pub groups: Vec<GroupInfo>,
-    /// What the volume starts with. Counts only on a group's first start, and must then be equal on all nodes.
+    /// The volume's initial settings. Used only on a group's first start, and must then be equal on all nodes.
     pub genesis: metadata::namespace::Genesis,
-    /// The level at which groups are founded: counts with the first entry of a group's log, never later. Every node that takes part in the
-    /// founding must know it.
+    /// The level at which groups are founded. Used only for the first entry of a group's log; every founding node must
+    /// support it.
     pub founding_level: Level,
     /// This node's certificate and key; its name must be this node's.
     pub identity: net::Identity,
     /// Emulated distances, if any.
     pub wan: Option<std::sync::Arc<net::wan::Wan>>,
-    /// Bounds.
+    /// Resource limits.
     pub limits: Limits,
-    /// Times.
+    /// Timeouts and intervals.
     pub timeouts: Timeouts,
 }
 
 /// One node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its number.
+    /// The node's number, unique in the cluster.
     pub number: ReplicaId,
-    /// Its name, as in its certificate.
+    /// The name in the node's certificate.
     pub name: String,
     /// `host:port` where it listens.
     pub address: String,
-    /// Its region.
+    /// The name of the node's region.
     pub region: String,
 }
 
 /// One group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupInfo {
-    /// Its number.
+    /// The group's number.
     pub id: GroupId,
-    /// Its name.
+    /// The group's name.
     pub name: String,
-    /// The nodes that it was founded with: 1, 3 or 5, the preferred primary first. They may be none any more.
+    /// The founding voters: 1, 3 or 5 nodes, the preferred primary first. They may all have left since.
     pub voters: Vec<ReplicaId>,
-    /// Of a group that is younger than its cluster.
+    /// Set if the group was founded later than the cluster.
     pub founded: Option<Founded>,
 }
 
-/// How a group began that is younger than its cluster.
+/// How a group was founded in an existing cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Founded {
-    /// The disk of its only voter, if that is not one that the cluster was founded with: on another one its replica is nobody that the
-    /// group ever knew.
+    /// The disk of the group's only founding voter, unless it dates from the cluster's founding. A replica on any other
+    /// disk is unknown to the group.
     pub disk: Option<Incarnation>,
     /// The level of its log from the first entry on.
     pub level: Level,
 }
 
 impl GroupInfo {
-    /// Which replica of the group a disk has because the configuration says so; none if it could pass for another one.
+    /// The incarnation of the configured replica on `disk`; `None` if it could be mistaken for another replica.
     pub(crate) fn incarnation_on(&self, disk: Incarnation) -> Option<Incarnation> {
         match self.founded.and_then(|founded| founded.disk) {
             Some(founded) if founded == disk => Some(Incarnation::GENESIS),
@@ -109,21 +109,23 @@ impl GroupInfo {
 pub struct Limits {
     /// Memory for RocksDB's caches and write buffers in all, in bytes.
     pub state_memory_bytes: usize,
-    /// Log entries kept in memory as long as some member lacks them, per group, in bytes; older ones are read from disk.
+    /// Log entries kept in memory as long as some member lacks them, per group, in bytes; older ones are read from
+    /// disk.
     pub log_cache_bytes: usize,
     /// One segment file of the log, in bytes; also its smallest unit of deletion.
     pub log_segment_bytes: u64,
-    /// The log on disk, in bytes: beyond it status and log tell why, for what keeps it (a voter that is away) must not be cut
-    /// off without being asked.
+    /// Log size on disk, in bytes, beyond which the node raises an alarm with the cause. Nothing is dropped at this
+    /// bound: an absent voter may still need the entries.
     pub log_bytes_max: u64,
-    /// One group's log on disk, in bytes and in entries: beyond it its oldest part goes although a voter may lack it, which
-    /// then gets a copy of the state.
+    /// One group's log on disk, in bytes. Beyond it the oldest entries are dropped even if a voter lacks them; that
+    /// voter then gets a copy of the state.
     pub group_log_bytes_max: u64,
-    /// See above.
+    /// Like `group_log_bytes_max`, in entries.
     pub group_log_entries_max: u64,
     /// Clients at a time; further ones are refused.
     pub clients_max: usize,
-    /// Requests of one client under way; at the bound its channel is not read any further.
+    /// Requests in flight per client, updates and others counted apart. At the bound an update is answered
+    /// `Unavailable`; any other request pauses reading from the client's channel.
     pub client_requests_max: usize,
     /// Bytes of one client's requests under way; as above.
     pub client_request_bytes_max: usize,
@@ -131,7 +133,7 @@ pub struct Limits {
     pub client_queue_frames_max: usize,
     /// Bytes queued to one client; as above.
     pub client_queue_bytes_max: usize,
-    /// Keys noted per group that subscribed sessions may cache; at the bound the oldest half is invalidated.
+    /// Subscribed keys per group; at the bound the session with the most keys has all of them invalidated.
     pub interest_keys_max: usize,
     /// Reads that wait for a replica to catch up, per group; further ones are answered `Behind`.
     pub parked_reads_max: usize,
@@ -144,8 +146,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// What the log itself keeps of each group's newest entries. Little: the ordering core has them in memory by itself as long
-    /// as anybody may ask for them, and memory that is used again soon costs less than memory that is not.
+    /// Bytes of each group's newest entries that the WAL caches. Small, because the ordering core keeps entries as long
+    /// as a member may ask for them, and memory that is reused soon is cheaper.
     pub(crate) fn wal_cache_bytes(&self) -> usize {
         self.log_cache_bytes / 8
     }
@@ -174,22 +176,22 @@ impl Default for Limits {
     }
 }
 
-/// Times of one node.
+/// A node's timeouts and intervals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// A follower that hears nothing from its primary for so long stands for election.
+    /// A follower that hears nothing from its primary for this long stands for election.
     pub election: Duration,
-    /// An idle primary speaks up so often.
+    /// Interval between an idle primary's heartbeats.
     pub heartbeat: Duration,
-    /// What is unanswered between groups is repeated after so long.
+    /// Delay before an unanswered message between groups is resent.
     pub resend: Duration,
-    /// A primary refuses new commands to a group that has been silent for so long.
+    /// A primary refuses new commands that involve a group that has been silent for this long.
     pub group_silence: Duration,
-    /// A session that has not been kept alive for so long is expired.
+    /// A session expires after this long without a keep-alive.
     pub session_lease: Duration,
-    /// A read waits so long for its replica to catch up, then is answered `Behind`.
+    /// Longest wait of a read for its replica to catch up; then it is answered `Behind`.
     pub parked_read: Duration,
-    /// State is flushed at least so often, so that the log can be cut.
+    /// Longest interval between state flushes, which allow the log to be trimmed.
     pub state_flush: Duration,
 }
 
@@ -207,7 +209,7 @@ impl Default for Timeouts {
     }
 }
 
-/// The longest log record and as much of others.
+/// Room for the longest log record, and as much again for others.
 const LOG_SEGMENT_BYTES_MIN: u64 = 24 << 20;
 const LOG_SEGMENT_BYTES_MAX: u64 = 1 << 30;
 

@@ -1,4 +1,4 @@
-//! What a data folder still tells of its replicas when its log or state cannot be read.
+//! Finds out which replicas a data directory held when its log or state cannot be read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +12,18 @@ use crate::recovery;
 use crate::storage::folder::{DataFolder, HOSTING, MEMBERS};
 use crate::storage::hosting::Hosting;
 
-/// See the module.
+/// The replicas and memberships recorded in a data directory's small files.
 #[derive(Debug)]
 pub struct DiskInventory {
-    /// The groups with a replica on this disk; none others' promises are on it. An error: that cannot be read either, and
-    /// it may be any.
+    /// The groups with a replica on this disk; it holds no promises to other groups. On an error, any group may have
+    /// been hosted.
     pub hosted: Result<BTreeSet<GroupId>>,
-    /// The groups' members where those are others than at the founding, as the node knew them last. A hint.
+    /// The last known membership of each group that has changed since its founding. Only a hint.
     pub members: BTreeMap<GroupId, Membership>,
 }
 
 impl DiskInventory {
-    /// Reads it, and changes nothing.
+    /// Reads the inventory without modifying the directory.
     #[must_use]
     pub fn of(config: &NodeConfig) -> DiskInventory {
         let members = Members::open(config.data_dir.join(MEMBERS), &config.groups).map(|members| members.all());

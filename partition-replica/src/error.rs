@@ -20,7 +20,7 @@ pub enum Error {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
     /// Another process works on the data directory.
@@ -29,25 +29,27 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
-    /// There is nothing in the data directory, and nobody said that this is the node's first start.
+    /// The data directory is empty, and this start was not declared to be the first.
     #[error(
-        "{}: this node has no data here. If its disk is only missing, mount it. If the disk is lost, or the node is new to \
-         its cluster, start it once with --initialise: it begins anew, and its groups take it in as another member. Only at \
-         the very first start of the whole cluster use --found", path.display()
+        "{}: this node has no data here. If its disk is only missing, mount it. If the disk is lost, or the node is \
+         new to its cluster, start it once with --initialise: it begins anew, and its groups take it in as another \
+         member. Only at the very first start of the whole cluster use --found",
+        path.display()
     )]
     NotInitialised {
         /// The directory.
         path: PathBuf,
     },
-    /// The data directory was written by a version that encodes what is in it otherwise.
+    /// The data directory has a format that this version cannot read.
     #[error(
-        "{}: the data have format {found}, this version of globalfs works with format {spoken}. Nothing is damaged, and \
-         nothing was changed: start the node with the version that wrote them", path.display()
+        "{}: the data have format {found}, this version of globalfs works with format {spoken}. Nothing is damaged, \
+         and nothing was changed: start the node with the version that wrote them",
+        path.display()
     )]
     OtherFormat {
         /// The directory.
         path: PathBuf,
-        /// Its format.
+        /// The directory's format.
         found: u32,
         /// This program's format.
         spoken: u32,
@@ -57,61 +59,65 @@ pub enum Error {
     ForeignData {
         /// The directory.
         path: PathBuf,
-        /// What differs.
+        /// A description of the mismatch.
         problem: String,
     },
-    /// What is on disk is not what was written.
+    /// A file is corrupt.
     #[error(
-        "{file} at offset {offset}: {problem}; keep this node stopped, the group's other voters go on without it (see \"A node whose disk is lost or damaged\" in docs/operations.md)"
+        "{file} at offset {offset}: {problem}; keep this node stopped, the group's other voters go on without it (see \
+         \"A node whose disk is lost or damaged\" in docs/operations.md)"
     )]
     Corrupt {
         /// The file.
         file: String,
-        /// Where.
+        /// The byte offset of the damage.
         offset: u64,
-        /// What is wrong.
+        /// A description of the damage.
         problem: String,
     },
-    /// A write to the log or its flush failed: what is on disk is not known any more, so the node must not go on.
+    /// Writing or flushing the log failed. Its contents on disk are unknown, so the node must stop.
     #[error(
-        "the write-ahead log failed at {file}: {source}; nothing was acknowledged that is not on disk. Make room or look at the disk, then start the node again"
+        "the write-ahead log failed at {file}: {source}; nothing was acknowledged that is not on disk. Make room or \
+         look at the disk, then start the node again"
     )]
     LogFailed {
         /// The file.
         file: String,
-        /// Why.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The state store's files are not what was written.
+    /// The state store's files are corrupt.
     #[error(
-        "the state store is damaged: {0}; keep this node stopped, the group's other voters go on without it (see \"A node whose disk is lost or damaged\" in docs/operations.md)"
+        "the state store is damaged: {0}; keep this node stopped, the group's other voters go on without it (see \"A \
+         node whose disk is lost or damaged\" in docs/operations.md)"
     )]
     CorruptState(String),
     /// The state store failed.
     #[error(
-        "the state store failed: {0}; what was acknowledged is in the log. Make room or look at the disk, then start the node again"
+        "the state store failed: {0}; what was acknowledged is in the log. Make room or look at the disk, then start \
+         the node again"
     )]
     State(String),
-    /// The state of a group makes no sense.
+    /// A group's state is inconsistent.
     #[error("the state of group {group} is damaged: {problem}")]
     DamagedState {
         /// The group.
         group: GroupId,
-        /// What is wrong.
+        /// A description of the inconsistency.
         problem: String,
     },
-    /// The configuration makes no sense.
+    /// The configuration is invalid.
     #[error("configuration: {0}")]
     Config(String),
-    /// The network layer refused.
+    /// The network layer failed.
     #[error(transparent)]
     Net(#[from] net::Error),
     /// A thread could not be started.
     #[error("starting {what}: {source}")]
     Thread {
-        /// Which.
+        /// The thread's role.
         what: &'static str,
-        /// Why.
+        /// The system's error.
         source: io::Error,
     },
     /// The node is stopping.
@@ -119,21 +125,21 @@ pub enum Error {
     Stopping,
 }
 
-/// What a caller should do about an [`Error`].
+/// The reaction that an [`Error`] calls for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorClass {
     /// Try again later.
     Retry,
     /// The caller's settings or files are at fault.
     Caller,
-    /// Data are damaged: a human must look.
+    /// Data is damaged: an operator must intervene.
     Corrupt,
     /// This process must end; a restart recovers.
     Fatal,
 }
 
 impl Error {
-    /// What to do about it.
+    /// Classifies the error by how the caller should react.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
@@ -151,7 +157,7 @@ impl Error {
         }
     }
 
-    /// What a store below a namespace has come upon. It gives this crate's errors as text.
+    /// Recovers this crate's error from a store error, which carries it only as text.
     pub(crate) fn of_store(error: &metadata::Error) -> Error {
         let text = error.to_string();
         match (error, text.split_once(STATE_IS_DAMAGED)) {

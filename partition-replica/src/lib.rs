@@ -1,10 +1,11 @@
-//! A GlobalFS node: the replicas of several groups over one write-ahead log and one state store, the server that answers
-//! clients' updates and reads, and the streams that keep clients' caches right.
+//! A GlobalFS node: the replicas of several groups over one write-ahead log and one state store, the server that
+//! answers clients' updates and reads, and the invalidation streams for clients' caches.
 //!
-//! * [`Node`], [`NodeConfig`], [`NodeStatus`]: all that a process needs to run one.
+//! * [`Node`], [`NodeConfig`], [`NodeStatus`]: all that a process needs to run a node.
 //! * `storage`: the log shared by the node's groups, and RocksDB (named nowhere else).
 //! * `group`: one thread per replica that owns the ordering core and the namespace.
 //! * `server`: peers' and clients' channels, sessions, reads, invalidation streams.
+//! * `request_log`: debug events that follow one request through the node.
 
 pub mod config;
 mod copy;
@@ -38,7 +39,7 @@ pub use status::{
 pub use storage::disk::{Disk, DiskFile, RealDisk};
 pub use storage::folder::{FolderLock, INITIALISE_MARKER};
 
-/// A number that nobody can foresee.
+/// An unpredictable number.
 pub(crate) fn random_u64() -> u64 {
     use std::hash::{BuildHasher, Hasher, RandomState};
     RandomState::new().build_hasher().finish()

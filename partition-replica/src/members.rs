@@ -1,6 +1,6 @@
-//! Who belongs to the groups, as far as this node's replicas have learned: kept over a restart, for by then those whom the
-//! configuration names may all be others, and there may be groups that it does not name. A hint, never counted with: what is lost
-//! of it is asked for again.
+//! The groups' memberships as this node has learned them. They are persisted because, by the next start, all configured
+//! members may have been replaced and new groups founded. They are only hints: never used for quorums, and fetched
+//! again if lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -13,26 +13,26 @@ use crate::config::GroupInfo;
 use crate::error::{Error, Result};
 use crate::storage::sealed;
 
-/// See the module.
+/// The node's persistent cache of group memberships.
 #[derive(Debug)]
 pub struct Members {
     path: PathBuf,
-    /// Those of the configuration, as they were founded.
+    /// The founding memberships, from the configuration.
     founded: BTreeMap<GroupId, Membership>,
     known: Mutex<MemberTable>,
 }
 
-/// What differs from that.
+/// Differences from the founding memberships.
 #[derive(Debug, Default)]
 struct MemberTable {
     groups: BTreeMap<GroupId, Membership>,
-    /// Groups that were deleted: others may not know that yet, and tell of them.
+    /// Deleted groups, which peers may still report.
     deleted: BTreeSet<GroupId>,
     is_saved: bool,
 }
 
 impl Members {
-    /// As they were kept, beside those that the configuration names. A file that is damaged is as good as none.
+    /// Loads the saved memberships on top of the configured ones. A damaged file is ignored.
     pub fn open(path: PathBuf, configured: &[GroupInfo]) -> Result<Members> {
         let groups = match sealed::read(&path) {
             Ok(found) => found.unwrap_or_default(),
@@ -52,7 +52,7 @@ impl Members {
         })
     }
 
-    /// True if that was news. A membership of the founding is none, unless the group itself is.
+    /// Records a membership; true if its version is newer or the group was unknown.
     pub fn learn(&self, group: GroupId, members: &Membership) -> bool {
         let mut known = self.known.lock();
         if known.deleted.contains(&group) {
@@ -67,7 +67,7 @@ impl Members {
         is_news
     }
 
-    /// There is no such group any more, whatever anybody says.
+    /// Marks a group as deleted; later reports of it are ignored.
     pub fn forget(&self, group: GroupId) {
         let mut known = self.known.lock();
         known.deleted.insert(group);
@@ -76,14 +76,14 @@ impl Members {
         }
     }
 
-    /// A group's; none if it is not known.
+    /// A group's membership, if known.
     pub fn of(&self, group: GroupId) -> Option<Membership> {
         let known = self.known.lock();
         let founded = self.founded.get(&group).filter(|_| !known.deleted.contains(&group));
         known.groups.get(&group).or(founded).cloned()
     }
 
-    /// True if there is such a group, as far as is known.
+    /// True if the group is known to exist.
     pub fn knows(&self, group: GroupId) -> bool {
         self.of(group).is_some()
     }
@@ -95,12 +95,12 @@ impl Members {
         all.filter(|group| !known.deleted.contains(group)).collect()
     }
 
-    /// All that differ from what the configuration says.
+    /// The memberships that differ from the configuration.
     pub fn all(&self) -> BTreeMap<GroupId, Membership> {
         self.known.lock().groups.clone()
     }
 
-    /// Writes them down, if there is news.
+    /// Writes the file if anything has changed.
     pub fn save(&self) -> Result<()> {
         let groups = {
             let mut known = self.known.lock();

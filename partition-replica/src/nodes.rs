@@ -1,44 +1,44 @@
-//! The cluster's nodes, as far as this one knows: those of its configuration, and those that were added to that since.
+//! The cluster's nodes as this node knows them: the configured ones and those added since.
 
 use multicast::ids::ReplicaId;
 use parking_lot::RwLock;
 
 use crate::config::NodeInfo;
 
-/// See the module.
+/// The directory of known nodes.
 #[derive(Debug)]
 pub struct Nodes(RwLock<Vec<NodeInfo>>);
 
 impl Nodes {
-    /// These.
+    /// Creates a directory of `nodes`.
     pub fn new(nodes: Vec<NodeInfo>) -> Nodes {
         Nodes(RwLock::new(nodes))
     }
 
-    /// All.
+    /// All known nodes.
     pub fn all(&self) -> Vec<NodeInfo> {
         self.0.read().clone()
     }
 
-    /// The one with that number.
+    /// Looks a node up by number.
     pub fn get(&self, number: ReplicaId) -> Option<NodeInfo> {
         self.0.read().iter().find(|node| node.number == number).cloned()
     }
 
-    /// The one with that name.
+    /// Looks a node up by name.
     pub fn named(&self, name: &str) -> Option<NodeInfo> {
         self.0.read().iter().find(|node| node.name == name).cloned()
     }
 
-    /// One more; answers the one whose address it has taken over, which was removed before. None, and nothing happens, if its number or
-    /// name is another's, or its address that of one that is `listed` still.
+    /// Adds a node, and returns the removed node whose address it takes over, if any. Returns `None` and changes
+    /// nothing if its number or name is taken, or if its address belongs to a node that is newer or still `listed`.
     pub fn add(&self, node: NodeInfo, listed: &[ReplicaId]) -> Option<Option<ReplicaId>> {
         let mut nodes = self.0.write();
         if nodes.iter().any(|known| known.number == node.number || known.name == node.name) {
             return None;
         }
         let former = nodes.iter().position(|known| known.address == node.address);
-        // Numbers only grow: it may be an outdated configuration.
+        // Node numbers only grow, so a lower one may come from an outdated configuration.
         if former.is_some_and(|at| nodes[at].number > node.number || listed.contains(&nodes[at].number)) {
             return None;
         }

@@ -1,9 +1,9 @@
-//! A replica that orders, logs and tells, and executes nothing: the node's log, links and mailbox around the bare ordering
-//! core. For measuring what multicast costs by itself; a node is [`crate::Node`].
+//! A replica that orders and logs commands but executes nothing: the node's log, links and mailbox around the ordering
+//! core. It measures the cost of multicast alone; the real node is [`crate::Node`].
 //!
-//! The core runs on the network's thread: it is quick, and the only one of its process. A follower flushes there, too, and takes
-//! nothing in meanwhile. A node's replicas have threads of their own, as they work on a store, too, and must not keep each other
-//! or the network waiting.
+//! The core runs on the network thread, since it is fast and alone in its process. A follower flushes there too, and
+//! receives nothing meanwhile. A real node's replicas have their own threads, because they also use a store and must
+//! not block each other or the network.
 
 use std::io;
 use std::sync::Arc;
@@ -32,11 +32,11 @@ const ROUNDS_MAX: usize = 8;
 const TURN_MAX: Duration = Duration::from_millis(500);
 const TRIM_EVERY: Duration = Duration::from_secs(1);
 
-/// Who asks for commands, on the replica's own thread.
+/// A load generator that runs on the replica's thread.
 pub trait Clients: Send + 'static {
-    /// How things stand, and what was settled since the last turn: executed or not. What is to be asked for now goes to
-    /// `commands`; nothing is taken unless the replica is ready. Returns when the next turn must be at the latest, and none
-    /// at the end.
+    /// Receives the commands settled since the last turn, each with whether it executed, and appends new ones to
+    /// `commands`; these are declined unless the replica is ready. Returns the longest time until the next turn, or
+    /// `None` to stop.
     fn turn(
         &mut self,
         is_ready: bool,
@@ -45,24 +45,24 @@ pub trait Clients: Send + 'static {
     ) -> Option<Duration>;
 }
 
-/// How a bare replica runs.
+/// The configuration of an ordering-only replica.
 #[derive(Clone, Debug)]
 pub struct OrderingConfig {
-    /// Numbers, addresses, groups, limits and times, as for a node. The node must have exactly one group; `data_dir` is where
-    /// its log goes, and must be empty.
+    /// Numbers, addresses, groups, limits and times, as for a node. The node must have exactly one group; `data_dir` is
+    /// where its log goes, and must be empty.
     pub node: NodeConfig,
     /// Whether the log is flushed to the disk before anything is acknowledged. Without, it is only written.
     pub flush: bool,
     /// Whether destinations of a command wait for each other's contributions, which are empty, or need the order alone.
     pub contributions: bool,
-    /// Opened by the group's primary before it is ready.
+    /// Sessions that the primary opens before it reports ready.
     pub sessions: Vec<SessionId>,
 }
 
 /// Runs a replica on this thread until its clients end.
 ///
 /// # Errors
-/// What the disk or the network says.
+/// If the disk or the network fails.
 pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()> {
     let node = &config.node;
     let group = node.local_groups().next().map(|group| group.id);
@@ -106,7 +106,7 @@ pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()>
         more: true,
         trimmed_at: Instant::now(),
     };
-    // As a task: waking what the runtime blocks on takes system calls.
+    // Run as a task: waking the future of `block_on` costs system calls.
     let ended = runtime.block_on(runtime.spawn(replica.run(clients)));
     wal.abandon();
     runtime.shutdown_timeout(Duration::from_millis(500));
@@ -127,7 +127,7 @@ fn open_log(config: &OrderingConfig) -> Result<Wal> {
     Wal::open(disk, wal, Box::new(|error| tracing::error!(%error, "the log failed; check the disk")))
 }
 
-/// As nodes do it: the one with the smaller name dials.
+/// Accepts peer links. As between real nodes, the one with the smaller name dials.
 async fn accept(endpoint: Endpoint, router: Arc<Router>, config: NodeConfig, name: String) {
     while let Some(incoming) = endpoint.accept().await {
         let node = config.nodes.iter().find(|node| node.name == incoming.peer.name);
@@ -201,7 +201,7 @@ impl OrderingNode {
         due.map_or(TURN_MAX, |due: Time| Duration::from_nanos(due.0.saturating_sub(now.0))).min(TURN_MAX)
     }
 
-    /// True if all sessions are open; else asks for them.
+    /// True if all sessions are open; otherwise requests the missing ones.
     fn has_sessions(&mut self, now: Time) -> bool {
         let order = self.core.order();
         let missing: Vec<SessionId> =
@@ -238,8 +238,8 @@ impl OrderingNode {
         Ok(any)
     }
 
-    /// As a node does it: a follower writes in its own thread, which saves changes of threads. A primary has better to do while the disk
-    /// flushes.
+    /// As in a real node, a follower writes inline to save thread switches, and a primary keeps working during the
+    /// flush.
     fn persist(&mut self, token: u64, records: Vec<WalRecord>) {
         let waits = self.config.flush && self.core.primary() == Some(self.config.node.number);
         if !waits && self.wal.try_write_inline(&records) {
@@ -271,7 +271,7 @@ impl OrderingNode {
         Ok(())
     }
 
-    /// What everybody has is dropped.
+    /// Drops the entries that all members have.
     fn trim(&mut self) {
         if self.trimmed_at.elapsed() < TRIM_EVERY {
             return;

@@ -1,4 +1,4 @@
-//! From what is on disk to replicas that can start.
+//! Recovers a node's log, state store and replicas from disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,17 +20,17 @@ use crate::storage::folder::{DataFolder, Stamp};
 use crate::storage::state::{GroupState, StateDb};
 use crate::storage::wal::{OnFailure, Wal, WalConfig};
 
-/// A replica as it starts.
+/// A recovered replica that is not running yet.
 pub struct Replica {
-    /// Its state.
+    /// The group's rows.
     pub state: GroupState,
-    /// Its ordering core.
+    /// The ordering core.
     pub core: Core,
-    /// What readers see.
+    /// The initial header for readers.
     pub header: StateHeader,
 }
 
-/// Whose data this node's are.
+/// The stamp that identifies this node's data.
 pub fn stamp(config: &NodeConfig) -> Stamp {
     let authority = config.identity.fingerprint().to_string();
     Stamp { cluster: config.cluster_id.clone(), authority, node: config.number }
@@ -43,7 +43,7 @@ pub fn open_log(folder: &DataFolder, config: &NodeConfig, on_failure: OnFailure)
     Wal::open(disk, wal_config(folder, config), on_failure)
 }
 
-/// How the node's log is kept.
+/// The settings of the node's log.
 pub fn wal_config(folder: &DataFolder, config: &NodeConfig) -> WalConfig {
     let Stamp { cluster, authority, node } = stamp(config);
     let mut owner = format!("{cluster}/{authority}/{}", node.0);
@@ -58,7 +58,7 @@ pub fn wal_config(folder: &DataFolder, config: &NodeConfig) -> WalConfig {
     }
 }
 
-/// Opens the states of the groups with a replica here. What is left of others that have ended is deleted.
+/// Opens the states of the hosted groups, and deletes the leftovers of removed replicas.
 pub fn open_state(
     folder: &DataFolder,
     config: &NodeConfig,
@@ -75,7 +75,7 @@ pub fn open_state(
     Ok(state)
 }
 
-/// One replica from state and log. On its group's first start the state gets its first rows.
+/// Recovers one replica from its state and log. On the group's first start it writes the initial rows.
 pub fn open_replica(
     config: &NodeConfig,
     (info, incarnation): (&GroupInfo, Incarnation),
@@ -108,7 +108,7 @@ pub fn open_replica(
     Ok(Replica { state, core, header })
 }
 
-/// True if the replica is a member of its group, as of that state. Before that it may be empty, and nobody reads it.
+/// True if the replica is a member of its group as of `order`. A non-member's state may be empty and is not served.
 pub fn is_member(order: &OrderState, info: &GroupInfo, (me, incarnation): (ReplicaId, Incarnation)) -> bool {
     match order.membership() {
         Some(members) => members.has(me, incarnation),
@@ -116,7 +116,7 @@ pub fn is_member(order: &OrderState, info: &GroupInfo, (me, incarnation): (Repli
     }
 }
 
-/// A group's first start: the volume's first rows, and with them for ever what they were made from.
+/// Writes a group's initial rows and its permanent charter.
 fn found_group(config: &NodeConfig, info: &GroupInfo, state: &GroupState, wal: &Wal) -> Result<()> {
     if state.applied_index()? > LogIndex::ZERO || wal.state(info.id).last.0 > LogIndex::ZERO {
         return Err(state.damaged("there is a log, but the rows that the group began with are missing"));
@@ -127,7 +127,8 @@ fn found_group(config: &NodeConfig, info: &GroupInfo, state: &GroupState, wal: &
     state.found(overlay.into_writes(), &Charter::new(config, info).encode())
 }
 
-/// What is on disk counts. Other voters than those that the group has would make other quorums.
+/// Compares the configuration with the stored charter, which wins. Different voters are an error: they would form
+/// different quorums.
 fn check_charter(config: &NodeConfig, info: &GroupInfo, state: &GroupState, found: &[u8]) -> Result<()> {
     let found: Charter = serde_json::from_slice(found)
         .map_err(|error| state.damaged(format!("what the group was founded with cannot be read: {error}")))?;
@@ -136,8 +137,8 @@ fn check_charter(config: &NodeConfig, info: &GroupInfo, state: &GroupState, foun
     if members(&found) != members(&expected) {
         let (has, wanted) = (&found.voters, &expected.voters);
         return Err(Error::Config(format!(
-            "group {}: it has the voters {has:?} (numbers of nodes), the configuration says {wanted:?}; a group's voters \
-             cannot be changed by editing the configuration: give it back the old ones",
+            "group {}: it has the voters {has:?} (numbers of nodes), the configuration says {wanted:?}; a group's \
+             voters cannot be changed by editing the configuration: give it back the old ones",
             info.name
         )));
     }
@@ -150,7 +151,7 @@ fn check_charter(config: &NodeConfig, info: &GroupInfo, state: &GroupState, foun
     Ok(())
 }
 
-/// What a group was founded with: JSON in its state.
+/// A group's founding settings, stored as JSON in its state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Charter {
     /// Numbers of the voters, the preferred primary first.
@@ -179,7 +180,7 @@ impl Charter {
         (self.inline_bytes_max, self.uid, self.gid, self.mode, self.created_ns)
     }
 
-    /// Its bytes on disk.
+    /// The charter's bytes on disk.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("numbers always encode")
     }
@@ -194,14 +195,15 @@ fn durable(group: GroupId, applied: LogIndex, wal: &Wal) -> Result<Durable> {
     Ok(Durable { promised: log.promised, first, entries: entries.collect() })
 }
 
-/// Clients in a region read from the primary, if it is there. So other voters there need not know at once what is new.
+/// How long spare voters of a single-region group may lag. Clients in that region read from the primary, so the others
+/// do not need new entries at once.
 const SPARE_NEAR_MS: u64 = 20;
 
 /// True if all voters with which the group was founded are in one region.
 fn has_one_region(config: &NodeConfig, group: GroupId) -> bool {
     let voters = config.groups.iter().filter(|info| info.id == group).flat_map(|info| &info.voters);
     let region = |voter: &ReplicaId| config.nodes.iter().find(|node| node.number == *voter).map(|node| &node.region);
-    // Where a node was that is gone is not known, and others have taken its place.
+    // A removed node's region is unknown, as is that of its replacement.
     let regions: Option<BTreeSet<_>> = voters.map(region).collect();
     regions.is_some_and(|regions| regions.len() == 1)
 }

@@ -1,9 +1,9 @@
-//! The replicas of a node: those that it begins with, and those that begin and end while it runs, as operators want it.
+//! The life cycle of a node's replicas: opened at start, or added and removed by operators at run time.
 //!
-//! What the power going off at any point leaves: [`Hosting`](crate::storage::hosting::Hosting) says which groups have a replica
-//! here. Before a new one is written down there, all that an earlier one left is deleted; one that ends is struck out first, and
-//! deleted then, or at the next start. Each new one has an incarnation of its own, so that it is never taken for an earlier one,
-//! whose promises it does not know.
+//! Crash safety: [`Hosting`] records which groups have a replica here. An earlier replica's leftovers are deleted
+//! before a new one is recorded. A removal is recorded first, and the data deleted afterwards or at the next start.
+//! Each new replica has its own incarnation, so it is never mistaken for an earlier one whose promises it does not
+//! know.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -32,13 +32,13 @@ use crate::storage::state::GroupState;
 
 /// Entries applied in one write of the store: readers wait for no more than that.
 const APPLY_BATCH_MAX: usize = 512;
-/// A replica says within this time whether it may end.
+/// Time that a replica may take to answer [`Input::Leave`].
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One replica, seen from outside.
+/// A handle to one replica, for other threads.
 pub(crate) struct ReplicaHandle {
     pub id: GroupId,
-    /// Which of the replicas that the node has had of the group.
+    /// Distinguishes this replica from the node's earlier ones of the same group.
     pub incarnation: Incarnation,
     pub mailbox: Arc<Mailbox>,
     pub view: Arc<View>,
@@ -47,7 +47,7 @@ pub(crate) struct ReplicaHandle {
     parked: Mutex<Option<AbortHandle>>,
 }
 
-/// All replicas that run.
+/// The node's running replicas.
 #[derive(Default)]
 pub(crate) struct Replicas(RwLock<BTreeMap<GroupId, Arc<ReplicaHandle>>>);
 
@@ -68,7 +68,7 @@ impl ReplicaHandle {
         reported
     }
 
-    /// Waits for the end of its thread, which has been told to stop.
+    /// Joins the replica's thread, which must have been sent [`Input::Stop`].
     pub fn join(&self) {
         let thread = self.thread.lock().take();
         if let Some(thread) = thread {
@@ -82,12 +82,12 @@ impl ReplicaHandle {
 }
 
 impl NodeContext {
-    /// A group that there is.
+    /// Looks up an existing group.
     pub(crate) fn group(&self, id: GroupId) -> Option<GroupInfo> {
         self.groups.read().iter().find(|info| info.id == id).cloned()
     }
 
-    /// The configuration, with the groups that there are by now.
+    /// The configuration with the current set of groups.
     fn present_config(&self) -> NodeConfig {
         NodeConfig { groups: self.groups.read().clone(), ..self.config.clone() }
     }
@@ -118,7 +118,7 @@ impl NodeContext {
         Ok(())
     }
 
-    /// The group is no more.
+    /// Forgets a deleted group and removes its local data.
     fn forget(&self, hosting: &mut Hosting, group: GroupId) -> Result<()> {
         self.groups.write().retain(|info| info.id != group);
         self.router.members().forget(group);
@@ -134,7 +134,7 @@ impl NodeContext {
         self.delete_data(group)
     }
 
-    /// A replica from what is on disk; it does not run yet.
+    /// Recovers a replica from disk without running it.
     pub(crate) fn open(&self, info: &GroupInfo, incarnation: Incarnation) -> Result<(Arc<ReplicaHandle>, Driver)> {
         let (config, limits) = (&self.present_config(), &self.config.limits);
         let replica = recovery::open_replica(config, (info, incarnation), &self.state, &self.wal, self.clock)?;
@@ -184,11 +184,11 @@ impl NodeContext {
         Ok((Arc::new(group), Driver::new(parts)))
     }
 
-    /// Runs it, on a thread of its own.
+    /// Runs an opened replica on its own thread.
     pub(crate) fn run(&self, group: Arc<ReplicaHandle>, driver: Driver) -> Result<()> {
         let (id, stop_signal) = (group.id, self.stop_signal.clone());
         let run = move || {
-            // A panic is a broken invariant: the other replicas of this node may go on no more than this one.
+            // A panic means a broken invariant, so the whole node stops.
             match catch_unwind(AssertUnwindSafe(|| driver.run())) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => stop_signal.fail(&error),
@@ -205,7 +205,8 @@ impl NodeContext {
         Ok(())
     }
 
-    /// Begins a replica of a group, if there is none; its incarnation. It is nobody until the group takes it in.
+    /// Starts a replica of a group unless one is running, and returns its incarnation. It does not count until the
+    /// group adds it.
     pub(crate) fn host(&self, group: GroupId) -> Result<Incarnation, Refusal> {
         let info = &self.group(group).ok_or(Refusal::UnknownGroup)?;
         let mut hosting = self.hosting.lock();
@@ -213,7 +214,7 @@ impl NodeContext {
             return Err(Refusal::Failed(Error::Stopping.to_string()));
         }
         if let Some(found) = self.replicas.get(group) {
-            // Also if it is wanted already, as far as is known here: an attempt to end it may be on disk although it failed.
+            // Record it even if it seems recorded: a failed attempt to remove it may have reached the disk.
             hosting.begin(group, found.incarnation).map_err(failed)?;
             return Ok(found.incarnation);
         }
@@ -230,12 +231,12 @@ impl NodeContext {
         Ok(incarnation)
     }
 
-    /// Ends the replica of a group and deletes its data, if it is no member.
+    /// Stops a group's replica and deletes its data, unless it is still a member.
     pub(crate) fn unhost(&self, group: GroupId, members: Membership) -> Result<(), Refusal> {
         self.end_replica(&mut self.hosting.lock(), group, members)
     }
 
-    /// The same, unless somebody has wanted the replica since the disk was formatted: the group may be taking it in.
+    /// Like `unhost`, but keeps a replica that was explicitly requested on this disk: the group may be adding it.
     pub(crate) fn unhost_unwanted(&self, group: GroupId, members: Membership) -> Result<(), Refusal> {
         let mut hosting = self.hosting.lock();
         if hosting.is_wanted(group) { Ok(()) } else { self.end_replica(&mut hosting, group, members) }
@@ -246,7 +247,7 @@ impl NodeContext {
             return Err(Refusal::Failed(Error::Stopping.to_string()));
         }
         let Some(found) = self.replicas.get(group) else { return Ok(()) };
-        // Who looks for them here later is sent on to these.
+        // Later messages for the group are redirected to these members.
         self.router.learn_members(group, group, &members);
         let (reply, may_leave) = mpsc::channel();
         found.mailbox.push(Input::Leave { members, reply });
@@ -257,13 +258,13 @@ impl NodeContext {
         }
         hosting.end(group).map_err(failed)?;
         self.end(&found);
-        // What fails from here on is made up for at the next start.
+        // The next start cleans up after a failure from here on.
         self.delete_data(group).map_err(failed)?;
         tracing::warn!(%group, "stopped a replica that is not a member of its group, and deleted its data");
         Ok(())
     }
 
-    /// Its thread ends, and nobody reads it any more.
+    /// Closes a replica to readers and stops its thread.
     fn end(&self, replica: &ReplicaHandle) {
         self.replicas.0.write().remove(&replica.id);
         self.router.close(replica.id);
@@ -273,7 +274,7 @@ impl NodeContext {
         replica.view.end_state();
     }
 
-    /// Deletes what a replica that has ended has left.
+    /// Deletes the log and state of a stopped replica.
     fn delete_data(&self, group: GroupId) -> Result<()> {
         if !self.wal.end_group(group) {
             return Err(Error::Stopping);

@@ -1,4 +1,4 @@
-//! What a node tells people about itself. Serializes to JSON; fields are only added.
+//! A node's status report. Serializes to JSON; fields are only ever added.
 
 use std::collections::BTreeMap;
 
@@ -9,49 +9,49 @@ use serde::{Deserialize, Serialize};
 
 use crate::storage::wal::LogRetention;
 
-/// One node.
+/// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its number.
+    /// The node's number.
     pub node: u32,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its region.
+    /// The node's region.
     pub region: String,
-    /// Its process.
+    /// The process id.
     pub pid: u32,
-    /// Where it listens.
+    /// The bound address.
     pub listen: String,
-    /// Since its start.
+    /// Milliseconds since the node started.
     pub uptime_ms: u64,
-    /// Why it is about to stop, if it is.
+    /// The failure that is stopping the node, if any.
     pub failure: Option<String>,
     /// Connected clients.
     pub clients: usize,
     /// Log, state and memory.
     pub storage: StorageStatus,
-    /// Its links to other nodes, by name.
+    /// Links to other nodes, by name.
     pub peers: BTreeMap<String, PeerStatus>,
-    /// The highest level that its program knows. One of the first release does not say.
+    /// The highest level that the node supports. The first release omits it.
     #[serde(default = "first_level")]
     pub newest_level: u16,
-    /// Which disk it has: `0` if that was formatted when the cluster was founded. Older programs do not say.
+    /// The disk's incarnation: `0` if it was formatted when the cluster was founded. Older versions omit it.
     #[serde(default)]
     pub disk: Option<String>,
-    /// Its replicas.
+    /// The hosted replicas.
     pub groups: Vec<GroupStatus>,
     /// Collection of unreferenced blobs of the groups whose primary is here, once it has begun.
     #[serde(default)]
     pub collector: Option<CollectorStatus>,
-    /// The region's bucket, if this node looks after it.
+    /// The region's bucket, if this node monitors it.
     #[serde(default)]
     pub bucket: Option<BucketStatus>,
 }
 
-/// A region's bucket, as one of its nodes has found it.
+/// The health of a region's bucket, as seen from one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketStatus {
-    /// Whose.
+    /// The bucket's region.
     pub region: String,
     /// Why mounts cannot use it, if so.
     pub problem: Option<String>,
@@ -93,12 +93,12 @@ pub struct StorageStatus {
     pub state_buffer_bytes: u64,
     /// Bytes of state on disk.
     pub state_bytes: u64,
-    /// The state store holds up all writes until it has caught up.
+    /// The state store is stalling all writes until it has caught up.
     #[serde(default)]
     pub state_stalled: bool,
     /// The process's resident memory, in bytes.
     pub resident_bytes: u64,
-    /// Bytes of log segments from which on it is too long.
+    /// The size of the log, in bytes, beyond which `log_problem` is set.
     #[serde(default)]
     pub log_bytes_max: u64,
     /// The group whose entries keep the oldest segment, if there are more segments than needed.
@@ -118,21 +118,21 @@ pub struct PeerStatus {
     pub rtt_us: Option<u64>,
     /// Frames that could not be sent since the start.
     pub dropped_frames: u64,
-    /// What was wrong last, for people.
+    /// The link's last error.
     pub problem: Option<String>,
 }
 
-/// One replica.
+/// The status of one replica.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct GroupStatus {
     /// The group's number.
     pub group: u16,
     /// The group's name.
     pub name: String,
-    /// `primary`, `recovering` (primary, not up to date yet), `follower`, `candidate` or `quarantined`; `late` if its thread
-    /// has not said in time, and then nothing else is known.
+    /// `primary`, `recovering` (primary, not up to date yet), `follower`, `candidate` or `quarantined`; or `late` if
+    /// the replica did not report in time, in which case only `group` and `name` are set.
     pub role: String,
-    /// The primary as far as known: its node's number.
+    /// The node number of the last known primary.
     pub primary: Option<u32>,
     /// The ballot's round.
     pub ballot_round: u64,
@@ -140,31 +140,31 @@ pub struct GroupStatus {
     pub ballot_owner: Option<u32>,
     /// The voters, by node number.
     pub voters: Vec<u32>,
-    /// All members by this replica's log, voters among them.
+    /// All members according to this replica's log, voters included.
     #[serde(default)]
     pub members: Vec<MemberStatus>,
     /// Copies of the state under way.
     #[serde(default)]
     pub copies: Vec<CopyStatus>,
-    /// Which of the node's disks this is: 0 is that of the founding, others are in hexadecimal.
+    /// The replica's incarnation, in hexadecimal; 0 for a founding replica.
     #[serde(default)]
     pub incarnation: String,
-    /// What its log may hold; see `globalfs upgrade`.
+    /// The group's level, which determines what its log may hold; see `globalfs upgrade`.
     #[serde(default = "first_level")]
     pub level: u16,
     /// Last log entry here.
     pub last_index: u64,
-    /// The round of its ballot.
+    /// The round of the last entry's ballot.
     #[serde(default)]
     pub last_ballot_round: u64,
-    /// The owner of its ballot.
+    /// The owner of the last entry's ballot.
     #[serde(default)]
     pub last_ballot_owner: Option<u32>,
-    /// Committed as far as known here.
+    /// The highest index known here to be committed.
     pub committed_index: u64,
-    /// Applied here.
+    /// The highest index applied here.
     pub applied_index: u64,
-    /// Applied and safe without the log.
+    /// The highest index that is durable in the state store, without the log.
     pub flushed_index: u64,
     /// First log entry kept.
     pub first_index: u64,
@@ -176,29 +176,29 @@ pub struct GroupStatus {
     pub digests: BTreeMap<u64, String>,
     /// Unfinished multi-group commands.
     pub unfinished: Vec<UnfinishedStatus>,
-    /// On the primary: commands of this group alone that wait for one of those, the oldest …
+    /// On the primary: the oldest single-group commands that wait for an unfinished one.
     #[serde(default)]
     pub held: Vec<UnfinishedStatus>,
-    /// … of so many.
+    /// The number of held commands, including those not listed.
     #[serde(default)]
     pub held_count: usize,
-    /// On the primary: groups that do not answer. New commands with them are refused, so they wait where they come from.
+    /// On the primary: groups that do not answer. New commands that involve them are refused and wait in their clients.
     #[serde(default)]
     pub silent_groups: Vec<SilentGroup>,
     /// Registered sessions.
     pub sessions: usize,
     /// Subscribed sessions.
     pub subscribers: usize,
-    /// Keys noted that subscribers may cache.
+    /// Keys that subscribers may have cached.
     pub interest_keys: usize,
-    /// Reads that wait.
+    /// Reads waiting for the replica to advance.
     pub parked_reads: usize,
     /// Commands executed since the start.
     pub executed: u64,
-    /// Deleted inodes and closed sessions of which something is still to be removed, in steps.
+    /// Deleted inodes and closed sessions whose rows are still being removed in steps.
     #[serde(default)]
     pub removals_left: u64,
-    /// Its state is not its group's, so it does nothing any more: why.
+    /// The reason for the replica's quarantine, if its state has diverged from its group's.
     #[serde(default)]
     pub quarantine: Option<String>,
 }
@@ -206,68 +206,68 @@ pub struct GroupStatus {
 /// A group that does not answer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SilentGroup {
-    /// Its number.
+    /// The group's number.
     pub group: u16,
-    /// For how long, in ms.
+    /// Duration of the silence, in ms.
     pub elapsed_ms: u64,
 }
 
 /// A member of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its node's number.
+    /// The member's node number.
     pub node: u32,
     /// `voter`, `learner` or `joining` (a learner that is to be a voter).
     pub role: String,
-    /// Which of the node's disks.
+    /// The member's incarnation, in hexadecimal.
     pub incarnation: String,
 }
 
-/// A copy of a replica's state on its way.
+/// The progress of a state copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyStatus {
     /// The other node's number.
     pub peer: u32,
-    /// From here to there; else from there to here.
+    /// True for an outgoing copy, false for an incoming one.
     pub is_sent: bool,
     /// Bytes so far.
     pub bytes: u64,
     /// Rows so far.
     pub rows: u64,
-    /// Of the rows, by estimate.
+    /// Estimated percentage of rows transferred.
     pub percent: u64,
 }
 
-/// A command that is under way.
+/// An unfinished command.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct UnfinishedStatus {
     /// Session and sequence.
     pub command: String,
-    /// Its destination groups.
+    /// The destination groups.
     pub destinations: Vec<u16>,
-    /// What it waits for, in words.
+    /// A description of what the command waits for.
     pub stage: String,
     /// The groups that it waits for.
     pub waiting_for: Vec<u16>,
-    /// Its keys are locked here: whoever touches them waits too.
+    /// The command's keys are locked here, so conflicting requests wait too.
     pub locks_keys: bool,
-    /// Since when, in ms.
+    /// Time spent waiting, in ms.
     pub elapsed_ms: u64,
-    /// Whose it is: the session …
+    /// The command's session.
     #[serde(default)]
     pub session: String,
-    /// … the client by its certificate (a mount's is its region's), if it was heard of here …
+    /// The client's certificate name (for a mount, its region's), if known here.
     #[serde(default)]
     pub client: Option<String>,
-    /// … and what it says of itself: the machine, the mount point, the process.
+    /// The client's own description: machine, mount point and process.
     #[serde(default)]
     pub label: Option<String>,
 }
 
-/// A replica tells of so many commands that wait for others.
+/// Most held commands listed in a status.
 const HELD_MAX: usize = 256;
 
-/// What a replica's core says about itself.
+/// The part of a replica's status that comes from its ordering core.
 pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStatus {
     let status = core.status();
     let role = match status.role {
@@ -322,7 +322,7 @@ fn role_of(role: MemberRole) -> &'static str {
     }
 }
 
-/// It waits for those groups that the one before it waits for.
+/// The status of a held command, which waits for the same groups as the command that blocks it.
 fn of_held(held: &Unfinished, unfinished: &[Unfinished], now: multicast::Time) -> UnfinishedStatus {
     let before = held.waits_for.iter().find_map(|wait| match wait {
         Wait::Conflict(id) => unfinished.iter().find(|unfinished| unfinished.id == *id),
@@ -361,7 +361,7 @@ fn of_unfinished(unfinished: &Unfinished, now: multicast::Time) -> UnfinishedSta
     }
 }
 
-/// Why the log is as long as it is, for people.
+/// Explains to operators why the log cannot be trimmed.
 pub(crate) fn retention_reason(
     kept: LogRetention,
     groups: &[GroupStatus],

@@ -1,9 +1,9 @@
-//! Copies of a group's state, for a member whose log cannot be helped any more: the primary sends all rows as they are at one
-//! entry over a connection of their own; the receiver writes them beside its own state and takes that one's place in one step.
+//! State copies (snapshot transfer) for a member that cannot catch up from the log. The primary sends all rows as of
+//! one log index over a dedicated connection; the receiver stages them beside its state and switches atomically.
 //!
-//! Frames, sender to receiver: [`ToReceiver`]; at the end one [`ToSender`]. Nothing is kept of a copy that is interrupted: the
-//! primary's core asks for another one. What waits to be sent is bounded by the connection's windows, so the slower side
-//! sets the pace; threads of their own read and write, so neither a replica's thread nor the network's waits for a disk.
+//! The sender streams [`ToReceiver`] frames and gets one [`ToSender`] at the end. An interrupted copy is discarded, and
+//! the primary's core requests another. The connection's windows bound the data in flight. Each side runs on its own
+//! thread, so neither a replica's thread nor the network thread waits for the disk.
 
 mod receive;
 mod send;
@@ -29,75 +29,75 @@ pub use send::{OutgoingCopy, send};
 pub const COPY_CHANNEL: ChannelKind = ChannelKind::new(3, 1);
 
 const VERSION: u8 = 1;
-/// So long either side may take for a chunk. A disk that hangs does not keep the network's thread from answering, and as long as one copy
-/// is under way no other is begun.
+/// Time that either side may take for one chunk. A hung disk does not break the connection, and a stuck copy would
+/// block the next one.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
-/// So long the receiver may take to flush all of it, and to check it.
+/// Time that the receiver may take to flush and verify the whole copy.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(1800);
-/// Rows are gathered until they have so many bytes.
+/// A chunk is sent once it reaches this size.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Whole replicas that are looked through at once.
+/// Most concurrent inspections on a node.
 const INSPECTIONS_MAX: usize = 4;
-/// The longest frame: a chunk, and a row that is as long as can be.
+/// The longest frame: a full chunk plus the longest row.
 const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// To whoever gets a copy.
+/// A frame from sender to receiver.
 #[derive(Debug, Serialize, Deserialize)]
 enum ToReceiver {
-    /// First.
+    /// The first frame.
     Begin {
-        /// Of which group.
+        /// The group whose state is copied.
         group: GroupId,
-        /// For which disk.
+        /// The incarnation of the receiving replica.
         incarnation: Incarnation,
-        /// Where in the log it stands: an encoded [`multicast::Snapshot`].
+        /// The copy's log position: an encoded [`multicast::Snapshot`].
         snapshot: Bytes,
-        /// What the group was founded with.
+        /// The group's encoded founding settings.
         charter: Bytes,
-        /// About so many rows follow.
+        /// Estimated number of rows.
         rows: u64,
     },
-    /// Then these.
+    /// A chunk of rows.
     Rows {
         /// CRC32C of `rows`.
         crc: u32,
         /// Each: length of the key, length of the value (u32, little-endian), key, value.
         rows: Bytes,
     },
-    /// Last.
+    /// The last frame.
     End {
-        /// So many rows came.
+        /// Exact number of rows sent.
         rows: u64,
-        /// CRC32C of all that [`ToReceiver::Rows`] had.
+        /// CRC32C over all chunks.
         crc: u32,
     },
 }
 
-/// To whoever sent a copy.
+/// The receiver's only reply.
 #[derive(Debug, Serialize, Deserialize)]
 enum ToSender {
-    /// It is in place.
+    /// The copy has replaced the receiver's state.
     Installed {
-        /// The state stands there.
+        /// The applied index of the new state.
         index: LogIndex,
     },
-    /// It is not, and why.
+    /// The copy was not installed.
     Refused {
-        /// For people.
+        /// The reason, for operators.
         why: String,
     },
 }
 
-/// The copies of a node that are under way.
+/// A node's running copies and inspections.
 pub struct Copies {
     cancel: watch::Sender<bool>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     progress: Mutex<Vec<Arc<CopyProgress>>>,
-    /// Those who may look through rows at once.
+    /// Limits concurrent inspections.
     inspections: Arc<Semaphore>,
 }
 
-/// How far a copy is.
+/// Progress counters of one copy.
 #[derive(Debug)]
 pub struct CopyProgress {
     group: GroupId,
@@ -120,7 +120,7 @@ impl Default for Copies {
 }
 
 impl Copies {
-    /// Runs one side of a copy, or whatever reads a whole state, on a thread of its own. Nothing is begun once the node ends.
+    /// Runs one side of a copy, or an inspection, on its own thread. Fails once the node is stopping.
     pub fn spawn(&self, name: String, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
         let mut threads = self.threads.lock();
         if *self.cancel.borrow() {
@@ -131,12 +131,13 @@ impl Copies {
         Ok(())
     }
 
-    /// A turn to look through a replica's rows, if there is one left.
+    /// A permit for one inspection; `None` at the limit.
     pub fn inspection(&self) -> Option<OwnedSemaphorePermit> {
         self.inspections.clone().try_acquire_owned().ok()
     }
 
-    /// Registers a copy for [`Copies::status`], as long as the guard lives. None if there is one of that kind: one at a time.
+    /// Registers a copy for [`Copies::status`] while the guard lives. `None` if the group already has one in that
+    /// direction.
     fn begin(self: &Arc<Copies>, group: GroupId, peer: ReplicaId, is_sent: bool) -> Option<CopyGuard> {
         let mut list = self.progress.lock();
         if list.iter().any(|known| known.group == group && known.is_sent == is_sent) {
@@ -154,7 +155,7 @@ impl Copies {
         Some(CopyGuard { copies: self.clone(), progress })
     }
 
-    /// Ends all copies, and waits until they have ended.
+    /// Cancels all copies and joins their threads.
     pub fn end(&self) {
         self.cancel.send_replace(true);
         let threads = std::mem::take(&mut *self.threads.lock());
@@ -163,13 +164,13 @@ impl Copies {
         }
     }
 
-    /// When the node ends.
+    /// Completes when the node stops.
     pub async fn cancelled(&self) {
-        // An error means that nobody can cancel any more.
+        // An error means that the cancelling side is gone.
         let _ = self.cancel.subscribe().wait_for(|&is_ending| is_ending).await;
     }
 
-    /// Those of a group, for people.
+    /// The progress of a group's running copies.
     pub fn status(&self, group: u16) -> Vec<CopyStatus> {
         self.progress.lock().iter().filter(|copy| copy.group.0 == group).map(|copy| copy.status()).collect()
     }
@@ -194,13 +195,13 @@ impl CopyProgress {
     }
 }
 
-/// What comes of `step`, if it comes in time.
+/// Awaits `step` for at most `timeout`.
 async fn within<T>(timeout: Duration, step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let late = |_| format!("the other side has done nothing for {} s", timeout.as_secs());
     tokio::time::timeout(timeout, step).await.map_err(late)?
 }
 
-/// A copy under way.
+/// Keeps a copy registered until dropped.
 struct CopyGuard {
     copies: Arc<Copies>,
     progress: Arc<CopyProgress>,

@@ -1,4 +1,4 @@
-//! The receiver's side.
+//! Receives, verifies and installs a state copy.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,10 +18,10 @@ use crate::recovery::Charter;
 use crate::storage::state::{GroupState, StagedState};
 
 const NO_ROOM: &str = "it would take the room that this node's other replicas need: free some on its disk";
-/// Less than the sender's patience.
+/// Delay before refusing a copy for lack of disk space; shorter than the sender's timeout.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(60);
 
-/// Rows wait until those before them are merged, but not for longer: the sender waits, too.
+/// Longest wait for compaction before a chunk is written: the sender is waiting too.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
@@ -29,11 +29,11 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 pub struct ReceivedCopy {
     /// The rows.
     pub staged: StagedState,
-    /// The ordering's part of them.
+    /// The ordering state, loaded from those rows.
     pub order: OrderState,
 }
 
-/// Takes a copy that another node offers.
+/// Receives a copy from another node, on a new thread.
 pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
     let (node, runtime) = (shared.clone(), tokio::runtime::Handle::current());
     let spawned = shared.copies.spawn(format!("copy-from-{from}"), move || {
@@ -53,7 +53,7 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
             }
         };
         if let Ok(frame) = codec::encode(VERSION, &answer) {
-            // The sender closes the connection once it has read that.
+            // The sender closes the connection once it has read the reply.
             let _ = sender.try_send(frame);
             let goodbye = async {
                 tokio::select! {
@@ -97,7 +97,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
                 tracing::warn!(%group, %error, "cannot delete a partial state copy; a restart will");
             }
             if why == NO_ROOM {
-                // The group offers another at once, and all would come for nothing.
+                // The primary would offer another copy at once, which would fail the same way.
                 tokio::time::sleep(NO_ROOM_PAUSE).await;
             }
             return Err(why);
@@ -106,7 +106,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
     let (reply, answer) = oneshot::channel();
     let prepared = Box::new(ReceivedCopy { staged, order });
     ask(&replica.mailbox, Input::InstallCopy { prepared, reply }, answer).await?;
-    // What went wrong here is made up for at the next start.
+    // The next start cleans up after a failure here.
     if let Err(error) = replica.state.drop_replaced() {
         tracing::warn!(%group, %error, "cannot delete the replaced state; a restart will");
     }
@@ -139,12 +139,12 @@ async fn receive_rows(receiver: &mut FrameReceiver, staged: &StagedState, guard:
             ToReceiver::End { rows, crc } if rows == count && crc == all => return Ok(()),
             ToReceiver::End { .. } => return Err("something is missing".into()),
         }
-        // The end of the node is looked for in between.
+        // Let cancellation be noticed between chunks.
         tokio::task::yield_now().await;
     }
 }
 
-/// All rows are there: checks that they are a state of the group, and writes what is this replica's own. Durable on return.
+/// Checks that the received rows are a state of `group`, and adds this replica's local rows. Durable on return.
 fn complete(
     group: GroupId,
     own: &GroupState,
@@ -178,7 +178,7 @@ async fn next(receiver: &mut FrameReceiver) -> Result<ToReceiver, String> {
     codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(text)
 }
 
-/// None if the bytes are no rows, or rows that are no part of a copy.
+/// Decodes a chunk; `None` if it is malformed or holds a replica-local key.
 fn unpack(mut bytes: Bytes) -> Option<Vec<(Bytes, Bytes)>> {
     let mut rows = Vec::new();
     while !bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! The sender's side.
+//! Streams a snapshot of the state to another member.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,31 +19,31 @@ use crate::config::NodeInfo;
 use crate::group::mailbox::{Input, Mailbox};
 use crate::storage::state::{CopiedRows, GroupState};
 
-/// Before a replica that has lost rows tries to send a copy again.
+/// Delay before a replica with damaged rows tries to send a copy again.
 const DAMAGED_PAUSE: Duration = Duration::from_secs(60);
 
-/// What is to be copied where.
+/// The source and destination of a copy.
 pub struct OutgoingCopy {
-    /// Of which group.
+    /// The group whose state is copied.
     pub group: GroupId,
     /// The receiver's node.
     pub to: NodeInfo,
-    /// Its disk.
+    /// The incarnation of the receiving replica.
     pub incarnation: Incarnation,
-    /// Where in the log the state stands now.
+    /// The state's current log position.
     pub snapshot: Snapshot,
-    /// The state.
+    /// The state to copy.
     pub state: GroupState,
-    /// The sender's replica, which hears how it ended.
+    /// The sending replica's mailbox, which gets the result.
     pub mailbox: Arc<Mailbox>,
-    /// This node's.
+    /// This node's endpoint.
     pub endpoint: Endpoint,
     /// The network's runtime.
     pub runtime: tokio::runtime::Handle,
 }
 
-/// Begins a copy; returns once the state may change again. How it ends comes as [`Input::CopySent`]. False if it was not
-/// begun.
+/// Starts a copy and returns once the state may change again. The result arrives as [`Input::CopySent`]. False if the
+/// copy could not be started.
 pub fn send(copies: &Arc<Copies>, copy: OutgoingCopy) -> bool {
     let Some(guard) = copies.begin(copy.group, copy.to.number, true) else { return false };
     let (taken, is_taken) = mpsc::channel();
@@ -52,7 +52,7 @@ pub fn send(copies: &Arc<Copies>, copy: OutgoingCopy) -> bool {
     if let Err(error) = &spawned {
         tracing::warn!(%error, "cannot start sending a state copy; will retry");
     }
-    // Either way: when the thread has the state, or has failed.
+    // Returns when the thread has taken its snapshot or has failed.
     let _ = is_taken.recv();
     spawned.is_ok()
 }
@@ -100,12 +100,12 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     let (incarnation, snapshot_bytes) = (copy.incarnation, copy.snapshot.encode());
     let begin = ToReceiver::Begin { group, incarnation, snapshot: snapshot_bytes, charter: charter.into(), rows };
     send_frame(&sender, &begin).await?;
-    // What cannot be read ends this node; else the group would ask it for the same copy again and again.
+    // A damaged row stops this node; otherwise the group would request the same copy forever.
     let all_rows = Box::new(snapshot.all_rows().map(|row| state.record_damage(row)));
     let sent = send_rows(&sender, all_rows, guard);
     let answer = async { receiver.recv().await.map_err(text)?.ok_or_else(|| "it ended the channel".to_owned()) };
     tokio::pin!(answer);
-    // It may refuse at any time.
+    // The receiver may refuse at any time.
     let answer = tokio::select! {
         sent = sent => { sent?; within(INSTALL_TIMEOUT, answer).await? }
         early = &mut answer => early?,
@@ -140,12 +140,12 @@ async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &CopyGuard
         send_frame(sender, &ToReceiver::Rows { crc, rows }).await?;
         guard.progress.add(in_chunk, len);
         count += std::mem::take(&mut in_chunk);
-        // The answer, and the end of the node, are looked for in between.
+        // Let a refusal or cancellation be noticed between chunks.
         tokio::task::yield_now().await;
     }
-    // Else what is lost here would be lost there, too, and the two would outvote who has it.
+    // Never spread damage: two replicas that lack the same rows would outvote the intact one.
     if !digest.agrees() {
-        // The group asks again at once, and it reads all for nothing.
+        // The group asks again at once, and each attempt reads the whole state.
         tokio::time::sleep(DAMAGED_PAUSE).await;
         return Err("this replica's rows are not what was written: `globalfs fsck --online` tells more".to_owned());
     }

@@ -1,5 +1,5 @@
-//! The thread of one replica. It decides nothing: each turn it hands all inputs to the [`ReplicaCore`], makes durable and
-//! sends what that says, writes what is committed into the store in one go, and tells the clients.
+//! The thread of one replica. It decides nothing: each turn it hands all inputs to the [`ReplicaCore`], persists and
+//! sends the core's outputs, applies committed entries to the store in batches, and notifies the clients.
 
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -27,49 +27,49 @@ use crate::status::GroupStatus;
 use crate::storage::state::GroupState;
 use crate::storage::wal::{Wal, WalRecord};
 
-/// Rounds of one turn: inputs, heartbeats among them, do not wait for long while much is to be applied.
+/// Most output-and-apply rounds per turn, so that inputs such as heartbeats do not wait behind a long backlog.
 const ROUNDS_MAX: usize = 8;
-/// The thread looks at its timers at least so often.
+/// The longest sleep between turns.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
-/// What a replica's thread works with.
+/// The resources of a replica's thread.
 pub struct DriverParts {
-    /// Its group.
+    /// The replica's group.
     pub group: GroupId,
-    /// This node, and which of the replicas that it has had of the group this is.
+    /// This node's number and the replica's incarnation.
     pub me: (ReplicaId, Incarnation),
     /// The group, as it was founded.
     pub info: GroupInfo,
-    /// What decides, as recovered.
+    /// The recovered core.
     pub core: ReplicaCore<Ticket>,
     /// The state, as recovered.
     pub state: GroupState,
-    /// What readers see.
+    /// The readers' view of the state.
     pub view: Arc<View>,
-    /// The way in.
+    /// The thread's input queue.
     pub mailbox: Arc<Mailbox>,
     /// The node's log.
     pub wal: Arc<Wal>,
-    /// The way to other replicas.
+    /// Routes messages to other replicas.
     pub router: Arc<Router>,
-    /// When sessions were last heard of.
+    /// The node's session leases.
     pub leases: Arc<Mutex<Leases>>,
-    /// The way for copies of the state.
+    /// Sends copies of the state.
     pub copies: CopyTransport,
     /// The node's time.
     pub clock: Clock,
 }
 
-/// What it takes to send a copy of the state.
+/// The resources needed to send a state copy.
 #[derive(Clone)]
 pub struct CopyTransport {
-    /// Those under way.
+    /// The running copies.
     pub copies: Arc<Copies>,
     /// All nodes.
     pub nodes: Arc<Nodes>,
-    /// This node's.
+    /// This node's endpoint.
     pub endpoint: Endpoint,
-    /// The network's.
+    /// The network runtime.
     pub runtime: tokio::runtime::Handle,
 }
 
@@ -80,23 +80,23 @@ pub struct Driver {
     /// The turn ended before everything was done.
     more: bool,
     stop: bool,
-    /// The group has not taken this replica in yet, or has removed it: nobody reads it.
+    /// The group has not added this replica yet, or has removed it; it serves no reads.
     is_outsider: bool,
-    /// The version of the applied membership that was last looked at.
+    /// The version of the applied membership that was last processed.
     members_seen: Option<u64>,
-    /// Dropped when this replica hears another primary, for somebody waits for that.
+    /// Dropped to signal the end of a hand-over, once this replica hears from another primary.
     leaving: Option<mpsc::Sender<()>>,
 }
 
 impl Driver {
-    /// Around a recovered replica.
+    /// Wraps a recovered replica.
     pub fn new(parts: DriverParts) -> Driver {
         let is_outsider = parts.view.is_closed() && parts.core.quarantine().is_none();
         let outbox = Outbox::new(parts.group);
         Driver { outbox, more: true, stop: false, is_outsider, members_seen: None, leaving: None, parts }
     }
 
-    /// Runs until told to stop. An error is final for the node.
+    /// Runs until [`Input::Stop`]. An error is fatal for the node.
     pub fn run(mut self) -> Result<()> {
         let mut inputs = Vec::new();
         while !self.stop {
@@ -117,14 +117,14 @@ impl Driver {
     }
 
     fn turn(&mut self, inputs: &mut Vec<Input>) -> Result<()> {
-        // Readers and copies may have come upon it.
+        // Readers and copies may have found damage.
         self.parts.state.check()?;
         let now = self.parts.clock.now();
         for input in inputs.drain(..) {
             self.take_input(now, input)?;
         }
         self.parts.core.handle_turn(now, &self.parts.state).map_err(damaged)?;
-        // Applying lets the core say more, and what it says may let more be applied.
+        // Applying produces outputs, and handling outputs may let more entries be applied.
         self.more = true;
         for _ in 0..ROUNDS_MAX {
             let said = self.do_outputs()?;
@@ -156,7 +156,7 @@ impl Driver {
             }
             Input::Housekeep { is_log_scarce } => self.housekeep(now, is_log_scarce),
             Input::Report(report) => report(self.status()),
-            // Whoever asked may have ended.
+            // The requester may be gone.
             Input::CopyOffered { index, reply } => _ = reply.send(core.ordering().check_snapshot(index)),
             Input::InstallCopy { prepared, reply } => _ = reply.send(self.install(now, *prepared)?),
             Input::CopySent { to, installed } => core.handle_snapshot_sent(now, to, installed),
@@ -187,9 +187,9 @@ impl Driver {
             Input::Members { group, members } => core.learn_members(now, group, members),
             Input::Leave { members, reply } => {
                 core.hear_removal(now, &members);
-                // One that has just been taken in may not have heard of it.
+                // A replica that was just added may not know it yet.
                 let (me, incarnation) = self.parts.me;
-                // Whoever asked may have ended.
+                // The requester may be gone.
                 let _ = reply.send(!members.has(me, incarnation) && !core.ordering().is_member());
             }
             Input::Stop => self.stop = true,
@@ -207,8 +207,8 @@ impl Driver {
         }
     }
 
-    /// Does what the core wants; true if it wanted anything. What it says once records are durable goes out at once, if they
-    /// become so here: a primary waits for it.
+    /// Handles the core's outputs; true if there were any. After an inline flush it polls again, so that the
+    /// acknowledgement that the primary waits for leaves at once.
     fn do_outputs(&mut self) -> Result<bool> {
         let mut any = false;
         loop {
@@ -220,7 +220,7 @@ impl Driver {
         }
     }
 
-    /// True if the core wanted anything; and true if what it wanted durable is so.
+    /// Returns whether there were outputs, and whether their records were flushed inline.
     fn do_outputs_once(&mut self) -> Result<(bool, bool)> {
         let now = self.parts.clock.now();
         let mut records = Vec::new();
@@ -251,7 +251,7 @@ impl Driver {
                 Output::Note(note) => {
                     self.log_note(&note);
                     self.follow_members(&note);
-                    // Until the next primary is heard it may need the end of this log.
+                    // The successor may need the end of this log until it is primary.
                     if matches!(note, Note::Ordering(Event::BecameFollower { primary: Some(_) })) {
                         self.leaving = None;
                     }
@@ -268,8 +268,8 @@ impl Driver {
         Ok((any, is_persisted))
     }
 
-    /// Makes records durable. A follower does it here if the log is free, which saves two changes of threads per batch; it
-    /// has nothing better to do. A primary goes on meanwhile, as others wait for it. True if they are durable now.
+    /// Persists records; true if they are durable on return. A follower writes inline if the log is idle, which saves
+    /// two thread switches per batch. A primary submits them and continues, because others wait for it.
     fn persist(&mut self, token: u64, records: Vec<WalRecord>) -> bool {
         let is_primary = self.parts.core.ordering().primary() == Some(self.parts.me.0);
         if !is_primary && self.parts.wal.try_write_inline(&records) {
@@ -281,8 +281,8 @@ impl Driver {
         false
     }
 
-    /// Applies a batch of what is committed; true if there was anything. Nobody reads while the clients are told and the
-    /// state is written. They are told first: it is in the log, whatever becomes of this state, and they wait for it.
+    /// Applies a batch of committed entries; true if there was one. Reads are blocked while clients are notified and
+    /// the state is written. Clients go first: they are waiting, and the entries are already safe in the log.
     fn apply(&mut self) -> Result<bool> {
         let DriverParts { group, core, state, view, clock, .. } = &mut self.parts;
         let Some(mut step) = core.execute(clock.now(), state, &mut Plain).map_err(damaged)? else { return Ok(false) };
@@ -296,7 +296,7 @@ impl Driver {
                 tell(said);
             }
             let written = state.write(writes, &order_rows, applied);
-            // It is not the state that it was said to be.
+            // After a failed write the state does not match its header.
             header.is_quarantined |= written.is_err();
             written
         })?;
@@ -304,7 +304,7 @@ impl Driver {
         Ok(true)
     }
 
-    /// Begins to send a copy of the state as it is now. What cannot be begun is asked for again.
+    /// Starts sending a copy of the current state. If that fails, the core requests it again.
     fn send_copy(&mut self, now: Time, to: ReplicaId, incarnation: Incarnation) {
         let DriverParts { group, core, state, mailbox, copies: transport, .. } = &mut self.parts;
         let node = transport.nodes.get(to);
@@ -329,12 +329,12 @@ impl Driver {
         }
     }
 
-    /// Puts a copy in the place of the state.
+    /// Replaces the state with a received copy.
     fn install(&mut self, now: Time, prepared: ReceivedCopy) -> Result<std::result::Result<(), InstallRefused>> {
         let DriverParts { group, core, state, view, .. } = &mut self.parts;
         let ReceivedCopy { staged, order } = prepared;
         let index = order.applied();
-        // The state may have moved on by itself meanwhile.
+        // The state may have caught up from the log meanwhile.
         if let Err(refused) = core.ordering().check_snapshot(index) {
             if let Err(error) = staged.discard() {
                 tracing::warn!(%group, %error, "cannot delete an obsolete state copy; a restart will");
@@ -344,7 +344,7 @@ impl Driver {
         view.replace(|header| {
             state.replace_by(&staged)?;
             let installed = core.install_snapshot(now, order, header);
-            // The disk has it already: the next start begins with it.
+            // The switch is already durable: the next start uses the copy.
             installed.map_err(|refused| state.damaged(format!("a copy took its place, but {refused}")))
         })?;
         tracing::info!(%group, index = index.0, "a copy has taken the place of the state");
@@ -353,8 +353,8 @@ impl Driver {
         Ok(Ok(()))
     }
 
-    /// The group's own members may have changed with what was applied: the node's other replicas hear of it, and this one has
-    /// something to show while it is a member.
+    /// Passes a newly applied membership to the node's other replicas, and opens or closes the view depending on
+    /// whether this replica is a member.
     fn sync_membership(&mut self) {
         let DriverParts { group, me, info, core, router, view, .. } = &mut self.parts;
         let order = core.ordering().order();
@@ -363,7 +363,7 @@ impl Driver {
         };
         self.members_seen = Some(members.version);
         router.learn_members(*group, *group, members);
-        // The state may lag behind what others have said.
+        // The state may lag behind a removal that peers have reported.
         let is_outsider = !is_member(order, info, *me) || core.ordering().is_expelled();
         if is_outsider == std::mem::replace(&mut self.is_outsider, is_outsider) || core.quarantine().is_some() {
             return;
@@ -377,7 +377,7 @@ impl Driver {
         }
     }
 
-    /// What the core has learned of members that is not in the state.
+    /// Handles membership news that came in messages rather than through the log.
     fn follow_members(&mut self, note: &Note) {
         let DriverParts { group, core, router, view, .. } = &mut self.parts;
         match note {
@@ -387,7 +387,7 @@ impl Driver {
                 }
             }
             Note::Ordering(Event::UnknownGroup { group }) => _ = router.discover_members(*group),
-            // Its own log does not say so: as a rule it gets no entries any more.
+            // A removed replica usually gets no more entries, so its own log does not show the removal.
             Note::Ordering(Event::Expelled { .. }) => {
                 (self.is_outsider, self.members_seen) = (true, None);
                 view.close();
@@ -406,7 +406,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Nobody reads this state from now on, nor after a restart.
+    /// Closes the state to readers, also across restarts.
     fn quarantine(&self, why: &str) -> Result<()> {
         tracing::error!(
             group = %self.parts.group, why,
@@ -509,7 +509,7 @@ pub(crate) fn log_records(group: GroupId, writes: Writes, records: &mut Vec<WalR
         records.push(WalRecord::HardState { group, promised, committed: LogIndex::ZERO });
     }
     if let Some(first) = writes.begin_at {
-        // What follows here is the first entry, which voids whatever was there or behind it.
+        // The log restarts: the next record is its first entry, and replaces any entries at or after that index.
         let through = LogIndex(first.0 - 1);
         records.push(WalRecord::Trim { group, through, ballot: multicast::ids::Ballot::default() });
     }

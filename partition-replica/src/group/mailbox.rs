@@ -1,4 +1,4 @@
-//! The way into a replica's thread or task: one queue, emptied in one go, so that a wake-up serves everything that came.
+//! The input queue of a replica's thread or task. It is drained as a whole, so one wake-up serves all queued inputs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,122 +18,89 @@ use crate::copy::ReceivedCopy;
 use crate::server::client::Ticket;
 use crate::status::GroupStatus;
 
-/// So many inputs are taken even if all of them could wait.
+/// This many queued inputs are taken even if none is urgent.
 const WAITING_MAX: usize = 64;
-/// So long an update waits for others, if lately more came together than are there: clients that were answered together ask
-/// again at about the same time. Waiting for the end of the batch under way instead makes larger batches, but leaves
-/// processors idle while the disks flush.
+/// How long an update waits for others if recent batches were larger: clients that were answered together ask again at
+/// about the same time. Waiting for the batch in flight instead makes larger batches, but leaves processors idle while
+/// the disks flush.
 const BATCH_DELAY: Duration = Duration::from_micros(400);
 
-/// One thing for a replica's thread.
+/// An input to a replica's thread.
 pub enum Input {
-    /// From a replica, here or elsewhere.
+    /// A message from a replica on this node or another.
     Message {
-        /// Proven by the connection.
+        /// The sender; its node is authenticated by the connection.
         from: (GroupId, ReplicaId),
-        /// What.
         message: Message,
-        /// Its encoded length; zero if it never was encoded.
+        /// The length charged to the queue's bound; an estimate for a local message.
         bytes: usize,
     },
     /// A client's update.
-    Submit {
-        /// What.
-        command: Arc<Command>,
-        /// SessionLabels to answer.
-        ticket: Ticket,
-    },
+    Submit { command: Arc<Command>, ticket: Ticket },
     /// A client's session begins or ends.
-    Session {
-        /// Which, and how.
-        change: SessionChange,
-        /// SessionLabels to answer.
-        ticket: Ticket,
-    },
+    Session { change: SessionChange, ticket: Ticket },
     /// A read that must see everything that was executed before now.
     Linearize(PendingRead),
     /// The log is durable up to this token.
     Persisted(u64),
-    /// Time to look after leases and the log's end.
+    /// Time to expire sessions and trim the log.
     Housekeep {
-        /// This group keeps more of the node's log for a voter that is away than there is room for.
+        /// The node's log is full, and this group retains it for an absent voter.
         is_log_scarce: bool,
     },
-    /// Somebody wants to know.
+    /// A request for the replica's status.
     Report(Box<dyn FnOnce(GroupStatus) + Send>),
-    /// A copy of the state is on its way, which stands there: whether it could be installed.
+    /// Asks whether an incoming state copy could be installed.
     CopyOffered {
-        /// Where.
+        /// The copy's applied index.
         index: LogIndex,
-        /// To the thread that receives it.
         reply: Sender<Result<(), InstallRefused>>,
     },
-    /// A copy of the state is complete, and is to take the state's place.
-    InstallCopy {
-        /// What came.
-        prepared: Box<ReceivedCopy>,
-        /// To the thread that received it.
-        reply: Sender<Result<(), InstallRefused>>,
-    },
-    /// A copy that was sent is in place up to that index, or is not.
+    /// Replaces the state with a completely received copy.
+    InstallCopy { prepared: Box<ReceivedCopy>, reply: Sender<Result<(), InstallRefused>> },
+    /// An outgoing copy has finished.
     CopySent {
-        /// At whom.
+        /// The receiver.
         to: ReplicaId,
-        /// Where.
+        /// The index at which the copy was installed; `None` if it failed.
         installed: Option<LogIndex>,
     },
-    /// The node is about to stop: another voter should be primary. The sender is dropped when that is so, or cannot be.
+    /// The node is about to stop, so another voter should become primary. The sender is dropped once that has happened
+    /// or is impossible.
     HandOver(std::sync::mpsc::Sender<()>),
     /// An operator changes the group's members.
-    Change {
-        /// How.
-        change: MemberChange,
-        /// SessionLabels to answer.
-        ticket: Ticket,
-    },
+    Change { change: MemberChange, ticket: Ticket },
     /// An operator makes this replica its group's only voter.
     Force {
-        /// The replica that is meant.
+        /// The replica that the operator named.
         named: (ReplicaId, Incarnation),
-        /// Who may follow it.
+        /// The members that may stay and follow it.
         keep: Vec<ReplicaId>,
-        /// SessionLabels to answer.
         ticket: Ticket,
     },
     /// An operator wants this replica's state to be replaced by a copy of its group's.
     Rebuild {
-        /// The replica that is meant.
+        /// The replica that the operator named.
         named: (ReplicaId, Incarnation),
-        /// SessionLabels to answer.
         ticket: Ticket,
     },
-    /// An operator raises the group's level; all its members know it.
-    RaiseLevel {
-        /// To this one.
-        level: Level,
-        /// SessionLabels to answer.
-        ticket: Ticket,
-    },
-    /// Another replica of this node has learned who belongs to a group.
-    Members {
-        /// Which group.
-        group: GroupId,
-        /// Who.
-        members: Membership,
-    },
-    /// This replica is to end, if it is no member of its group.
+    /// An operator raises the group's level; all members support the new one.
+    RaiseLevel { level: Level, ticket: Ticket },
+    /// Another replica on this node has learned a group's membership.
+    Members { group: GroupId, members: Membership },
+    /// Asks whether this replica may be deleted, which requires that it is not a member.
     Leave {
-        /// The group's members, as its primary has told them to an operator.
+        /// The membership that the group's primary reported to the operator.
         members: Membership,
-        /// Whether it may.
+        /// Receives true if the replica may be deleted.
         reply: std::sync::mpsc::Sender<bool>,
     },
-    /// End.
+    /// Stops the thread.
     Stop,
 }
 
 impl Input {
-    /// What it counts for; zero if it is no message.
+    /// The bytes charged to the message bound; zero for other inputs.
     fn message_bytes(&self) -> usize {
         if let Input::Message { bytes, .. } = self { *bytes } else { 0 }
     }
@@ -151,7 +118,7 @@ impl Input {
         )
     }
 
-    /// True if it moves nothing on.
+    /// True if the input enables no progress and need not wake the thread.
     fn can_wait(&self, unhurried: Unhurried) -> bool {
         match self {
             Input::Persisted(_) => unhurried.persisted,
@@ -196,14 +163,14 @@ pub struct Mailbox {
     group: GroupId,
     queue: Mutex<Queue>,
     work: Condvar,
-    /// The same for a task.
+    /// Like `work`, for a consumer that is an async task.
     task_work: Notify,
     requests_max: usize,
     message_bytes_max: usize,
 }
 
 struct Queue {
-    /// What is not gathered.
+    /// All inputs except updates.
     inputs: Vec<Input>,
     updates: UpdateBatch,
     requests: usize,
@@ -212,12 +179,12 @@ struct Queue {
     closed: bool,
 }
 
-/// The replica's thread sleeps.
+/// The wake-up conditions of a sleeping consumer.
 #[derive(Clone, Copy)]
 struct SleepState {
-    /// This would not be worth waking it for.
+    /// The inputs that do not justify a wake-up.
     unhurried: Unhurried,
-    /// It wakes by itself.
+    /// When the consumer wakes by itself.
     until: Instant,
 }
 
@@ -225,9 +192,9 @@ struct SleepState {
 #[derive(Default)]
 struct UpdateBatch {
     inputs: Vec<Input>,
-    /// When the first of them came.
+    /// Arrival time of the first update.
     since: Option<Instant>,
-    /// How many come together, lately; in quarters.
+    /// Recent batch size, in quarters of an update: rises at once and decays slowly.
     expected: usize,
 }
 
@@ -237,7 +204,7 @@ impl UpdateBatch {
         self.inputs.push(input);
     }
 
-    /// When they are to be taken; none if there are none.
+    /// When the batch should be taken; `None` if it is empty.
     fn due(&self) -> Option<Instant> {
         let since = self.since?;
         let (count, is_few) = (self.inputs.len(), 16 * self.inputs.len() < 3 * self.expected);
@@ -253,7 +220,7 @@ impl UpdateBatch {
 }
 
 impl Queue {
-    /// Takes what is there, if it is worth it; else says how long to sleep.
+    /// Takes the inputs if any is urgent or due; otherwise returns the time to sleep until.
     fn take(&mut self, inputs: &mut Vec<Input>, end: Instant, unhurried: Unhurried) -> Option<Instant> {
         let (now, updates_due) = (Instant::now(), self.updates.due());
         let are_updates_due = updates_due.is_some_and(|due| due <= now);
@@ -275,7 +242,7 @@ impl Queue {
 }
 
 impl Mailbox {
-    /// Empty.
+    /// Creates an empty mailbox with these bounds.
     pub fn new(group: GroupId, requests_max: usize, message_bytes_max: usize) -> Mailbox {
         let queue = Queue {
             inputs: Vec::new(),
@@ -295,8 +262,8 @@ impl Mailbox {
         }
     }
 
-    /// Queues. At its bound a request is answered `Unavailable`; a message is dropped (its sender repeats it). Everything
-    /// else is bounded by what it answers to.
+    /// Queues an input. At the bound a request is answered `Unavailable` and a message is dropped (its sender retries).
+    /// Other inputs are bounded by the operations that cause them.
     pub fn push(&self, input: Input) {
         if self.put(input) {
             self.wake();
@@ -308,7 +275,7 @@ impl Mailbox {
         self.task_work.notify_one();
     }
 
-    /// True if the thread must be woken for it.
+    /// Queues without waking; true if the consumer must be woken.
     fn put(&self, input: Input) -> bool {
         let mut queue = self.queue.lock();
         if queue.closed {
@@ -346,8 +313,8 @@ impl Mailbox {
         wake
     }
 
-    /// Waits for input, at most so long, and takes it. What can wait does not end the waiting. One thread at a time may wait,
-    /// or one task.
+    /// Waits up to `timeout` for an urgent input, then takes the queued inputs. There may be only one consumer at a
+    /// time.
     pub fn take(&self, inputs: &mut Vec<Input>, timeout: Duration, unhurried: Unhurried) {
         let end = Instant::now() + timeout;
         let mut queue = self.queue.lock();
@@ -356,18 +323,18 @@ impl Mailbox {
         }
     }
 
-    /// The same in a task, which lets others go first in any case.
+    /// Like [`Mailbox::take`], for an async task. Always yields once.
     pub async fn take_in_task(&self, inputs: &mut Vec<Input>, timeout: Duration, unhurried: Unhurried) {
         let end = Instant::now() + timeout;
         tokio::task::yield_now().await;
         loop {
             let Some(until) = self.queue.lock().take(inputs, end, unhurried) else { return };
-            // Whichever it is: what is there is looked at.
+            // Check the queue again after a notification and a timeout alike.
             let _ = tokio::time::timeout_at(until.into(), self.task_work.notified()).await;
         }
     }
 
-    /// Takes nothing in any more. What is queued is dropped.
+    /// Drops all queued and future inputs.
     pub fn close(&self) {
         let mut queue = self.queue.lock();
         queue.closed = true;
@@ -376,19 +343,19 @@ impl Mailbox {
     }
 }
 
-/// Inputs that came together: their threads are woken once for all of them, when this is dropped at the latest.
+/// Defers wake-ups for inputs that arrive together, so that each thread is woken once, at the latest on drop.
 #[derive(Default)]
 pub struct Burst(Vec<Arc<Mailbox>>);
 
 impl Burst {
-    /// As [`Mailbox::push`], but the thread sleeps on for now.
+    /// Like [`Mailbox::push`], but defers the wake-up.
     pub fn push(&mut self, mailbox: &Arc<Mailbox>, input: Input) {
         if mailbox.put(input) {
             self.0.push(mailbox.clone());
         }
     }
 
-    /// To be called before waiting for anything.
+    /// Delivers the deferred wake-ups. Must be called before waiting for anything.
     pub fn wake(&mut self) {
         self.0.drain(..).for_each(|mailbox| mailbox.wake());
     }

@@ -1,8 +1,9 @@
-//! Reads that touch many rows: they run on threads of their own, on a snapshot, so that neither the network's thread nor the
-//! replica's waits for them.
+//! Long reads, which touch many rows. They run on a snapshot in separate threads, so that they block neither the
+//! network thread nor the replica's.
 //!
-//! What changes meanwhile is watched. If the answer's own keys did not, it is as good as one given now, and is noted as such.
-//! Else it shows the state at which it began, and no client caches it: its event of a later state came before.
+//! Changes during the read are tracked. If none affects the answer's keys, the answer is current and its keys are
+//! subscribed. Otherwise it carries the snapshot's index, and the client does not cache it, having already received an
+//! event with a later index.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -21,13 +22,13 @@ use crate::error::Error;
 use crate::server::client::Client;
 use crate::storage::state::{GroupState, StateSnapshot};
 
-/// Rows that a read may touch where it arrives: a fraction of a millisecond.
+/// Most rows that a read may touch inline: a fraction of a millisecond.
 pub const ROWS_AT_ONCE: usize = 256;
-/// Threads of one replica that do nothing but long reads.
+/// Most threads for long reads, per replica.
 const READERS_MAX: usize = 2;
-/// Orphans looked at in one go.
+/// Orphan rows read per page.
 const ORPHAN_ROWS: usize = 1024;
-/// A store that gives up after so many rows.
+/// A store that fails once its budget of rows is spent.
 pub struct RowLimitedStore<'s> {
     state: &'s GroupState,
     left: Cell<usize>,
@@ -35,12 +36,12 @@ pub struct RowLimitedStore<'s> {
 }
 
 impl<'s> RowLimitedStore<'s> {
-    /// At most `rows` of `state`.
+    /// Allows reading at most `rows` rows of `state`.
     pub fn new(state: &'s GroupState, rows: usize) -> RowLimitedStore<'s> {
         RowLimitedStore { state, left: Cell::new(rows), is_exhausted: Cell::new(false) }
     }
 
-    /// True if more was asked for: the error that the reader got means nothing else.
+    /// True if the budget was exceeded; the reader's error then has no other meaning.
     pub fn is_exhausted(&self) -> bool {
         self.is_exhausted.get()
     }
@@ -85,21 +86,16 @@ struct Queue {
     readers: usize,
 }
 
-/// What waits for a thread.
+/// Work for a reader thread.
 pub enum Job {
-    /// To be answered.
+    /// Answer a long read.
     Read(PendingRead),
-    /// A session's stream has begun: it may have missed which orphans it holds.
-    Orphans {
-        /// The session.
-        session: SessionId,
-        /// Where its stream goes.
-        client: Arc<Client>,
-    },
+    /// Send a newly subscribed session the orphans that it holds, which it may have missed.
+    Orphans { session: SessionId, client: Arc<Client> },
 }
 
 impl SnapshotReads {
-    /// None; at most `waiting_max` wait for a thread.
+    /// Creates an empty queue for at most `waiting_max` jobs.
     pub fn new(waiting_max: usize) -> SnapshotReads {
         SnapshotReads { queue: Mutex::default(), waiting_max, watches: Mutex::default() }
     }
@@ -114,14 +110,14 @@ impl SnapshotReads {
         has_room
     }
 
-    /// The next state differs in these keys. Called while the view moves on.
+    /// Records changed keys for all running reads. Called while the view advances.
     pub fn note(&self, keys: &[Key]) {
         for watch in &*self.watches.lock() {
             watch.lock().note(keys);
         }
     }
 
-    /// The next state may differ in any key.
+    /// Marks all keys as changed for all running reads.
     pub fn note_all(&self) {
         for watch in &*self.watches.lock() {
             watch.lock().note_all();
@@ -146,7 +142,7 @@ impl SnapshotReads {
         wanted
     }
 
-    /// The next job for a running reader; without one it ends.
+    /// The next job for a running reader, which must exit on `None`.
     fn next(&self) -> Option<Job> {
         let mut queue = self.queue.lock();
         let next = queue.jobs.pop_front();
@@ -166,7 +162,7 @@ pub struct LongRead<'v> {
 }
 
 impl View {
-    /// Lets threads serve what waits for them. Called on the network's runtime.
+    /// Starts threads for the queued jobs. Must be called on the network runtime.
     pub fn start_readers(self: &Arc<View>) {
         for _ in 0..self.snapshot_reads.wanted() {
             let view = self.clone();
@@ -191,7 +187,7 @@ impl View {
         }
     }
 
-    /// Tells a session which orphans it holds. Of those that come later its stream tells.
+    /// Sends a session the orphans that it holds now. Later ones arrive on its stream.
     fn send_orphans(&self, session: SessionId, client: &Client) {
         let (index, snapshot) = {
             let header = self.lock_header();
@@ -225,7 +221,7 @@ impl View {
         }
     }
 
-    /// Takes a snapshot for it, or parks it.
+    /// Takes a snapshot for the read; `None` if it was parked or refused instead.
     pub fn begin_long(&self, read: PendingRead) -> Option<LongRead<'_>> {
         let header = self.lock_header();
         if let Some(refusal) = header.refusal(self.group()) {
@@ -252,11 +248,11 @@ impl View {
 
     fn park_again(&self, read: PendingRead, header: &StateHeader) {
         self.park(read, header);
-        // Its deadline may be the first.
+        // This read may have the earliest deadline.
         self.progress.notify_one();
     }
 
-    /// Answers.
+    /// Answers a long read, or parks it if its result depends on a locked key.
     pub fn end_long(&self, long: LongRead<'_>, result: Result<ReadResult, metadata::Error>) {
         let LongRead { read, snapshot, header: before, watch } = long;
         drop(snapshot);

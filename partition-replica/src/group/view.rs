@@ -1,5 +1,5 @@
-//! What the world sees of a replica: its state as of one log index, read under a lock that its thread takes for writing
-//! while it moves on. Replies and events reach a client in the order of those steps.
+//! The readers' view of a replica: its state as of one log index, behind a lock that the replica's thread takes for
+//! writing to advance it. Replies and events reach a client in the order of those advances.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,11 +22,11 @@ use crate::request_log;
 use crate::server::client::{Client, Ticket};
 use crate::storage::state::{GroupState, StateSnapshot};
 
-/// A read of what this replica has not applied yet waits so long for that: its commits are late by some milliseconds, and if
-/// it is behind for another reason, others can answer. Well above what a busy machine delays.
+/// How long a read waits for an index that this replica has not applied. Commits normally arrive within milliseconds;
+/// if the replica lags for another reason, others can answer. Well above the delays of a busy machine.
 const LAG_WAIT_NS: u64 = 200_000_000;
 
-/// A read on its way.
+/// A read that has not been answered yet.
 pub type PendingRead = replica::PendingRead<Ticket>;
 
 /// A replica's readable side.
@@ -35,18 +35,18 @@ pub struct View {
     state: GroupState,
     clock: Clock,
     header: RwLock<StateHeader>,
-    /// Locked only while `front` is.
+    /// Locked only while `header` is.
     subscriptions: Mutex<Subscriptions<Arc<Client>>>,
     parked: Mutex<Parked<Ticket>>,
     parked_count: AtomicUsize,
     rows_at_once: usize,
     pub(super) snapshot_reads: SnapshotReads,
-    /// Wakes whoever serves parked reads.
+    /// Wakes the task that serves parked reads.
     pub progress: Notify,
 }
 
 impl View {
-    /// Of a replica that has applied what `front` says.
+    /// Creates the view of a state that `header` describes.
     pub fn new(group: GroupId, state: GroupState, header: StateHeader, limits: &Limits, clock: Clock) -> View {
         View {
             group,
@@ -62,8 +62,8 @@ impl View {
         }
     }
 
-    /// Takes a step to a later state: nobody reads meanwhile. What clients must see in the order of steps is sent in it.
-    /// Reads that waited for it are served by others.
+    /// Runs `step` with readers locked out. Messages that clients must see in log order are sent inside it. Parked
+    /// reads are served afterwards, by another task.
     pub fn advance<R>(&self, step: impl FnOnce(&mut StateHeader, &mut Subscriptions<Arc<Client>>) -> R) -> R {
         let mut header = self.header.write();
         let result = step(&mut header, &mut self.subscriptions.lock());
@@ -74,7 +74,7 @@ impl View {
         result
     }
 
-    /// Nobody may read the state any more.
+    /// Refuses further reads and ends all subscriptions.
     pub fn close(&self) {
         self.advance(|header, subscriptions| {
             (header.is_quarantined, header.primary) = (true, None);
@@ -82,7 +82,8 @@ impl View {
         });
     }
 
-    /// Another state takes this one's place. Clients that follow it have missed what changed: they are cut off, and come back.
+    /// Runs a `step` that replaces the whole state. Subscribers have missed changes, so they are disconnected and
+    /// reconnect.
     pub fn replace<R>(&self, step: impl FnOnce(&mut StateHeader) -> R) -> R {
         self.advance(|header, subscriptions| {
             subscriptions.end(header.applied, &mut |client, _| client.end("a copy has taken the place of the state"));
@@ -91,28 +92,28 @@ impl View {
         })
     }
 
-    /// True if nobody may read the state.
+    /// True if reads are refused.
     pub fn is_closed(&self) -> bool {
         self.header.read().is_quarantined
     }
 
-    /// The next state differs in these keys: long reads are told. Called in a step.
+    /// Records changed keys for running long reads. Called inside [`View::advance`].
     pub fn note_changed(&self, keys: &[Key]) {
         self.snapshot_reads.note(keys);
     }
 
-    /// What goes with the state.
+    /// The header of the current state.
     pub fn header(&self) -> StateHeader {
         self.header.read().clone()
     }
 
-    /// Who is primary, as far as known.
+    /// The last known primary.
     pub fn primary(&self) -> Option<ReplicaId> {
         self.header.read().primary
     }
 
-    /// Starts a session's stream on a connection. The answer tells the index from which on it is complete. Orphans that the
-    /// session holds, and of which an earlier stream may not have told, are told soon.
+    /// Starts a session's event stream on a connection. The reply carries the index from which the stream is complete.
+    /// The session's orphans follow shortly, since an earlier stream may have missed some.
     pub fn subscribe(&self, session: SessionId, ticket: Ticket) {
         let header = self.header.read();
         if let Some(refusal) = header.refusal(self.group) {
@@ -136,7 +137,7 @@ impl View {
         self.subscriptions.lock().unsubscribe(client.number());
     }
 
-    /// Answers a read, or parks it until the replica has come so far.
+    /// Answers a read, or parks it until the replica has caught up.
     pub fn serve(&self, mut read: PendingRead) {
         let header = self.header.read();
         if header.applied < read.index {
@@ -144,12 +145,12 @@ impl View {
         }
         if let Some(read) = self.answer(read, &header) {
             self.park(read, &header);
-            // Its deadline may be the first.
+            // This read may have the earliest deadline.
             self.progress.notify_one();
         }
     }
 
-    /// Answers a read if it is short, or gives it back if it must wait.
+    /// Answers a short read and queues a long one. Returns the read if it must be parked.
     fn answer(&self, read: PendingRead, header: &StateHeader) -> Option<PendingRead> {
         if let Some(refusal) = header.refusal(self.group) {
             read.ticket.reply(refusal);
@@ -176,7 +177,7 @@ impl View {
         }
     }
 
-    /// Answers a read, while `front` is locked, or gives it back if it must wait.
+    /// Sends the verdict's reply, or returns the read if it must be parked. The caller holds the `header` lock.
     pub(super) fn settle(&self, read: PendingRead, header: &StateHeader, verdict: Verdict) -> Option<PendingRead> {
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
         let body = header.refusal(self.group).unwrap_or(body);
@@ -184,16 +185,16 @@ impl View {
         let tell = &mut |client: &Arc<Client>, event: Event| client.push(&ToClient::Event(event));
         read.ticket.reply_after(body, |client| {
             let mut subscriptions = self.subscriptions.lock();
-            // If there is nothing to note the client is told all the same how far the state is: so it knows that the answer is older,
-            // and does not cache it.
+            // Even without keys to subscribe, the client is sent the applied index, so that it sees that the answer is
+            // older and does not cache it.
             subscriptions.note(session, client, &keys, header.applied, tell);
-            // Whoever makes the session forget what was noted just now must say so behind the answer.
+            // Hold the lock until the reply is queued: an invalidation of these keys must come after it.
             subscriptions
         });
         None
     }
 
-    /// Leaves a long read to threads of its own.
+    /// Queues a long read for the reader threads.
     fn postpone(&self, read: PendingRead) {
         request_log::postponed(self.group, &read.ticket);
         let mut read = Some(read);
@@ -206,7 +207,7 @@ impl View {
         }
     }
 
-    /// A row that is not what was written ends the node, as it does when a command comes upon it.
+    /// Fails a read. A corrupt row also stops the node, as it does when a command finds it.
     pub(super) fn fail(&self, ticket: Ticket, error: Error) {
         let failed: crate::Result<()> = self.state.record_damage(Err(error));
         if let Err(error) = failed {
@@ -224,7 +225,7 @@ impl View {
         &self.state
     }
 
-    /// The replica has ended, and what it has left is deleted next.
+    /// Discards the unwritten rows of a stopped replica whose data is about to be deleted.
     pub fn end_state(&self) {
         self.state.end();
     }
@@ -233,7 +234,7 @@ impl View {
         self.header.read()
     }
 
-    /// The state as it is now, and what goes with it.
+    /// A snapshot of the current state, with its header.
     pub fn snapshot(&self) -> crate::Result<(StateHeader, StateSnapshot<'_>)> {
         let header = self.header.read();
         Ok((header.clone(), self.state.snapshot()?))
@@ -246,8 +247,8 @@ impl View {
         self.state.record_damage(listed.map_err(|error| Error::of_store(&error))).ok()
     }
 
-    /// Called on the network's runtime when `progress` was made or time has passed. Returns the next deadline, if any read
-    /// still waits.
+    /// Retries parked reads and returns their next deadline, if any. Called on the network runtime when `progress` is
+    /// notified or a deadline passes.
     pub fn serve_parked(self: &Arc<View>) -> Option<Time> {
         self.start_readers();
         if self.parked_count.load(Ordering::Acquire) == 0 {
@@ -274,14 +275,14 @@ impl View {
         self.clock.now()
     }
 
-    /// (subscribers, keys noted, reads parked), for people.
+    /// Counts of (subscribers, subscribed keys, parked reads).
     pub fn stats(&self) -> (usize, usize, usize) {
         let _header = self.header.read();
         let subscriptions = self.subscriptions.lock();
         (subscriptions.subscribers(), subscriptions.keys(), self.parked_count.load(Ordering::Relaxed))
     }
 
-    /// Called while `front` is locked, so that no progress is missed.
+    /// Parks a read. The caller holds the `header` lock, so that no advance is missed.
     pub(super) fn park(&self, read: PendingRead, header: &StateHeader) {
         request_log::parked(self.group, &read, header.applied);
         let mut parked = self.parked.lock();
@@ -292,7 +293,7 @@ impl View {
     }
 }
 
-/// Tells a client what the rules say.
+/// Sends a reply or event from the core to its client.
 pub fn tell(said: Tell<Ticket>) {
     match said {
         Tell::Reply(ticket, body) => ticket.reply(body),
@@ -359,7 +360,7 @@ pub(super) mod tests {
         });
     }
 
-    /// What came: a number is the index of a reply to a read, text is everything else.
+    /// Takes the client's messages, each summarised as text.
     fn taken(client: &Client) -> Vec<String> {
         let word = |message| match message {
             ToClient::Event(event) => format!("event {} -{}", event.index, event.invalidated.len()),
@@ -373,7 +374,7 @@ pub(super) mod tests {
         client.taken().into_iter().map(word).collect()
     }
 
-    /// The replica's thread looks at it in each turn, and ends the node.
+    /// The replica's thread checks for recorded damage in each turn, and stops the node.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn row_that_makes_no_sense_is_known_to_the_replica_whoever_reads_it() {
         let long = ReadOp::ReadDir { dir: InodeId::ROOT, after: 0, limit: 100, plus: true };

@@ -1,4 +1,4 @@
-//! The asker's side.
+//! The client side of an inspection.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use net::{Connection, FrameReceiver, codec};
 
 use super::{FRAME_BYTES_MAX, Failed, INSPECT_CHANNEL, Standing, ToAsker, ToNode, VERSION};
 
-/// So long a node may read without a word: a directory of very many names is looked at as a whole.
+/// The longest silence allowed: the node checks a huge directory as a whole before it sends anything.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Lets a node look at its replica of a group; `begin` hears where that stands, then `see` what is seen there: only what is
-/// wrong, or, if `facts`, all that takes part in a check of all groups. The connection is closed at the end.
+/// Asks a node to inspect its replica of a group. `begin` receives the state's position, then `see` receives the
+/// findings: only problems or, with `facts`, also the input of the cross-group check. Closes the connection at the end.
 ///
 /// # Errors
-/// If it came to nothing: the node cannot or will not, the connection broke, or `see` refused.
+/// If the node fails or refuses, the connection breaks, or `see` returns an error.
 pub async fn ask(
     connection: &Connection,
     (group, facts): (GroupId, bool),
@@ -61,7 +61,7 @@ async fn exchange(
 }
 
 async fn next(receiver: &mut FrameReceiver) -> Result<ToAsker, Failed> {
-    // The network of a node whose disk hangs goes on answering.
+    // A node with a hung disk keeps its connection alive.
     let received = tokio::time::timeout(RECEIVE_TIMEOUT, receiver.recv()).await;
     let received = received.map_err(|_| Failed::new(format!("nothing came for {} s", RECEIVE_TIMEOUT.as_secs())))?;
     let frame = received.map_err(Failed::new)?.ok_or_else(|| Failed::new("it ended early"))?;

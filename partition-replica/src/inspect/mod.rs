@@ -1,8 +1,8 @@
-//! Looking at a replica's rows, all of them, as of one log index: what a check of the whole file system is made of. Nothing is
-//! changed.
+//! Read-only inspection of all rows of a replica as of one log index: the building block of `fsck`.
 //!
-//! Of a running node over a connection of its own ([`ask`], [`accept`]): a thread goes through a snapshot and says what it sees
-//! ([`metadata::check::Seen`]); who asks sets the pace. Of a node that does not run, from its data directory ([`StoppedNode`]).
+//! A running node is inspected over a dedicated connection ([`ask`], [`accept`]): a thread scans a snapshot and streams
+//! its findings ([`metadata::check::Seen`]) at the client's pace. A stopped node is inspected through its data
+//! directory ([`StoppedNode`]).
 
 mod ask;
 mod serve;
@@ -22,29 +22,29 @@ pub use stopped::{StoppedNode, StoppedReplica};
 pub const INSPECT_CHANNEL: ChannelKind = ChannelKind::new(4, 1);
 
 const VERSION: u8 = 2;
-/// What is seen is gathered until it has about so many bytes.
+/// A batch of findings is sent once it reaches this size.
 const BATCH_BYTES: usize = 128 << 10;
-/// The longest frame: a batch, and one thing more with the longest name.
+/// The longest frame: a full batch plus one finding with the longest name.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Where a state that was looked at stands.
+/// The log position and summary of an inspected state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Standing {
     /// The log index that the rows reflect.
     pub index: LogIndex,
-    /// Whatever was prepared up to there has executed in them.
+    /// Every command prepared up to this index has executed.
     pub settled: LogIndex,
-    /// What they depend on in other groups.
+    /// The state's dependencies on other groups.
     pub dependencies: VectorClock,
-    /// The digest that was kept with them.
+    /// The digest stored with the rows.
     pub digest: u128,
-    /// About so many rows.
+    /// Estimated number of rows.
     pub rows: u64,
 }
 
 impl Standing {
-    /// True if these states, one of each group, are of one moment: no command of several groups has executed in one of them
-    /// and is still to be executed in another.
+    /// True if these states, one per group, form a consistent cut: no multi-group command has executed in one and is
+    /// still pending in another.
     #[must_use]
     pub fn are_of_one_moment<'a>(states: impl IntoIterator<Item = (GroupId, &'a Standing)> + Clone) -> bool {
         let mut all = states.clone().into_iter();
@@ -55,43 +55,42 @@ impl Standing {
     }
 }
 
-/// To a node.
+/// A request to the node.
 #[derive(Debug, Serialize, Deserialize)]
 enum ToNode {
-    /// Look at this group's replica.
+    /// Inspect the node's replica of a group.
     Inspect {
-        /// Whose.
         group: GroupId,
-        /// Tell facts, too, and not only what is wrong.
+        /// Report facts as well as problems.
         facts: bool,
     },
 }
 
-/// From a node.
+/// A frame from the node.
 #[derive(Debug, Serialize, Deserialize)]
 enum ToAsker {
-    /// First.
+    /// The first frame.
     Begin(Standing),
-    /// Then what is seen: postcard, one after the other.
+    /// A batch of findings: concatenated postcard values.
     Seen(Bytes),
-    /// Last.
+    /// The last frame of a complete inspection.
     End,
-    /// Or it came to nothing, and why.
+    /// The last frame of a failed inspection.
     Failed {
-        /// For people.
+        /// The reason, for operators.
         why: String,
-        /// What is on disk is not what was written.
+        /// The cause is corruption on disk.
         is_damage: bool,
     },
 }
 
-/// Why an inspection came to nothing.
+/// The error of a failed inspection.
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct Failed {
-    /// For people.
+    /// The reason, for operators.
     pub why: String,
-    /// What is on disk is not what was written.
+    /// The cause is corruption on disk.
     pub is_damage: bool,
 }
 
@@ -101,7 +100,7 @@ impl Failed {
     }
 }
 
-/// Gathers what is seen.
+/// Encoded findings that have not been sent yet.
 #[derive(Default)]
 struct Batch {
     bytes: Vec<u8>,

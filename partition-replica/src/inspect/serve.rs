@@ -1,4 +1,4 @@
-//! The node's side.
+//! The server side of an inspection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use super::{Batch, FRAME_BYTES_MAX, Failed, Standing, ToAsker, ToNode, VERSION};
 use crate::error::ErrorClass;
 use crate::node::NodeContext;
 
-/// Whoever opens the channel says at once what it wants.
+/// Time that a client may take to send its request, and to close the connection at the end.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// So long an asker may take for a batch: a snapshot that nobody reads on keeps all rows that change from then on.
+/// Time that a client may take to read a batch: a stalled snapshot pins every row that changes after it.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Serves one inspection, on a thread of its own. Only so many go on at once.
+/// Serves one inspection on its own thread, or refuses it if too many are running.
 pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
     let Incoming { sender, mut receiver, connection, peer, .. } = incoming;
     let Some(permit) = shared.copies.inspection() else {
@@ -36,7 +36,7 @@ pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
             tracing::info!(%peer, why, "inspection failed");
             let _gone_already = responder.send(&ToAsker::Failed { why, is_damage });
         }
-        // The asker closes the connection once it has read all.
+        // The client closes the connection once it has read everything.
         let _over = responder.unless_cancelled(async {
             let _ = tokio::time::timeout(RECEIVE_TIMEOUT, responder.connection.closed()).await;
         });
@@ -47,7 +47,7 @@ pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
     }
 }
 
-/// To the asker, until it or the node ends.
+/// Sends frames to the client until it disconnects or the node stops.
 struct Responder<'s> {
     sender: FrameSender,
     connection: Connection,
@@ -68,7 +68,7 @@ impl Responder<'_> {
 
     fn send(&self, message: &ToAsker) -> Result<(), Failed> {
         let frame = codec::encode(VERSION, message).map_err(Failed::new)?;
-        // Not as soon as the queue is full, but when nothing has been taken from it for so long.
+        // A full queue is normal; fail only if it stays full for the whole timeout.
         let sent =
             self.unless_cancelled(async { tokio::time::timeout(BATCH_TIMEOUT, self.sender.send(frame)).await })?;
         sent.map_err(|_| Failed::new("the asker takes too long"))?.map_err(Failed::new)

@@ -1,4 +1,4 @@
-//! A node that does not run.
+//! Offline inspection of a stopped node's data directory.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use crate::storage::hosting::Hosting;
 use crate::storage::state::{GroupState, StateDb};
 use crate::storage::wal;
 
-/// The data directory of a node that does not run, and does not start as long as this lives. Nothing in it is changed.
+/// A stopped node's data directory, opened for reading. The node cannot start while this value lives.
 pub struct StoppedNode {
     folder: DataFolder,
     config: NodeConfig,
@@ -28,13 +28,13 @@ pub struct StoppedNode {
 
 /// A replica of a stopped node.
 pub struct StoppedReplica {
-    /// Of which group.
+    /// The replica's group.
     pub group: GroupId,
-    /// Where it stands.
+    /// The state's log position.
     pub standing: Standing,
     /// Multi-group commands that are unfinished in it.
     pub unfinished: Vec<CommandId>,
-    /// Why nobody may read it, if so.
+    /// The reason for the replica's quarantine, if any.
     pub quarantine: Option<String>,
     state: GroupState,
 }
@@ -56,7 +56,7 @@ impl StoppedNode {
     /// Reads the whole log.
     ///
     /// # Errors
-    /// If it is damaged; a torn tail is none.
+    /// If the log is damaged. A torn tail is not damage.
     pub fn check_log(&self) -> Result<()> {
         let path = self.folder.log();
         if !path.exists() {
@@ -65,10 +65,10 @@ impl StoppedNode {
         wal::verify(&RealDisk::read_only(path), &recovery::wal_config(&self.folder, &self.config))
     }
 
-    /// Its replicas, of those groups that it hosts and that have been founded here.
+    /// Opens the replicas that the node hosts and has initialised.
     ///
     /// # Errors
-    /// If what is there cannot be read or makes no sense.
+    /// If a state is unreadable or inconsistent.
     pub fn replicas(&mut self) -> Result<Vec<StoppedReplica>> {
         let path: PathBuf = self.folder.state();
         if !path.exists() {
@@ -90,7 +90,7 @@ impl StoppedNode {
     }
 }
 
-/// None if the group has not taken it in yet.
+/// Loads a replica; `None` if it is not a member of its group.
 fn replica(
     (config, info): (&NodeConfig, &GroupInfo),
     incarnation: Incarnation,
@@ -122,7 +122,7 @@ fn replica(
 }
 
 impl StoppedReplica {
-    /// Looks at all rows.
+    /// Checks all rows and passes the findings to `see`.
     ///
     /// # Errors
     /// If they cannot be read, or `see` refuses.

@@ -13,13 +13,13 @@ use crate::config::{NodeConfig, NodeInfo};
 use crate::error::{Error, Result};
 use crate::server::peers::{KNOCK_CHANNEL, PEER_CHANNEL};
 
-/// Longest frame between nodes: the longest message and what is around it.
+/// The longest frame between nodes: the longest message plus the rest of its frame.
 const FRAME_BYTES_MAX: usize = multicast::message::MESSAGE_BYTES_MAX + (1 << 20);
-/// A node that does not answer for so long is not there.
+/// A node that does not answer a knock within this time is assumed to be down.
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// There are these nodes, too: opens ways to those that are not known yet.
+    /// Opens links to those of `nodes` that are new.
     pub fn learn_nodes(&self, nodes: Vec<NodeInfo>) {
         let Some(runtime) = &self.runtime.0 else { return };
         let shared = &self.shared;
@@ -51,7 +51,7 @@ pub(crate) fn endpoint_config(config: &NodeConfig, me: &NodeInfo) -> Result<Endp
     endpoint.limits.queue_frames_max = limits.client_queue_frames_max;
     endpoint.limits.queue_bytes_max = limits.client_queue_bytes_max;
     endpoint.limits.client_connections_max = limits.clients_max;
-    // Those that are being made count, too.
+    // Connections in their handshake count too.
     endpoint.limits.connections_max = limits.clients_max + 4 * config.nodes.len() + endpoint.limits.handshakes_max;
     if let Some(wan) = &config.wan {
         let mut nodes = Vec::new();
@@ -65,12 +65,12 @@ pub(crate) fn endpoint_config(config: &NodeConfig, me: &NodeInfo) -> Result<Endp
     Ok(endpoint)
 }
 
-/// Which of two nodes opens the connection between them.
+/// True if node `name` opens the connection to `other`.
 fn dials(name: &str, other: &str) -> bool {
     name < other
 }
 
-/// Tells a node that dials this one that it can do so now. If it is not there it will dial once it is.
+/// Prompts a node that dials this one to do so now. If that node is down, it dials when it starts.
 async fn knock(endpoint: Endpoint, node: NodeInfo) {
     let heard = async {
         let address = tokio::net::lookup_host(node.address.as_str()).await.ok()?.next()?;
@@ -82,9 +82,9 @@ async fn knock(endpoint: Endpoint, node: NodeInfo) {
     let _ = tokio::time::timeout(KNOCK_TIMEOUT, heard).await;
 }
 
-/// The way to another node, and what comes from there. One of the two dials.
+/// Creates the link to another node, dialling or passive, and its receiver.
 pub(crate) fn peer_link(endpoint: &Endpoint, own_name: &str, node: NodeInfo) -> (PeerLink, LinkReceiver) {
-    // A message that waited long is worth nothing: its sender has repeated it.
+    // Keep the backlog short: the sender of an old message has already resent it.
     let backlog = LinkConfig { backlog_frames_max: 64, ..LinkConfig::default() };
     if dials(own_name, &node.name) {
         PeerLink::dial(endpoint, node.address, node.name, PEER_CHANNEL, backlog)

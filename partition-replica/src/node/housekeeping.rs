@@ -14,11 +14,11 @@ use crate::replicas::ReplicaHandle;
 use crate::storage::wal::LogRetention;
 
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
-/// A log that is too long is told of so often.
+/// Interval between alarms about an oversized log.
 const ALARM_PAUSE: Duration = Duration::from_secs(600);
 
 impl NodeContext {
-    /// Flushes the states now and then, so that the log can be cut, and reminds the replicas of their leases.
+    /// Does the periodic work until the node stops, then stops the replicas.
     pub(super) fn run_housekeeping(&self) {
         std::thread::scope(|scope| {
             self.housekeeping_loop(scope);
@@ -31,7 +31,7 @@ impl NodeContext {
     }
 
     fn housekeeping_loop<'scope, 'env>(&'env self, scope: &'scope Scope<'scope, 'env>) {
-        // It may take long, and the replicas' leases do not wait.
+        // A flush may take long, so it gets its own thread and does not delay lease expiry.
         let mut flushing: Option<ScopedJoinHandle<'_, Result<()>>> = None;
         let mut last_flush = Instant::now();
         let mut last_alarm: Option<Instant> = None;
@@ -46,7 +46,7 @@ impl NodeContext {
             let is_time = last_flush.elapsed() >= self.config.timeouts.state_flush;
             // Two segments are always there; a third means that entries pile up.
             if flushing.is_none() && (is_time || log.bytes > 3 * self.config.limits.log_segment_bytes) {
-                // Few entries do not keep the log: they are written again.
+                // A group with few entries does not retain the log: they are rewritten at its end.
                 let is_much = |kept: &LogRetention| kept.bytes > self.config.limits.log_segment_bytes / 8;
                 let keeper = log.kept_by.filter(is_much).map(|kept| kept.group);
                 let flush = move || self.flush_states(is_time, keeper);
@@ -76,7 +76,8 @@ impl NodeContext {
             }
             self.wal.mark();
             self.leases.lock().forget_silent(self.clock.now(), 2 * lease_ms(&self.config));
-            // A voter that is away may cost as much of the log as one group may have. Beyond that it would take along those that are not.
+            // An absent voter may retain one group's allowance of log. Beyond that it would endanger the running
+            // voters.
             let is_full = log.bytes > self.config.limits.group_log_bytes_max.max(self.config.limits.log_bytes_max);
             for group in self.replicas.all() {
                 let is_log_scarce = is_full && log.kept_by.is_some_and(|kept| kept.group == group.id);
@@ -91,14 +92,15 @@ impl NodeContext {
         }
     }
 
-    /// Flushes all, or only those for which the log waits: not for others if one keeps it, and not if that waits for a voter that is away.
+    /// Flushes all states, or only those whose flush lets the log be trimmed: only `keeper`'s if that group retains the
+    /// log, and none whose log is retained for an absent voter.
     fn flush_states(&self, all: bool, keeper: Option<GroupId>) -> Result<()> {
         let is_awaited = |group: &ReplicaHandle| {
             keeper.is_none_or(|keeper| keeper == group.id)
                 && self.wal.state(group.id).trimmed.0.next() >= group.state.flushed_index()
         };
         for group in self.replicas.all().into_iter().filter(|group| all || is_awaited(group)) {
-            // None ends meanwhile, and what has ended is not flushed.
+            // The lock keeps the replica from being removed during the flush; a removed one is skipped.
             let _hosting = self.hosting.lock();
             if self.replicas.get(group.id).is_some_and(|found| Arc::ptr_eq(&found, &group)) {
                 group.state.flush(group.view.header().applied)?;

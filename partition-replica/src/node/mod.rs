@@ -42,26 +42,26 @@ use crate::storage::hosting::Hosting;
 use crate::storage::state::StateDb;
 use crate::storage::wal::Wal;
 
-/// A node that stops waits so long for others to take over what it leads.
+/// How long a stopping node waits for other voters to take over as primaries.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(300);
-/// What the collector asks of others, it may ask in vain by then.
+/// How long a stopping node waits for the collector, whose requests may no longer be answered.
 const COLLECTOR_TIMEOUT: Duration = Duration::from_millis(300);
-/// What telling peers and clients of a shutdown may take.
+/// Time allowed for notifying peers and clients of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
-/// What a shutdown may take for flushing; what is not flushed is replayed from the log.
+/// Time allowed for flushing at shutdown; unflushed changes are replayed from the log.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// A running node. Dropping it without [`Node::shutdown`] is a crash as far as its data are concerned.
 pub struct Node {
     shared: Arc<NodeContext>,
     threads: Vec<JoinHandle<()>>,
-    /// It may be waiting for buckets and for other nodes.
+    /// Not joined like the other threads: it may be blocked on buckets or other nodes.
     collector: Option<JoinHandle<()>>,
     runtime: NetRuntime,
     endpoint: Endpoint,
 }
 
-/// The network's runtime. Tokio's own does not like to be dropped inside a task, where a caller may be.
+/// The network runtime. Unlike a plain Tokio runtime, it may be dropped inside a task.
 struct NetRuntime(Option<Runtime>);
 
 impl Drop for NetRuntime {
@@ -72,12 +72,12 @@ impl Drop for NetRuntime {
     }
 }
 
-/// What a node's tasks and threads share.
+/// The state shared by a node's tasks and threads.
 pub(crate) struct NodeContext {
     pub config: NodeConfig,
     pub name: String,
     pub replicas: Replicas,
-    /// Those of the configuration, and those that were founded since.
+    /// The configured groups and those founded since.
     pub groups: RwLock<Vec<GroupInfo>>,
     pub router: Arc<Router>,
     pub nodes: Arc<Nodes>,
@@ -85,18 +85,18 @@ pub(crate) struct NodeContext {
     /// Copies of states, from and to this node.
     pub copies: Arc<Copies>,
     pub copy_transport: CopyTransport,
-    /// Held while a replica begins or ends.
+    /// Locked while a replica is started or removed.
     pub hosting: Mutex<Hosting>,
-    /// When sessions were last heard of, for whichever replicas are primaries.
+    /// Session leases, used by the replicas that are primaries.
     pub leases: Arc<Mutex<Leases>>,
-    /// Whose the sessions are.
+    /// The sessions' owners, for the status.
     pub labels: SessionLabels,
     pub wal: Arc<Wal>,
     pub state: StateDb,
     pub clock: Clock,
     listen: SocketAddr,
     pub stop_signal: StopSignal,
-    /// What the collector has last said of itself.
+    /// The collector's latest status.
     pub collector: Mutex<Option<CollectorStatus>>,
     bucket: Mutex<Option<BucketStatus>>,
     /// Held as long as the node works on its data.
@@ -176,7 +176,7 @@ impl Node {
         Ok(node)
     }
 
-    /// The node's state. Asks every replica's thread, so it takes a moment on a busy node.
+    /// The node's status. Asks every replica's thread, so it takes a moment on a busy node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         self.shared.status()
@@ -188,40 +188,40 @@ impl Node {
         self.shared.listen
     }
 
-    /// Why the node has stopped by itself, if it has: its log failed, its state is damaged. Its process should end.
+    /// The failure that stopped the node, if any, such as a failed log or a damaged state. The process should then
+    /// exit.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.shared.stop_signal.failure()
     }
 
-    /// There are these groups now, and those that were `deleted` no more. Replicas that this node is to have of new groups begin; of
-    /// deleted ones nothing is left here on return.
+    /// Updates the set of groups. Starts this node's replicas of new groups, and removes all local data of `deleted`
+    /// groups before returning.
     pub fn learn_groups(&self, groups: Vec<GroupInfo>, deleted: &[GroupId]) -> Result<()> {
         self.shared.learn_groups(groups, deleted)
     }
 
-    /// How the region's bucket was found, for the node's status.
+    /// Records the health of the region's bucket, for the node's status.
     pub fn note_bucket(&self, status: BucketStatus) {
         *self.shared.bucket.lock() = Some(status);
     }
 
-    /// Shows another certificate of this node from now on, and believes whom its files say; see [`Endpoint::renew`].
+    /// Switches to a new certificate and its trust settings; see [`Endpoint::renew`].
     pub fn renew(&self, identity: &Identity) -> Result<()> {
         Ok(self.endpoint.renew(identity)?)
     }
 
-    /// Begins a replica of a group that knows this node as a member, if there is none: what it has had is lost.
+    /// Starts an empty replica, unless one is running, for a group that lists this node although its data is lost.
     pub fn host(&self, group: GroupId) -> std::result::Result<Incarnation, Refusal> {
         self.shared.host(group)
     }
 
-    /// Ends the replica that only the configuration gives this node, of a group that has others as its `members`, and deletes its
-    /// data.
+    /// Stops and deletes a replica that exists only because of the configuration and is not among `members`.
     pub fn unhost_unwanted(&self, group: GroupId, members: Membership) -> std::result::Result<(), Refusal> {
         self.shared.unhost_unwanted(group, members)
     }
 
-    /// Collects blobs of the groups whose primary is on this node, from now on and until the node ends.
+    /// Starts collecting the blobs of groups whose primary is on this node.
     pub fn collect(&mut self, deleter: Arc<dyn BlobDeleter>, times: CollectorTimes) -> Result<()> {
         let collector = Collector::new(self.shared.clone(), deleter, times);
         self.spawn("collector".into(), move || collector.run())?;
@@ -229,12 +229,12 @@ impl Node {
         Ok(())
     }
 
-    /// Ends the node in order; takes at most about two seconds. All that was acknowledged is on disk anyway.
+    /// Stops the node gracefully, within about two seconds. Acknowledged updates are durable either way.
     pub fn shutdown(mut self) {
         self.stop(true);
     }
 
-    /// None runs before all can.
+    /// Opens all replicas before it runs any.
     fn start_replicas(&mut self, hosted: &BTreeMap<GroupId, Incarnation>) -> Result<()> {
         let mut opened = Vec::new();
         for (id, &incarnation) in hosted {
@@ -266,7 +266,7 @@ impl Node {
         if !orderly {
             self.shared.wal.abandon();
         }
-        // From here on no replica begins.
+        // No replica starts after this point.
         let hosting = self.shared.hosting.lock();
         let groups = self.shared.replicas.all();
         for group in &groups {
@@ -290,12 +290,12 @@ impl Node {
             self.shared.flush_before(Instant::now() + FLUSH_TIMEOUT);
         }
         self.shared.state.stop_background_work();
-        // On a thread of its own, because whoever stops the node may be a task itself. Tasks hold the data directory.
+        // Wait for the tasks, which hold the data directory; on another thread, since the caller may be a task.
         let end = std::thread::spawn(move || runtime.shutdown_timeout(Duration::from_millis(500)));
         let _ = end.join();
     }
 
-    /// Lets other voters be primaries, so that clients need not wait until an election.
+    /// Hands leadership to other voters, so that clients need not wait for an election.
     fn hand_over(&self) {
         let hand_over = |group: &Arc<ReplicaHandle>| {
             let (done, is_done) = mpsc::channel();
@@ -309,7 +309,7 @@ impl Node {
         }
     }
 
-    /// Peers and clients need not find out by themselves.
+    /// Closes all connections, so that peers and clients need not wait for a timeout.
     fn close_endpoint(&self, runtime: &Runtime) {
         let endpoint = self.endpoint.clone();
         let (closed, wait) = mpsc::channel();
@@ -334,7 +334,7 @@ impl std::fmt::Debug for Node {
 }
 
 impl NodeContext {
-    /// Waits, at most so long; true if the node is to end.
+    /// Waits up to `timeout`; true if the node is stopping.
     pub(crate) fn wait_for_stop(&self, timeout: Duration) -> bool {
         self.stop_signal.wait(timeout)
     }

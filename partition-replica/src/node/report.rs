@@ -11,9 +11,9 @@ use crate::config::NodeInfo;
 use crate::replicas::ReplicaHandle;
 use crate::status::{GroupStatus, NodeStatus, PeerStatus, StorageStatus, retention_reason};
 
-/// A replica's thread that does not say within this time how it is, is late.
+/// A replica that does not report its status within this time is shown as `late`.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// `statm` counts in these.
+/// The unit of `/proc/self/statm`.
 const PAGE_BYTES: u64 = 4096;
 
 impl NodeContext {
@@ -57,7 +57,7 @@ impl NodeContext {
         }
     }
 
-    /// What is known of a replica whose thread has not said how it is.
+    /// The placeholder status of a replica that did not report in time.
     fn late(&self, group: GroupId) -> GroupStatus {
         let name = self.group(group).map(|info| info.name).unwrap_or_default();
         GroupStatus { group: group.0, name, role: "late".into(), ..GroupStatus::default() }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Whether the node is about to end, and why.
+/// Signals that the node is stopping, and records the failure if there was one.
 #[derive(Clone, Default)]
 pub(crate) struct StopSignal {
     state: Arc<(Mutex<StopState>, Condvar)>,
@@ -36,13 +36,13 @@ impl StopSignal {
         self.state.0.lock().failure.clone()
     }
 
-    /// True if the node is to end.
+    /// True if the node is stopping.
     pub(crate) fn is_set(&self) -> bool {
         let state = self.state.0.lock();
         state.stopping || state.failure.is_some()
     }
 
-    /// Waits, at most so long; true if the node is to end.
+    /// Waits up to `timeout`; true if the node is stopping.
     pub(super) fn wait(&self, timeout: Duration) -> bool {
         let (state, changed) = &*self.state;
         let mut state = state.lock();

@@ -1,4 +1,4 @@
-//! Who may open which channel, and the tasks behind them.
+//! Authorises incoming channels and starts the tasks that serve them.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::copy::{self, COPY_CHANNEL};
 use crate::inspect::{self, INSPECT_CHANNEL};
 use crate::node::NodeContext;
 
-/// Takes channels until the endpoint is closed.
+/// Accepts channels until the endpoint is closed.
 pub async fn accept(endpoint: Endpoint, shared: Arc<NodeContext>) {
     while let Some(incoming) = endpoint.accept().await {
         let (role, kind) = (incoming.peer.role, incoming.kind);
@@ -27,7 +27,7 @@ pub async fn accept(endpoint: Endpoint, shared: Arc<NodeContext>) {
             // Clients may read everything anyway.
             inspect::accept(incoming, &shared);
         } else if kind.kind == CLIENT_CHANNEL_KIND {
-            // Nodes are clients, too: their collectors have to be heard by every group.
+            // Nodes are clients too: their collectors must reach every group.
             accept_client(incoming, &shared);
         } else {
             refuse(&incoming, "no such channel for this certificate");
@@ -46,7 +46,7 @@ fn accept_peer(incoming: Incoming, shared: &NodeContext) {
     }
 }
 
-/// That node is there again.
+/// Redials a node that has just announced its start.
 fn hear_knock(incoming: &Incoming, shared: &NodeContext) {
     if let Some(link) = shared.nodes.named(&incoming.peer.name).and_then(|node| shared.router.link(node.number)) {
         link.redial();
@@ -69,7 +69,7 @@ fn accept_client(incoming: Incoming, shared: &Arc<NodeContext>) {
         return refuse(&incoming, "too many clients");
     }
     let Incoming { peer, sender, mut receiver, connection, .. } = incoming;
-    // Only nodes have longer ones to say.
+    // Only nodes send longer frames.
     receiver.limit_frames(codec::MESSAGE_BYTES_MAX);
     let client = Client::new(shared.clients.next_number(), peer, sender, connection.clone());
     client.send_levels(&shared.replicas);
@@ -77,7 +77,7 @@ fn accept_client(incoming: Incoming, shared: &Arc<NodeContext>) {
     tokio::spawn(async move {
         tokio::select! {
             () = requests::serve(&shared, &client, receiver) => {}
-            // It may be waiting for room that only answers to this client could make.
+            // `serve` may be waiting for capacity that only replies to this client would free.
             _ = connection.closed() => {}
         }
         client.cut_off();

@@ -1,4 +1,4 @@
-//! One client's connection: the ordered queue towards it, and what it has under way.
+//! A client's connection: its ordered send queue and its requests in flight.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -18,7 +18,7 @@ use crate::request_log;
 const DIALECT_OF_LEVELS: u16 = 2;
 const _: () = assert!(net::NEWEST_DIALECT == Level::NEWEST.0, "who knows a level speaks the dialect of that number");
 
-/// A connected client. All that is sent to it goes through [`Client::push`], in the order of those calls.
+/// A connected client. All messages to it go through one queue, in the order in which they were pushed.
 pub struct Client {
     number: u64,
     name: String,
@@ -30,7 +30,7 @@ pub struct Client {
     freed: Notify,
 }
 
-/// What a client has under way of one kind.
+/// A client's unanswered requests of one class.
 #[derive(Default)]
 struct InFlight {
     requests: AtomicUsize,
@@ -54,12 +54,13 @@ impl InFlight {
     }
 }
 
-/// Updates may wait for as long as another group is away; what else is asked meanwhile must not.
+/// Requests are limited per class: updates may wait as long as another group is unreachable, and must not block other
+/// requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestClass {
-    /// An update, or a session's beginning or end.
+    /// An update, a session change or an operator's request.
     Update,
-    /// Answered soon in any case.
+    /// A request that is always answered soon.
     Other,
 }
 
@@ -68,29 +69,29 @@ enum Outlet {
         sender: FrameSender,
         connection: Connection,
     },
-    /// This node itself; only replies are of interest.
+    /// A client inside this node, which needs only replies.
     Local(SyncSender<Reply>),
     #[cfg(test)]
     Test(parking_lot::Mutex<Vec<ToClient>>),
 }
 
-/// What one client may have under way of each kind.
+/// A client's limits for each class of requests in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct InFlightMax {
-    /// Requests.
+    /// The number of requests.
     pub requests: usize,
-    /// Their bytes.
+    /// Their total size.
     pub bytes: usize,
 }
 
 impl Client {
-    /// A client behind a channel. `number` is this connection's own.
+    /// Creates a remote client. `number` is unique to the connection.
     pub fn new(number: u64, peer: PeerName, sender: FrameSender, connection: Connection) -> Arc<Client> {
         let is_operator = peer.role == Role::Client && peer.name == OPERATOR;
         Client::over(number, (peer.name, is_operator), Outlet::Channel { sender, connection })
     }
 
-    /// This node itself.
+    /// Creates a client inside this node.
     pub fn local(number: u64, replies: SyncSender<Reply>) -> Arc<Client> {
         Client::over(number, ("local".into(), false), Outlet::Local(replies))
     }
@@ -108,22 +109,22 @@ impl Client {
         })
     }
 
-    /// Tells connections apart.
+    /// The connection's number, unique in this process.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The name in its certificate.
+    /// The name in the client's certificate.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// May change who belongs to the groups.
+    /// True if the client has the operator certificate, which allows changing memberships.
     pub fn is_operator(&self) -> bool {
         self.is_operator
     }
 
-    /// Tells at which levels the groups are that have replicas here, if it can hear that.
+    /// Sends the levels of the hosted groups, if the client's dialect has that message.
     pub fn send_levels(&self, replicas: &Replicas) {
         let Outlet::Channel { connection, .. } = &self.outlet else { return };
         if connection.dialect() < DIALECT_OF_LEVELS {
@@ -134,13 +135,13 @@ impl Client {
         self.push(&ToClient::Levels(readable.map(|(group, header)| (group, header.level)).collect()));
     }
 
-    /// Queues a message. A client that does not read is cut off: what it misses it could never make up.
+    /// Queues a message. A client whose queue is full is disconnected, since it could not recover from a gap.
     pub fn push(&self, message: &ToClient) {
         self.push_after(message, || ());
     }
 
-    /// Queues a message behind what `first` queues, and drops what that gives afterwards: a lock under which both go out. The message is
-    /// encoded before.
+    /// Encodes a message, runs `first`, then queues the message. The result of `first` is dropped last, so it can be a
+    /// lock guard that covers both its own messages and this one.
     fn push_after<T>(&self, message: &ToClient, first: impl FnOnce() -> T) {
         if let ToClient::Reply { request, body } = message {
             request_log::replied(self, *request, body);
@@ -179,7 +180,7 @@ impl Client {
         }
     }
 
-    /// Ends its connection: it has to begin anew.
+    /// Closes the connection; the client must reconnect.
     pub fn end(&self, why: &str) {
         self.cut_off();
         if let Outlet::Channel { connection, .. } = &self.outlet {
@@ -187,7 +188,7 @@ impl Client {
         }
     }
 
-    /// Frames and bytes that wait for it to read them.
+    /// The frames and bytes in the send queue.
     pub fn queued(&self) -> (usize, usize) {
         match &self.outlet {
             Outlet::Channel { sender, .. } => sender.queued(),
@@ -197,18 +198,18 @@ impl Client {
         }
     }
 
-    /// Nothing reaches it from now on: its connection has ended.
+    /// Marks the connection as closed; further messages are dropped.
     pub fn cut_off(&self) {
         self.cut_off.store(true, Ordering::Relaxed);
     }
 
-    /// True if nothing reaches it any more.
+    /// True if messages no longer reach the client.
     pub fn is_cut_off(&self) -> bool {
         self.cut_off.load(Ordering::Relaxed)
     }
 
-    /// Takes a request in; its ticket answers it. The caller is the only one that admits for this client. Beyond the bound an
-    /// update is not taken, so that what comes behind it is read; everything else waits for room.
+    /// Admits a request and returns its ticket. Only one task may admit for a client. At the limit an update is
+    /// refused, so that later requests are still read; any other request waits for capacity.
     pub async fn admit(
         self: &Arc<Client>,
         request: u64,
@@ -217,7 +218,7 @@ impl Client {
         max: InFlightMax,
     ) -> Option<Ticket> {
         loop {
-            // Created before the look at the counters: a wake-up in between is not lost.
+            // Created before the counters are read, so that a wake-up in between is not lost.
             let freed = self.freed.notified();
             let ticket = self.admit_now(request, bytes, kind, max);
             if ticket.is_some() || kind == RequestClass::Update {
@@ -227,7 +228,7 @@ impl Client {
         }
     }
 
-    /// Takes a request in if there is room.
+    /// Admits a request if there is capacity.
     pub fn admit_now(
         self: &Arc<Client>,
         request: u64,
@@ -258,7 +259,7 @@ impl Client {
     }
 }
 
-/// Reports of a node's state under way; each takes a thread.
+/// Most concurrent status reports and hosting changes; each takes a thread.
 const REPORTS_MAX: usize = 4;
 
 /// The clients connected to this node.
@@ -270,13 +271,13 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// None yet.
+    /// Allows at most `connected_max` clients.
     pub fn new(connected_max: usize) -> Clients {
         let reports = Arc::new(Semaphore::new(REPORTS_MAX));
         Clients { reports, connected: AtomicUsize::new(0), connected_max, numbers: AtomicU64::new(0) }
     }
 
-    /// Takes one more in, if there is room.
+    /// Counts a new client; false at the limit.
     pub fn admit(&self) -> bool {
         let admitted = self.connected.fetch_add(1, Ordering::AcqRel) < self.connected_max;
         if !admitted {
@@ -285,22 +286,22 @@ impl Clients {
         admitted
     }
 
-    /// The right to make a report of the node's state; none if too many are being made.
+    /// A permit for a status report or hosting change; `None` at the limit.
     pub fn report(&self) -> Option<OwnedSemaphorePermit> {
         self.reports.clone().try_acquire_owned().ok()
     }
 
-    /// One is gone.
+    /// Counts a client as disconnected.
     pub fn release(&self) {
         self.connected.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// A number for a connection.
+    /// Allocates a connection number.
     pub fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// How many are connected.
+    /// The number of connected clients.
     pub fn connected(&self) -> usize {
         self.connected.load(Ordering::Relaxed)
     }
@@ -330,7 +331,7 @@ impl replica::Ticket for Ticket {
     }
 }
 
-/// A request under way. Dropped without an answer, the client asks again.
+/// The right to answer one request. If it is dropped unanswered, the client retries.
 #[derive(Debug)]
 pub struct Ticket {
     client: Arc<Client>,
@@ -340,12 +341,12 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// Answers.
+    /// Sends the reply.
     pub fn reply(self, body: Reply) {
         self.client.push(&ToClient::Reply { request: self.request, body });
     }
 
-    /// Answers behind what `first` tells the client, and holds what that gives until then.
+    /// Sends the reply after any messages that `first` queues, holding the result of `first` until then.
     pub fn reply_after<T>(self, body: Reply, first: impl FnOnce(&Arc<Client>) -> T) {
         self.client.push_after(&ToClient::Reply { request: self.request, body }, || first(&self.client));
     }
@@ -355,7 +356,7 @@ impl Ticket {
         self.request
     }
 
-    /// Who asked.
+    /// The client that sent the request.
     pub fn client(&self) -> &Arc<Client> {
         &self.client
     }
@@ -375,7 +376,7 @@ impl Client {
         Client::over(number, ("test".into(), false), Outlet::Test(parking_lot::Mutex::default()))
     }
 
-    /// What has been pushed since the last call.
+    /// The messages pushed since the last call.
     pub fn taken(&self) -> Vec<ToClient> {
         match &self.outlet {
             Outlet::Test(messages) => std::mem::take(&mut *messages.lock()),

@@ -1,5 +1,4 @@
-//! What operators ask: who belongs to the groups, and changes of that. Only who shows an operator's certificate may change
-//! anything.
+//! Membership queries and operators' requests. Every change requires the operator certificate.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use super::client::Ticket;
 use crate::group::mailbox::Input;
 use crate::node::NodeContext;
 
-/// Who belongs to the groups, as far as the replicas here know: whoever asks may never have heard of some of them.
+/// The memberships and node addresses known here, some of which the client may never have heard of.
 pub fn directory(shared: &NodeContext) -> Directory {
     let known = shared.router.members();
     let group = |group: GroupId| {
@@ -29,7 +28,7 @@ pub fn directory(shared: &NodeContext) -> Directory {
     Directory { groups: known.groups().into_iter().filter_map(group).collect(), nodes: nodes.collect() }
 }
 
-/// Does what an operator wants, or says why not.
+/// Executes or refuses an operator's request.
 pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     let refuse = |ticket: Ticket, why| ticket.reply(Reply::Operated(Operated::Refused(why)));
     if !ticket.client().is_operator() {
@@ -73,7 +72,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
                 return refuse(ticket, Refusal::Failed("the node is busy".into()));
             };
             let shared = shared.clone();
-            // They wait for the disk.
+            // Both operations block on the disk.
             tokio::task::spawn_blocking(move || {
                 let done = match operation {
                     Operation::Unhost { members, .. } => shared.unhost(group, members).map(|()| Operated::Unhosted),
@@ -86,7 +85,8 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     }
 }
 
-/// Why the group cannot be at that level, if it cannot: a member's program that does not know it could read no further.
+/// The reason why the group cannot be raised to `level`, if any: a member that does not support it could not read the
+/// log any further.
 fn level_blocker(shared: &NodeContext, group: GroupId, level: Level) -> Option<String> {
     if level > Level::NEWEST {
         return Some(format!("this node's program knows no level above {}", Level::NEWEST));

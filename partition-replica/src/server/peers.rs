@@ -1,7 +1,8 @@
-//! Messages between replicas: on this node from mailbox to mailbox, else many to a frame over one link per node.
+//! Routes messages between replicas: from mailbox to mailbox within a node, otherwise batched into frames over one link
+//! per peer.
 //!
-//! A frame: version, then for each message receiver's group, sender's group (u16), length (u32, all little-endian) and the
-//! encoded message. Which node sent it is what its certificate says.
+//! A frame is a version byte followed, for each message, by the receiver's group (u16), the sender's group (u16), the
+//! length (u32), all little-endian, and the encoded message. The connection's certificate identifies the sending node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,26 +20,26 @@ use crate::members::Members;
 
 /// The channel between nodes.
 pub const PEER_CHANNEL: ChannelKind = ChannelKind::new(2, 1);
-/// Opened, and nothing more, by a node that has just started, to those that dial it: they need not find out by and by.
+/// A starting node opens this channel, without data, to the nodes that dial it, so that they redial at once.
 pub const KNOCK_CHANNEL: ChannelKind = ChannelKind::new(5, 1);
 
 const FRAME_VERSION: u8 = 1;
 const MESSAGE_HEADER_LEN: usize = 8;
-/// A frame is sent when it has grown so long, even in the middle of a turn.
+/// A frame is sent once it exceeds this size, even in the middle of a turn.
 const FRAME_BYTES_ENOUGH: usize = 1 << 20;
-/// A frame begins with so much room, as it rarely is one message's.
+/// A frame's least initial capacity, in bytes: it usually holds several messages.
 const FRAME_ROOM: usize = 2 << 10;
-/// Longer ones grow.
+/// Cap on the expected frame length, in bytes; longer frames grow on demand.
 const FRAME_ROOM_MAX: usize = 64 << 10;
-/// What a message between replicas of one node counts for; its length is not known.
+/// The size charged for a message within a node, which is never encoded.
 const LOCAL_MESSAGE_BYTES: usize = 256;
 const RECEIVE_FRAMES_MAX: usize = 256;
-/// Who belongs to a group that is not known is asked at most so often, and of so many groups at a time: clients may make them up.
+/// Lookups of unknown groups are limited in rate and number, because clients can invent group numbers.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(200);
 const LOOKUPS_MAX: usize = 64;
-/// After so long without an answer there is no such group. Ways to nodes that are new may take a while to open.
+/// After this long without an answer the group is assumed not to exist. Links to new nodes may take a while to open.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Who wants to know asks again sooner than that; else it begins anew.
+/// A lookup that is not requested again within this time is forgotten.
 const LOOKUP_IDLE_MAX: Duration = Duration::from_secs(2);
 
 /// Frames that one replica's thread is filling.
@@ -47,11 +48,11 @@ pub struct Outbox {
     frames: BTreeMap<ReplicaId, Frame>,
 }
 
-/// What goes to one node.
+/// The frame being filled for one peer.
 #[derive(Default)]
 struct Frame {
     bytes: BytesMut,
-    /// How long frames are, lately: growing step by step is dear.
+    /// Recent frame length, used to preallocate: repeated growth is expensive.
     expected_len: usize,
 }
 
@@ -64,23 +65,23 @@ impl Frame {
 }
 
 impl Outbox {
-    /// Empty.
+    /// Creates an empty outbox for the replica of `from`.
     pub fn new(from: GroupId) -> Outbox {
         Outbox { from, frames: BTreeMap::new() }
     }
 }
 
-/// The way to every replica of the cluster.
+/// Routes messages to any replica in the cluster.
 pub struct Router {
     own: ReplicaId,
     mailboxes: RwLock<BTreeMap<GroupId, Arc<Mailbox>>>,
     links: RwLock<BTreeMap<ReplicaId, Arc<PeerLink>>>,
     members: Members,
-    /// Groups that are not known.
+    /// Running lookups of unknown groups.
     asked: Mutex<BTreeMap<GroupId, MemberLookup>>,
 }
 
-/// A group about which all nodes are being asked.
+/// A query to all nodes for an unknown group's members.
 struct MemberLookup {
     since: Instant,
     sent: Instant,
@@ -88,38 +89,39 @@ struct MemberLookup {
 }
 
 impl Router {
-    /// From this node's replicas to each other and over links to other nodes. Neither are known yet.
+    /// Creates a router without mailboxes or links.
     pub fn new(own: ReplicaId, members: Members) -> Router {
         let (mailboxes, links, asked) = (RwLock::default(), RwLock::default(), Mutex::default());
         Router { own, mailboxes, links, members, asked }
     }
 
-    /// There is a way to that node from now on.
+    /// Registers the link to a node.
     pub fn connect(&self, node: ReplicaId, link: PeerLink) {
         self.links.write().insert(node, Arc::new(link));
     }
 
-    /// That node is gone for good.
+    /// Drops the link to a node that was removed from the cluster.
     pub fn disconnect(&self, node: ReplicaId) {
         self.links.write().remove(&node);
     }
 
-    /// A replica of that group is here from now on.
+    /// Registers a local replica's mailbox.
     pub fn open(&self, group: GroupId, mailbox: Arc<Mailbox>) {
         self.mailboxes.write().insert(group, mailbox);
     }
 
-    /// No replica of that group is here any more.
+    /// Unregisters a local replica's mailbox.
     pub fn close(&self, group: GroupId) {
         self.mailboxes.write().remove(&group);
     }
 
-    /// Who belongs to the groups, as far as the replicas here know.
+    /// The memberships known on this node.
     pub fn members(&self) -> &Members {
         &self.members
     }
 
-    /// The replica of `from` has learned who belongs to a group: the others here are told.
+    /// Records a membership that the replica of `from` has learned and, if it is new, passes it to the other local
+    /// replicas.
     pub fn learn_members(&self, from: GroupId, group: GroupId, members: &Membership) {
         if self.members.learn(group, members) {
             self.broadcast_members(from, group, members);
@@ -133,8 +135,9 @@ impl Router {
         }
     }
 
-    /// Something names a group of which a replica here, or this node, has never heard. All nodes are asked who belongs to it; what
-    /// they answer goes to one of the replicas here, and from that to the others. False if that has been in vain for long.
+    /// Finds the members of a group that a local replica, or the whole node, does not know. All nodes are asked; their
+    /// answers go to one local replica, which passes them on. False if the lookup has timed out or too many are
+    /// running.
     pub fn discover_members(&self, group: GroupId) -> bool {
         if let Some(members) = self.members.of(group) {
             self.broadcast_members(group, group, &members);
@@ -172,7 +175,7 @@ impl Router {
         self.flush(&mut outbox);
     }
 
-    /// Puts a message on its way; it leaves with [`Router::flush`] at the latest.
+    /// Queues a message; it is sent by [`Router::flush`] at the latest.
     pub fn post(&self, outbox: &mut Outbox, to: (GroupId, ReplicaId), message: Message) {
         let (group, replica) = to;
         if replica == self.own {
@@ -200,7 +203,7 @@ impl Router {
         }
     }
 
-    /// Sends what has gathered.
+    /// Sends all partly filled frames.
     pub fn flush(&self, outbox: &mut Outbox) {
         for (&replica, frame) in &mut outbox.frames {
             if !frame.bytes.is_empty() {
@@ -210,7 +213,7 @@ impl Router {
     }
 
     fn send(&self, to: ReplicaId, frame: Bytes) {
-        // What is lost is sent again by whoever waits for its answer.
+        // Frames may be lost: the protocol resends unanswered messages.
         if let Some(link) = self.links.read().get(&to) {
             link.send(frame);
         }
@@ -221,7 +224,7 @@ impl Router {
         self.links.read().get(&to).cloned()
     }
 
-    /// Hands what a node sends to its receivers, until the link is gone.
+    /// Delivers a peer's messages to the local mailboxes until the link is gone.
     pub async fn receive(self: Arc<Router>, from: ReplicaId, mut receiver: LinkReceiver) {
         let mut frames = Vec::new();
         while receiver.recv_many(&mut frames, RECEIVE_FRAMES_MAX).await > 0 {
@@ -231,7 +234,7 @@ impl Router {
                     tracing::warn!(peer = %from, "ignored a malformed frame; check the peer's version");
                 }
             }
-            // What has come from other nodes by now goes into the same turn.
+            // Let frames that have arrived from other nodes join the same turn.
             tokio::task::yield_now().await;
         }
     }
@@ -252,7 +255,7 @@ impl Router {
             let message = Message::decode(&frame.split_to(len)).ok()?;
             let mailboxes = self.mailboxes.read();
             match mailboxes.get(&to) {
-                // Of another group's messages the core checks that it has a voter on that node.
+                // For a message from another group, the core checks that the group has a voter on that node.
                 Some(mailbox) => burst.push(mailbox, Input::Message { from: (sender, from), message, bytes: len }),
                 None => self.redirect(to, (sender, from), &message),
             }
@@ -260,7 +263,7 @@ impl Router {
         Some(())
     }
 
-    /// Somebody looks for a member of a group here, where there is none (any more): he is told who they are, if that is known.
+    /// Answers a message for a group that is not hosted here with the group's membership, if known.
     fn redirect(&self, group: GroupId, from: (GroupId, ReplicaId), message: &Message) {
         if let Some(members) = self.members.of(group).filter(|_| message.looks_for_members()) {
             let mut outbox = Outbox::new(group);

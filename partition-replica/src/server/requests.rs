@@ -1,4 +1,4 @@
-//! What a client asks, one request after the other.
+//! Decodes, admits and dispatches a client's requests, in order of arrival.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,19 +24,19 @@ use crate::node::NodeContext;
 use crate::replicas::ReplicaHandle;
 use crate::request_log;
 
-/// Requests of one client in a row before others have their turn.
+/// Most requests of one client handled before yielding to others.
 const RECEIVE_FRAMES_MAX: usize = 64;
 
-/// How soon a client that is behind is looked at again.
+/// Polling interval while a client's send queue drains.
 const DRAIN_PAUSE: Duration = Duration::from_millis(2);
-/// An entry of a listing, with a name of middle length.
+/// Estimated size of a directory entry with an average name.
 const ENTRY_BYTES: usize = 64;
-/// An inode's attributes.
+/// Estimated size of an inode's attributes.
 const ATTR_BYTES: usize = 100;
-/// A file's attributes with inline bytes or some dozens of extents.
+/// Estimated size of a file's attributes with inline data or a few dozen extents.
 const CONTENT_BYTES: usize = 4096;
 
-/// Serves a client until it goes, or breaks the protocol.
+/// Serves a client until it disconnects or violates the protocol.
 pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver: FrameReceiver) {
     let limits = &shared.config.limits;
     let max = InFlightMax { requests: limits.client_requests_max, bytes: limits.client_request_bytes_max };
@@ -90,8 +90,8 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
     }
 }
 
-/// A client that reads slower than it asks is asked to wait: what it has under way still fits into the other half of its
-/// queue.
+/// Backpressure: waits until the client's send queue is at most half full. Replies to its requests in flight fit into
+/// the other half.
 async fn drain(client: &Client, limits: &Limits) {
     while is_behind(client, limits) && !client.is_cut_off() {
         tokio::time::sleep(DRAIN_PAUSE).await;
@@ -103,7 +103,7 @@ fn is_behind(client: &Client, limits: &Limits) -> bool {
     frames > limits.client_queue_frames_max / 2 || bytes > limits.client_queue_bytes_max / 2
 }
 
-/// What an answer may come to if it is longer than most.
+/// The estimated size of a large reply; zero for requests with small replies.
 fn reply_bytes(request: &Request) -> usize {
     match request {
         Request::Read { op: ReadOp::ReadDir { limit, plus, .. }, .. } => {
@@ -123,7 +123,7 @@ fn reply_bytes(request: &Request) -> usize {
     }
 }
 
-/// What a request counts as, and the group that it would change.
+/// A request's admission class and its group; the global group if it names none.
 fn kind(request: &Request) -> (RequestClass, GroupId) {
     match request {
         Request::Update { group, .. } | Request::OpenSession { group, .. } | Request::CloseSession { group, .. } => {
@@ -192,7 +192,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
             if linearizable {
                 to_thread(shared, group, ticket, burst, |ticket| Input::Linearize(read(ticket)));
             } else if let Some((group, ticket)) = find(shared, group, ticket) {
-                // Answered here and now: microseconds, and no other thread need wake up.
+                // Answer inline: it takes microseconds and wakes no other thread.
                 group.view.serve(read(ticket));
             }
         }
@@ -215,14 +215,14 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
     }
 }
 
-/// An update whose footprint is not what it does is refused later.
+/// Judges by the declared footprint; an update with a false footprint is refused later.
 fn changes_topology(command: &Command) -> bool {
     let (keys, topology) = (command.footprint(GroupId::GLOBAL).unwrap_or_default(), key_topology());
     keys.iter().any(|(key, _)| *key == topology)
 }
 
-/// Nothing may be placed where nothing can live: that does not depend on the state, so it is never logged. A group that is not
-/// known here may have been founded lately.
+/// Finds a destination or placement that is not known here, perhaps because it was founded recently. Nothing may be
+/// placed in a group that does not exist. The check does not depend on the state, so a refusal is never logged.
 fn unknown_group(shared: &NodeContext, command: &Command) -> Option<GroupId> {
     let is_unknown = |group: &GroupId| !shared.router.members().knows(*group);
     let placed = || match codec::decode_op(&command.payload) {
@@ -238,7 +238,7 @@ fn find(shared: &NodeContext, group: GroupId, ticket: Ticket) -> Option<(Arc<Rep
         Some(found) => Some((found, ticket)),
         None => {
             if !shared.router.members().knows(group) {
-                // Whoever asks may look here next for who belongs to it.
+                // The client may next ask this node for the group's members.
                 shared.router.discover_members(group);
             }
             ticket.reply(Reply::UnknownGroup { group });

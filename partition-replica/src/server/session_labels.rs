@@ -1,4 +1,4 @@
-//! Whose sessions there are, as their clients have said: for people who look at what waits.
+//! The owners of sessions, as reported by their clients, so that the status can show whose commands are waiting.
 
 use std::collections::BTreeMap;
 
@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 
 use crate::status::UnfinishedStatus;
 
-/// A client that makes up more sessions only pushes out what is known of others.
+/// Most sessions remembered. A client that invents more only evicts other sessions' labels.
 const SESSIONS_MAX: usize = 16_384;
-/// What is kept of the label of a session.
+/// Longer labels are truncated.
 const LABEL_CHARS_MAX: usize = 200;
 
 #[derive(Clone, Debug, Default)]
@@ -19,21 +19,21 @@ struct SessionOwner {
     label: String,
 }
 
-/// See the module.
+/// A bounded map from sessions to their owners.
 #[derive(Debug, Default)]
 pub struct SessionLabels {
     sessions: Mutex<BTreeMap<SessionId, SessionOwner>>,
 }
 
 impl SessionLabels {
-    /// A session is opened, by that client, which calls itself so. Gives what is kept of that.
+    /// Records the client and label of a new session. Returns the truncated label.
     pub fn on_open(&self, session: SessionId, client: &str, label: &str) -> String {
         let label: String = label.chars().take(LABEL_CHARS_MAX).collect();
         self.put(session, SessionOwner { client: client.to_owned(), label: label.clone() });
         label
     }
 
-    /// A session is that client's. Another node may know more of it.
+    /// Records the client of a session that is unknown here; another node may have its label.
     pub fn on_keep_alive(&self, session: SessionId, client: &str) {
         let is_known = self.sessions.lock().contains_key(&session);
         if !is_known {
@@ -41,12 +41,12 @@ impl SessionLabels {
         }
     }
 
-    /// Nothing comes of it any more.
+    /// Forgets a session.
     pub fn on_close(&self, session: SessionId) {
         self.sessions.lock().remove(&session);
     }
 
-    /// Says for whom these commands are, as far as known.
+    /// Fills in the client and label of each command, where known.
     pub fn name(&self, commands: &mut [UnfinishedStatus]) {
         let sessions = self.sessions.lock();
         for command in commands {

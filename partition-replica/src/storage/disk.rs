@@ -15,11 +15,11 @@ pub trait Disk: Send + Sync {
     /// The names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Makes a file of `len` bytes that begins with `head` and is zero behind it, in place of one of that name. Durable, name and
-    /// content, on return; after a crash before that the file is either whole or as it was.
+    /// Creates or replaces a file of `len` bytes: `head`, then zeros. Name and content are durable on return; a crash
+    /// before that leaves the file either complete or unchanged.
     fn create(&self, name: &str, head: &[u8], len: u64) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// Does what takes long of a [`Disk::create`] that is still to come. Nobody sees anything of it before.
+    /// Does the slow part of a future [`Disk::create`]. The file does not appear under its name until then.
     fn prepare(&self, name: &str, len: u64) -> io::Result<()>;
 
     /// Opens a file.
@@ -31,7 +31,7 @@ pub trait Disk: Send + Sync {
 
 /// One file.
 pub trait DiskFile: Send + Sync {
-    /// Its length, which never changes.
+    /// The file's length, which never changes.
     fn len_bytes(&self) -> u64;
 
     /// Fills `buffer` from `offset`.
@@ -43,21 +43,21 @@ pub trait DiskFile: Send + Sync {
     /// Makes all earlier writes durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Nothing more will be written for long: what only that needs may go.
+    /// Releases resources that only writing needs; no write is expected for a long time.
     fn rest(&self) {}
 
-    /// Whether the disk itself has these bytes there, and not only the system's memory. False also if nobody can tell.
+    /// True if these bytes are on the device itself, not only in the page cache. False if that cannot be determined.
     fn has_on_disk(&self, offset: u64, bytes: &[u8]) -> bool;
 
-    /// Overwrites, durably. What follows up to the next multiple of [`BLOCK`] may become zero.
+    /// Overwrites durably. The following bytes up to the next multiple of [`BLOCK`] may be zeroed.
     fn write_durably(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.write_at(offset, bytes)?;
         self.sync()
     }
 }
 
-/// What a disk writes as a whole: if power fails meanwhile, all of it may be lost, also what was there before. Most disks do so with 4 KiB,
-/// though they take and give smaller pieces.
+/// The physical block size, in bytes. A power failure during a write may destroy the whole block, old content included.
+/// Most disks use 4 KiB even if they accept smaller writes.
 pub const BLOCK: usize = 4096;
 
 /// A real folder.
@@ -65,17 +65,17 @@ pub const BLOCK: usize = 4096;
 pub struct RealDisk {
     folder: PathBuf,
     is_read_only: bool,
-    /// What is prepared.
+    /// The name and length of the prepared file.
     prepared: Mutex<Option<(String, u64)>>,
 }
 
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 const UNFINISHED: &str = ".new";
-/// Memory that is kept between writes.
+/// The largest buffer kept between writes.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
 impl RealDisk {
-    /// The folder, made if missing. What a crashed [`Disk::create`] left is removed.
+    /// Opens or creates the folder, and removes the leftovers of an interrupted [`Disk::create`].
     pub fn open(folder: PathBuf) -> io::Result<RealDisk> {
         fs::create_dir_all(&folder)?;
         // The folder's own name must be durable before the first thing in it is acknowledged.
@@ -91,7 +91,7 @@ impl RealDisk {
         Ok(RealDisk { folder, is_read_only: false, prepared: Mutex::default() })
     }
 
-    /// A folder that is there, to be looked at only.
+    /// Opens an existing folder for reading only.
     pub fn read_only(folder: PathBuf) -> RealDisk {
         RealDisk { folder, is_read_only: true, prepared: Mutex::default() }
     }
@@ -172,12 +172,13 @@ struct RealFile {
     len: u64,
 }
 
-/// The way past the page cache: one call writes and flushes, and no page is copied, marked and looked for again.
+/// A file's direct I/O state. Bypassing the page cache writes and flushes in one call, without copying or tracking
+/// pages.
 enum DirectIo {
-    /// Nobody has written durably yet to the file of this name.
+    /// Not tried yet: there has been no durable write to this path.
     Unknown(PathBuf),
     Open(DirectFile),
-    /// The file system cannot do that, or the disk's blocks are larger.
+    /// Released, or unsupported by the file system or the disk's block size.
     Closed,
 }
 
@@ -226,7 +227,7 @@ impl DiskFile for RealFile {
 }
 
 impl DirectIo {
-    /// False if there is none; then nothing was written.
+    /// Writes durably. Returns false, having written nothing, if direct I/O is unavailable.
     fn write(&mut self, offset: u64, bytes: &[u8], padded: usize) -> io::Result<bool> {
         if let DirectIo::Unknown(path) = self {
             let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
@@ -250,7 +251,7 @@ struct DirectFile {
     room: AlignedBuffer,
 }
 
-/// Memory that begins at a multiple of [`BLOCK`].
+/// A buffer aligned to [`BLOCK`].
 #[derive(Default)]
 struct AlignedBuffer(Vec<u8>);
 

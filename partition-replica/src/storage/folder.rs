@@ -16,13 +16,13 @@ use crate::config::FirstStart;
 use crate::error::{Error, Result};
 use crate::storage::wal;
 
-/// How what is in a data directory is encoded. It stands in the stamp, which is read before anything else: data of another
-/// format are refused as such there, and not taken for damaged ones later.
+/// The oldest format of a data directory that this program opens. The format is in the stamp, which is read first, so
+/// that an unknown format is refused as such and not mistaken for damage.
 ///
-/// It is raised with the first group here whose level says that its log and its rows may hold more than the programs know that wrote the
-/// format before.
+/// A directory's format is raised when the first hosted group reaches a level whose log and rows older programs cannot
+/// read.
 const FORMAT: u32 = 5;
-/// The newest that this program opens.
+/// The newest format that this program opens.
 const FORMAT_MAX: u32 = 6;
 const _: () = assert!(
     matches!((FORMAT, wal::FORMAT, RECORD_VERSION, order::rows::ROW_VERSION, rows::ROW_VERSION), (5, 2, 2, 4, 1))
@@ -32,19 +32,19 @@ const _: () = assert!(
 const _: () = assert!(FORMAT_MAX == format_of(Level::NEWEST), "each level has its format");
 const TITLE: &str = "globalfs node data\nformat ";
 const INCARNATION: &str = "incarnation ";
-/// Whoever makes a cluster leaves a file of this name in the data directories of its nodes: the first start takes part in its
-/// founding. It is gone afterwards, so that a directory that was emptied is not taken for one of the founding.
+/// Cluster setup leaves a file of this name in each node's data directory, so that the first start takes part in the
+/// founding. That start deletes it, so that a directory emptied later is not mistaken for a founding one.
 pub const INITIALISE_MARKER: &str = "initialise";
-/// The file that says which groups have a replica here.
+/// The file that records which groups have a replica here.
 pub const HOSTING: &str = "replicas";
-/// The file that says who belongs to the groups, as far as known.
+/// The file that caches the groups' memberships.
 pub const MEMBERS: &str = "members";
 
 const fn format_of(level: Level) -> u32 {
     FORMAT + level.0 as u32 - Level::FIRST.0 as u32
 }
 
-/// Whose data a directory holds.
+/// Identifies the owner of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// The cluster's name.
@@ -56,8 +56,8 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    /// As it is written. A disk of the founding does not say so: an incarnation is an addition, and a program that does not
-    /// know of it must not take the disk for one of the founding.
+    /// The stamp file's text. Only a later disk has an incarnation line, so that a program without incarnations refuses
+    /// it instead of mistaking it for a founding disk.
     fn text(&self, format: u32, incarnation: Incarnation) -> String {
         let Stamp { cluster, authority, node } = self;
         let mut text = format!("{TITLE}{format}\ncluster {cluster}\nauthority {authority}\nnode {}\n", node.0);
@@ -67,7 +67,7 @@ impl Stamp {
         text
     }
 
-    /// The format and the incarnation that these bytes name, if they are this stamp.
+    /// Parses the format and incarnation; `None` if `found` does not match this stamp.
     fn read(&self, found: &[u8]) -> Option<(u32, Incarnation)> {
         let found = std::str::from_utf8(found).ok()?;
         let begins = |format: &u32| found.starts_with(&self.text(*format, Incarnation::GENESIS));
@@ -81,7 +81,7 @@ impl Stamp {
         (number != 0 && self.text(format, incarnation) == found).then_some((format, incarnation))
     }
 
-    /// What to say about a directory whose stamp is another one.
+    /// The error for a directory with a different stamp.
     fn refused(&self, path: &Path, found: &[u8]) -> Error {
         let found = String::from_utf8_lossy(found);
         let path = path.into();
@@ -109,12 +109,12 @@ pub struct DataFolder {
     _lock: FolderLock,
 }
 
-/// A data directory that no other process uses as long as this lives.
+/// An exclusive lock on a data directory.
 #[derive(Debug)]
 pub struct FolderLock(File);
 
 impl FolderLock {
-    /// Locks the directory, which must exist, or says that another process has it.
+    /// Locks an existing directory; fails if another process holds the lock.
     pub fn take(path: &Path) -> Result<FolderLock> {
         let lock_path = path.join("lock");
         let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path);
@@ -128,15 +128,15 @@ impl FolderLock {
 }
 
 impl Drop for FolderLock {
-    /// Not left to closing the file: a child that this process has forked and that has not begun its program yet has it open, too.
+    /// Unlocks explicitly: closing is not enough while a forked child that has not called exec shares the file.
     fn drop(&mut self) {
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }
 
 impl DataFolder {
-    /// Locks the directory and checks its stamp. One without data gets its stamp if `first_start` or the marker in it says
-    /// that it may; else it is refused, for the node's disk may have been lost.
+    /// Locks the directory and checks its stamp. An empty directory is stamped if `first_start` or the marker file
+    /// allows it; otherwise it is refused, because the node's disk may have been lost.
     pub fn open(path: &Path, stamp: &Stamp, first_start: FirstStart) -> Result<DataFolder> {
         if first_start != FirstStart::No {
             fs::create_dir_all(path).map_err(Error::file(path))?;
@@ -148,7 +148,7 @@ impl DataFolder {
         let mut folder = DataFolder { path: path.into(), stamp: stamp.clone(), format, incarnation, _lock: lock };
         let (format, incarnation) = folder.check_stamp(stamp, first_start)?;
         (folder.format, folder.incarnation) = (AtomicU32::new(format), incarnation);
-        // Only now is it known to be ours. Whoever may read the log needs no permission for the files in it.
+        // Only now is the directory known to be ours. Reading the log would bypass the volume's file permissions.
         if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(0o700)) {
             tracing::warn!(
                 path = %path.display(), %error,
@@ -158,7 +158,7 @@ impl DataFolder {
         Ok(folder)
     }
 
-    /// Which of the node's disks a directory is, by the stamp in it. Locks and changes nothing.
+    /// Reads the disk's incarnation from the stamp, without locking or changing anything.
     pub fn disk_of(path: &Path, stamp: &Stamp) -> Result<Incarnation> {
         let file = path.join("stamp");
         let found = fs::read(&file).map_err(Error::file(&file))?;
@@ -166,8 +166,8 @@ impl DataFolder {
         Ok(incarnation)
     }
 
-    /// A group here is at that level: the stamp says so from now on, so that a program which does not know it refuses the directory
-    /// instead of taking what it cannot read for damage.
+    /// Raises the stamp's format for a hosted group's level, so that an older program refuses the directory instead of
+    /// reporting damage.
     pub fn note_level(&self, level: Level) -> Result<()> {
         let format = format_of(level);
         if format <= self.format.load(Ordering::Relaxed) {
@@ -180,27 +180,27 @@ impl DataFolder {
         Ok(())
     }
 
-    /// Which of the node's disks this is, as was written when it was formatted.
+    /// The incarnation assigned when the disk was formatted.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// Where the log lives.
+    /// The log's directory.
     pub fn log(&self) -> PathBuf {
         self.path.join("log")
     }
 
-    /// Where the state lives.
+    /// The state store's directory.
     pub fn state(&self) -> PathBuf {
         self.path.join("state")
     }
 
-    /// Where is written which groups have a replica here.
+    /// The path of the [`HOSTING`] file.
     pub fn hosting(&self) -> PathBuf {
         self.path.join(HOSTING)
     }
 
-    /// Where is written who belongs to the groups, as far as known.
+    /// The path of the [`MEMBERS`] file.
     pub fn directory(&self) -> PathBuf {
         self.path.join(MEMBERS)
     }
@@ -215,7 +215,7 @@ impl DataFolder {
                     let problem = "there are data without the stamp that says whose they are".into();
                     return Err(Error::ForeignData { path: self.path.clone(), problem });
                 }
-                // Whoever says that the disk is a new one is believed before the marker, which may have been copied back.
+                // `NewDisk` overrides the marker, which may have been copied back.
                 let incarnation = match first_start {
                     FirstStart::NewDisk => draw_incarnation(),
                     FirstStart::Founding => Incarnation::GENESIS,
@@ -235,7 +235,7 @@ impl DataFolder {
         Ok(found)
     }
 
-    /// Durable, the directory's own name included.
+    /// Replaces the stamp durably, and syncs the directory's own name too.
     fn write_stamp(&self, path: &Path, stamp: &str) -> std::io::Result<()> {
         let unfinished = self.path.join("stamp.new");
         let mut file = File::create(&unfinished)?;
@@ -250,12 +250,12 @@ impl DataFolder {
     }
 }
 
-/// One that no disk has had, and not that of the founding.
+/// A random incarnation other than the founding one.
 fn draw_incarnation() -> Incarnation {
     Incarnation(crate::random_u64().max(1))
 }
 
-/// A stamp in one line; it may be anything that is called so.
+/// Shortens a stamp to one line for an error message; the file may hold anything.
 fn shown(stamp: &str) -> String {
     stamp.trim().chars().take(300).collect::<String>().replace('\n', ", ")
 }

@@ -1,8 +1,8 @@
-//! Which groups a node has replicas of, where that is not what the configuration made it at the founding: written down before a
-//! replica begins, and before anything of one that has ended is deleted.
+//! Records where the set of hosted replicas differs from the founding configuration. A change is durable before a
+//! replica starts, and before any data of a removed one is deleted.
 //!
-//! A replica that begins at run time draws an incarnation of its own: it is nobody whom the group ever knew, also if the node
-//! has had a replica of that group before, which had promised what this one does not know of.
+//! A replica started at run time gets a new incarnation. The group therefore treats it as a stranger, even if the node
+//! had an earlier replica, whose promises the new one does not know.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,25 +14,25 @@ use super::sealed;
 use crate::config::NodeConfig;
 use crate::error::Result;
 
-/// What is written down.
+/// The file's content.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct HostingFile {
-    /// The disk's incarnation: on another disk nothing of this is true, also if the file has been carried over.
+    /// The disk's incarnation. The file is ignored if it was copied to another disk.
     disk: u64,
     groups: BTreeMap<u16, HostingEntry>,
 }
 
-/// What the node has of a group.
+/// Whether the node hosts a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum HostingEntry {
     /// A replica with this incarnation.
     Here(u64),
-    /// None any more, whatever the configuration says. What is left of one is to be deleted.
+    /// Removed, regardless of the configuration; leftovers must be deleted.
     Gone,
 }
 
-/// See the module.
+/// The durable record of added and removed replicas.
 #[derive(Debug)]
 pub struct Hosting {
     path: PathBuf,
@@ -40,7 +40,7 @@ pub struct Hosting {
 }
 
 impl Hosting {
-    /// As it was written down.
+    /// Loads the record; it is empty if the file is missing or belongs to another disk.
     pub fn open(path: PathBuf, disk: Incarnation) -> Result<Hosting> {
         let found: Option<HostingFile> = sealed::read(&path)?;
         let fresh = || HostingFile { disk: disk.0, groups: BTreeMap::new() };
@@ -48,7 +48,7 @@ impl Hosting {
         Ok(Hosting { path, file })
     }
 
-    /// The groups with a replica here, with its incarnation: as a rule those of the configuration have the disk's.
+    /// The hosted groups and their replicas' incarnations. Configured replicas usually have the disk's.
     pub fn groups(&self, config: &NodeConfig, disk: Incarnation) -> BTreeMap<GroupId, Incarnation> {
         let founded = config.local_groups().filter_map(|group| Some((group.id, group.incarnation_on(disk)?)));
         let mut groups: BTreeMap<GroupId, Incarnation> = founded.collect();
@@ -61,27 +61,27 @@ impl Hosting {
         groups
     }
 
-    /// The groups of which nothing is to be here.
+    /// The groups whose replicas were removed.
     pub fn gone(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.file.groups.iter().filter(|(_, hosted)| **hosted == HostingEntry::Gone).map(|(&group, _)| GroupId(group))
     }
 
-    /// True if nothing of that group is to be here.
+    /// True if the group's replica was removed.
     pub fn is_gone(&self, group: GroupId) -> bool {
         self.file.groups.get(&group.0) == Some(&HostingEntry::Gone)
     }
 
-    /// True if somebody has said so of the group's replica here: else at most the configuration has.
+    /// True if the group's replica was explicitly requested, not merely configured.
     pub fn is_wanted(&self, group: GroupId) -> bool {
         matches!(self.file.groups.get(&group.0), Some(HostingEntry::Here(_)))
     }
 
-    /// From now on there is a replica of that group. Durable on return.
+    /// Records a replica. Durable on return.
     pub fn begin(&mut self, group: GroupId, incarnation: Incarnation) -> Result<()> {
         self.note(group, HostingEntry::Here(incarnation.0))
     }
 
-    /// From now on there is none. Durable on return.
+    /// Records a replica's removal. Durable on return.
     pub fn end(&mut self, group: GroupId) -> Result<()> {
         self.note(group, HostingEntry::Gone)
     }

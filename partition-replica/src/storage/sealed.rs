@@ -1,4 +1,5 @@
-//! Small files that are replaced as a whole: JSON, then a line with its checksum. A crash leaves the old one or the new one.
+//! Small files that are replaced as a whole: JSON, then a line with its checksum. A crash leaves the old one or the new
+//! one.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -11,7 +12,7 @@ use crate::error::{Error, Result};
 
 const SEAL: &str = "crc32c ";
 
-/// Writes it. Durable on return.
+/// Replaces the file atomically. Durable on return.
 pub fn write(path: &Path, content: &impl Serialize) -> Result<()> {
     let mut text = serde_json::to_string_pretty(content).map_err(|error| Error::State(error.to_string()))?;
     text.push('\n');
@@ -32,7 +33,7 @@ fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     }
 }
 
-/// Reads it; none if there is none.
+/// Reads and verifies the file; `None` if it does not exist.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let text = match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),

@@ -1,5 +1,5 @@
-//! A disk in memory that records every write, so that a test can crash it at any point. What was synced stays, but for blocks that were
-//! being written again: each of those that were written and not synced may have reached the disk, or not, or be lost with all that it had.
+//! An in-memory disk that records every write, so that a test can crash it at any point. Synced data survives unless
+//! its block was being rewritten: each unsynced block may end up new, unchanged or destroyed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,10 +10,10 @@ use rustix::io::Errno;
 
 use super::disk::{BLOCK, Disk, DiskFile};
 
-/// What is read from a block that was lost.
+/// The content of a destroyed block.
 const NOISE: u8 = 0xa5;
 
-/// One thing that was done to the disk.
+/// A recorded disk operation.
 #[derive(Clone, Debug)]
 enum Op {
     Create { name: String, bytes: Vec<u8> },
@@ -23,14 +23,14 @@ enum Op {
     Remove { name: String },
 }
 
-/// What goes wrong once.
+/// A one-time injected failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A flush fails: what was to be flushed can be read, and no later flush makes it durable.
+    /// A flush fails: its data stays readable, but no later flush makes it durable.
     Sync,
-    /// A file is removed, and that is told as a failure.
+    /// A removal succeeds but reports an error.
     Remove,
-    /// A file is not made.
+    /// A file cannot be created.
     Create(String),
     /// A file cannot be read.
     Read(String),
@@ -45,7 +45,7 @@ pub struct SimDisk {
 #[derive(Default)]
 struct DiskState {
     files: BTreeMap<String, Vec<u8>>,
-    /// What is there at the start of the recording.
+    /// The files at the start of the recording.
     base: BTreeMap<String, Vec<u8>>,
     ops: Vec<Op>,
     fail_after: Option<usize>,
@@ -60,7 +60,7 @@ impl DiskState {
 }
 
 impl SimDisk {
-    /// How many things have been done.
+    /// The number of recorded operations.
     pub fn op_count(&self) -> usize {
         self.shared.lock().ops.len()
     }
@@ -70,13 +70,13 @@ impl SimDisk {
         self.shared.lock().fail_after = Some(count);
     }
 
-    /// The next operation of that kind fails so.
+    /// Makes the next matching operation fail.
     pub fn fail_once(&self, fault: Fault) {
         self.shared.lock().faults.push(fault);
     }
 
-    /// The disk after a crash behind the first `count` ops. Of each block that was written and not synced `keep` decides whether it was
-    /// begun and, if so, whether it was finished.
+    /// The disk after a crash following the first `count` operations. For each unsynced block, `keep` decides whether
+    /// its write began and, if so, whether it finished.
     pub fn crash(&self, count: usize, keep: &mut dyn FnMut() -> bool) -> SimDisk {
         let shared = self.shared.lock();
         let mut durable = shared.base.clone();

@@ -33,17 +33,17 @@ use crate::error::{Error, ErrorClass, Result};
 
 type Db = DBWithThreadMode<MultiThreaded>;
 
-/// Part of RocksDB's memory that holds writes not yet flushed.
+/// Unflushed writes get the memory budget divided by this.
 const BUFFER_SHARE: usize = 3;
-/// Part of the memory that holds single rows in use: executing a command then seldom asks RocksDB.
+/// The row cache gets the memory budget divided by this. With it, executing a command seldom asks RocksDB.
 const ROWS_SHARE: usize = 4;
 const OPEN_FILES_MAX: i32 = 256;
-/// What statfs(2) calls it.
+/// The magic number of Btrfs in statfs(2).
 const BTRFS: rustix::fs::FsWord = 0x9123_683e;
 
-/// Keys that begin so are the ordering's.
+/// Key prefix of the ordering state.
 const ORDER: u8 = 0x40;
-/// Keys that begin so are this module's own.
+/// Key prefix of replica-local rows.
 const META: u8 = 0xf0;
 const APPLIED: &[u8] = &[META, 1];
 const CHARTER: &[u8] = &[META, 2];
@@ -60,7 +60,7 @@ pub struct StateDb {
     memory_bytes: usize,
 }
 
-/// Figures for people, in bytes.
+/// The state store's statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StateStats {
     /// Block cache.
@@ -69,12 +69,13 @@ pub struct StateStats {
     pub buffer_bytes: u64,
     /// Files on disk.
     pub disk_bytes: u64,
-    /// RocksDB holds up all writes until it has merged or flushed what there is.
+    /// RocksDB is stalling all writes until compactions or flushes catch up.
     pub is_stalled: bool,
 }
 
 impl StateDb {
-    /// Opens the database and a column family for each of `groups`, of which there may be as many as `groups_max` later.
+    /// Opens the database and a column family for each of `groups`, of which there may be as many as `groups_max`
+    /// later.
     pub fn open(folder: &Path, groups: &[GroupId], groups_max: usize, memory_bytes: usize) -> Result<StateDb> {
         let row_cache_bytes = memory_bytes / ROWS_SHARE / groups_max.max(1);
         let blocks = memory_bytes - memory_bytes / ROWS_SHARE;
@@ -82,11 +83,11 @@ impl StateDb {
         // Charged to the cache, so that both together stay within the setting.
         let buffers =
             WriteBufferManager::new_write_buffer_manager_with_cache(memory_bytes / BUFFER_SHARE, false, cache.clone());
-        // Closing must not flush by itself: an orderly shutdown does so within its time, and a node that is dropped in a test
-        // must lose what a crash would lose.
+        // Closing must not flush by itself: an orderly shutdown does so within its time, and a node that is dropped in
+        // a test must lose what a crash would lose.
         let mut given = "avoid_flush_during_shutdown=true".to_owned();
         if is_btrfs(folder) {
-            // There, room that was set aside and not used is never freed.
+            // Btrfs never frees preallocated space that stays unused.
             given.push_str(";allow_fallocate=false");
         }
         let mut options = Options::default().get_options_from_string(given).map_err(failed)?;
@@ -94,9 +95,9 @@ impl StateDb {
         options.create_missing_column_families(true);
         options.set_write_buffer_manager(&buffers);
         options.set_max_open_files(OPEN_FILES_MAX);
-        // One that flushes and others that merge: while one group's tables are merged, others' need not wait.
+        // One flush and several compactions, so that one group's compaction does not delay the others'.
         options.set_max_background_jobs(4);
-        // Tables go out bit by bit: the log's flushes, for which every update waits, use the same disk.
+        // Sync tables incrementally: the log's flushes, for which every update waits, use the same disk.
         options.set_bytes_per_sync(1 << 20);
         options.set_max_total_wal_size(1 << 20);
         options.set_keep_log_file_num(2);
@@ -115,7 +116,7 @@ impl StateDb {
         Ok(db)
     }
 
-    /// Opens the database of a node that does not run, to be looked at only.
+    /// Opens a stopped node's database for reading only.
     pub fn open_read_only(folder: &Path, memory_bytes: usize) -> Result<StateDb> {
         let cache = block_cache(memory_bytes / 2);
         let buffers = WriteBufferManager::new_write_buffer_manager_with_cache(1 << 20, false, cache.clone());
@@ -127,12 +128,12 @@ impl StateDb {
         Ok(StateDb { db: Arc::new(db), cache, buffers, row_cache_bytes: memory_bytes / ROWS_SHARE, memory_bytes })
     }
 
-    /// True if there is something of that group.
+    /// True if the group has a column family.
     pub fn has(&self, group: GroupId) -> bool {
         live_family(&self.db, group).is_ok_and(|name| self.db.cf_handle(&name).is_some())
     }
 
-    /// Makes room for a group that is new here.
+    /// Creates the group's column family if it is missing.
     pub fn add(&self, group: GroupId) -> Result<()> {
         let name = live_family(&self.db, group)?;
         if self.db.cf_handle(&name).is_none() {
@@ -141,7 +142,7 @@ impl StateDb {
         Ok(())
     }
 
-    /// Deletes all that is here of a group, copies that were not finished included.
+    /// Deletes all of a group's data, including unfinished copies.
     pub fn remove(&self, group: GroupId) -> Result<()> {
         let known = known_families(&Options::default(), self.db.path());
         for name in known.iter().filter(|name| is_of_group(name, group)) {
@@ -154,7 +155,7 @@ impl StateDb {
         self.db.delete_opt(pointer(group), &options).map_err(failed)
     }
 
-    /// Half-made copies, and states that were replaced.
+    /// Drops unfinished copies and replaced states.
     fn drop_leftovers(&self, group: GroupId, known: &[String]) -> Result<()> {
         let live = live_family(&self.db, group)?;
         for name in known.iter().filter(|name| is_of_group(name, group) && **name != live) {
@@ -182,12 +183,12 @@ impl StateDb {
             refused: Arc::default(),
         };
         let applied = state.applied_index()?;
-        // Nothing is in write buffers yet: what can be read is on disk.
+        // The write buffers are still empty, so everything readable is on disk.
         state.flushed.store(applied.0, Ordering::Release);
         Ok(state)
     }
 
-    /// Figures for people.
+    /// Current statistics.
     #[must_use]
     pub fn stats(&self) -> StateStats {
         let live = self.db.live_files().map(|files| files.iter().map(|file| file.size as u64).sum());
@@ -199,7 +200,7 @@ impl StateDb {
         }
     }
 
-    /// Ends flushes and compactions, so that a process can end at once.
+    /// Cancels flushes and compactions, so that the process can exit at once.
     pub fn stop_background_work(&self) {
         self.db.cancel_all_background_work(false);
     }
@@ -214,20 +215,20 @@ fn is_btrfs(folder: &Path) -> bool {
 #[derive(Clone)]
 pub struct GroupState {
     db: Arc<Db>,
-    /// Another one once a copy has taken its place.
+    /// The name of the live column family; it changes when a copy is installed.
     family: Arc<RwLock<String>>,
     /// Held while a column family is flushed, so that none is dropped meanwhile.
     flushing: Arc<Mutex<()>>,
-    /// What a column family is made with.
+    /// The block cache and memory budget for new column families.
     family_settings: (BlockCache, usize),
     group: GroupId,
     flushed: Arc<AtomicU64>,
-    /// Read lately, and not pending.
+    /// Recently read rows; `pending` takes precedence.
     rows: Arc<RowCache>,
     pending: Arc<RwLock<PendingRows>>,
-    /// Somebody has come upon rows that are not what was written.
+    /// The first corruption found by any thread.
     damage: Arc<OnceLock<String>>,
-    /// RocksDB did not take what is pending.
+    /// The first error from writing pending rows to RocksDB.
     refused: Arc<OnceLock<String>>,
 }
 
@@ -238,7 +239,7 @@ impl std::fmt::Debug for GroupState {
 }
 
 impl GroupState {
-    /// A row's value, from memory if it was used lately. That there is none is remembered, too: some are looked for each time.
+    /// Reads a row through the cache. Absence is cached too, since some missing rows are looked up constantly.
     fn row(&self, key: &[u8]) -> Result<Option<Bytes>> {
         if let Some(value) = self.pending.read().get(key) {
             return Ok(value);
@@ -248,26 +249,26 @@ impl GroupState {
         }
         let row = self.db.get_pinned_cf(&self.family()?, key).map_err(failed)?;
         let value = row.map(|value| Bytes::copy_from_slice(&value));
-        // That a name is free is asked once, before it is taken.
+        // A free name is looked up only once, just before it is created.
         if value.is_some() || !is_name(key) {
             self.rows.insert(key.into(), value.clone());
         }
         Ok(value)
     }
 
-    /// The state as it is now, whatever is written later. Nobody may write in the meantime.
+    /// Takes a snapshot of the current state. The caller excludes writers during the call.
     pub fn snapshot(&self) -> Result<StateSnapshot<'_>> {
         self.write_pending()?;
         Ok(StateSnapshot { family: self.family()?, snapshot: self.db.snapshot() })
     }
 
-    /// About how many rows there are.
+    /// The estimated number of rows.
     pub fn rows_estimate(&self) -> u64 {
         let estimate = self.family().map(|family| self.db.property_int_value_cf(&family, "rocksdb.estimate-num-keys"));
         estimate.ok().and_then(|estimate| estimate.ok().flatten()).unwrap_or_default()
     }
 
-    /// The ordering's rows, all of them.
+    /// All rows of the ordering state.
     pub fn order_rows(&self) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let mut rows = self.range(&[ORDER], &[ORDER], usize::MAX)?;
         for (key, _) in &mut rows {
@@ -277,7 +278,7 @@ impl GroupState {
     }
 
     fn range(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        // As a rule others have been written lately: who unlinks looks who is there, and that changes seldom.
+        // Usually no pending row has the prefix: an unlink, for example, scans the sessions, which seldom change.
         if self.pending.read().may_have(prefix) {
             self.write_pending()?;
         }
@@ -286,21 +287,21 @@ impl GroupState {
         rows.map(|row| row.map(|(key, value)| (key.into(), value.into())).map_err(failed)).collect()
     }
 
-    /// Writes what a batch of log entries changed, atomically with the index that it leads to. Not durable before a flush;
-    /// see the module. Nobody may read in the meantime.
+    /// Writes a batch's changes atomically with its applied index. They are not durable before a flush. The caller
+    /// excludes readers during the call.
     pub fn write(&self, namespace: WriteSet, order: &[(Vec<u8>, Option<Vec<u8>>)], applied: LogIndex) -> Result<()> {
         let mut pending = self.pending.write();
         pending.put_all(namespace, order, applied);
         if pending.is_enough() { self.write_out(&mut pending) } else { Ok(()) }
     }
 
-    /// Gives RocksDB all that it does not have yet.
+    /// Writes all pending rows to RocksDB.
     fn write_pending(&self) -> Result<()> {
-        // As a rule there is nothing, or others look for it, too.
+        // Check under the read lock first: usually nothing is pending, or other readers are checking too.
         if self.pending.read().is_empty() { Ok(()) } else { self.write_out(&mut self.pending.write()) }
     }
 
-    /// Nothing is lost if that fails, but the node had better end before all wait for it: see [`GroupState::check`].
+    /// Records a failure for [`GroupState::check`]. No data is lost, but the node should stop before requests pile up.
     fn write_out(&self, pending: &mut PendingRows) -> Result<()> {
         self.record_damage(self.try_write_out(pending)).inspect_err(|error| {
             let _known_already = self.refused.set(match error {
@@ -312,13 +313,13 @@ impl GroupState {
 
     fn try_write_out(&self, pending: &mut PendingRows) -> Result<()> {
         let Some(applied) = pending.applied() else { return Ok(()) };
-        // Neighbours in a table find their place sooner one after the other.
+        // Inserting in key order is faster.
         let mut rows: Vec<_> = pending.rows().collect();
         rows.sort_unstable_by_key(|(key, _)| *key);
         self.write_batch(WriteBatch::default(), rows.into_iter(), applied)?;
         for (key, value) in pending.take() {
             if key.first() != Some(&ORDER) {
-                // Only what is read: most new files are not looked at again soon, and would push out others.
+                // Update only cached rows: most new files are not read again soon and would evict others.
                 let _unless_known = self.rows.replace(key, value, true);
             }
         }
@@ -344,23 +345,23 @@ impl GroupState {
         self.db.write_opt(batch, &options).map_err(failed)
     }
 
-    /// Writes a group's first rows and what they were made from. Durable on return: nothing may be logged before.
+    /// Writes a group's initial rows and charter. Durable on return; nothing may be logged before.
     pub fn found(&self, namespace: WriteSet, charter: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.put_cf(&self.family()?, CHARTER, charter);
         let rows = namespace.iter().map(|(key, value)| (key.as_slice(), value.as_deref()));
         self.write_batch(batch, rows, LogIndex::ZERO)?;
-        // Some were looked for before.
+        // Some of these rows are cached as absent.
         self.rows.clear();
         self.flush_now()
     }
 
-    /// What the group was founded with, once it has been.
+    /// The group's founding settings; `None` before its first start.
     pub fn charter(&self) -> Result<Option<Vec<u8>>> {
         self.db.get_cf(&self.family()?, CHARTER).map_err(failed)
     }
 
-    /// Writes down why nobody may read this state any more. Durable on return.
+    /// Marks the state as quarantined, with the reason. Durable on return.
     pub fn quarantine(&self, why: &str) -> Result<()> {
         self.write_pending()?;
         let mut options = WriteOptions::default();
@@ -369,7 +370,7 @@ impl GroupState {
         self.flush_now()
     }
 
-    /// Why nobody may read this state, if so.
+    /// The reason for the state's quarantine, if any.
     pub fn quarantined(&self) -> Result<Option<String>> {
         let row = self.db.get_cf(&self.family()?, QUARANTINE).map_err(failed)?;
         Ok(row.map(|why| String::from_utf8_lossy(&why).into_owned()))
@@ -385,13 +386,13 @@ impl GroupState {
         Ok(LogIndex(u64::from_le_bytes(index)))
     }
 
-    /// Everything up to here is on disk without the log's help.
+    /// The index up to which the state is durable without the log.
     #[must_use]
     pub fn flushed_index(&self) -> LogIndex {
         LogIndex(self.flushed.load(Ordering::Acquire))
     }
 
-    /// Flushes; waits until that is done. `applied` has been written before.
+    /// Flushes the state and waits. All changes up to `applied` must have been written.
     pub fn flush(&self, applied: LogIndex) -> Result<()> {
         if applied <= self.flushed_index() {
             return Ok(());
@@ -409,7 +410,7 @@ impl GroupState {
         self.db.flush_cf_opt(&self.family()?, &options).map_err(failed)
     }
 
-    /// Passes a result on. If it tells of damage, the replica's thread will see that, wherever it was found, and end the node.
+    /// Returns `result`, recording any corruption so that the replica's thread sees it and stops the node.
     pub fn record_damage<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result
             && error.class() == ErrorClass::Corrupt
@@ -423,18 +424,18 @@ impl GroupState {
         result
     }
 
-    /// Fails if anybody has found damage, or could not write.
+    /// Fails if any thread has found corruption or failed to write.
     pub fn check(&self) -> Result<()> {
         let damaged = self.damage.get().map(|why| Error::CorruptState(why.clone()));
         damaged.or_else(|| self.refused.get().map(|why| Error::State(why.clone()))).map_or(Ok(()), Err)
     }
 
-    /// The replica has ended: whoever still reads here must not write what it had not.
+    /// Discards the pending rows of a removed replica, so that a remaining reader does not write them.
     pub fn end(&self) {
         self.pending.write().clear();
     }
 
-    /// The error for rows that make no sense.
+    /// The error for inconsistent rows.
     #[must_use]
     pub fn damaged(&self, problem: impl Into<String>) -> Error {
         Error::DamagedState { group: self.group, problem: problem.into() }
@@ -487,7 +488,7 @@ fn store_failed(error: Error) -> metadata::error::Error {
     metadata::error::Error::StoreFailed(error.to_string())
 }
 
-/// The first key behind all that begin with `prefix`.
+/// The smallest key after all keys with `prefix`.
 fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -499,7 +500,7 @@ fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     None
 }
 
-/// What a row costs in the cache of rows.
+/// Weighs a cached row by its approximate size in bytes.
 #[derive(Clone)]
 struct RowWeight;
 
@@ -521,7 +522,7 @@ fn failed(error: rocksdb::Error) -> Error {
     }
 }
 
-/// True if a disk has lost what was written: it says EIO. (RocksDB tells neither that nor what it did but in words.)
+/// True for EIO on a read, which means lost data. RocksDB reports the errno and the operation only as text.
 fn is_unreadable(text: &str) -> bool {
     ["While pread", "While read"].iter().any(|reading| text.contains(reading)) && text.contains("Input/output error")
 }

@@ -1,4 +1,4 @@
-//! Copies of a state: what is sent of one, and what takes the place of another in one step.
+//! The store's side of state copies: reading all rows, staging received ones, and switching to them atomically.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,22 +13,22 @@ use super::family::{family_name, family_options, pointer};
 use super::{CHARTER, GroupState, META, ORDER, RowWeight, StateSnapshot, failed};
 use crate::error::{Error, Result};
 
-/// Log and states of the other replicas need the same disk: a copy leaves them this much, or a twentieth of it if it is small.
+/// Free space that a copy leaves for the log and the other replicas; on a small disk, a twentieth of its size.
 const ROOM_LEFT_BYTES: u64 = 1 << 30;
 
-/// Tables of a copy that are not merged yet. RocksDB slows down writes from 20 on.
+/// Most level-0 tables of a staged copy. RocksDB slows writes down from 20 on.
 const UNMERGED_MAX: u64 = 12;
 
 /// Rows gathered for a copy are read ahead, and kept out of the cache.
 const COPY_READAHEAD_BYTES: usize = 1 << 20;
 
 impl GroupState {
-    /// True for keys of rows that belong to this disk, not to the group's state.
+    /// True for replica-local keys, which are not part of the group's state.
     pub fn is_own_key(key: &[u8]) -> bool {
         key.first() == Some(&META)
     }
 
-    /// An empty state beside this one, which a copy is written to. What an earlier one left there is gone.
+    /// Creates an empty state beside this one to receive a copy, discarding any earlier attempt.
     pub fn stage(&self) -> Result<StagedState> {
         let live = self.family.read().clone();
         let first = family_name(self.group);
@@ -55,15 +55,15 @@ impl GroupState {
         })
     }
 
-    /// Takes over what a copy has written, in one step that a crash does or undoes as a whole. Nobody may read or write in the
-    /// meantime. What was here before stays on disk until [`GroupState::drop_replaced`], or the next start.
+    /// Switches to the staged state, atomically even across a crash. The caller excludes readers and writers. The old
+    /// state stays on disk until [`GroupState::drop_replaced`] or the next start.
     pub fn replace_by(&self, staged: &StagedState) -> Result<()> {
         let name = staged.state.family.read().clone();
         let applied = staged.state.applied_index()?;
         let mut options = WriteOptions::default();
         options.set_sync(true);
         self.db.put_opt(pointer(self.group), &name, &options).map_err(failed)?;
-        // Whoever writes rows out holds it until all of them are where they belong.
+        // A thread that writes pending rows holds this lock throughout, so they cannot land in the new family.
         let mut pending = self.pending.write();
         *self.family.write() = name;
         pending.clear();
@@ -73,7 +73,7 @@ impl GroupState {
         Ok(())
     }
 
-    /// Frees what was replaced. Readers that still have a snapshot of it keep it until they are done.
+    /// Drops the replaced state. Existing snapshots keep it alive until they are released.
     pub fn drop_replaced(&self) -> Result<()> {
         let _flushing = self.flushing.lock();
         let live = self.family.read().clone();
@@ -97,7 +97,7 @@ pub struct StagedState {
 }
 
 impl StagedState {
-    /// To read what has come.
+    /// The rows received so far.
     pub fn state(&self) -> &GroupState {
         &self.state
     }
@@ -110,14 +110,13 @@ impl StagedState {
         Ok(free > ROOM_LEFT_BYTES.min(all / 20))
     }
 
-    /// Frees what has come of a copy that cannot be completed.
+    /// Deletes an incomplete or obsolete copy.
     pub fn discard(self) -> Result<()> {
         let name = self.state.family.read().clone();
         self.state.db.drop_cf(&name).map_err(failed)
     }
 
-    /// True while RocksDB has still to flush or to merge much of what has come. If it were given more all the same, it would hold up writes:
-    /// those of all groups.
+    /// True while RocksDB has much of the copy left to flush or compact. Writing more would stall all groups.
     pub fn is_behind(&self) -> Result<bool> {
         let family = self.state.family()?;
         let number = |name| -> Result<u64> {
@@ -139,7 +138,7 @@ impl StagedState {
         self.state.db.write_opt(batch, &options).map_err(failed)
     }
 
-    /// Writes what is this replica's own. Durable on return, with all that came.
+    /// Writes the replica-local rows. The whole copy is durable on return.
     pub fn finish(&self, order: &[(Vec<u8>, Option<Vec<u8>>)], charter: &[u8], applied: LogIndex) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.put_cf(&self.state.family()?, CHARTER, charter);
@@ -154,7 +153,7 @@ impl StagedState {
 pub type CopiedRows<'s> = Box<dyn Iterator<Item = Result<(Box<[u8]>, Box<[u8]>)>> + 's>;
 
 impl StateSnapshot<'_> {
-    /// All rows of the group's state: those that are not this disk's own.
+    /// All rows of the group's state, without the replica-local ones.
     pub fn all_rows(&self) -> CopiedRows<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound([META]);

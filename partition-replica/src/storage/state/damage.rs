@@ -1,4 +1,4 @@
-//! Files that are not what was written.
+//! Tests with corrupted state files.
 
 #![allow(clippy::unwrap_used)]
 
@@ -19,7 +19,7 @@ fn fill(folder: &Path) {
     db.stop_background_work();
 }
 
-/// Every row, or why not.
+/// Reads and counts all rows.
 fn rows(folder: &Path) -> Result<usize> {
     let db = StateDb::open(folder, &[GROUP], 1, 16 << 20)?;
     let state = db.group(GROUP)?;
@@ -54,7 +54,7 @@ fn state_with_a_flipped_bit_in_a_table_is_an_error_that_says_what_to_do() {
     assert_eq!(rows(folder.path()).unwrap(), 2000);
 }
 
-/// As a copy reads them.
+/// Reads the rows as a state copy does.
 #[test]
 fn damage_that_a_reader_meets_is_known_to_the_replica() {
     let folder = tempfile::tempdir().unwrap();

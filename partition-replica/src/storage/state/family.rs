@@ -1,4 +1,4 @@
-//! The column families: how they are called, which one is a group's, and how RocksDB keeps them.
+//! Column families: their names, each group's live one, and their RocksDB options.
 
 use std::path::Path;
 
@@ -8,14 +8,14 @@ use rocksdb::{BlockBasedOptions, Cache as BlockCache, DBCompressionType, LruCach
 use super::{BUFFER_SHARE, Db, failed};
 use crate::error::Result;
 
-/// A part of the block cache is at least so large.
+/// The smallest shard of the block cache, in bytes.
 const CACHE_SHARD_MIN: usize = 32 << 20;
 
-/// A cache of so many bytes for tables' blocks, and for write buffers, whose memory is charged to it a quarter of a MiB at a time.
+/// Creates the block cache. Write buffers are charged to it too, in units of 256 KiB.
 ///
-/// Each part has its own bound. In small parts, as RocksDB makes them by itself, chance gives some nothing but write buffers. A
-/// table's index or filter that belongs there is then read from disk whenever it is asked for, and each update takes twice as long
-/// until that table is merged with others.
+/// Each shard has its own bound. With RocksDB's small default shards, some fill up with write buffers by chance. An
+/// index or filter block in such a shard is then read from disk on every access, and updates take twice as long until
+/// its table is compacted.
 pub(super) fn block_cache(bytes: usize) -> BlockCache {
     let mut options = LruCacheOptions::default();
     options.set_capacity(bytes);
@@ -36,7 +36,7 @@ pub(super) fn family_options(cache: &BlockCache, memory_bytes: usize) -> Options
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size((memory_bytes / BUFFER_SHARE / 2).clamp(1 << 20, 64 << 20));
-    // Most rows that are looked for here are new names and inodes: the filter says so without a search.
+    // Most lookups are for new names and inodes, which the filter rules out without a search.
     options.set_memtable_prefix_bloom_ratio(0.05);
     options.set_memtable_whole_key_filtering(true);
     options.set_max_write_buffer_number(3);
@@ -49,7 +49,7 @@ pub(super) fn known_families(options: &Options, folder: &Path) -> Vec<String> {
     Db::list_cf(options, folder).unwrap_or_default()
 }
 
-/// The row of the default column family that names a group's own, once that is not the first.
+/// The key, in the default column family, of the name of a group's live family. Absent until a copy is installed.
 pub(super) fn pointer(group: GroupId) -> String {
     format!("state of group {}", group.0)
 }

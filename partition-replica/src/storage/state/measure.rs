@@ -1,4 +1,4 @@
-//! What rows cost on disk; run by hand.
+//! Measurements of the state store's memory use and speed; run by hand.
 
 #![allow(clippy::unwrap_used)]
 
@@ -18,7 +18,7 @@ fn resident_bytes() -> usize {
     statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
 
-/// Inodes, and the memory beyond what the process had before. `INODES` and `MEMORY` (MiB) choose others.
+/// Prints the growth of memory as inodes are added. `INODES` and `MEMORY` (MiB) override the defaults.
 #[test]
 #[ignore = "a measurement"]
 fn measure_memory_of_many_inodes() {

@@ -1,5 +1,5 @@
-//! Rows that RocksDB does not have yet. A directory changes with each name in it, and a file's inode when it is made and again
-//! when it is written: gathered for a while, each is written once for many changes.
+//! Coalesces writes before they reach RocksDB. A directory's row changes with every name in it, and a file's inode on
+//! creation and on each write; buffering writes each row once for many changes.
 
 use std::collections::HashMap;
 
@@ -9,18 +9,18 @@ use multicast::ids::LogIndex;
 
 use super::ORDER;
 
-/// So many rows, or bytes, are written out at once: a fraction of a millisecond's work, for which updates wait.
+/// Pending rows are written at this count or size: a fraction of a millisecond, during which updates wait.
 const ROWS_MAX: usize = 1024;
 const BYTES_MAX: usize = 1 << 20;
 
-/// What was written and is in no table of RocksDB's, by key. `None`: deleted.
+/// Rows not yet written to RocksDB, by key. `None` is a deletion.
 #[derive(Debug, Default)]
 pub(super) struct PendingRows {
     rows: HashMap<Box<[u8]>, Option<Bytes>>,
     filter: PrefixFilter,
-    /// Of values, those included that were replaced since.
+    /// Total size of the values, including overwritten ones.
     bytes: usize,
-    /// What the rows lead to.
+    /// The applied index that the rows reflect.
     applied: Option<LogIndex>,
 }
 
@@ -72,24 +72,25 @@ impl PendingRows {
         self.rows.iter().map(|(key, value)| (&**key, value.as_deref()))
     }
 
-    /// Takes out all rows: RocksDB has them.
+    /// Removes all rows, once RocksDB has them.
     pub(super) fn take(&mut self) -> impl Iterator<Item = (Box<[u8]>, Option<Bytes>)> + '_ {
         (self.bytes, self.applied, self.filter) = (0, None, PrefixFilter::default());
         self.rows.drain()
     }
 
-    /// Forgets all: another state has taken the place of this one, or none.
+    /// Discards all rows, because the state was replaced or removed.
     pub(super) fn clear(&mut self) {
         *self = PendingRows::default();
     }
 }
 
-/// Whose rows, and of which kind, may be pending. Who lists rows asks, and to go through all keys would cost more than the listing.
+/// A filter over the prefixes of pending keys, with false positives only. Range scans consult it, since checking every
+/// pending key would cost more than the scan.
 #[derive(Debug)]
 struct PrefixFilter {
     /// A bit for each first byte.
     kinds: [u64; 4],
-    /// A bit for each first byte with the number behind it, some of which share one.
+    /// A bit for each hash of the first byte and the 64-bit number after it.
     numbers: [u64; NUMBER_BITS / 64],
 }
 

@@ -1,15 +1,16 @@
 //! The log's bytes on disk. Little-endian throughout.
 //!
-//! A segment: header (magic, version, number, salt, stamp; CRC32C), then batches at multiples of [`ALIGNMENT`], each where the one before
-//! ends. Whoever writes fills a batch up to the end of the disk's block, so that the next one begins in another: a disk that fails while it
-//! writes a block may lose all of it.
+//! A segment: header (magic, version, number, salt, stamp; CRC32C), then consecutive batches at multiples of
+//! [`ALIGNMENT`]. The writer pads each batch to the end of a disk block, so that the next one starts in a new block: a
+//! disk that fails while writing a block may lose all of it.
 //!
-//! A batch: header (magic, length, CRC32C, the header's own CRC32C, number), then records. The CRCs cover the segment's salt, the
-//! number and the records, so that no bytes that a client chose, nor those of another segment, can pass for a batch or a header.
+//! A batch: header (magic, length, CRC32C, the header's own CRC32C, number), then records. The CRCs cover the segment's
+//! salt, the number and the records, so that no bytes that a client chose, nor those of another segment, can pass for a
+//! batch or a header.
 //!
-//! A batch is written when the one before is durable. So a header alone, whatever became of its records, tells that all batches
-//! before it were durable; and so that the last one can be told from a torn one, too, a header without records (a mark) is written
-//! behind it, where the next batch will go.
+//! A batch is written only after the previous one is durable, so a valid header proves that all earlier batches were
+//! durable, whatever became of its records. To distinguish a damaged last batch from a torn one, a header without
+//! records (a mark) is written after it, where the next batch will go.
 
 use bytes::{BufMut, Bytes};
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
@@ -18,73 +19,58 @@ use crate::storage::disk::BLOCK;
 
 /// Batches begin at multiples of this.
 pub const ALIGNMENT: u64 = 512;
-/// No group has this number: entries of it only take up room, and end in the same batch.
+/// The pseudo-group of padding entries. Each is followed by an `End` record in the same batch.
 pub const FILLER: GroupId = GroupId(u16::MAX);
 /// Where the first batch of a segment begins.
 pub const SEGMENT_HEADER_LEN: u64 = ALIGNMENT;
-/// Before a batch's records.
+/// The size of a batch header, in bytes.
 pub const BATCH_HEADER_LEN: usize = 24;
 
-/// Begins each segment. Its last byte is the version of all that is written here.
+/// Begins each segment. The last byte is the log's format version.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"GlFSlog\x02";
 const BATCH_MAGIC: u32 = 0x6c46_b001;
 const SEGMENT_HEADER_BYTES: usize = 8 + 8 + 8 + 8 + 4;
-/// An entry without bytes, and the end of its group.
+/// The overhead of padding: an empty `Append` and an `End` record.
 const FILLER_BYTES: usize = 28 + 3;
 
 /// One change to one group's log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalRecord {
-    /// An entry; whatever was at its index or behind it is gone.
-    Append {
-        /// Whose.
-        group: GroupId,
-        /// Where.
-        index: LogIndex,
-        /// In which ballot.
-        ballot: Ballot,
-        /// What.
-        bytes: Bytes,
-    },
-    /// Everything from an index on is gone.
+    /// Appends an entry, discarding any entries at or after its index.
+    Append { group: GroupId, index: LogIndex, ballot: Ballot, bytes: Bytes },
+    /// Discards all entries from an index on.
     Truncate {
-        /// Whose.
         group: GroupId,
         /// First index that is gone.
         from: LogIndex,
     },
     /// A promise, and how far the log is known to be committed (a hint: it may lag).
     HardState {
-        /// Whose.
         group: GroupId,
         /// The ballot promised.
         promised: Ballot,
         /// Committed at least up to here.
         committed: LogIndex,
     },
-    /// Everything up to an index is not needed any more.
+    /// Discards all entries up to an index.
     Trim {
-        /// Whose.
         group: GroupId,
         /// Last index that is gone.
         through: LogIndex,
-        /// Its ballot.
+        /// The ballot of the entry at `through`.
         ballot: Ballot,
     },
-    /// The replica has ended for good: entries, promise and all. What follows is another replica's, which begins anew.
-    End {
-        /// Whose.
-        group: GroupId,
-    },
+    /// Discards a removed replica's whole log, including its promise. Later records belong to a new replica.
+    End { group: GroupId },
 }
 
 impl WalRecord {
-    /// True if what is before it in its group's log may go.
+    /// True if the record may make old segments removable.
     pub fn frees_entries(&self) -> bool {
         matches!(self, WalRecord::Trim { .. } | WalRecord::End { .. })
     }
 
-    /// Upper bound of its encoded length.
+    /// An upper bound on the encoded length, in bytes.
     pub fn encoded_len_max(&self) -> usize {
         match self {
             WalRecord::Append { bytes, .. } => 40 + bytes.len(),
@@ -92,7 +78,7 @@ impl WalRecord {
         }
     }
 
-    /// Appends its bytes; returns where in `buffer` an entry's own bytes begin.
+    /// Appends the encoded record; returns the offset in `buffer` of an entry's payload.
     pub fn encode(&self, buffer: &mut Vec<u8>) -> usize {
         match self {
             WalRecord::Append { group, index, ballot, bytes } => {
@@ -135,19 +121,19 @@ fn put_ballot(buffer: &mut Vec<u8>, ballot: Ballot) {
     buffer.put_u32_le(ballot.owner.map_or(0, |owner| owner.0));
 }
 
-/// Reads records from a batch's bytes. Every read is checked: a batch whose CRC fits may still be of another version.
+/// Decodes a batch's records. Every read is checked: a batch with a valid CRC may still be of another version.
 pub struct RecordReader<'a> {
     bytes: &'a [u8],
     position: usize,
 }
 
 impl<'a> RecordReader<'a> {
-    /// Over a batch's records.
+    /// Starts at the first record in `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         RecordReader { bytes, position: 0 }
     }
 
-    /// The next record and where its entry's bytes begin; `None` at the end; an error if the bytes make no record.
+    /// The next record and its payload's offset; `None` at the end; an error if the bytes are malformed.
     pub fn next(&mut self) -> Result<Option<(WalRecord, usize)>, &'static str> {
         if self.position == self.bytes.len() {
             return Ok(None);
@@ -199,8 +185,8 @@ impl<'a> RecordReader<'a> {
     }
 }
 
-/// Writes the records of a batch that begins at `offset` into `batch`, behind room for its header, and fills it up to the end of the disk's
-/// block. Notes where in it each record's entry begins.
+/// Encodes a batch that will be written at `offset`: space for the header, the records, and padding to the end of the
+/// disk block. `starts` receives each record's payload offset within the batch.
 pub fn encode_batch(offset: u64, records: &[WalRecord], batch: &mut Vec<u8>, starts: &mut Vec<usize>) {
     batch.clear();
     starts.clear();
@@ -220,16 +206,16 @@ pub fn encode_batch(offset: u64, records: &[WalRecord], batch: &mut Vec<u8>, sta
 /// A segment's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// The how-manieth segment of this log.
+    /// The segment's sequence number.
     pub number: u64,
-    /// Drawn for this segment.
+    /// A random value that seeds the segment's checksums.
     pub salt: u64,
-    /// Whose log it is: a hash of cluster and node.
+    /// The log's owner: a hash of cluster and node.
     pub stamp: u64,
 }
 
 impl SegmentHeader {
-    /// Its bytes.
+    /// Encodes the header.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(SEGMENT_HEADER_BYTES);
         bytes.put_slice(&SEGMENT_MAGIC);
@@ -241,7 +227,7 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Reads it back; the error says what is wrong.
+    /// Decodes and verifies a header.
     pub fn decode(bytes: &[u8]) -> Result<SegmentHeader, String> {
         let header: &[u8; SEGMENT_HEADER_BYTES] = bytes
             .get(..SEGMENT_HEADER_BYTES)
@@ -268,7 +254,7 @@ pub struct BatchHeader {
     /// Bytes of records.
     pub len: u32,
     crc: u32,
-    /// Counts the log's batches, without a gap.
+    /// The batch's sequence number; numbers have no gaps.
     pub number: u64,
 }
 
@@ -301,12 +287,12 @@ impl BatchHeader {
         is_one.then(|| BatchHeader { len: word(4), crc: word(8), number })
     }
 
-    /// True if it is no batch, but tells that those before are durable.
+    /// True for a mark, which has no records and only proves earlier batches durable.
     pub fn is_mark(&self) -> bool {
         self.len == 0
     }
 
-    /// True if these are its records.
+    /// True if `records` match the header's length and checksum.
     pub fn fits(&self, salt: u64, records: &[u8]) -> bool {
         records.len() == self.len as usize && checksum(salt, self.number, records) == self.crc
     }
@@ -317,7 +303,7 @@ fn checksum(salt: u64, number: u64, records: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, records)
 }
 
-/// Of all of a header but this.
+/// The checksum of all header fields but itself.
 fn header_checksum(salt: u64, header: &[u8]) -> u32 {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&salt.to_le_bytes()), &header[..12]);
     crc32c::crc32c_append(crc, &header[16..BATCH_HEADER_LEN])

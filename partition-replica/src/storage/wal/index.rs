@@ -1,4 +1,4 @@
-//! Where each group's entries are: positions of all, the newest also in memory.
+//! The in-memory index of each group's log: the positions of all entries, and a cache of the newest.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,13 +7,13 @@ use multicast::ids::{Ballot, GroupId, LogIndex};
 
 use super::format::WalRecord;
 
-/// Beyond what any log reaches; indexes can be counted up from here without another look.
+/// Larger than any real index, and small enough that incrementing cannot overflow.
 const INDEX_MAX: LogIndex = LogIndex(u64::MAX >> 1);
 
 /// One log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its slot.
+    /// The entry's index.
     pub index: LogIndex,
     /// The ballot in which it was appended.
     pub ballot: Ballot,
@@ -21,7 +21,7 @@ pub struct LogEntry {
     pub bytes: Bytes,
 }
 
-/// What a group's log promises, and its extent.
+/// The promise and extent of a group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
     /// The ballot promised.
@@ -34,25 +34,25 @@ pub struct LogState {
     pub last: (LogIndex, Ballot),
 }
 
-/// Where an entry's bytes are.
+/// The location of an entry's payload on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub segment: u32,
     pub offset: u32,
     pub len: u32,
-    /// Of the entry alone: what is read back years later goes to followers.
+    /// The payload's own checksum: it may be read back years later and sent to followers.
     pub crc32c: u32,
 }
 
 impl Position {
-    /// Of a record whose own bytes begin at `offset`.
+    /// The position of a record whose payload begins at `offset`.
     pub fn of(record: &WalRecord, segment: u32, offset: u32) -> Position {
         let bytes: &[u8] = if let WalRecord::Append { bytes, .. } = record { bytes } else { &[] };
         Position { segment, offset, len: bytes.len() as u32, crc32c: crc32c::crc32c(bytes) }
     }
 }
 
-/// Room for so many positions is kept, though it is not used.
+/// Capacity for this many positions is kept even when unused.
 const SPARE_POSITIONS_MAX: usize = 1 << 16;
 
 /// One group's log.
@@ -61,14 +61,14 @@ pub struct GroupLog {
     promised: Ballot,
     committed: LogIndex,
     trimmed: (LogIndex, Ballot),
-    /// The largest index that a trim record named, and its ballot. While a log is read back whose oldest segments are gone,
-    /// `trimmed` may run ahead of it.
+    /// The largest index named by a trim record, and its ballot. During recovery `trimmed` may run ahead of it, if the
+    /// oldest segments are gone.
     trim_proven: (LogIndex, Ballot),
-    /// Of the entries behind `trimmed`, dense.
+    /// The positions of the entries after `trimmed`, without gaps.
     positions: VecDeque<Position>,
-    /// How many bytes they have.
+    /// The total payload size of those entries.
     live_bytes: u64,
-    /// Ballots never fall along a log: (first index, ballot).
+    /// Runs of equal ballots, as (first index, ballot). Ballots never decrease along a log.
     ballots: VecDeque<(LogIndex, Ballot)>,
     /// The newest entries' bytes.
     cache: VecDeque<Bytes>,
@@ -120,7 +120,7 @@ impl GroupLog {
         self.positions.front().map(|position| position.segment)
     }
 
-    /// How many bytes the entries have.
+    /// The total payload size of the retained entries.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes
     }
@@ -130,7 +130,7 @@ impl GroupLog {
         (!self.positions.is_empty()).then(|| (self.trimmed.0.next(), self.last()))
     }
 
-    /// Takes a record in that is on disk; the error says why it cannot follow what is here.
+    /// Applies a durable record; fails if it is inconsistent with the log so far.
     pub fn apply(&mut self, record: &WalRecord, position: Position, cache_bytes_max: usize) -> Result<(), String> {
         let far = match record {
             WalRecord::Append { index, .. } => *index,
@@ -160,7 +160,7 @@ impl GroupLog {
                     self.trim_proven = (*through, *ballot);
                 }
                 if *ballot == Ballot::default() {
-                    // The log begins anew behind it. What was known to be committed of the old one need not be so in the new one.
+                    // The log restarts after `through`; the old log's commit index need not hold for the new one.
                     self.committed = self.committed.min(*through);
                 }
                 self.trim(*through, *ballot);
@@ -172,8 +172,8 @@ impl GroupLog {
 
     fn append(&mut self, index: LogIndex, ballot: Ballot, position: Position) -> Result<(), String> {
         if index > LogIndex::ZERO && self.is_behind_gap(index) {
-            // The segments that held what came before are gone; the trim that allowed it follows later in the log, and
-            // `gap` tells if it does not.
+            // The segments with the earlier entries are gone. The trim that allowed this follows later in the log;
+            // `gap` reports if it does not.
             self.skip_to(index);
         }
         if index <= self.trimmed.0 || index > self.last().next() {
@@ -188,7 +188,7 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Nothing is here but what comes from `first` on. The ballot of what is before is known if a trim record has named it.
+    /// Drops all entries and continues at `first`. The preceding ballot is known only if a trim record named it.
     fn skip_to(&mut self, first: LogIndex) {
         self.trim(self.last(), Ballot::default());
         let before = LogIndex(first.0 - 1);
@@ -202,7 +202,7 @@ impl GroupLog {
         first_after_gap || rewritten_before_gap
     }
 
-    /// Entries that should be there and are not: (first, last). To be asked when all of a log has been read.
+    /// The range (first, last) of entries that are missing without a trim. Valid once the whole log has been read.
     pub fn gap(&self) -> Option<(LogIndex, LogIndex)> {
         (self.trimmed.0 > self.trim_proven.0).then(|| (self.trim_proven.0.next(), self.trimmed.0))
     }
@@ -212,7 +212,7 @@ impl GroupLog {
             return Ok(());
         }
         if from <= self.trimmed.0 && from > self.trim_proven.0 {
-            // Behind a gap: the entries that stay were in segments that are gone.
+            // After a gap: the surviving entries were in segments that are gone.
             self.skip_to(from);
             return Ok(());
         }
@@ -245,7 +245,7 @@ impl GroupLog {
         self.live_bytes -= len_bytes(self.positions.range(..gone));
         self.positions.drain(..gone);
         if self.positions.capacity() > SPARE_POSITIONS_MAX.max(4 * self.positions.len()) {
-            // A member was away for long.
+            // The log had grown during a member's long absence.
             self.positions.shrink_to(2 * self.positions.len());
         }
         while self.cache.len() > self.positions.len() {
@@ -271,13 +271,13 @@ impl GroupLog {
         }
     }
 
-    /// Records that restore promise, commit hint and trim in a segment of their own.
+    /// Appends the records that restate the promise, commit hint and trim point in a new segment.
     pub fn hard_state(&self, group: GroupId, records: &mut Vec<WalRecord>) {
         let (through, ballot) = self.trimmed;
         if through > LogIndex::ZERO {
             records.push(WalRecord::Trim { group, through, ballot });
         }
-        // Behind it: the beginning of a log takes back what was said before.
+        // This must follow the trim, which resets the commit hint if it restarts the log.
         records.push(WalRecord::HardState { group, promised: self.promised, committed: self.committed });
     }
 }

@@ -1,5 +1,5 @@
-//! The write-ahead log of a node, shared by its groups: one thread writes, one flush per batch, and a batch is whatever
-//! came while the previous flush ran.
+//! A node's write-ahead log, shared by its groups. It uses group commit: one writer at a time, one flush per batch, and
+//! a batch is everything submitted during the previous flush.
 
 mod format;
 mod index;
@@ -29,13 +29,13 @@ pub type OnDurable = Box<dyn FnOnce() + Send>;
 /// Called once when the log has failed; nothing is written any more from then on.
 pub type OnFailure = Box<dyn FnOnce(Error) + Send>;
 
-/// The version of all that is written here.
+/// The log's format version.
 pub const FORMAT: u8 = format::SEGMENT_MAGIC[7];
 
-/// Bytes that may wait for the writer; whoever comes then waits.
+/// Most bytes queued for the writer; beyond this [`Wal::submit`] blocks.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
-/// Figures for people.
+/// The log's statistics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WalStats {
     /// Bytes of segments on disk.
@@ -48,18 +48,18 @@ pub struct WalStats {
     pub records: u64,
     /// Bytes of entries in memory.
     pub cache_bytes: u64,
-    /// Whose entries keep the oldest segment, if that is not the one being written.
+    /// The group that retains the oldest segment, if there are more than two.
     pub kept_by: Option<LogRetention>,
 }
 
-/// Why the log is as long as it is.
+/// The entries that keep the oldest segment from being removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRetention {
     /// The group with the oldest entry that is needed.
     pub group: GroupId,
-    /// Its first entry.
+    /// The group's first retained entry.
     pub from: LogIndex,
-    /// Bytes of its entries.
+    /// The total size of the group's retained entries.
     pub bytes: u64,
 }
 
@@ -67,11 +67,11 @@ pub struct LogRetention {
 pub struct Wal {
     queue: Arc<Queue>,
     tables: Arc<Mutex<Tables>>,
-    /// Held by whoever set [`QueueState::writing`].
+    /// Locked by the thread that set [`QueueState::writing`].
     writer: Arc<Mutex<Writer>>,
     on_failure: Arc<Mutex<Option<OnFailure>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// So many flushes had been done, and one, when a mark was last asked for.
+    /// One more than the flush count when a mark was last requested.
     marked: AtomicU64,
 }
 
@@ -87,21 +87,21 @@ struct QueueState {
     records: Vec<WalRecord>,
     done: Vec<OnDurable>,
     bytes: usize,
-    /// Somebody writes.
+    /// A thread is writing a batch.
     writing: bool,
     stop: bool,
-    /// It stops as a crash would.
+    /// Stop without writing anything more, as in a crash.
     abandoned: bool,
     failed: bool,
 }
 
-/// Reads a log that nobody writes, to see whether it is whole.
+/// Checks the integrity of a log that is not open for writing.
 pub fn verify(disk: &dyn Disk, config: &WalConfig) -> Result<()> {
     recovery::read(disk, config).map(|_| ())
 }
 
 impl Wal {
-    /// Reads the log back and starts its thread.
+    /// Recovers the log and starts its thread.
     pub fn open(disk: Arc<dyn Disk>, config: WalConfig, on_failure: OnFailure) -> Result<Wal> {
         let (tables, tail) = recovery::recover(&*disk, &config)?;
         let tables = Arc::new(Mutex::new(tables));
@@ -129,8 +129,8 @@ impl Wal {
         Ok(Wal { queue, tables, writer, on_failure, thread, marked })
     }
 
-    /// Writes records of one group; `done` is called when they are durable. Writes become durable in the order of these
-    /// calls. Waits only if very much is queued. After a failure or [`Wal::stop`] nothing happens any more.
+    /// Queues records of one group; `done` is called when they are durable. Writes become durable in call order. Blocks
+    /// only if the queue is full. Does nothing after a failure or [`Wal::stop`].
     pub fn submit(&self, records: Vec<WalRecord>, done: OnDurable) {
         let bytes: usize = records.iter().map(WalRecord::encoded_len_max).sum();
         let mut state = self.queue.state.lock();
@@ -154,8 +154,8 @@ impl Wal {
         }
     }
 
-    /// Lets the log tell of its last batch that it is durable, if that is still to be told: to be called now and then. While much
-    /// is written each batch tells it of the one before.
+    /// Requests a mark that proves the last batch durable, unless it has one. Called periodically; under load each
+    /// batch proves the previous one.
     pub fn mark(&self) {
         let flushes = self.tables.lock().flushes + 1;
         if self.marked.swap(flushes, Ordering::Relaxed) != flushes {
@@ -163,8 +163,8 @@ impl Wal {
         }
     }
 
-    /// Drops all that a group's log holds, the promise too: its replica has ended for good. Waits until that is durable;
-    /// false if the log has failed or ends.
+    /// Drops a removed replica's whole log, including its promise, and waits until that is durable. False if the log
+    /// has failed or is stopping.
     pub fn end_group(&self, group: GroupId) -> bool {
         if self.state(group) == LogState::default() {
             return true;
@@ -174,12 +174,12 @@ impl Wal {
         is_done.recv().is_ok()
     }
 
-    /// Writes records of one group in the caller's thread, if nothing else is written or waits, and returns true when they
-    /// are durable: saves two changes of threads. Otherwise false: [`Wal::submit`] them. After a failure it is false, too.
+    /// Writes records of one group on the caller's thread if the log is idle, which saves two thread switches. True if
+    /// they are durable; otherwise [`Wal::submit`] them. Also false after a failure.
     pub fn try_write_inline(&self, records: &[WalRecord]) -> bool {
         let mut state = self.queue.state.lock();
         let is_busy = state.writing || !state.done.is_empty();
-        // What follows a trim may take long.
+        // The cleanup after a trim may take long.
         if is_busy || state.stop || state.failed || records.iter().any(WalRecord::frees_entries) {
             return false;
         }
@@ -198,7 +198,7 @@ impl Wal {
         true
     }
 
-    /// What a group's log holds.
+    /// The promise and extent of a group's log.
     #[must_use]
     pub fn state(&self, group: GroupId) -> LogState {
         self.tables.lock().logs.get(&group).map(index::GroupLog::state).unwrap_or_default()
@@ -234,7 +234,7 @@ impl Wal {
         found.into_iter().map(read).collect()
     }
 
-    /// Figures for people.
+    /// Current statistics.
     #[must_use]
     pub fn stats(&self) -> WalStats {
         let tables = self.tables.lock();
@@ -288,7 +288,7 @@ fn kept_by(tables: &Tables) -> Option<LogRetention> {
     if u64::from(segment) + 1 >= *newest {
         return None;
     }
-    // Of several the one with the most: what little others have there is written again elsewhere.
+    // Name the group with the most bytes: small remainders of others are rewritten at the log's end.
     let keepers = tables.logs.iter().filter(|(_, log)| log.oldest_segment() == Some(segment));
     let (&group, log) = keepers.max_by_key(|(_, log)| log.live_bytes())?;
     Some(LogRetention { group, from: log.live()?.0, bytes: log.live_bytes() })
@@ -308,7 +308,7 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
         if records.iter().any(WalRecord::frees_entries) {
             writer.move_quiet_entries()?;
             if let Err(error) = writer.remove_unneeded() {
-                // Nothing is lost by a segment too many; the next trim tries again.
+                // An extra segment is harmless; the next trim retries.
                 tracing::warn!(%error, "cannot remove an old log segment; the next trim retries");
             }
         }
@@ -322,8 +322,8 @@ fn run(queue: &Queue, writer: &Mutex<Writer>) -> Result<()> {
     if is_over { Ok(()) } else { writer.lock().mark() }
 }
 
-/// Somebody writes, and has set [`QueueState::writing`]. If it does not come to its end, nobody writes any more: what is on
-/// disk is not known.
+/// Held by the thread that set [`QueueState::writing`]. Dropping it without `end` fails the log, since the contents on
+/// disk are then unknown.
 struct WriteGuard<'a> {
     queue: &'a Queue,
     is_whole: bool,
@@ -362,7 +362,7 @@ fn report_failure(on_failure: &Mutex<Option<OnFailure>>, error: Error) {
 }
 
 impl Queue {
-    /// Whatever is queued is never written, and nobody waits any more.
+    /// Discards queued writes and releases blocked submitters.
     fn fail(&self) {
         let mut state = self.state.lock();
         state.failed = true;

@@ -1,8 +1,8 @@
-//! Reads a log back.
+//! Recovers the log after a restart.
 //!
-//! A crash can tear only the batch that was being written: the next one, and the mark that stands in for it while there is none,
-//! are written after that one's flush. So an invalid batch is the torn tail if no later header follows it anywhere; else it is
-//! damage, which is never passed over.
+//! A crash can tear only the batch being written: the next batch, or the mark in its place, is written after that one's
+//! flush. An invalid batch is therefore a torn tail if no later header follows anywhere. Otherwise it is damage, which
+//! is never skipped.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(super) struct Recovery<'a> {
     last: Option<(u64, u64, u64)>,
     /// Where the first invalid batch was found, and why it is invalid.
     torn: Option<(u64, u64, String)>,
-    /// What the torn batch left: (segment, from, to).
+    /// The remains of the torn batch: (segment, from, to).
     debris: Vec<(u64, u64, u64)>,
 }
 
@@ -43,7 +43,7 @@ pub(super) fn read<'c>(disk: &dyn Disk, config: &'c WalConfig) -> Result<Recover
     Ok(recovery)
 }
 
-/// Reads all segments. No tail: there is no log yet.
+/// Reads all segments and repairs the tail, which is `None` if there is no log yet.
 pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<(Tables, Option<Tail>)> {
     let recovery = read(disk, config)?;
     let Some(&first) = recovery.tables.segments.keys().next() else {
@@ -53,7 +53,7 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<(Tables, Op
     let segment = recovery.tables.segments[&number].clone();
     recovery.clear_debris()?;
     recovery.write_last_again()?;
-    // What a killed process wrote may be in the page cache only. It counts from now on, so it must be durable.
+    // A killed process's writes may be only in the page cache. They count from now on, so make them durable.
     for segment in recovery.tables.segments.values() {
         segment.file.sync().map_err(Error::file(Segment::name(segment.header.number)))?;
     }
@@ -106,7 +106,7 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// What is written next may be shorter than the torn batch, and the remains would then look like damage.
+    /// Zeroes the torn batch: the next batch may be shorter, and the remains would then look like damage.
     fn clear_debris(&self) -> Result<()> {
         for &(number, from, to) in &self.debris {
             let zeros = vec![0; usize::try_from(to - from).unwrap_or(usize::MAX)];
@@ -115,9 +115,9 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// If its flush has failed, it may be in the page cache only, and the system takes that for written: no later flush would tell.
-    /// All others were durable before the next one was written. One that is on the disk stays as it is: power may fail at any moment, and
-    /// take along what is being written.
+    /// Rewrites the last batch unless it is on the device. After a failed flush it may be only in the page cache,
+    /// marked clean, so that no later flush writes it. Earlier batches were durable before their successors were
+    /// written. A batch that is on the device is left alone, since a power failure during the rewrite could destroy it.
     fn write_last_again(&self) -> Result<()> {
         let Some((number, from, to)) = self.last else { return Ok(()) };
         let file = &self.tables.segments[&number].file;
@@ -185,12 +185,12 @@ impl Recovery<'_> {
         }
     }
 
-    /// A torn batch is the last thing that was written.
+    /// Fails if a later header follows the invalid batch: a torn batch is always the last write.
     fn refuse_what_follows_torn(&self, segment: &Segment, bytes: &[u8], from: u64) -> Result<()> {
         let Some((torn, torn_offset, problem)) = &self.torn else { return Ok(()) };
         for head in bytes.get(align(from) as usize..).unwrap_or_default().chunks(ALIGNMENT as usize) {
             let later = BatchHeader::decode(segment.header.salt, head).map(|header| header.number);
-            // Without any batch before it nobody knows the torn one's number: it was the first of a new log, or is damaged.
+            // Without a preceding batch the torn one's number is unknown: it was the first of a new log, or is damaged.
             if later.is_some_and(|later| later > self.next.unwrap_or(1)) {
                 let problem = format!("{problem}, though it was durable before what follows was written");
                 return Err(corrupt(*torn, *torn_offset, problem));
@@ -220,7 +220,7 @@ fn batch_at(bytes: &[u8], offset: u64, salt: u64) -> Result<(BatchHeader, &[u8])
     if header.fits(salt, records) { Ok((header, records)) } else { Err("a batch's checksum does not fit") }
 }
 
-/// A disk says so of a sector that it has lost.
+/// Classifies a read error. EIO means a lost sector, which is corruption.
 fn unreadable(number: u64, source: io::Error) -> Error {
     if source.raw_os_error() == Some(Errno::IO.raw_os_error()) {
         corrupt(number, 0, format!("the disk cannot read it: {source}"))

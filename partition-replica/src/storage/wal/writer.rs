@@ -1,4 +1,4 @@
-//! Writes batches and turns segments. Synchronous: the thread around it is in `mod.rs`.
+//! Writes batches and rotates segments. Synchronous: the thread around it is in `mod.rs`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,23 +14,23 @@ use super::index::{GroupLog, Logs, Position, group_of};
 use crate::error::{Error, Result};
 use crate::storage::disk::{BLOCK, Disk, DiskFile};
 
-/// Entries are written again only if the log has at least so many segments behind the one that they keep.
+/// Entries are rewritten only if at least this many segments follow the one that they retain.
 const QUIET_SEGMENTS_MIN: u64 = 3;
-/// Entries that are more than this part of a segment are not written again: their group is not quiet, or a follower needs
-/// them.
+/// Entries are rewritten only up to the segment size divided by this. More means that their group is busy or that a
+/// follower needs them.
 const QUIET_SHARE: u64 = 8;
 const ENTRY_HEADER_BYTES: u64 = 40;
 
-/// How a log is written.
+/// The log's settings.
 #[derive(Clone, Debug)]
 pub struct WalConfig {
     /// Bytes of one segment file.
     pub segment_bytes: u64,
     /// Bytes of entries kept in memory, per group.
     pub cache_bytes: usize,
-    /// Hash of cluster and node: another's log is refused.
+    /// A hash of cluster and node; a log with another stamp is refused.
     pub stamp: u64,
-    /// Make the next segment beside the writing. Off in tests that count writes.
+    /// Preallocate the next segment in the background. Off in tests that count writes.
     pub prepare_ahead: bool,
 }
 
@@ -50,8 +50,8 @@ impl Segment {
         u64::from_str_radix(name.strip_prefix("log-")?, 16).ok()
     }
 
-    /// A segment whose first batch is there with it: its header and a batch that is written later would share a block. Also where the
-    /// next batch goes.
+    /// Creates a segment together with its first batch, which shares a block with the header and so cannot be written
+    /// later. Also returns the next batch's offset.
     fn create(
         disk: &dyn Disk,
         config: &WalConfig,
@@ -69,7 +69,7 @@ impl Segment {
     }
 }
 
-/// What writer and readers share.
+/// The index and segments, shared by the writer and readers.
 #[derive(Default)]
 pub(super) struct Tables {
     pub logs: Logs,
@@ -91,7 +91,7 @@ enum EntrySource {
 }
 
 impl Tables {
-    /// An entry of one of its groups.
+    /// Locates an entry of `log`.
     pub fn find(&self, log: &GroupLog, index: LogIndex) -> Option<EntryRef> {
         let (position, ballot) = (log.position(index)?, log.ballot(index)?);
         let bytes = log.cached(index).cloned().map_or_else(
@@ -106,7 +106,7 @@ impl Tables {
 }
 
 impl EntryRef {
-    /// Its bytes, as they were written.
+    /// Returns the payload from the cache or from disk.
     pub fn read(self) -> Result<Bytes> {
         match self.bytes {
             EntrySource::Cached(bytes) => Ok(bytes),
@@ -116,7 +116,7 @@ impl EntryRef {
 }
 
 impl Segment {
-    /// An entry's bytes, as they were written.
+    /// Reads an entry's payload and verifies its checksum.
     pub fn read(&self, position: Position) -> Result<Bytes> {
         let name = || Segment::name(self.header.number);
         let mut bytes = vec![0; position.len as usize];
@@ -138,15 +138,15 @@ pub(super) struct Writer {
     current: Segment,
     offset: u64,
     batch_number: u64,
-    /// The batch that the last mark was written behind is the one before this.
+    /// The value of `batch_number` when the last mark was written.
     marked: u64,
-    /// Makes room for the next segment.
+    /// The thread that preallocates the next segment.
     spare: Option<JoinHandle<io::Result<()>>>,
     buffer: Vec<u8>,
     starts: Vec<usize>,
 }
 
-/// Where writing goes on.
+/// The position of the next batch.
 pub(super) struct Tail {
     pub segment: Segment,
     pub offset: u64,
@@ -154,7 +154,7 @@ pub(super) struct Tail {
 }
 
 impl Writer {
-    /// Goes on behind `tail`, or begins a new log.
+    /// Continues at `tail`, or starts a new log.
     pub fn new(
         disk: Arc<dyn Disk>,
         config: WalConfig,
@@ -184,8 +184,8 @@ impl Writer {
         })
     }
 
-    /// Makes the records durable, in order, and enters them in the tables. One flush, but for very large writes. An error
-    /// is final: nobody knows what is on disk.
+    /// Makes the records durable, in order, and indexes them. One flush, except for very large writes. An error is
+    /// fatal: the contents on disk are unknown.
     pub fn write(&mut self, records: &[WalRecord]) -> Result<()> {
         let mut rest = records;
         while !rest.is_empty() {
@@ -205,9 +205,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Notes behind the last batch that it is durable, so that damage to it is not taken for a torn tail. The next batch takes
-    /// the place. Not flushed: it costs no more than a copy into the page cache, and survives the process at once, a loss of
-    /// power once the system has written it by itself.
+    /// Writes a mark after the last batch, so that damage to that batch is not mistaken for a torn tail. The next batch
+    /// overwrites it. The mark is not flushed: it costs only a copy into the page cache, survives a process crash at
+    /// once, and a power failure after writeback.
     pub fn mark(&mut self) -> Result<()> {
         let has_room = self.offset + BLOCK as u64 <= self.current.file.len_bytes();
         if self.marked == self.batch_number || !has_room || !self.has_own_block() {
@@ -219,15 +219,15 @@ impl Writer {
         written.map_err(|source| failed(self.current.header.number, source))
     }
 
-    /// Not so in a log that a program has written which did not know how large blocks are.
+    /// True if the next batch starts a block. Older versions did not pad their batches to blocks.
     fn has_own_block(&self) -> bool {
         self.offset.is_multiple_of(BLOCK as u64)
     }
 
     fn write_batch(&mut self, records: &[WalRecord]) -> Result<()> {
-        // As long wherever a block begins.
+        // The padding is the same at every block boundary, so offset 0 will do.
         format::encode_batch(0, records, &mut self.buffer, &mut self.starts);
-        // A mark must have room behind it.
+        // Leave room for a mark after the batch.
         let end = format::align(self.offset + self.buffer.len() as u64) + BLOCK as u64;
         if end > self.current.file.len_bytes() || !self.has_own_block() {
             self.rotate_segment()?;
@@ -246,7 +246,7 @@ impl Writer {
         file.write_durably(self.offset, &self.buffer).map_err(|source| failed(self.current.header.number, source))
     }
 
-    /// Enters what has just been flushed in the tables.
+    /// Indexes the records that were just flushed.
     fn enter(&mut self, records: &[WalRecord]) -> Result<()> {
         let segment = u32::try_from(self.current.header.number).expect("fewer than 2^32 segments");
         let mut tables = self.tables.lock();
@@ -264,20 +264,21 @@ impl Writer {
         Ok(())
     }
 
-    /// The next segment begins with every group's promise and trim, so that those before can go as soon as no group has an entry there.
+    /// Starts the next segment with every group's promise and trim point, so that older segments can be removed as soon
+    /// as they hold no live entries.
     fn rotate_segment(&mut self) -> Result<()> {
         let number = self.current.header.number + 1;
         if self.marked == self.batch_number {
-            // The mark was only written. Were its block lost while later segments are there, it would look like damage.
+            // The mark is not flushed yet. Losing its block once later segments exist would look like damage.
             self.current.file.sync().map_err(|source| failed(self.current.header.number, source))?;
         }
-        // If that failed, it was long ago: there may be room again.
+        // Ignore a failed preallocation: there may be space again by now.
         let _prepared = self.spare.take().map(JoinHandle::join);
         let mut states = Vec::new();
         for (&group, log) in &self.tables.lock().logs {
             log.hard_state(group, &mut states);
         }
-        // An empty one may be there that an earlier program has made ahead: this one takes its place.
+        // This replaces any empty segment that an older version created in advance.
         let made = Segment::create(&*self.disk, &self.config, number, (self.batch_number, &states));
         let (segment, offset) = made.map_err(|source| failed(number, source))?;
         std::mem::replace(&mut self.current, segment).file.rest();
@@ -298,15 +299,15 @@ impl Writer {
         self.spare = std::thread::Builder::new().name("log-segment".into()).spawn(prepare).ok();
     }
 
-    /// A quiet group's few entries would keep all segments behind theirs: they are written again, at the end, in one batch.
-    /// Costs little, for it happens again only segments later. An error is final, as in [`Writer::write`].
+    /// Rewrites the few entries of idle groups at the log's end, in one batch, since they would retain all later
+    /// segments. This is cheap, as it recurs only several segments later. An error is fatal, as in [`Writer::write`].
     pub fn move_quiet_entries(&mut self) -> Result<()> {
         let again = self.quiet_entries()?;
         if again.is_empty() { Ok(()) } else { self.write_batch(&again) }
     }
 
     fn quiet_entries(&self) -> Result<Vec<WalRecord>> {
-        // Only the writer removes segments, so that what was found can be read when the lock is gone.
+        // Only the writer removes segments, so the entries stay readable after the lock is released.
         let read = |(group, index, found): (GroupId, LogIndex, EntryRef)| {
             Ok(WalRecord::Append { group, index, ballot: found.ballot, bytes: found.read()? })
         };
@@ -350,7 +351,7 @@ impl Writer {
                 }
             };
             match self.disk.remove(&Segment::name(oldest)) {
-                // The last attempt has removed it, and failed behind that.
+                // The previous attempt removed the file and failed afterwards.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed.map_err(|source| failed(oldest, source))?,
             }
