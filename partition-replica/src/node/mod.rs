@@ -182,12 +182,6 @@ impl Node {
         self.shared.status()
     }
 
-    /// The address bound.
-    #[must_use]
-    pub fn local_addr(&self) -> SocketAddr {
-        self.shared.listen
-    }
-
     /// The failure that stopped the node, if any, such as a failed log or a damaged state. The process should then
     /// exit.
     #[must_use]
