@@ -56,12 +56,18 @@ pub fn applied(group: GroupId, batch: &AppliedBatch) {
         return;
     }
     for entry in batch.entries() {
-        let (command, stage) = match (&entry.change, &entry.reply) {
-            (Change::Locked(command), _) => (command.id, "prepared"),
-            (Change::Committed(id), _) => (*id, "committed"),
-            (Change::Executed(command), _) => (command.id, "executed"),
-            (_, Some(reply)) => (reply.id, "not executed"),
-            (_, None) => continue,
+        let (command, stage) = match &entry.change {
+            Change::Locked(command) => (command.id, "prepared"),
+            Change::Committed(id) => (*id, "committed"),
+            Change::Executed(command) => (command.id, "executed"),
+            Change::Aborted(command) => (command.id, "aborted"),
+            Change::Refused(id) => (*id, "refused"),
+            Change::Skipped(id) => (*id, "skipped"),
+            Change::Nothing
+            | Change::SessionOpened(_)
+            | Change::SessionsClosed(_)
+            | Change::Members(_)
+            | Change::Level(_) => continue,
         };
         debug!(group = group.0, index = entry.index.0, %command, stage, "entry applied");
     }
