@@ -14,6 +14,13 @@ mod format;
 #[path = "../../src/storage/wal/index.rs"]
 mod index;
 
+/// Stands in for the module from which `format` imports the block size, which only encoding a batch uses.
+mod storage {
+    pub mod disk {
+        pub const BLOCK: usize = 4096;
+    }
+}
+
 fuzz_target!(|data: &[u8]| {
     if let Ok(header) = format::SegmentHeader::decode(data) {
         assert_eq!(header.encode(), data[..header.encode().len()]);
