@@ -47,7 +47,7 @@ pub(crate) struct Acl(Vec<Entry>);
 
 /// What a new inode takes over from its directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Inherited {
+pub(crate) struct InheritedAcls {
     /// Its permissions.
     pub(crate) mode: u16,
     /// The lists that it has.
@@ -124,7 +124,7 @@ impl Acl {
     }
 
     /// What an inode takes over that is created with `mode` in a directory of which this is the default list.
-    pub(crate) fn inherit(&self, mode: u16, is_directory: bool) -> Inherited {
+    pub(crate) fn inherit(&self, mode: u16, is_directory: bool) -> InheritedAcls {
         let mut access = self.clone();
         access.set_mode(self.mode() & mode);
         let mut lists = Vec::new();
@@ -134,7 +134,7 @@ impl Acl {
         if is_directory {
             lists.push((DEFAULT, self.encode()));
         }
-        Inherited { mode: mode & !0o777 | access.mode(), lists }
+        InheritedAcls { mode: mode & !0o777 | access.mode(), lists }
     }
 }
 
@@ -200,7 +200,7 @@ mod tests {
         let lists = vec![(ACCESS, default.encode()), (DEFAULT, default.encode())];
         assert_eq!((directory.mode, directory.lists), (0o770, lists));
         let plain = Acl::decode(&list(7, None, 5, None, 0)).unwrap();
-        assert_eq!(plain.inherit(0o666, false), Inherited { mode: 0o640, lists: vec![] });
+        assert_eq!(plain.inherit(0o666, false), InheritedAcls { mode: 0o640, lists: vec![] });
     }
 
     proptest! {

@@ -13,7 +13,7 @@ use crate::rows::{self, BlobRow, Counters, DirentRow, InodeRow, ListingRow, Lock
 use crate::store::Store;
 use crate::types::{BlobId, Content, Dirent, Extent, FileKind, InodeId, NodeRef};
 use crate::validate::BATCH_MAX;
-use crate::verdict::{Rank, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank};
 use crate::{keys, verdict};
 
 /// Most entries of one listing.
@@ -50,10 +50,10 @@ pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result
     };
     match step {
         Ok(answer) => Ok(Ok(answer)),
-        Err(Stop::Refused(refusal)) => Ok(Err(refusal.error)),
+        Err(EarlyExit::Refused(refusal)) => Ok(Err(refusal.error)),
         // Reads have no parts.
-        Err(Stop::Unfinished) => Ok(Err(OpError::Errno(Errno::Busy))),
-        Err(Stop::Failed(error)) => Err(error),
+        Err(EarlyExit::Unfinished) => Ok(Err(OpError::Errno(Errno::Busy))),
+        Err(EarlyExit::Failed(error)) => Err(error),
     }
 }
 
@@ -103,25 +103,25 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         rows::read(self.store, &keys::inode(ino))
     }
 
-    fn inode(&self, ino: InodeId) -> Step<InodeRow> {
+    fn inode(&self, ino: InodeId) -> OpResult<InodeRow> {
         if let Some(row) = self.find(ino)? {
             return Ok(row);
         }
         match rows::read(self.store, &keys::of_inode(keys::FORWARD, ino))? {
             Some(home) => {
                 let error = OpError::Moved { ino, home };
-                Err(Stop::Refused(verdict::Refusal { rank: Rank::Moved, error }))
+                Err(EarlyExit::Refused(verdict::Refusal { rank: Rank::Moved, error }))
             }
-            None => Err(Stop::errno(Rank::Gone, Errno::StaleHandle)),
+            None => Err(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)),
         }
     }
 
-    fn of_kind(&self, ino: InodeId, kind: FileKind, otherwise: Errno) -> Step<InodeRow> {
+    fn of_kind(&self, ino: InodeId, kind: FileKind, otherwise: Errno) -> OpResult<InodeRow> {
         let row = self.inode(ino)?;
-        if row.attr.kind == kind { Ok(row) } else { Err(Stop::errno(Rank::Kind, otherwise)) }
+        if row.attr.kind == kind { Ok(row) } else { Err(EarlyExit::errno(Rank::Kind, otherwise)) }
     }
 
-    fn lookup(&self, parent: InodeId, name: &[u8]) -> Step<ReadAnswer> {
+    fn lookup(&self, parent: InodeId, name: &[u8]) -> OpResult<ReadAnswer> {
         self.of_kind(parent, FileKind::Directory, Errno::NotDirectory)?;
         let Some(row) = rows::read::<DirentRow, _>(self.store, &keys::dirent(parent, name))? else {
             return Ok(ReadAnswer::Lookup(None));
@@ -137,7 +137,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(self.find(node.ino)?.map(|row| Box::new(row.attr)))
     }
 
-    fn list(&self, dir: InodeId, after: u64, limit: u32, plus: bool) -> Step<ReadAnswer> {
+    fn list(&self, dir: InodeId, after: u64, limit: u32, plus: bool) -> OpResult<ReadAnswer> {
         self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ENTRIES_MAX);
         let prefix = keys::of_inode(keys::LISTING, dir);
@@ -156,18 +156,18 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Entries { entries, end })
     }
 
-    fn target(&self, ino: InodeId) -> Step<ReadAnswer> {
+    fn target(&self, ino: InodeId) -> OpResult<ReadAnswer> {
         self.of_kind(ino, FileKind::Symlink, Errno::Invalid)?;
         let key = keys::of_inode(keys::SYMLINK, ino);
         let target = rows::read(self.store, &key)?.ok_or(Error::CorruptRow { key })?;
         Ok(ReadAnswer::Target(target))
     }
 
-    fn content(&self, ino: InodeId, offset: u64, len: u64) -> Step<ReadAnswer> {
+    fn content(&self, ino: InodeId, offset: u64, len: u64) -> OpResult<ReadAnswer> {
         let row = self.inode(ino)?;
         if row.attr.kind != FileKind::File {
             let directory = row.attr.kind == FileKind::Directory;
-            return Err(Stop::errno(Rank::Kind, if directory { Errno::IsDirectory } else { Errno::Invalid }));
+            return Err(EarlyExit::errno(Rank::Kind, if directory { Errno::IsDirectory } else { Errno::Invalid }));
         }
         let content = match self.whole_inline(&row)? {
             Some(bytes) => Content::Inline(bytes),
@@ -219,15 +219,15 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(Content::Mixed { extents, inline, more: cut })
     }
 
-    fn xattr(&self, ino: InodeId, name: &[u8]) -> Step<ReadAnswer> {
+    fn xattr(&self, ino: InodeId, name: &[u8]) -> OpResult<ReadAnswer> {
         self.inode(ino)?;
         match self.store.get(&keys::xattr(ino, name))? {
             Some(value) => Ok(ReadAnswer::Xattr(Bytes::from(value))),
-            None => Err(Stop::errno(Rank::NameMissing, Errno::NoXattr)),
+            None => Err(EarlyExit::errno(Rank::NameMissing, Errno::NoXattr)),
         }
     }
 
-    fn xattrs(&self, ino: InodeId) -> Step<ReadAnswer> {
+    fn xattrs(&self, ino: InodeId) -> OpResult<ReadAnswer> {
         if self.inode(ino)?.attr.xattrs == 0 {
             return Ok(ReadAnswer::Xattrs(Vec::new()));
         }
@@ -237,7 +237,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Xattrs(names.collect()))
     }
 
-    fn ancestors(&self, dir: InodeId) -> Step<ReadAnswer> {
+    fn ancestors(&self, dir: InodeId) -> OpResult<ReadAnswer> {
         let mut row = self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
         let mut chain = Vec::new();
         loop {
@@ -254,7 +254,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         }
     }
 
-    fn test_lock(&self, ino: InodeId, flock: bool, wanted: LockRow) -> Step<ReadAnswer> {
+    fn test_lock(&self, ino: InodeId, flock: bool, wanted: LockRow) -> OpResult<ReadAnswer> {
         self.inode(ino)?;
         let held: Vec<LockRow> = open_locks(self.store, &keys::locks(ino, flock))?;
         let found: Option<(SessionId, u32, _, LockRange)> =
@@ -262,12 +262,12 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Lock(found))
     }
 
-    fn usage(&self) -> Step<ReadAnswer> {
+    fn usage(&self) -> OpResult<ReadAnswer> {
         let Counters { inodes, bytes, .. } = rows::read(self.store, &keys::counters())?.unwrap_or_default();
         Ok(ReadAnswer::Usage { inodes, bytes })
     }
 
-    fn garbage(&self, limit: u32) -> Step<ReadAnswer> {
+    fn garbage(&self, limit: u32) -> OpResult<ReadAnswer> {
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).min(GARBAGE_MAX);
         let mut blobs = garbage_after(self.store, false, 0, limit)?.0;
         if blobs.len() < limit {
@@ -277,14 +277,14 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         Ok(ReadAnswer::Garbage(blobs))
     }
 
-    fn topology(&self, known: u64) -> Step<ReadAnswer> {
+    fn topology(&self, known: u64) -> OpResult<ReadAnswer> {
         let found: Option<Topology> = rows::read(self.store, &keys::topology())?;
         Ok(ReadAnswer::Topology(found.filter(|found| found.version > known)))
     }
 
-    fn blobs_in_use(&self, blobs: &[BlobId]) -> Step<ReadAnswer> {
+    fn blobs_in_use(&self, blobs: &[BlobId]) -> OpResult<ReadAnswer> {
         if blobs.len() > BATCH_MAX {
-            return Err(Stop::errno(Rank::Malformed, Errno::Malformed));
+            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         }
         let (mut used, mut garbage) = (Vec::new(), Vec::new());
         for &blob in blobs {

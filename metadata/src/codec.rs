@@ -82,7 +82,7 @@ pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
 pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
     match contribution.level {
         Level::FIRST => encode_as(CONTRIBUTION_VERSION, contribution),
-        level => encode_as(LEVELLED_CONTRIBUTION_VERSION, &(level, &contribution.default_list, contribution)),
+        level => encode_as(LEVELLED_CONTRIBUTION_VERSION, &(level, &contribution.default_acl, contribution)),
     }
 }
 
@@ -90,8 +90,8 @@ pub(crate) fn decode_contribution(bytes: &[u8]) -> Result<Contribution, Error> {
     if bytes.first() != Some(&LEVELLED_CONTRIBUTION_VERSION) {
         return decode_as(CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX);
     }
-    let (level, default_list, contribution) = decode_as(LEVELLED_CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX)?;
-    Ok(Contribution { level, default_list, ..contribution })
+    let (level, default_acl, contribution) = decode_as(LEVELLED_CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX)?;
+    Ok(Contribution { level, default_acl, ..contribution })
 }
 
 pub(crate) fn encode_versioned<T: Serialize>(value: &T) -> Bytes {

@@ -17,7 +17,7 @@ use crate::rows::{Counters, InodeRow, Volume};
 use crate::store::{Store, StoreMut};
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::validate::validate;
-use crate::verdict::{self, Contribution, Rank, Step, Stop};
+use crate::verdict::{self, Contribution, EarlyExit, OpResult, Rank};
 use crate::{codec, keys, rows};
 
 /// Most rows that one entry of the log makes or removes beyond what it says itself; the rest goes in steps.
@@ -50,7 +50,7 @@ pub struct Namespace<S> {
     pub(crate) undo: Option<Undo>,
     pub(crate) step_rows: usize,
     /// What the group's members can all do: whatever an update does otherwise than the first release must ask for it here, or,
-    /// if it may have several destinations, in [`verdict::Joint`].
+    /// if it may have several destinations, in [`verdict::Agreement`].
     pub(crate) level: Level,
 }
 
@@ -95,7 +95,7 @@ impl<S: StoreMut> Namespace<S> {
             // Every destination sees that by itself when it executes.
             None => Ok(Contribution { level: self.level, ..Contribution::default() }),
         };
-        self.settle(contribution.map(|contribution| codec::encode_contribution(&contribution)))
+        self.record_failure(contribution.map(|contribution| codec::encode_contribution(&contribution)))
     }
 
     /// Executes a command and gives its encoded [`Outcome`]. `contributions` holds those of all its destinations if there
@@ -115,18 +115,18 @@ impl<S: StoreMut> Namespace<S> {
         let outcome = self.run(now, is_contended, command, contributions);
         let own = self.changes.keys.len();
         let drained = self.drain();
-        self.settle(drained);
+        self.record_failure(drained);
         let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
             // All its groups give the same one.
             true => Ok(outcome),
-            false => self.behind_steps(outcome, own),
+            false => self.refresh_allocated(outcome, own),
         });
-        self.settle(outcome.map(|outcome| codec::encode_outcome(&outcome)))
+        self.record_failure(outcome.map(|outcome| codec::encode_outcome(&outcome)))
     }
 
     /// The outcome with the blocks that the steps behind it have left: its client keeps that, and is not told of them. `own`: so
     /// many of the changes are not those steps'.
-    fn behind_steps(&self, mut outcome: Outcome, own: usize) -> Result<Outcome, Error> {
+    fn refresh_allocated(&self, mut outcome: Outcome, own: usize) -> Result<Outcome, Error> {
         let stepped = &self.changes.keys[own..];
         if stepped.is_empty() {
             return Ok(outcome);
@@ -144,23 +144,23 @@ impl<S: StoreMut> Namespace<S> {
     /// A session was registered in this group.
     pub fn session_opened(&mut self, session: SessionId) {
         let done = self.finish_closing(session);
-        self.settle(done);
+        self.record_failure(done);
         let done = self.put(keys::session(session), Vec::new());
-        self.settle(done);
+        self.record_failure(done);
     }
 
     /// A session ended: it holds nothing any more.
     pub fn session_closed(&mut self, session: SessionId) {
         let done = self.forget_session(session);
-        self.settle(done);
+        self.record_failure(done);
         let drained = self.drain();
-        self.settle(drained);
+        self.record_failure(drained);
     }
 
     /// Nothing happens but that time passes: goes on with what is done in steps.
     pub fn tick(&mut self) {
         let drained = self.drain();
-        self.settle(drained);
+        self.record_failure(drained);
     }
 
     /// What was changed since the last call.
@@ -186,7 +186,7 @@ impl<S: StoreMut> Namespace<S> {
         self.store
     }
 
-    fn settle<T: Default>(&mut self, result: Result<T, Error>) -> T {
+    fn record_failure<T: Default>(&mut self, result: Result<T, Error>) -> T {
         result.unwrap_or_else(|error| {
             self.failure.get_or_insert(error);
             T::default()
@@ -214,7 +214,7 @@ impl<S: StoreMut> Namespace<S> {
         } else if command.is_multi_group() {
             let knows = |part: &Contribution| op.level() <= part.level;
             let contributions = received(command, contributions).filter(|parts| parts.iter().all(knows));
-            far = contributions.iter().flatten().flat_map(|part| self.far_directories(now, &op, part)).collect();
+            far = contributions.iter().flatten().flat_map(|part| self.remote_directories(now, &op, part)).collect();
             self.run_joint(now, session, &op, contributions)?
         } else {
             let contribution = self.contribution(&op)?;
@@ -248,9 +248,9 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// What becomes of the directories that another group has told of.
-    fn far_directories(&self, now: TimeNs, op: &FsOp, part: &Contribution) -> Vec<Attr> {
+    fn remote_directories(&self, now: TimeNs, op: &FsOp, part: &Contribution) -> Vec<Attr> {
         let outline = op.outline();
-        let told = part.facts.directories.iter().filter(|row| row.attr.home != self.group);
+        let remote = part.facts.directories.iter().filter(|row| row.attr.home != self.group);
         let after = |row: &InodeRow| {
             let mut changed = row.clone();
             for name in outline.names.iter().filter(|name| name.parent.ino == row.attr.ino) {
@@ -258,7 +258,7 @@ impl<S: StoreMut> Namespace<S> {
             }
             changed.attr
         };
-        told.map(after).collect()
+        remote.map(after).collect()
     }
 
     /// The directories that an update which has executed may have changed, as they are now.
@@ -288,22 +288,22 @@ impl<S: StoreMut> Namespace<S> {
             Some(contributions) => verdict::join(now, contributions),
             None => Err(OpError::Errno(Errno::Malformed)),
         };
-        let joint = match verdict {
-            Ok(joint) => joint,
+        let agreement = match verdict {
+            Ok(agreement) => agreement,
             Err(error) => return Ok((Err(error), false)),
         };
         let done = match op {
-            FsOp::Create { .. } => self.apply_create(op, &joint)?,
-            FsOp::Link { node, parent, name } => self.apply_link(*node, *parent, name, &joint)?,
+            FsOp::Create { .. } => self.apply_create(op, &agreement)?,
+            FsOp::Link { node, parent, name } => self.apply_link(*node, *parent, name, &agreement)?,
             FsOp::Unlink { parent, name, target, keep_open } | FsOp::Rmdir { parent, name, target, keep_open } => {
                 let holder = keep_open.then_some(session);
-                self.apply_remove(*parent, name, *target, session, holder, &joint)?
+                self.apply_remove(*parent, name, *target, session, holder, &agreement)?
             }
-            FsOp::Rename { .. } => return self.apply_rename(op, session, &joint),
+            FsOp::Rename { .. } => return self.apply_rename(op, session, &agreement),
             FsOp::MoveInode { parent, name, node, to } => {
-                return Ok((self.apply_move(*parent, name, *node, *to, &joint)?, false));
+                return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
             }
-            FsOp::StageMove { .. } => self.apply_stage(op, &joint)?,
+            FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
             // Those that `run_alone` executes.
             _ => None,
         };
@@ -355,18 +355,18 @@ impl<S: StoreMut> Namespace<S> {
             | FsOp::Rmdir { .. }
             | FsOp::Rename { .. }
             | FsOp::StageMove { .. }
-            | FsOp::MoveInode { .. } => Err(Stop::errno(Rank::Malformed, Errno::Malformed)),
+            | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         };
         let before = self.undo.take().unwrap_or_default();
         match step {
             Ok(done) => Ok(Ok(done)),
-            Err(Stop::Failed(error)) => Err(error),
-            Err(Stop::Unfinished) => {
+            Err(EarlyExit::Failed(error)) => Err(error),
+            Err(EarlyExit::Unfinished) => {
                 let touched = op.destinations().into_iter().flat_map(|destination| destination.footprint);
                 self.changes.keys.extend(touched.filter(|(_, mode)| mode.changes()).map(|(key, _)| key));
                 Ok(Err(OpError::Stale(Vec::new())))
             }
-            Err(Stop::Refused(refusal)) => {
+            Err(EarlyExit::Refused(refusal)) => {
                 for (key, value) in before {
                     match value {
                         Some(value) => self.store.put(key, value)?,
@@ -461,36 +461,36 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// The inode that an update names, if it is here and what it was taken for.
-    pub(crate) fn subject(&self, node: NodeRef) -> Step<InodeRow> {
+    pub(crate) fn subject(&self, node: NodeRef) -> OpResult<InodeRow> {
         match self.inode(node.ino)? {
             Some(row) if row.attr.kind == node.kind => Ok(row),
-            Some(row) => Err(Stop::stale(Fact::Attr(Box::new(row.attr)))),
+            Some(row) => Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))),
             None => Err(self.absent(node.ino)?),
         }
     }
 
     /// The directory that an update names.
-    pub(crate) fn directory(&self, dir: NodeRef) -> Step<InodeRow> {
+    pub(crate) fn directory(&self, dir: NodeRef) -> OpResult<InodeRow> {
         let row = self.subject(dir)?;
         if row.attr.kind != FileKind::Directory {
-            return Err(Stop::errno(Rank::NameMissing, Errno::NotDirectory));
+            return Err(EarlyExit::errno(Rank::NameMissing, Errno::NotDirectory));
         }
         if row.attr.nlink == 0 {
-            return Err(Stop::errno(Rank::NameMissing, Errno::NotFound));
+            return Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound));
         }
         Ok(row)
     }
 
-    fn absent(&self, ino: InodeId) -> Result<Stop, Error> {
+    fn absent(&self, ino: InodeId) -> Result<EarlyExit, Error> {
         if let Some(home) = self.read(&keys::of_inode(keys::FORWARD, ino))? {
             let error = OpError::Moved { ino, home };
-            return Ok(Stop::Refused(verdict::Refusal { rank: Rank::Moved, error }));
+            return Ok(EarlyExit::Refused(verdict::Refusal { rank: Rank::Moved, error }));
         }
         if self.is_unborn(ino)? {
             // Its creation may have executed elsewhere and be about to here: ask again.
-            return Ok(Stop::Refused(verdict::Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) }));
+            return Ok(EarlyExit::Refused(verdict::Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) }));
         }
-        Ok(Stop::errno(Rank::Gone, Errno::StaleHandle))
+        Ok(EarlyExit::errno(Rank::Gone, Errno::StaleHandle))
     }
 
     pub(crate) fn counters(&self) -> Result<Counters, Error> {

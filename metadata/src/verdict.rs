@@ -45,7 +45,7 @@ pub(crate) struct Refusal {
 
 /// Why a step of an execution ends early.
 #[derive(Debug)]
-pub(crate) enum Stop {
+pub(crate) enum EarlyExit {
     /// The update is refused.
     Refused(Refusal),
     /// Only a part was done, and stays done: the client asks again.
@@ -54,40 +54,40 @@ pub(crate) enum Stop {
     Failed(Error),
 }
 
-impl Stop {
+impl EarlyExit {
     pub(crate) fn errno(rank: Rank, errno: Errno) -> Self {
-        Stop::Refused(Refusal { rank, error: OpError::Errno(errno) })
+        EarlyExit::Refused(Refusal { rank, error: OpError::Errno(errno) })
     }
 
     pub(crate) fn stale(fact: Fact) -> Self {
-        Stop::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(vec![fact]) })
+        EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(vec![fact]) })
     }
 
     /// Not yet: the client asks again.
     pub(crate) fn again() -> Self {
-        Stop::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) })
+        EarlyExit::Refused(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) })
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for EarlyExit {
     fn from(error: Error) -> Self {
-        Stop::Failed(error)
+        EarlyExit::Failed(error)
     }
 }
 
 /// The result of a step of an execution.
-pub(crate) type Step<T> = Result<T, Stop>;
+pub(crate) type OpResult<T> = Result<T, EarlyExit>;
 
 /// Notes a refusal and goes on: all of them count, in the order of their ranks.
-pub(crate) fn note<T>(refusals: &mut Vec<Refusal>, step: Step<T>) -> Result<Option<T>, Error> {
+pub(crate) fn note<T>(refusals: &mut Vec<Refusal>, step: OpResult<T>) -> Result<Option<T>, Error> {
     match step {
         Ok(value) => Ok(Some(value)),
-        Err(Stop::Failed(error)) => Err(error),
-        Err(Stop::Refused(refusal)) => {
+        Err(EarlyExit::Failed(error)) => Err(error),
+        Err(EarlyExit::Refused(refusal)) => {
             refusals.push(refusal);
             Ok(None)
         }
-        Err(Stop::Unfinished) => {
+        Err(EarlyExit::Unfinished) => {
             refusals.push(Refusal { rank: Rank::Stale, error: OpError::Stale(Vec::new()) });
             Ok(None)
         }
@@ -102,7 +102,7 @@ pub(crate) struct Contribution {
     pub(crate) level: Level,
     /// The list that a directory gives to what is created in it. From the second level on, beside the rest in the encoding.
     #[serde(skip)]
-    pub(crate) default_list: Option<Bytes>,
+    pub(crate) default_acl: Option<Bytes>,
     pub(crate) refusals: Vec<Refusal>,
     pub(crate) facts: Facts,
 }
@@ -188,28 +188,28 @@ impl Facts {
 
 /// What all groups agree on when none refuses.
 #[derive(Debug)]
-pub(crate) struct Joint {
+pub(crate) struct Agreement {
     pub(crate) time: TimeNs,
     /// The lowest of the destinations' levels, so the same in all of them: whatever an update does otherwise than the first release
     /// must ask for it here.
     pub(crate) level: Level,
     /// What a new inode takes over from its directory.
-    pub(crate) default_list: Option<Bytes>,
+    pub(crate) default_acl: Option<Bytes>,
     pub(crate) facts: Facts,
 }
 
 /// The verdict.
-pub(crate) fn join(time: TimeNs, contributions: Vec<Contribution>) -> Result<Joint, OpError> {
+pub(crate) fn join(time: TimeNs, contributions: Vec<Contribution>) -> Result<Agreement, OpError> {
     let level = contributions.iter().map(|contribution| contribution.level).min().unwrap_or_default();
-    let mut joint = Joint { time, level, default_list: None, facts: Facts::default() };
+    let mut agreement = Agreement { time, level, default_acl: None, facts: Facts::default() };
     let mut refusals = Vec::new();
     for contribution in contributions {
-        joint.facts.extend(contribution.facts);
-        joint.default_list = joint.default_list.or(contribution.default_list);
+        agreement.facts.extend(contribution.facts);
+        agreement.default_acl = agreement.default_acl.or(contribution.default_acl);
         refusals.extend(contribution.refusals);
     }
     match refusals.iter().map(|refusal| refusal.rank).min() {
-        None => Ok(joint),
+        None => Ok(agreement),
         Some(rank) => Err(first_of(rank, refusals)),
     }
 }
@@ -240,7 +240,7 @@ mod tests {
         assert_eq!(decoded, [at(Level::FIRST), at(Level::NEWEST)]);
         assert_eq!(join(TimeNs(1), decoded.to_vec()).unwrap().level, Level::FIRST);
         assert_eq!(join(TimeNs(1), vec![at(Level::NEWEST)]).unwrap().level, Level::NEWEST);
-        let listed = Contribution { default_list: Some(Bytes::from_static(b"list")), ..at(Level::NEWEST) };
+        let listed = Contribution { default_acl: Some(Bytes::from_static(b"list")), ..at(Level::NEWEST) };
         assert_eq!(decode_contribution(&encode_contribution(&listed)).unwrap(), listed);
     }
 }

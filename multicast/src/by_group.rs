@@ -115,13 +115,13 @@ impl<V: Serialize, const INLINE: usize> Serialize for ByGroup<V, INLINE> {
 
 impl<'de, V: Deserialize<'de>, const INLINE: usize> Deserialize<'de> for ByGroup<V, INLINE> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Ascending(PhantomData))
+        deserializer.deserialize_map(SortedMapVisitor(PhantomData))
     }
 }
 
-struct Ascending<V, const INLINE: usize>(PhantomData<V>);
+struct SortedMapVisitor<V, const INLINE: usize>(PhantomData<V>);
 
-impl<'de, V: Deserialize<'de>, const INLINE: usize> Visitor<'de> for Ascending<V, INLINE> {
+impl<'de, V: Deserialize<'de>, const INLINE: usize> Visitor<'de> for SortedMapVisitor<V, INLINE> {
     type Value = ByGroup<V, INLINE>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -189,10 +189,10 @@ impl Config {
             return fail("resend and forget intervals must not be zero, nor the longest below the first".to_owned());
         }
         if timing.progress_ms == 0 || timing.subscription_ms <= timing.resend_ms {
-            return fail("progress must not be told all the time, nor for less than the resend interval".to_owned());
+            return fail("progress_ms must not be zero, and subscription_ms must exceed resend_ms".to_owned());
         }
         if timing.eager_ms > timing.subscription_ms {
-            return fail("progress must not be told sooner for longer than it is told at all".to_owned());
+            return fail("eager_ms must not exceed subscription_ms".to_owned());
         }
         if self.limits.command_bytes_max > COMMAND_BYTES_MAX {
             return fail(format!("commands of more than {COMMAND_BYTES_MAX} bytes do not fit the protocol"));

@@ -36,7 +36,7 @@ use crate::message::{Message, UNASKED};
 use crate::order::OrderState;
 use crate::output::{Applied, Change, Decline, Event, Output};
 use crate::record::{Entry, Record};
-use crate::sequencer::{Sequencer, Turn};
+use crate::sequencer::{CallContext, Sequencer};
 use crate::snapshot::{InstallRefused, Snapshot};
 use crate::subscribers::Subscribers;
 use crate::time::Time;
@@ -143,10 +143,10 @@ impl Core {
         }
         let is_command = matches!(message, Message::Propose { .. } | Message::Facts(_) | Message::Closed { .. });
         if self.sequencer.is_some() {
-            self.with_sequencer(|sequencer, turn| sequencer.handle_message(turn, from, message));
+            self.with_sequencer(|sequencer, cx| sequencer.handle_message(cx, from, message));
         } else if is_command && self.log.primary_ballot().is_none() {
             if self.log.known_members().version > 0 {
-                self.tell_members(from);
+                self.send_members(from);
             }
             let message = Message::NotPrimary { hint: self.primary() };
             self.outputs.push_back(Output::Send { to: from, message });
@@ -176,7 +176,7 @@ impl Core {
         }
         let version = members.version;
         self.directory.insert(group, members.clone());
-        self.with_sequencer(|sequencer, turn| sequencer.peer_moved(turn, group, &members));
+        self.with_sequencer(|sequencer, cx| sequencer.peer_moved(cx, group, &members));
         self.outputs.push_back(Output::Event(Event::PeerMembers { group, version }));
     }
 
@@ -205,24 +205,24 @@ impl Core {
     /// Says who belongs to this group, if that is news for somebody who knows this version. Who knows none knows version zero.
     fn answer_members(&mut self, to: (GroupId, ReplicaId), version: u64) {
         if version == 0 || self.log.known_members().version > version {
-            self.tell_members(to);
+            self.send_members(to);
         }
     }
 
-    fn tell_members(&mut self, to: (GroupId, ReplicaId)) {
+    fn send_members(&mut self, to: (GroupId, ReplicaId)) {
         let message = Message::Members(Membership::clone(self.log.known_members()));
         self.outputs.push_back(Output::Send { to, message });
     }
 
     /// Also those of the founding: the others may never have heard of this group.
-    fn tell_members_to_all(&mut self) {
+    fn broadcast_members(&mut self) {
         let others = self.directory.iter().flat_map(|(&group, members)| {
             let replicas = members.members.iter().map(|member| member.replica);
             replicas.map(move |replica| (group, replica)).collect::<Vec<_>>()
         });
         let others: Vec<(GroupId, ReplicaId)> = others.collect();
         for to in others {
-            self.tell_members(to);
+            self.send_members(to);
         }
     }
 
@@ -365,7 +365,7 @@ impl Core {
             let reason = Decline::NotPrimary { hint: Some(next) };
             return self.outputs.push_back(Output::Declined { id, reason });
         }
-        if !self.with_sequencer(|sequencer, turn| sequencer.handle_submit(turn, command)) {
+        if !self.with_sequencer(|sequencer, cx| sequencer.handle_submit(cx, command)) {
             let reason = self.not_ready();
             self.outputs.push_back(Output::Declined { id, reason });
         }
@@ -375,13 +375,13 @@ impl Core {
     /// It may be submitted again.
     pub fn handle_withdraw(&mut self, now: Time, id: CommandId) {
         self.see_time(now);
-        self.with_sequencer(|sequencer, turn| sequencer.handle_withdraw(turn, id));
+        self.with_sequencer(|sequencer, cx| sequencer.handle_withdraw(cx, id));
     }
 
     /// A session is to be opened or closed. [`crate::Change::SessionOpened`] tells when it is done.
     pub fn handle_session(&mut self, now: Time, change: SessionChange) {
         self.see_time(now);
-        if !self.with_sequencer(|sequencer, turn| sequencer.handle_session(turn, change)) {
+        if !self.with_sequencer(|sequencer, cx| sequencer.handle_session(cx, change)) {
             let (SessionChange::Open(session) | SessionChange::Close(session)) = change;
             let reason = self.not_ready();
             self.outputs.push_back(Output::SessionDeclined { session, reason });
@@ -406,23 +406,23 @@ impl Core {
         self.see_time(now);
         self.log.handle_timeout(self.now);
         self.follow_role();
-        self.with_sequencer(|sequencer, turn| sequencer.handle_timeout(turn));
+        self.with_sequencer(|sequencer, cx| sequencer.handle_timeout(cx));
     }
 
     /// Moves the replicated time of an idle group by a log record. For a driver that needs deadlines in replicated state.
     /// Does nothing on a replica that does not take commands.
     pub fn handle_tick(&mut self, now: Time) {
         self.see_time(now);
-        self.with_sequencer(|sequencer, turn| sequencer.handle_tick(turn));
+        self.with_sequencer(|sequencer, cx| sequencer.handle_tick(cx));
     }
 
     /// The next thing to do.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front().or_else(|| self.log.poll_output()).or_else(|| self.tell_progress())
+        self.outputs.pop_front().or_else(|| self.log.poll_output()).or_else(|| self.report_progress())
     }
 
     /// Tells who wants to know that more is committed.
-    fn tell_progress(&mut self) -> Option<Output> {
+    fn report_progress(&mut self) -> Option<Output> {
         let due = self.subscribers.take_due(self.now, self.log.committed(), self.sequencer.is_some());
         for to in due {
             self.outputs.push_back(Output::Send { to, message: self.reached(UNASKED) });
@@ -471,9 +471,9 @@ impl Core {
         {
             self.with_sequencer(|sequencer, _| sequencer.needs_order_alone(command.id));
         }
-        self.with_sequencer(|sequencer, turn| sequencer.handle_applied(turn, &applied));
+        self.with_sequencer(|sequencer, cx| sequencer.handle_applied(cx, &applied));
         if matches!(applied.change, Change::Members(_)) && self.sequencer.is_some() {
-            self.tell_members_to_all();
+            self.broadcast_members();
         }
         self.follow_role();
         Some(applied)
@@ -485,10 +485,10 @@ impl Core {
     }
 
     /// Lets the sequencer do something, if there is one.
-    fn with_sequencer(&mut self, act: impl FnOnce(&mut Sequencer, &mut Turn<'_>)) -> bool {
+    fn with_sequencer(&mut self, act: impl FnOnce(&mut Sequencer, &mut CallContext<'_>)) -> bool {
         let Some(sequencer) = &mut self.sequencer else { return false };
-        let mut turn = Turn { now: self.now, log: &mut self.log, order: &self.order, outputs: &mut self.outputs };
-        act(sequencer, &mut turn);
+        let mut cx = CallContext { now: self.now, log: &mut self.log, order: &self.order, outputs: &mut self.outputs };
+        act(sequencer, &mut cx);
         true
     }
 
@@ -498,14 +498,18 @@ impl Core {
             Some((ballot, start)) => {
                 let may_begin = self.sequencer.is_none() && self.order.applied() >= start;
                 if may_begin && self.log.trusted_time(self.now).is_some() {
-                    let mut turn =
-                        Turn { now: self.now, log: &mut self.log, order: &self.order, outputs: &mut self.outputs };
-                    let sequencer = Sequencer::new(&self.config, &self.directory, &mut turn);
+                    let mut cx = CallContext {
+                        now: self.now,
+                        log: &mut self.log,
+                        order: &self.order,
+                        outputs: &mut self.outputs,
+                    };
+                    let sequencer = Sequencer::new(&self.config, &self.directory, &mut cx);
                     self.sequencer = Some(sequencer);
                     #[cfg(feature = "explore")]
                     self.sequencer.iter_mut().for_each(|sequencer| sequencer.plant(self.planted));
                     self.outputs.push_back(Output::Event(Event::BecameReady { ballot }));
-                    self.tell_members_to_all();
+                    self.broadcast_members();
                 }
             }
             None => {

@@ -8,7 +8,7 @@ use crate::planted::Planted;
 
 /// What counts in [`Core::hash_behaviour`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Kept {
+pub struct HashScope {
     /// What is settled: others may ask for it again.
     pub settled: bool,
     /// This group's own timestamps: else all that lack them have been sent them, and get them.
@@ -19,16 +19,16 @@ pub struct Kept {
 
 /// What a primary's clock and its waiting commands are to each other.
 #[derive(Clone, Debug, Default)]
-pub struct Places {
+pub struct WaitQueue {
     /// What was last given to a command, or became the final timestamp of one.
     pub clock: Timestamp,
     /// All that wait here, for facts or for each other, by id.
-    pub waiting: Vec<Place>,
+    pub waiting: Vec<Waiter>,
 }
 
 /// Where a waiting command stands.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct Waiter {
     /// The command.
     pub id: CommandId,
     /// The largest timestamp of it that is known.
@@ -49,23 +49,23 @@ impl Core {
 
     /// What waits here, and where. Nothing on a replica that does not take commands.
     #[must_use]
-    pub fn places(&self) -> Places {
-        self.sequencer.as_ref().map(crate::sequencer::Sequencer::places).unwrap_or_default()
+    pub fn wait_queue(&self) -> WaitQueue {
+        self.sequencer.as_ref().map(crate::sequencer::Sequencer::wait_queue).unwrap_or_default()
     }
 
     /// Hashes all that may make a difference to what this core does from now on, for a primary that is alone in its group,
     /// with everything on disk and applied, while time stands still and clients carry no clocks. The log then only grows: no
-    /// rule looks back into it. `kept` says what else may be left out.
+    /// rule looks back into it. `scope` says what else may be left out.
     ///
     /// # Panics
     /// If something is not on disk, not applied or not sent.
-    pub fn hash_behaviour(&self, kept: Kept, state: &mut impl Hasher) {
+    pub fn hash_behaviour(&self, scope: HashScope, state: &mut impl Hasher) {
         let status = self.status();
         assert!(status.applied == status.last && self.outputs.is_empty(), "everything is through");
         (status.group, status.role as u8, self.now).hash(state);
-        self.order.hash_behaviour(kept, state);
+        self.order.hash_behaviour(scope, state);
         if let Some(sequencer) = &self.sequencer {
-            sequencer.hash_behaviour(kept, state);
+            sequencer.hash_behaviour(scope, state);
         }
     }
 }

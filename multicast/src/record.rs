@@ -227,7 +227,7 @@ pub(crate) fn room_for(version: u8, len: usize) -> Vec<u8> {
 
 /// Appends the postcard encoding of plain data.
 pub(crate) fn encode_behind<T: Serialize + ?Sized, B: BufMut>(value: &T, buffer: &mut B) {
-    let behind = Behind { buffer, gathered: [0; GATHERED_MAX], len: 0 };
+    let behind = BufferedWriter { buffer, gathered: [0; GATHERED_MAX], len: 0 };
     postcard::serialize_with_flavor(value, behind).expect("plain data always encodes");
 }
 
@@ -235,26 +235,26 @@ pub(crate) fn encode_behind<T: Serialize + ?Sized, B: BufMut>(value: &T, buffer:
 const GATHERED_MAX: usize = 64;
 
 /// Where [`encode_behind`] writes.
-struct Behind<'a, B> {
+struct BufferedWriter<'a, B> {
     buffer: &'a mut B,
     gathered: [u8; GATHERED_MAX],
     len: usize,
 }
 
-impl<B: BufMut> Behind<'_, B> {
-    fn pass_on(&mut self) {
+impl<B: BufMut> BufferedWriter<'_, B> {
+    fn flush(&mut self) {
         self.buffer.put_slice(&self.gathered[..self.len]);
         self.len = 0;
     }
 }
 
-impl<B: BufMut> postcard::ser_flavors::Flavor for Behind<'_, B> {
+impl<B: BufMut> postcard::ser_flavors::Flavor for BufferedWriter<'_, B> {
     type Output = ();
 
     #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
         if self.len == GATHERED_MAX {
-            self.pass_on();
+            self.flush();
         }
         self.gathered[self.len] = byte;
         self.len += 1;
@@ -264,7 +264,7 @@ impl<B: BufMut> postcard::ser_flavors::Flavor for Behind<'_, B> {
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
         if self.len + bytes.len() > GATHERED_MAX {
-            self.pass_on();
+            self.flush();
         }
         if bytes.len() > GATHERED_MAX {
             self.buffer.put_slice(bytes);
@@ -276,7 +276,7 @@ impl<B: BufMut> postcard::ser_flavors::Flavor for Behind<'_, B> {
     }
 
     fn finalize(mut self) -> postcard::Result<()> {
-        self.pass_on();
+        self.flush();
         Ok(())
     }
 }
@@ -285,9 +285,9 @@ impl<B: BufMut> postcard::ser_flavors::Flavor for Behind<'_, B> {
 pub(crate) fn deserialize_few<'de, A: Array<Item: Deserialize<'de>>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<SmallVec<A>, D::Error> {
-    struct Few<A>(PhantomData<A>);
+    struct SmallVecVisitor<A>(PhantomData<A>);
 
-    impl<'de, A: Array<Item: Deserialize<'de>>> Visitor<'de> for Few<A> {
+    impl<'de, A: Array<Item: Deserialize<'de>>> Visitor<'de> for SmallVecVisitor<A> {
         type Value = SmallVec<A>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -303,7 +303,7 @@ pub(crate) fn deserialize_few<'de, A: Array<Item: Deserialize<'de>>, D: Deserial
         }
     }
 
-    deserializer.deserialize_seq(Few(PhantomData))
+    deserializer.deserialize_seq(SmallVecVisitor(PhantomData))
 }
 
 /// What is shared is made where it stays: serde itself would make a box first, and copy it.

@@ -24,8 +24,8 @@ pub(crate) struct Subscribers {
     count_max: usize,
     /// When each subscription ends.
     ends: BTreeMap<(GroupId, ReplicaId), Time>,
-    told: LogIndex,
-    told_at: Option<Time>,
+    reported: LogIndex,
+    reported_at: Option<Time>,
     /// Until then a primary tells sooner.
     eager_until: Time,
 }
@@ -38,8 +38,8 @@ impl Subscribers {
             eager_ms: config.timing.eager_ms,
             count_max: config.limits.subscribers_max,
             ends: BTreeMap::new(),
-            told: LogIndex::ZERO,
-            told_at: None,
+            reported: LogIndex::ZERO,
+            reported_at: None,
             eager_until: Time::default(),
         }
     }
@@ -50,7 +50,7 @@ impl Subscribers {
             self.ends.retain(|_, end| *end > now);
         }
         if self.ends.is_empty() {
-            self.told = committed;
+            self.reported = committed;
         }
         if self.ends.len() < self.count_max || self.ends.contains_key(&replica) {
             self.ends.insert(replica, now.after_ms(self.keep_ms));
@@ -60,11 +60,11 @@ impl Subscribers {
 
     /// When they are to be told, if there is anything to tell.
     pub(crate) fn due(&self, committed: LogIndex, is_primary: bool) -> Option<Time> {
-        let is_news = !self.ends.is_empty() && committed > self.told;
-        let Some(told_at) = self.told_at else { return is_news.then(Time::default) };
-        let is_eager = is_primary && told_at < self.eager_until;
+        let is_news = !self.ends.is_empty() && committed > self.reported;
+        let Some(reported_at) = self.reported_at else { return is_news.then(Time::default) };
+        let is_eager = is_primary && reported_at < self.eager_until;
         let pause_ms = if is_eager { self.pause_ms.min(self.ends.len() as u64) } else { self.pause_ms };
-        is_news.then(|| told_at.after_ms(pause_ms))
+        is_news.then(|| reported_at.after_ms(pause_ms))
     }
 
     /// Whom to tell now.
@@ -73,8 +73,8 @@ impl Subscribers {
             return Vec::new();
         }
         self.ends.retain(|_, end| *end > now);
-        self.told = committed;
-        self.told_at = Some(now);
+        self.reported = committed;
+        self.reported_at = Some(now);
         self.ends.keys().copied().collect()
     }
 }

@@ -53,14 +53,14 @@ impl Heap for MemHeap {
 
 /// About an inode.
 #[derive(Serialize, Deserialize)]
-enum OfInode {
+enum InodeRecord {
     At { group: GroupId, ino: InodeId, kind: FileKind, nlink: u32, parent: Option<InodeId> },
     Name { group: GroupId, dir: InodeId, name: Bytes, node: Dirent },
 }
 
 /// About a blob.
 #[derive(Serialize, Deserialize)]
-enum OfBlob {
+enum BlobRecord {
     Reference { group: GroupId, blob: BlobId, ino: InodeId, len: u32 },
     Row { group: GroupId, blob: BlobId, references: u64, garbage: Option<(u64, bool)> },
     Garbage { group: GroupId, blob: BlobId, number: (u64, bool) },
@@ -121,19 +121,23 @@ impl<H: Heap> Cross<H> {
                 if kind == FileKind::Directory && nlink > 0 {
                     self.directories.push(Directory { ino, parent, group });
                 }
-                self.put(part_of_inode(ino), &OfInode::At { group, ino, kind, nlink, parent })
+                self.put(part_of_inode(ino), &InodeRecord::At { group, ino, kind, nlink, parent })
             }
             Seen::Name { dir, name, node } => {
-                self.put(part_of_inode(node.ino), &OfInode::Name { group, dir, name, node })
+                self.put(part_of_inode(node.ino), &InodeRecord::Name { group, dir, name, node })
             }
             Seen::Reference { ino, blob, len } => {
-                self.put(part_of_blob(blob), &OfBlob::Reference { group, blob, ino, len })
+                self.put(part_of_blob(blob), &BlobRecord::Reference { group, blob, ino, len })
             }
             Seen::Blob { blob, references, garbage } => {
-                self.put(part_of_blob(blob), &OfBlob::Row { group, blob, references, garbage })
+                self.put(part_of_blob(blob), &BlobRecord::Row { group, blob, references, garbage })
             }
-            Seen::Garbage { blob, number } => self.put(part_of_blob(blob), &OfBlob::Garbage { group, blob, number }),
-            Seen::Stored { blob, len, is_new } => self.put(part_of_blob(blob), &OfBlob::Stored { blob, len, is_new }),
+            Seen::Garbage { blob, number } => {
+                self.put(part_of_blob(blob), &BlobRecord::Garbage { group, blob, number })
+            }
+            Seen::Stored { blob, len, is_new } => {
+                self.put(part_of_blob(blob), &BlobRecord::Stored { blob, len, is_new })
+            }
         }
     }
 
@@ -167,7 +171,7 @@ impl<H: Heap> Cross<H> {
             self.check_parents(found);
         }
         for part in PARTS..2 * PARTS {
-            let facts: Vec<OfBlob> = self.part(part)?;
+            let facts: Vec<BlobRecord> = self.part(part)?;
             self.check_blobs(&facts, found);
         }
         Ok(())
@@ -216,26 +220,28 @@ impl<H: Heap> Cross<H> {
         }
     }
 
-    fn check_blobs(&mut self, facts: &[OfBlob], found: &mut dyn FnMut(Violation)) {
+    fn check_blobs(&mut self, facts: &[BlobRecord], found: &mut dyn FnMut(Violation)) {
         let mut blobs: BTreeMap<BlobId, BlobFacts> = BTreeMap::new();
         // Of the others perhaps the rows have come, and not what they count.
         let is_complete = |group: GroupId| self.complete.as_ref().is_none_or(|complete| complete.contains(&group));
         for fact in facts {
             match *fact {
-                OfBlob::Reference { group, .. } | OfBlob::Row { group, .. } | OfBlob::Garbage { group, .. }
+                BlobRecord::Reference { group, .. }
+                | BlobRecord::Row { group, .. }
+                | BlobRecord::Garbage { group, .. }
                     if !is_complete(group) => {}
-                OfBlob::Reference { group, blob, ino, len } => {
+                BlobRecord::Reference { group, blob, ino, len } => {
                     let counts = blobs.entry(blob).or_default().groups.entry(group).or_default();
                     counts.counted += 1;
                     counts.referrer = Some((ino, len));
                 }
-                OfBlob::Row { group, blob, references, garbage } => {
+                BlobRecord::Row { group, blob, references, garbage } => {
                     blobs.entry(blob).or_default().groups.entry(group).or_default().row = Some((references, garbage));
                 }
-                OfBlob::Garbage { group, blob, number } => {
+                BlobRecord::Garbage { group, blob, number } => {
                     blobs.entry(blob).or_default().groups.entry(group).or_default().filed.push(number);
                 }
-                OfBlob::Stored { blob, len, is_new } => blobs.entry(blob).or_default().stored = Some((len, is_new)),
+                BlobRecord::Stored { blob, len, is_new } => blobs.entry(blob).or_default().stored = Some((len, is_new)),
             }
         }
         for (blob, facts) in blobs {
@@ -262,8 +268,8 @@ impl<H: Heap> Cross<H> {
             let parts: BTreeSet<usize> = open.iter().map(|ino| part_of_inode(*ino)).collect();
             let mut next = BTreeSet::new();
             for part in parts {
-                for fact in self.part::<OfInode>(part)? {
-                    if let OfInode::Name { dir, name, node, .. } = fact
+                for fact in self.part::<InodeRecord>(part)? {
+                    if let InodeRecord::Name { dir, name, node, .. } = fact
                         && open.contains(&node.ino)
                     {
                         names.entry(node.ino).or_insert((dir, name));
@@ -345,21 +351,21 @@ impl BlobFacts {
 }
 
 /// Every name stands for an inode at its home, and every inode has as many names as it says, in its parent.
-fn check_names(facts: &[OfInode], found: &mut dyn FnMut(Violation)) {
-    let mut homes: BTreeMap<InodeId, Vec<&OfInode>> = BTreeMap::new();
+fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
+    let mut homes: BTreeMap<InodeId, Vec<&InodeRecord>> = BTreeMap::new();
     let mut names: BTreeMap<InodeId, Vec<InodeId>> = BTreeMap::new();
     for fact in facts {
         match fact {
-            OfInode::At { ino, .. } => homes.entry(*ino).or_default().push(fact),
-            OfInode::Name { dir, node, .. } => names.entry(node.ino).or_default().push(*dir),
+            InodeRecord::At { ino, .. } => homes.entry(*ino).or_default().push(fact),
+            InodeRecord::Name { dir, node, .. } => names.entry(node.ino).or_default().push(*dir),
         }
     }
     for fact in facts {
         match fact {
-            OfInode::Name { group, dir, name, node } => {
+            InodeRecord::Name { group, dir, name, node } => {
                 let mut at = homes.get(&node.ino).into_iter().flatten();
                 let is_there = at.any(
-                    |fact| matches!(fact, OfInode::At { group, kind, .. } if *group == node.home && *kind == node.kind),
+                    |fact| matches!(fact, InodeRecord::At { group, kind, .. } if *group == node.home && *kind == node.kind),
                 );
                 if !is_there {
                     let name = name.escape_ascii();
@@ -367,7 +373,7 @@ fn check_names(facts: &[OfInode], found: &mut dyn FnMut(Violation)) {
                     found(Violation { group: *group, about: About::Inode(node.ino), what });
                 }
             }
-            OfInode::At { group, ino, kind, nlink, parent } => {
+            InodeRecord::At { group, ino, kind, nlink, parent } => {
                 let mut note = |what| found(Violation { group: *group, about: About::Inode(*ino), what });
                 let dirs = names.get(ino).map_or(&[][..], Vec::as_slice);
                 let expected = match kind {
@@ -386,7 +392,7 @@ fn check_names(facts: &[OfInode], found: &mut dyn FnMut(Violation)) {
         }
     }
     for (ino, at) in homes.iter().filter(|(_, at)| at.len() > 1) {
-        if let Some(OfInode::At { group, .. }) = at.last() {
+        if let Some(InodeRecord::At { group, .. }) = at.last() {
             let what = format!("inode {ino} lives in two groups");
             found(Violation { group: *group, about: About::Inode(*ino), what });
         }

@@ -17,7 +17,7 @@ use crate::{keys, validate};
 
 /// What is known of a group beside the rows of inodes.
 #[derive(Default)]
-struct Common {
+struct GroupRows {
     sessions: BTreeSet<SessionId>,
     closing: BTreeSet<SessionId>,
     locked: BTreeSet<(SessionId, InodeId, bool)>,
@@ -44,7 +44,7 @@ pub(super) fn check<S: Store + ?Sized>(
 ) -> Result<(), Error> {
     let mut tally = Tally::default();
     let digest_stored = stored_digest(store)?;
-    let (mut common, mut sums) = (Common::default(), Sums::default());
+    let (mut common, mut sums) = (GroupRows::default(), Sums::default());
     for kind in (1..keys::FOREIGN_KIND_MIN).filter(|kind| !window::OF_INODES.contains(kind)) {
         let mut cursor = Cursor::new(store, kind, rows_at_once);
         loop {
@@ -114,7 +114,7 @@ fn unreadable(key: &[u8], error: Error) -> Result<Seen, Error> {
 fn check_window(
     group: GroupId,
     rows: &[Row],
-    common: &Common,
+    common: &GroupRows,
     sums: &mut Sums,
     see: &mut dyn FnMut(Seen) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -143,7 +143,7 @@ fn check_window(
     Ok(())
 }
 
-impl Common {
+impl GroupRows {
     /// A row that belongs to no inode; what is to be told of it.
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<Seen>, Error> {
         let corrupt = || Error::CorruptRow { key: key.to_vec() };
@@ -185,7 +185,7 @@ impl Common {
 /// Rows of some inodes, decoded: all of each.
 struct Window<'c> {
     group: GroupId,
-    common: &'c Common,
+    common: &'c GroupRows,
     inodes: BTreeMap<InodeId, InodeRow>,
     dirents: BTreeMap<(InodeId, Vec<u8>), DirentRow>,
     forwards: BTreeMap<InodeId, GroupId>,
@@ -202,7 +202,7 @@ struct Window<'c> {
 }
 
 impl<'c> Window<'c> {
-    fn new(group: GroupId, common: &'c Common) -> Self {
+    fn new(group: GroupId, common: &'c GroupRows) -> Self {
         Window {
             group,
             common,
@@ -423,8 +423,8 @@ impl<'c> Window<'c> {
 
     /// Rows of inodes that are not here.
     fn check_strays(&self, note: &mut impl FnMut(About, String)) {
-        let is_buried = |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_)));
-        let of_files = self.extents.keys().filter(|ino| !is_buried(ino));
+        let is_deleted = |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_)));
+        let of_files = self.extents.keys().filter(|ino| !is_deleted(ino));
         let of_any = self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys());
         let locks = self.locks.keys().map(|(ino, _)| ino);
         for ino in of_files.chain(of_any).chain(locks).filter(|ino| !self.inodes.contains_key(ino)) {
@@ -466,11 +466,11 @@ impl<'c> Window<'c> {
     }
 
     fn add_to(&self, sums: &mut Sums) {
-        let buried = self.deferred.values().map(|deferred| match deferred {
+        let deleted = self.deferred.values().map(|deferred| match deferred {
             DeferredDelete::Inode(row) => row.attr.allocated,
             DeferredDelete::Content { .. } | DeferredDelete::Entries | DeferredDelete::StaleCopies => 0,
         });
-        let allocated = self.inodes.values().map(|row| row.attr.allocated).chain(buried);
+        let allocated = self.inodes.values().map(|row| row.attr.allocated).chain(deleted);
         sums.bytes = allocated.fold(sums.bytes, u64::wrapping_add);
         sums.inodes += self.inodes.len() as u64;
         sums.deferred += self.deferred.len() as u64;

@@ -26,11 +26,11 @@ use crate::outcome::Done;
 use crate::rows::{self, BlobRow, Moves, Retired};
 use crate::store::{Store, StoreMut};
 use crate::types::{BlobId, InodeId, TimeNs};
-use crate::verdict::Step;
+use crate::verdict::OpResult;
 
 impl<S: StoreMut> Namespace<S> {
     /// Retires those of these blobs that nothing here refers to; their rows go.
-    pub(crate) fn collected(&mut self, blobs: &[BlobId]) -> Step<Done> {
+    pub(crate) fn collected(&mut self, blobs: &[BlobId]) -> OpResult<Done> {
         for &blob in blobs {
             let key = keys::blob(blob);
             let row: Option<BlobRow> = self.read(&key)?;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use multicast::ids::{GroupId, SessionId};
 
-use super::xattr::{LISTS, stored_bytes};
-use crate::acl::{self, Acl, Inherited};
+use super::xattr::{ACL_LEVEL, stored_bytes};
+use crate::acl::{self, Acl, InheritedAcls};
 use crate::birth::{Birth, BirthShard};
 use crate::error::Error;
 use crate::namespace::Namespace;
@@ -13,7 +13,7 @@ use crate::outcome::{Done, Errno, Fact};
 use crate::rows::InodeRow;
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
-use crate::verdict::{Contribution, Joint, ParentFacts, Rank, Step, Stop, note};
+use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, ParentFacts, Rank, note};
 use crate::{keys, rows};
 
 const SET_GROUP_ID: u16 = 0o2000;
@@ -25,7 +25,7 @@ impl<S: StoreMut> Namespace<S> {
             let checked = self.check_new_entry(*parent, name, (node, *mode), *home);
             if let Some((facts, list)) = note(&mut part.refusals, checked)? {
                 part.facts.parents.push(facts);
-                part.default_list = list;
+                part.default_acl = list;
             }
         }
         if *home == self.group && part.refusals.is_empty() {
@@ -40,18 +40,19 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// A file that its client has opened already, with its content.
-    pub(crate) fn create_written(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> Step<Done> {
+    pub(crate) fn create_written(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> OpResult<Done> {
         let FsOp::CreateWritten { parent, name, ino, mode, changes, .. } = op else {
-            return Err(Stop::errno(Rank::Malformed, Errno::Malformed));
+            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         let (dir, list) = self.check_new_entry(*parent, name, (&NewNode::File, *mode), parent.home)?;
         self.use_number(session, *ino)?;
-        let mut attr = born(op, *ino, &dir, now).ok_or_else(|| Stop::errno(Rank::Malformed, Errno::Malformed))?;
-        let lists = take_over(&mut attr, list.as_ref());
+        let mut attr =
+            new_attr(op, *ino, &dir, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
+        let lists = inherit_acls(&mut attr, list.as_ref());
         let entry = NodeRef { ino: *ino, kind: attr.kind, home: attr.home };
         self.insert_entry(parent.ino, name, entry, 0, now)?;
         self.account(1, 0)?;
-        let mut row = self.put_lists(InodeRow::new(attr), lists)?;
+        let mut row = self.put_acls(InodeRow::new(attr), lists)?;
         if !changes.is_empty() {
             row = self.put_content(now, row, 0, (changes, 0))?;
         }
@@ -60,28 +61,29 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// A file without a name: as an orphan of which this session is the only holder.
-    pub(crate) fn create_nameless(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> Step<Done> {
+    pub(crate) fn create_nameless(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> OpResult<Done> {
         let FsOp::CreateNameless { parent, mode, .. } = op else {
-            return Err(Stop::errno(Rank::Malformed, Errno::Malformed));
+            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         // Nobody would ever let go of it.
         if self.store.get(&keys::session(session))?.is_none() {
-            return Err(Stop::errno(Rank::Limit, Errno::Invalid));
+            return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
         }
         let dir = self.directory(*parent)?.attr;
-        let list = self.default_list(&dir)?;
+        let list = self.default_acl(&dir)?;
         if list.is_none() && mode & UNMASKED != 0 {
-            return Err(Stop::again());
+            return Err(EarlyExit::again());
         }
         let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
         let Attr { ino: dir, mode, gid, placement, .. } = dir;
         let facts = ParentFacts { ino: dir, mode, gid, placement };
-        let mut attr = born(op, ino, &facts, now).ok_or_else(|| Stop::errno(Rank::Malformed, Errno::Malformed))?;
-        let lists = take_over(&mut attr, list.as_ref());
+        let mut attr =
+            new_attr(op, ino, &facts, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
+        let lists = inherit_acls(&mut attr, list.as_ref());
         attr.nlink = 0;
         self.note_number(ino)?;
         self.account(1, 0)?;
-        let row = InodeRow { cookie_last: 0, ..self.put_lists(InodeRow::new(attr), lists)? };
+        let row = InodeRow { cookie_last: 0, ..self.put_acls(InodeRow::new(attr), lists)? };
         self.put_new(keys::inode(ino), rows::encode(&row))?;
         self.put_new(keys::of_inode(keys::ORPHAN, ino), rows::encode(&vec![session]))?;
         Ok(Done::node(row.attr))
@@ -108,30 +110,30 @@ impl<S: StoreMut> Namespace<S> {
         name: &[u8],
         (node, asked): (&NewNode, u16),
         home: GroupId,
-    ) -> Step<(ParentFacts, Option<Bytes>)> {
+    ) -> OpResult<(ParentFacts, Option<Bytes>)> {
         let dir = self.directory(parent)?;
         self.check_free(parent.ino, name)?;
         let Attr { ino, mode, gid, placement, .. } = dir.attr;
         let inherits = !matches!(node, NewNode::Directory { placement: Some(_) });
         if inherits && placement != home {
-            return Err(Stop::stale(Fact::Placement { dir: ino, placement }));
+            return Err(EarlyExit::stale(Fact::Placement { dir: ino, placement }));
         }
-        let list = if matches!(node, NewNode::Symlink { .. }) { None } else { self.default_list(&dir.attr)? };
-        if list.is_none() && asked & UNMASKED != 0 && self.level >= LISTS {
-            return Err(Stop::again());
+        let list = if matches!(node, NewNode::Symlink { .. }) { None } else { self.default_acl(&dir.attr)? };
+        if list.is_none() && asked & UNMASKED != 0 && self.level >= ACL_LEVEL {
+            return Err(EarlyExit::again());
         }
         Ok((ParentFacts { ino, mode, gid, placement }, list))
     }
 
-    fn default_list(&self, dir: &Attr) -> Result<Option<Bytes>, Error> {
-        if dir.xattrs == 0 || self.level < LISTS {
+    fn default_acl(&self, dir: &Attr) -> Result<Option<Bytes>, Error> {
+        if dir.xattrs == 0 || self.level < ACL_LEVEL {
             return Ok(None);
         }
         Ok(self.store.get(&keys::xattr(dir.ino, acl::DEFAULT))?.map(Bytes::from))
     }
 
     /// Writes what a new inode has taken over, and counts it in its row.
-    fn put_lists(&mut self, mut row: InodeRow, lists: Lists) -> Result<InodeRow, Error> {
+    fn put_acls(&mut self, mut row: InodeRow, lists: AclXattrs) -> Result<InodeRow, Error> {
         for (name, list) in lists {
             row.xattr_bytes += stored_bytes(name, &list);
             self.put_new(keys::xattr(row.attr.ino, name), list)?;
@@ -139,19 +141,21 @@ impl<S: StoreMut> Namespace<S> {
         Ok(row)
     }
 
-    pub(crate) fn apply_create(&mut self, op: &FsOp, joint: &Joint) -> Result<Option<Done>, Error> {
+    pub(crate) fn apply_create(&mut self, op: &FsOp, agreement: &Agreement) -> Result<Option<Done>, Error> {
         let FsOp::Create { parent, name, node, home, .. } = op else { return Ok(None) };
-        let (Some(ino), Some(dir)) = (joint.facts.fresh, joint.facts.parent(parent.ino)) else { return Ok(None) };
-        let Some(mut attr) = born(op, ino, dir, joint.time) else { return Ok(None) };
-        let lists = take_over(&mut attr, joint.default_list.as_ref().filter(|_| joint.level >= LISTS));
+        let (Some(ino), Some(dir)) = (agreement.facts.fresh, agreement.facts.parent(parent.ino)) else {
+            return Ok(None);
+        };
+        let Some(mut attr) = new_attr(op, ino, dir, agreement.time) else { return Ok(None) };
+        let lists = inherit_acls(&mut attr, agreement.default_acl.as_ref().filter(|_| agreement.level >= ACL_LEVEL));
         if parent.home == self.group {
             let links = i32::from(attr.kind == FileKind::Directory);
             let entry = NodeRef { ino, kind: attr.kind, home: *home };
-            self.insert_entry(parent.ino, name, entry, links, joint.time)?;
+            self.insert_entry(parent.ino, name, entry, links, agreement.time)?;
         }
         if *home == self.group {
             self.note_number(ino)?;
-            let row = self.put_lists(InodeRow::new(attr.clone()), lists)?;
+            let row = self.put_acls(InodeRow::new(attr.clone()), lists)?;
             self.put_new(keys::inode(ino), rows::encode(&row))?;
             if let NewNode::Symlink { target } = node {
                 self.put_new(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
@@ -178,24 +182,24 @@ impl FsOp {
     pub fn newborn(&self, parent: &Attr, now: TimeNs) -> Option<Attr> {
         let FsOp::CreateWritten { ino, .. } = self else { return None };
         let Attr { ino: dir, mode, gid, placement, .. } = *parent;
-        born(self, *ino, &ParentFacts { ino: dir, mode, gid, placement }, now)
+        new_attr(self, *ino, &ParentFacts { ino: dir, mode, gid, placement }, now)
     }
 }
 
 /// Access control lists, by their names.
-type Lists = Vec<(&'static [u8], Vec<u8>)>;
+type AclXattrs = Vec<(&'static [u8], Vec<u8>)>;
 
 /// What a new inode takes over from its directory's default list: the same in every group.
-fn take_over(attr: &mut Attr, list: Option<&Bytes>) -> Lists {
-    let Some(Ok(list)) = list.map(|list| Acl::decode(list)) else { return Lists::new() };
-    let Inherited { mode, lists } = list.inherit(attr.mode, attr.kind == FileKind::Directory);
+fn inherit_acls(attr: &mut Attr, list: Option<&Bytes>) -> AclXattrs {
+    let Some(Ok(list)) = list.map(|list| Acl::decode(list)) else { return AclXattrs::new() };
+    let InheritedAcls { mode, lists } = list.inherit(attr.mode, attr.kind == FileKind::Directory);
     attr.mode = mode;
     attr.xattrs = lists.len() as u32;
     lists
 }
 
 /// The new inode: the same in every group.
-fn born(op: &FsOp, ino: InodeId, parent: &ParentFacts, now: TimeNs) -> Option<Attr> {
+fn new_attr(op: &FsOp, ino: InodeId, parent: &ParentFacts, now: TimeNs) -> Option<Attr> {
     let (node, mode, uid, gid, home) = match op {
         FsOp::Create { node, mode, uid, gid, home, .. } => (node, mode, uid, gid, home),
         FsOp::CreateWritten { parent, mode, uid, gid, .. } | FsOp::CreateNameless { parent, mode, uid, gid } => {

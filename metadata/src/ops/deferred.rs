@@ -15,7 +15,7 @@ use crate::namespace::Namespace;
 use crate::rows::{self, DeferredDelete, InodeRow, Unfinished};
 use crate::store::StoreMut;
 use crate::types::InodeId;
-use crate::verdict::{Step, Stop};
+use crate::verdict::{EarlyExit, OpResult};
 
 /// Rows of an inode that go with the last session that held it; it may be one of many.
 const AT_ONCE: usize = 2;
@@ -49,9 +49,9 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// What was cut off a file must be gone before the file reaches there again.
-    pub(super) fn check_cut(&self, row: &InodeRow, end: u64) -> Step<()> {
+    pub(super) fn check_cut(&self, row: &InodeRow, end: u64) -> OpResult<()> {
         match self.deferred(row.attr.ino)? {
-            Some(DeferredDelete::Content { from }) if end >= from => Err(Stop::again()),
+            Some(DeferredDelete::Content { from }) if end >= from => Err(EarlyExit::again()),
             _ => Ok(()),
         }
     }

@@ -9,7 +9,7 @@ use crate::outcome::{Errno, Fact, OpError};
 use crate::rows::{DirentRow, InodeRow, ListingRow};
 use crate::store::StoreMut;
 use crate::types::{Dirent, InodeId, NodeRef, TimeNs};
-use crate::verdict::{Rank, Refusal, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank, Refusal};
 use crate::{keys, rows};
 
 impl<S: StoreMut> Namespace<S> {
@@ -18,19 +18,19 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// The name must stand for what it was taken for.
-    pub(super) fn check_name(&self, parent: InodeId, name: &[u8], expected: NodeRef) -> Step<()> {
+    pub(super) fn check_name(&self, parent: InodeId, name: &[u8], expected: NodeRef) -> OpResult<()> {
         match self.dirent(parent, name)? {
-            None => Err(Stop::errno(Rank::NameMissing, Errno::NotFound)),
+            None => Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound)),
             Some(row) if row.node == expected => Ok(()),
             Some(row) => Err(stale_name(parent, name, Some(row.node))),
         }
     }
 
     /// The name must be free.
-    pub(super) fn check_free(&self, parent: InodeId, name: &[u8]) -> Step<()> {
+    pub(super) fn check_free(&self, parent: InodeId, name: &[u8]) -> OpResult<()> {
         match self.dirent(parent, name)? {
             None => Ok(()),
-            Some(row) => Err(Stop::Refused(Refusal { rank: Rank::NameTaken, error: OpError::Exists(row.node) })),
+            Some(row) => Err(EarlyExit::Refused(Refusal { rank: Rank::NameTaken, error: OpError::Exists(row.node) })),
         }
     }
 
@@ -115,6 +115,6 @@ impl EntryChange {
     }
 }
 
-pub(super) fn stale_name(parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> Stop {
-    Stop::stale(Fact::Name { parent, name: Bytes::copy_from_slice(name), dirent })
+pub(super) fn stale_name(parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> EarlyExit {
+    EarlyExit::stale(Fact::Name { parent, name: Bytes::copy_from_slice(name), dirent })
 }

@@ -9,7 +9,7 @@ use crate::outcome::{Done, Errno};
 use crate::rows::COOKIE_RESERVED_MAX;
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, LINKS_MAX, NodeRef, TimeNs};
-use crate::verdict::{Contribution, Joint, Rank, Step, Stop, note};
+use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, Rank, note};
 
 impl<S: StoreMut> Namespace<S> {
     pub(crate) fn check_link(
@@ -30,16 +30,16 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    fn check_linkable(&self, node: NodeRef) -> Step<Attr> {
+    fn check_linkable(&self, node: NodeRef) -> OpResult<Attr> {
         let row = self.subject(node)?;
         if row.attr.nlink == 0 && !row.is_nameless() {
-            return Err(Stop::errno(Rank::NameMissing, Errno::NotFound));
+            return Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound));
         }
         if row.attr.kind == FileKind::Directory {
-            return Err(Stop::errno(Rank::Kind, Errno::NotPermitted));
+            return Err(EarlyExit::errno(Rank::Kind, Errno::NotPermitted));
         }
         if row.attr.nlink >= LINKS_MAX {
-            return Err(Stop::errno(Rank::Limit, Errno::TooManyLinks));
+            return Err(EarlyExit::errno(Rank::Limit, Errno::TooManyLinks));
         }
         Ok(row.attr)
     }
@@ -49,14 +49,14 @@ impl<S: StoreMut> Namespace<S> {
         node: NodeRef,
         parent: NodeRef,
         name: &[u8],
-        joint: &Joint,
+        agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
-        let Some(mut attr) = joint.facts.node(node.ino).cloned() else { return Ok(None) };
+        let Some(mut attr) = agreement.facts.node(node.ino).cloned() else { return Ok(None) };
         attr.nlink += 1;
-        touch_changed(&mut attr, joint.time);
+        touch_changed(&mut attr, agreement.time);
         if node.home == self.group {
             let mut row = self.owned_inode(node.ino)?;
-            row.attr = beside_steps(&row.attr, &attr);
+            row.attr = keep_allocated(&row.attr, &attr);
             if row.is_nameless() {
                 // It is one like others now, and nobody's alone.
                 row.cookie_last = COOKIE_RESERVED_MAX;
@@ -65,7 +65,7 @@ impl<S: StoreMut> Namespace<S> {
             self.put_inode(&row)?;
         }
         if parent.home == self.group {
-            self.insert_entry(parent.ino, name, node, 0, joint.time)?;
+            self.insert_entry(parent.ino, name, node, 0, agreement.time)?;
         }
         Ok(Some(Done::node(attr)))
     }
@@ -79,7 +79,7 @@ impl<S: StoreMut> Namespace<S> {
     ) -> Result<(), Error> {
         self.check_removal(parent, name, target, part)?;
         if target.kind == FileKind::Directory {
-            note(&mut part.refusals, Err::<(), _>(Stop::errno(Rank::Kind, Errno::IsDirectory)))?;
+            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Kind, Errno::IsDirectory)))?;
         }
         Ok(())
     }
@@ -93,7 +93,7 @@ impl<S: StoreMut> Namespace<S> {
     ) -> Result<(), Error> {
         self.check_removal(parent, name, target, part)?;
         if target.kind != FileKind::Directory {
-            note(&mut part.refusals, Err::<(), _>(Stop::errno(Rank::Kind, Errno::NotDirectory)))?;
+            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Kind, Errno::NotDirectory)))?;
         }
         Ok(())
     }
@@ -117,13 +117,13 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// What a name that goes stands for: if it is a directory, it must be empty.
-    pub(super) fn check_removable(&self, target: NodeRef) -> Step<Attr> {
+    pub(super) fn check_removable(&self, target: NodeRef) -> OpResult<Attr> {
         let row = self.subject(target)?;
         if row.attr.kind == FileKind::Directory && row.attr.size > 0 {
-            return Err(Stop::errno(Rank::NotEmpty, Errno::NotEmpty));
+            return Err(EarlyExit::errno(Rank::NotEmpty, Errno::NotEmpty));
         }
         if row.attr.nlink == 0 {
-            return Err(Stop::errno(Rank::Gone, Errno::NotFound));
+            return Err(EarlyExit::errno(Rank::Gone, Errno::NotFound));
         }
         Ok(row.attr)
     }
@@ -135,13 +135,13 @@ impl<S: StoreMut> Namespace<S> {
         target: NodeRef,
         session: SessionId,
         holder: Option<SessionId>,
-        joint: &Joint,
+        agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
-        let Some(mut attr) = joint.facts.node(target.ino).cloned() else { return Ok(None) };
-        unlinked(&mut attr, joint.time);
+        let Some(mut attr) = agreement.facts.node(target.ino).cloned() else { return Ok(None) };
+        unlinked(&mut attr, agreement.time);
         if parent.home == self.group {
             let links = -i32::from(target.kind == FileKind::Directory);
-            self.remove_entry(parent.ino, name, links, joint.time)?;
+            self.remove_entry(parent.ino, name, links, agreement.time)?;
         }
         if target.home == self.group {
             self.put_unlinked(&attr, session, holder)?;
@@ -157,7 +157,7 @@ impl<S: StoreMut> Namespace<S> {
         holder: Option<SessionId>,
     ) -> Result<(), Error> {
         let mut row = self.owned_inode(attr.ino)?;
-        row.attr = beside_steps(&row.attr, attr);
+        row.attr = keep_allocated(&row.attr, attr);
         if attr.nlink > 0 {
             return self.put_inode(&row);
         }
@@ -166,7 +166,7 @@ impl<S: StoreMut> Namespace<S> {
 }
 
 /// An inode as the verdict makes it of what it was then; steps may have gone on with the content of a cut file since.
-fn beside_steps(now: &Attr, verdict: &Attr) -> Attr {
+fn keep_allocated(now: &Attr, verdict: &Attr) -> Attr {
     Attr { allocated: now.allocated, ..verdict.clone() }
 }
 

@@ -9,16 +9,16 @@ use crate::outcome::{Done, Errno, OpError};
 use crate::rows::LockRow;
 use crate::store::{Store, StoreMut};
 use crate::types::InodeId;
-use crate::verdict::{Rank, Refusal, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank, Refusal};
 use crate::{keys, rows};
 
 /// Most locks of one space on one inode.
 pub const LOCKS_MAX: usize = 1024;
 
 impl<S: StoreMut> Namespace<S> {
-    pub(crate) fn lock(&mut self, session: SessionId, op: &FsOp) -> Step<Done> {
+    pub(crate) fn lock(&mut self, session: SessionId, op: &FsOp) -> OpResult<Done> {
         let FsOp::Lock { node, owner, flock, range, kind, pid } = op else {
-            return Err(Stop::errno(Rank::Malformed, Errno::Malformed));
+            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         self.subject(*node)?;
         let key = keys::locks(node.ino, *flock);
@@ -26,13 +26,13 @@ impl<S: StoreMut> Namespace<S> {
         if let Some(kind) = *kind {
             // Nobody would ever end the locks of a session that is not known here.
             if self.store.get(&keys::session(session))?.is_none() {
-                return Err(Stop::errno(Rank::Limit, Errno::NoLocks));
+                return Err(EarlyExit::errno(Rank::Limit, Errno::NoLocks));
             }
             let wanted = LockRow { range: *range, session, owner: *owner, kind, pid: *pid };
             if let Some(LockRow { session, pid, kind, range, .. }) = conflict(&open_locks(&self.store, &key)?, &wanted)
             {
                 let error = OpError::LockHeld { session, pid, kind, range };
-                return Err(Stop::Refused(Refusal { rank: Rank::Gone, error }));
+                return Err(EarlyExit::Refused(Refusal { rank: Rank::Gone, error }));
             }
             release(&mut held, session, *owner, *range);
             acquire(&mut held, wanted);
@@ -40,7 +40,7 @@ impl<S: StoreMut> Namespace<S> {
             release(&mut held, session, *owner, *range);
         }
         if held.len() > LOCKS_MAX {
-            return Err(Stop::errno(Rank::Limit, Errno::NoLocks));
+            return Err(EarlyExit::errno(Rank::Limit, Errno::NoLocks));
         }
         self.put_locks(node.ino, *flock, session, &held)?;
         Ok(Done::Nothing)

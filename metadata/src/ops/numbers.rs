@@ -12,7 +12,7 @@ use crate::outcome::{Done, Errno};
 use crate::rows::{NumberBlock, Reserved};
 use crate::store::StoreMut;
 use crate::types::InodeId;
-use crate::verdict::{Rank, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank};
 use crate::{keys, rows};
 
 /// Numbers in one reservation.
@@ -22,10 +22,10 @@ const NUMBERS: u32 = 512;
 const BLOCKS_MAX: usize = 8;
 
 impl<S: StoreMut> Namespace<S> {
-    pub(crate) fn reserve_numbers(&mut self, session: SessionId) -> Step<Done> {
+    pub(crate) fn reserve_numbers(&mut self, session: SessionId) -> OpResult<Done> {
         // Nobody would ever take them back from a session that is not known here.
         if self.store.get(&keys::session(session))?.is_none() {
-            return Err(Stop::errno(Rank::Limit, Errno::Invalid));
+            return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
         }
         let mut counters = self.counters()?;
         let first = counters.inode_last + 1;
@@ -44,11 +44,11 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Gives a number away, if the session has it: none of its rows has ever been there.
-    pub(super) fn use_number(&mut self, session: SessionId, ino: InodeId) -> Step<()> {
+    pub(super) fn use_number(&mut self, session: SessionId, ino: InodeId) -> OpResult<()> {
         let key = keys::reserved(session);
         let mut reserved: Reserved = self.read(&key)?.unwrap_or_default();
         if !reserved.blocks.iter_mut().any(|block| take(block, ino)) {
-            return Err(Stop::errno(Rank::Limit, Errno::Invalid));
+            return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
         }
         Ok(self.put(key, rows::encode(&reserved))?)
     }

@@ -10,7 +10,7 @@ use crate::outcome::Done;
 use crate::rows::{DeferredDelete, InodeRow, LockRow};
 use crate::store::StoreMut;
 use crate::types::{FileKind, InodeId};
-use crate::verdict::Step;
+use crate::verdict::OpResult;
 use crate::{keys, rows};
 
 impl<S: StoreMut> Namespace<S> {
@@ -26,7 +26,7 @@ impl<S: StoreMut> Namespace<S> {
         self.put(keys::of_inode(keys::ORPHAN, row.attr.ino), rows::encode(&holders))
     }
 
-    pub(crate) fn release_orphans(&mut self, session: SessionId, inodes: &[InodeId]) -> Step<Done> {
+    pub(crate) fn release_orphans(&mut self, session: SessionId, inodes: &[InodeId]) -> OpResult<Done> {
         let at_once = self.step_rows / inodes.len().max(1);
         for &ino in inodes {
             self.release_orphan(session, ino, at_once)?;

@@ -8,10 +8,10 @@ use crate::namespace::{Namespace, touch_changed};
 use crate::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::store::StoreMut;
 use crate::types::{FileKind, NodeRef, TimeNs};
-use crate::verdict::{Contribution, Joint, Step, Stop, note};
+use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, note};
 
 impl<S: StoreMut> Namespace<S> {
-    pub(crate) fn set_placement(&mut self, now: TimeNs, dir: NodeRef, placement: GroupId) -> Step<Done> {
+    pub(crate) fn set_placement(&mut self, now: TimeNs, dir: NodeRef, placement: GroupId) -> OpResult<Done> {
         let mut row = self.directory(dir)?;
         if row.attr.placement != placement {
             row.attr.placement = placement;
@@ -49,7 +49,7 @@ impl<S: StoreMut> Namespace<S> {
             Some(bundle) => part.facts.bundle.push(bundle),
             // It has other names or locks, or is too big to move at once.
             None => {
-                note(&mut part.refusals, Err::<(), _>(Stop::stale(Fact::Attr(Box::new(row.attr)))))?;
+                note(&mut part.refusals, Err::<(), _>(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))))?;
             }
         }
         Ok(())
@@ -61,10 +61,10 @@ impl<S: StoreMut> Namespace<S> {
         name: &[u8],
         node: NodeRef,
         to: GroupId,
-        joint: &Joint,
+        agreement: &Agreement,
     ) -> Result<Outcome, Error> {
-        let Some(bundle) = joint.facts.bundle(node.ino) else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
-        if !is_copied_alike(bundle, joint.facts.ahead) {
+        let Some(bundle) = agreement.facts.bundle(node.ino) else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
+        if !is_copied_alike(bundle, agreement.facts.ahead) {
             // Of two transfers, or of one that was given up in one of the groups.
             return Ok(Err(OpError::Errno(Errno::Busy)));
         }
@@ -77,10 +77,10 @@ impl<S: StoreMut> Namespace<S> {
             self.repoint_entry(parent.ino, name, NodeRef { home: to, ..node })?;
         }
         if node.home == self.group {
-            self.depart(node.ino, to, joint.time)?;
+            self.depart(node.ino, to, agreement.time)?;
         }
         if to == self.group {
-            self.arrive(bundle, attr.clone(), joint.time)?;
+            self.arrive(bundle, attr.clone(), agreement.time)?;
         }
         Ok(Ok(Done::node(attr)))
     }

@@ -11,7 +11,7 @@ use crate::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::validate::rename_chains;
-use crate::verdict::{Contribution, Facts, Joint, ParentFacts, Rank, Refusal, Step, Stop, note};
+use crate::verdict::{Agreement, Contribution, EarlyExit, Facts, OpResult, ParentFacts, Rank, Refusal, note};
 
 /// A rename, taken out of its operation.
 #[derive(Clone, Copy)]
@@ -59,11 +59,11 @@ impl<'a> Rename<'a> {
     }
 
     /// Files and directories do not replace each other.
-    fn check_kinds(&self) -> Step<()> {
+    fn check_kinds(&self) -> OpResult<()> {
         let Some(target) = self.target.filter(|_| !self.exchanges() && !self.is_idle()) else { return Ok(()) };
         match (is_directory(self.source), is_directory(target)) {
-            (true, false) => Err(Stop::errno(Rank::Kind, Errno::NotDirectory)),
-            (false, true) => Err(Stop::errno(Rank::Kind, Errno::IsDirectory)),
+            (true, false) => Err(EarlyExit::errno(Rank::Kind, Errno::NotDirectory)),
+            (false, true) => Err(EarlyExit::errno(Rank::Kind, Errno::IsDirectory)),
             (true, true) | (false, false) => Ok(()),
         }
     }
@@ -132,13 +132,13 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    fn check_target_name(&self, rename: &Rename<'_>) -> Step<()> {
+    fn check_target_name(&self, rename: &Rename<'_>) -> OpResult<()> {
         let found = self.dirent(rename.to_parent.ino, rename.to_name)?.map(|row| row.node);
         match (rename.mode, found) {
             (RenameMode::NoReplace, Some(found)) => {
-                Err(Stop::Refused(Refusal { rank: Rank::NameTaken, error: OpError::Exists(found) }))
+                Err(EarlyExit::Refused(Refusal { rank: Rank::NameTaken, error: OpError::Exists(found) }))
             }
-            (RenameMode::Exchange, None) => Err(Stop::errno(Rank::NameMissing, Errno::NotFound)),
+            (RenameMode::Exchange, None) => Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound)),
             (_, found) if found == rename.target => Ok(()),
             (_, found) => Err(stale_name(rename.to_parent.ino, rename.to_name, found)),
         }
@@ -158,18 +158,18 @@ impl<S: StoreMut> Namespace<S> {
             note(&mut part.refusals, checked)?;
         }
         if chain.iter().chain(rest).any(|ancestor| ancestor.dir.ino == moved.ino) {
-            note(&mut part.refusals, Err::<(), _>(Stop::errno(Rank::Loop, Errno::Invalid)))?;
+            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Loop, Errno::Invalid)))?;
         }
         Ok(())
     }
 
-    fn check_ancestor(&self, ancestor: &Ancestor) -> Step<()> {
+    fn check_ancestor(&self, ancestor: &Ancestor) -> OpResult<()> {
         let dir = self.directory(ancestor.dir)?;
         match dir.attr.parent {
             Some(parent) if parent == ancestor.parent => Ok(()),
             parent => {
                 let parent = parent.unwrap_or(InodeId::ROOT);
-                Err(Stop::stale(Fact::Parent { dir: ancestor.dir.ino, parent }))
+                Err(EarlyExit::stale(Fact::Parent { dir: ancestor.dir.ino, parent }))
             }
         }
     }
@@ -179,7 +179,7 @@ impl<S: StoreMut> Namespace<S> {
             let checked = self.subject(rename.source);
             if let Some(row) = note(&mut part.refusals, checked)? {
                 part.facts.nodes.push(row.attr);
-                self.load_freight(rename.source, rename.to_parent.home, part)?;
+                self.add_bundle(rename.source, rename.to_parent.home, part)?;
             }
         }
         let Some(target) = rename.target.filter(|target| target.home == self.group && !rename.is_idle()) else {
@@ -189,7 +189,7 @@ impl<S: StoreMut> Namespace<S> {
             let checked = self.subject(target);
             if let Some(row) = note(&mut part.refusals, checked)? {
                 part.facts.nodes.push(row.attr);
-                self.load_freight(target, rename.from_parent.home, part)?;
+                self.add_bundle(target, rename.from_parent.home, part)?;
             }
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    fn load_freight(&self, node: NodeRef, to: GroupId, part: &mut Contribution) -> Result<(), Error> {
+    fn add_bundle(&self, node: NodeRef, to: GroupId, part: &mut Contribution) -> Result<(), Error> {
         if to == self.group || is_directory(node) || !part.refusals.is_empty() {
             return Ok(());
         }
@@ -211,22 +211,22 @@ impl<S: StoreMut> Namespace<S> {
         &mut self,
         op: &FsOp,
         session: SessionId,
-        joint: &Joint,
+        agreement: &Agreement,
     ) -> Result<(Outcome, bool), Error> {
         let malformed = (Err(OpError::Errno(Errno::Malformed)), false);
         let Some(rename) = Rename::of(op) else { return Ok(malformed) };
         if rename.is_idle() {
-            let Some(attr) = joint.facts.node(rename.source.ino) else { return Ok(malformed) };
+            let Some(attr) = agreement.facts.node(rename.source.ino) else { return Ok(malformed) };
             let attr = Box::new(attr.clone());
             return Ok((Ok(Done::Renamed { target: Some(attr.clone()), attr, directories: Vec::new() }), true));
         }
-        let Some(source) = rename.renamed(rename.source, rename.to_parent, &joint.facts, joint.time) else {
+        let Some(source) = rename.renamed(rename.source, rename.to_parent, &agreement.facts, agreement.time) else {
             return Ok(malformed);
         };
         let done = if rename.exchanges() {
-            self.apply_exchange(&rename, source, joint)?
+            self.apply_exchange(&rename, source, agreement)?
         } else {
-            self.apply_replace(&rename, source, session, joint)?
+            self.apply_replace(&rename, source, session, agreement)?
         };
         Ok(done.map_or(malformed, |done| (Ok(done), false)))
     }
@@ -236,10 +236,10 @@ impl<S: StoreMut> Namespace<S> {
         rename: &Rename<'_>,
         source: Attr,
         session: SessionId,
-        joint: &Joint,
+        agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
         let target = match rename.target {
-            Some(target) => match joint.facts.node(target.ino) {
+            Some(target) => match agreement.facts.node(target.ino) {
                 Some(attr) => Some(attr.clone()),
                 None => return Ok(None),
             },
@@ -250,26 +250,26 @@ impl<S: StoreMut> Namespace<S> {
         if rename.from_parent.home == self.group {
             let (dir, name) = (rename.from_parent.ino, rename.from_name);
             if let RenameMode::Whiteout { uid, gid } = rename.mode {
-                let whiteout = self.create_whiteout(joint.time, uid, gid)?;
-                self.replace_entry(dir, name, whiteout, -arrives, joint.time)?;
+                let whiteout = self.create_whiteout(agreement.time, uid, gid)?;
+                self.replace_entry(dir, name, whiteout, -arrives, agreement.time)?;
             } else {
-                self.remove_entry(dir, name, -arrives, joint.time)?;
+                self.remove_entry(dir, name, -arrives, agreement.time)?;
             }
         }
         if rename.to_parent.home == self.group {
             let entry = NodeRef { home: source.home, ..rename.source };
             let (dir, name) = (rename.to_parent.ino, rename.to_name);
             if target.is_some() {
-                self.replace_entry(dir, name, entry, arrives - goes, joint.time)?;
+                self.replace_entry(dir, name, entry, arrives - goes, agreement.time)?;
             } else {
-                self.insert_entry(dir, name, entry, arrives, joint.time)?;
+                self.insert_entry(dir, name, entry, arrives, agreement.time)?;
             }
         }
-        self.put_renamed(rename.source, &source, rename.reparents(), joint)?;
+        self.put_renamed(rename.source, &source, rename.reparents(), agreement)?;
         let target = match target {
             None => None,
             Some(mut attr) => {
-                unlinked(&mut attr, joint.time);
+                unlinked(&mut attr, agreement.time);
                 if rename.target.is_some_and(|target| target.home == self.group) {
                     self.put_unlinked(&attr, session, rename.keep_open.then_some(session))?;
                 }
@@ -279,33 +279,40 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Some(Done::Renamed { attr: Box::new(source), target, directories: Vec::new() }))
     }
 
-    fn apply_exchange(&mut self, rename: &Rename<'_>, source: Attr, joint: &Joint) -> Result<Option<Done>, Error> {
+    fn apply_exchange(
+        &mut self,
+        rename: &Rename<'_>,
+        source: Attr,
+        agreement: &Agreement,
+    ) -> Result<Option<Done>, Error> {
         let Some(node) = rename.target else { return Ok(None) };
-        let Some(target) = rename.renamed(node, rename.from_parent, &joint.facts, joint.time) else { return Ok(None) };
+        let Some(target) = rename.renamed(node, rename.from_parent, &agreement.facts, agreement.time) else {
+            return Ok(None);
+        };
         let links =
             if rename.reparents() { i32::from(is_directory(rename.source)) - i32::from(is_directory(node)) } else { 0 };
         if rename.from_parent.home == self.group {
             let entry = NodeRef { home: target.home, ..node };
-            self.replace_entry(rename.from_parent.ino, rename.from_name, entry, -links, joint.time)?;
+            self.replace_entry(rename.from_parent.ino, rename.from_name, entry, -links, agreement.time)?;
         }
         if rename.to_parent.home == self.group {
             let entry = NodeRef { home: source.home, ..rename.source };
-            self.replace_entry(rename.to_parent.ino, rename.to_name, entry, links, joint.time)?;
+            self.replace_entry(rename.to_parent.ino, rename.to_name, entry, links, agreement.time)?;
         }
-        self.put_renamed(rename.source, &source, rename.reparents(), joint)?;
-        self.put_renamed(node, &target, rename.reparents(), joint)?;
+        self.put_renamed(rename.source, &source, rename.reparents(), agreement)?;
+        self.put_renamed(node, &target, rename.reparents(), agreement)?;
         let (attr, target) = (Box::new(source), Some(Box::new(target)));
         Ok(Some(Done::Renamed { attr, target, directories: Vec::new() }))
     }
 
     /// Writes an inode under its new name, in its home or out of the old into the new one.
-    fn put_renamed(&mut self, node: NodeRef, attr: &Attr, reparents: bool, joint: &Joint) -> Result<(), Error> {
+    fn put_renamed(&mut self, node: NodeRef, attr: &Attr, reparents: bool, agreement: &Agreement) -> Result<(), Error> {
         if attr.home != node.home {
             if node.home == self.group {
-                self.depart(node.ino, attr.home, joint.time)?;
+                self.depart(node.ino, attr.home, agreement.time)?;
             }
-            if let Some(bundle) = joint.facts.bundle(node.ino).filter(|_| attr.home == self.group) {
-                self.arrive(bundle, attr.clone(), joint.time)?;
+            if let Some(bundle) = agreement.facts.bundle(node.ino).filter(|_| attr.home == self.group) {
+                self.arrive(bundle, attr.clone(), agreement.time)?;
             }
             return Ok(());
         }
@@ -316,10 +323,10 @@ impl<S: StoreMut> Namespace<S> {
         // it in its parent say where it is: it has locked the name there, but not the directory's place here, and another one that
         // comes after it may have given it another place already.
         let mut row = self.owned_inode(node.ino)?;
-        if reparents || joint.level < Level(2) {
+        if reparents || agreement.level < Level(2) {
             row.attr.parent = attr.parent;
         }
-        touch_changed(&mut row.attr, joint.time);
+        touch_changed(&mut row.attr, agreement.time);
         self.put_inode(&row)
     }
 }

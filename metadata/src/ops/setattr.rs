@@ -7,10 +7,10 @@ use crate::outcome::{Done, Errno};
 use crate::rows::{DeferredDelete, InodeRow};
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
-use crate::verdict::{Rank, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank};
 
 impl<S: StoreMut> Namespace<S> {
-    pub(crate) fn set_attr(&mut self, now: TimeNs, node: NodeRef, set: &SetAttr) -> Step<Done> {
+    pub(crate) fn set_attr(&mut self, now: TimeNs, node: NodeRef, set: &SetAttr) -> OpResult<Done> {
         let mut row = self.subject(node)?;
         if *set == SetAttr::default() {
             return Ok(Done::node(row.attr));
@@ -48,7 +48,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// What was read has a new time of access, unless it has changed since.
-    pub(crate) fn accessed(&mut self, now: TimeNs, files: &[(InodeId, TimeNs)]) -> Step<Done> {
+    pub(crate) fn accessed(&mut self, now: TimeNs, files: &[(InodeId, TimeNs)]) -> OpResult<Done> {
         for (ino, modified) in files {
             if let Some(mut row) = self.inode(*ino)?.filter(|row| row.attr.mtime == *modified) {
                 row.attr.set_accessed(now, false);
@@ -58,7 +58,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::Nothing)
     }
 
-    fn truncate(&mut self, row: InodeRow, size: u64) -> Step<InodeRow> {
+    fn truncate(&mut self, row: InodeRow, size: u64) -> OpResult<InodeRow> {
         let before = row.attr.size;
         let (ino, limit) = (row.attr.ino, self.step_rows);
         if size > before {
@@ -89,12 +89,12 @@ fn chosen(time: SetTime, now: TimeNs) -> (TimeNs, bool) {
 }
 
 /// Content belongs to regular files.
-pub(super) fn require_file(row: &InodeRow) -> Step<()> {
+pub(super) fn require_file(row: &InodeRow) -> OpResult<()> {
     match row.attr.kind {
         FileKind::File => Ok(()),
-        FileKind::Directory => Err(Stop::errno(Rank::Kind, Errno::IsDirectory)),
+        FileKind::Directory => Err(EarlyExit::errno(Rank::Kind, Errno::IsDirectory)),
         FileKind::Symlink | FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice | FileKind::Socket => {
-            Err(Stop::errno(Rank::Kind, Errno::Invalid))
+            Err(EarlyExit::errno(Rank::Kind, Errno::Invalid))
         }
     }
 }

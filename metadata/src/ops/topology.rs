@@ -7,14 +7,14 @@ use crate::namespace::Namespace;
 use crate::outcome::{Done, Errno};
 use crate::rows::{self, Topology};
 use crate::store::StoreMut;
-use crate::verdict::{Rank, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank};
 
 impl<S: StoreMut> Namespace<S> {
     /// Of two who change the same version one is refused, and looks again.
-    pub(crate) fn set_topology(&mut self, after: u64, document: &Bytes) -> Step<Done> {
+    pub(crate) fn set_topology(&mut self, after: u64, document: &Bytes) -> OpResult<Done> {
         let present: Option<Topology> = self.read(&keys::topology())?;
         let next = after.checked_add(1).filter(|_| present.map_or(0, |present| present.version) == after);
-        let Some(version) = next else { return Err(Stop::errno(Rank::NameTaken, Errno::Exists)) };
+        let Some(version) = next else { return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists)) };
         self.put(keys::topology(), rows::encode(&Topology { version, document: document.clone() }))?;
         Ok(Done::Nothing)
     }

@@ -23,7 +23,7 @@ use crate::outcome::{Done, Errno};
 use crate::rows::{self, Arriving, Copied, DeferredDelete, Departing, DirentRow, ListingRow};
 use crate::store::StoreMut;
 use crate::types::{FileKind, InodeId, NodeRef};
-use crate::verdict::{Chunk, Contribution, InodeBundle, Joint, Rank, Step, Stop, note};
+use crate::verdict::{Agreement, Chunk, Contribution, EarlyExit, InodeBundle, OpResult, Rank, note};
 
 /// Most bytes of names in one step.
 pub(super) const STEP_BYTES_MAX: usize = 256 << 10;
@@ -62,10 +62,10 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    fn check_departing(&self, stage: Stage) -> Step<Chunk> {
+    fn check_departing(&self, stage: Stage) -> OpResult<Chunk> {
         let row = self.directory(stage.dir)?;
         if row.attr.ino == InodeId::ROOT {
-            return Err(Stop::errno(Rank::Kind, Errno::Busy));
+            return Err(EarlyExit::errno(Rank::Kind, Errno::Busy));
         }
         let departing: Option<Departing> = self.read(&keys::of_inode(keys::DEPARTING, stage.dir.ino))?;
         let matches = match departing {
@@ -73,20 +73,20 @@ impl<S: StoreMut> Namespace<S> {
             Some(found) => found.copied == stage.copied() && found.to == stage.to,
         };
         if !matches {
-            return Err(Stop::errno(Rank::Limit, Errno::Busy));
+            return Err(EarlyExit::errno(Rank::Limit, Errno::Busy));
         }
         Ok(self.chunk(stage.dir.ino, stage.after)?)
     }
 
-    fn check_arriving(&self, stage: Stage) -> Step<()> {
+    fn check_arriving(&self, stage: Stage) -> OpResult<()> {
         let arriving: Option<Arriving> = self.read(&keys::of_inode(keys::ARRIVING, stage.dir.ino))?;
         match arriving {
-            None if stage.after != 0 => Err(Stop::errno(Rank::Limit, Errno::Busy)),
+            None if stage.after != 0 => Err(EarlyExit::errno(Rank::Limit, Errno::Busy)),
             // Its entries from an earlier stay are not all gone.
-            None if self.deferred(stage.dir.ino)?.is_some() => Err(Stop::again()),
+            None if self.deferred(stage.dir.ino)?.is_some() => Err(EarlyExit::again()),
             None => Ok(()),
             Some(found) if found.copied == stage.copied() => Ok(()),
-            Some(_) => Err(Stop::errno(Rank::Limit, Errno::Busy)),
+            Some(_) => Err(EarlyExit::errno(Rank::Limit, Errno::Busy)),
         }
     }
 
@@ -110,8 +110,8 @@ impl<S: StoreMut> Namespace<S> {
         Ok(chunk)
     }
 
-    pub(crate) fn apply_stage(&mut self, op: &FsOp, joint: &Joint) -> Result<Option<Done>, Error> {
-        let (Some(stage), Some(chunk)) = (Stage::of(op), &joint.facts.chunk) else { return Ok(None) };
+    pub(crate) fn apply_stage(&mut self, op: &FsOp, agreement: &Agreement) -> Result<Option<Done>, Error> {
+        let (Some(stage), Some(chunk)) = (Stage::of(op), &agreement.facts.chunk) else { return Ok(None) };
         let ino = stage.dir.ino;
         let copied = Copied { transfer: stage.transfer, upto: chunk.upto };
         if stage.dir.home == self.group {
@@ -144,7 +144,7 @@ impl<S: StoreMut> Namespace<S> {
         self.put(key, rows::encode(&departing))
     }
 
-    pub(crate) fn cancel_move(&mut self, ino: InodeId) -> Step<Done> {
+    pub(crate) fn cancel_move(&mut self, ino: InodeId) -> OpResult<Done> {
         self.cancel_departure(ino)?;
         self.cancel_arrival(ino)?;
         Ok(Done::Nothing)
@@ -194,10 +194,10 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// What was copied here ahead of a directory, if it is still of use.
-    pub(super) fn arrived_ahead(&self, ino: InodeId) -> Step<Option<Copied>> {
+    pub(super) fn arrived_ahead(&self, ino: InodeId) -> OpResult<Option<Copied>> {
         let arriving: Option<Arriving> = self.read(&keys::of_inode(keys::ARRIVING, ino))?;
         if arriving.is_none() && self.deferred(ino)?.is_some() {
-            return Err(Stop::again());
+            return Err(EarlyExit::again());
         }
         Ok(arriving.map(|arriving| arriving.copied))
     }

@@ -9,15 +9,15 @@ use crate::outcome::{Done, Errno, Fact};
 use crate::rows::{BlobRow, InodeRow, Source};
 use crate::store::StoreMut;
 use crate::types::{BlobId, FILE_BYTES_MAX, TimeNs};
-use crate::verdict::{Rank, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank};
 
 /// Steps' worth of pieces that one write may replace.
 const WRITE_STEPS: usize = 8;
 
 impl<S: StoreMut> Namespace<S> {
-    pub(crate) fn write(&mut self, now: TimeNs, op: &FsOp) -> Step<Done> {
+    pub(crate) fn write(&mut self, now: TimeNs, op: &FsOp) -> OpResult<Done> {
         let FsOp::Write { node, at, changes, size_min, mtime, kill_privileges: kill } = op else {
-            return Err(Stop::errno(Rank::Malformed, Errno::Malformed));
+            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
         let row = self.subject(*node)?;
         require_file(&row)?;
@@ -48,7 +48,7 @@ impl<S: StoreMut> Namespace<S> {
         row: InodeRow,
         base: u64,
         (changes, size_min): (&[Change], u64),
-    ) -> Step<InodeRow> {
+    ) -> OpResult<InodeRow> {
         let size_before = row.attr.size;
         let mut size = size_before.max(end_of(base, size_min)?);
         for change in changes {
@@ -57,7 +57,7 @@ impl<S: StoreMut> Namespace<S> {
         // Each is joined to those beside it, so that many small ones would cost the square of their bytes.
         let inline: u64 = changes.iter().filter(|change| is_inline(change)).map(|change| change.range().1).sum();
         if inline > u64::from(self.volume.inline_bytes_max) {
-            return Err(Stop::stale(Fact::Attr(Box::new(row.attr))));
+            return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
         }
         let reach = changes.iter().map(|change| change.range()).map(|(offset, len)| base.saturating_add(offset + len));
         self.check_cut(&row, reach.max().unwrap_or(0).max(size))?;
@@ -70,9 +70,9 @@ impl<S: StoreMut> Namespace<S> {
         if row.inline_bytes > self.volume.inline_bytes_max {
             // Bytes that were cut off count until they are gone.
             if self.deferred(row.attr.ino)?.is_some() {
-                return Err(Stop::again());
+                return Err(EarlyExit::again());
             }
-            return Err(Stop::stale(Fact::Attr(Box::new(row.attr))));
+            return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
         }
         if !changes.is_empty() || size != size_before {
             row.attr.size = size;
@@ -87,7 +87,7 @@ impl<S: StoreMut> Namespace<S> {
     ///
     /// Nothing of that with bytes that are to be held here: whether they fit shows at the end, and a write that is refused must
     /// have changed nothing. They replace no more pieces than they have bytes; changes beside them must replace few.
-    fn make_room(&mut self, mut row: InodeRow, base: u64, changes: &[Change]) -> Step<InodeRow> {
+    fn make_room(&mut self, mut row: InodeRow, base: u64, changes: &[Change]) -> OpResult<InodeRow> {
         let limit = self.step_rows.saturating_mul(WRITE_STEPS);
         if row.extents < limit as u64 {
             return Ok(row);
@@ -103,7 +103,7 @@ impl<S: StoreMut> Namespace<S> {
                 _ => {
                     let pieces = pieces_from(&self.store, row.attr.ino, start, limit)?;
                     if pieces.len() == limit && pieces.last().is_some_and(|piece| piece.end < end) {
-                        return Err(Stop::errno(Rank::Limit, Errno::NotSupported));
+                        return Err(EarlyExit::errno(Rank::Limit, Errno::NotSupported));
                     }
                     continue;
                 }
@@ -114,14 +114,14 @@ impl<S: StoreMut> Namespace<S> {
             if left == 0 {
                 row.attr.data_version += 1;
                 self.put_inode(&row)?;
-                return Err(Stop::Unfinished);
+                return Err(EarlyExit::Unfinished);
             }
         }
         Ok(row)
     }
 
     /// How long the file must be for a change, which must be possible.
-    fn check_change(&self, base: u64, change: &Change) -> Step<u64> {
+    fn check_change(&self, base: u64, change: &Change) -> OpResult<u64> {
         let (offset, len) = change.range();
         let end = end_of(base, offset.saturating_add(len))?;
         match change {
@@ -135,12 +135,12 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// A blob that nothing refers to may be collected at any moment: too late to refer to it again.
-    fn check_reference(&self, blob: BlobId, fresh: bool) -> Step<()> {
+    fn check_reference(&self, blob: BlobId, fresh: bool) -> OpResult<()> {
         let usable = match self.read::<BlobRow>(&keys::blob(blob))? {
             None => fresh && !self.is_retired(blob)?,
             Some(row) => row.references > 0,
         };
-        if usable { Ok(()) } else { Err(Stop::stale(Fact::BlobGone(blob))) }
+        if usable { Ok(()) } else { Err(EarlyExit::stale(Fact::BlobGone(blob))) }
     }
 }
 
@@ -148,14 +148,14 @@ fn is_inline(change: &Change) -> bool {
     matches!(change, Change::Inline { .. })
 }
 
-fn end_of(base: u64, end: u64) -> Step<u64> {
+fn end_of(base: u64, end: u64) -> OpResult<u64> {
     match base.checked_add(end) {
         Some(end) if end <= FILE_BYTES_MAX => Ok(end),
-        _ => Err(Stop::errno(Rank::Limit, Errno::FileTooBig)),
+        _ => Err(EarlyExit::errno(Rank::Limit, Errno::FileTooBig)),
     }
 }
 
-fn apply_change<S: StoreMut>(edit: &mut FileEdit<'_, S>, base: u64, change: &Change) -> Step<()> {
+fn apply_change<S: StoreMut>(edit: &mut FileEdit<'_, S>, base: u64, change: &Change) -> OpResult<()> {
     let (offset, len) = change.range();
     let start = base + offset;
     match change {

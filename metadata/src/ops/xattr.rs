@@ -13,10 +13,10 @@ use crate::rows::InodeRow;
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, NodeRef, TimeNs};
 use crate::validate::{XATTRS_BYTES_MAX, XATTRS_MAX};
-use crate::verdict::{Rank, Step, Stop};
+use crate::verdict::{EarlyExit, OpResult, Rank};
 
 /// From this level on access control lists and modes agree.
-pub(super) const LISTS: Level = Level(2);
+pub(super) const ACL_LEVEL: Level = Level(2);
 
 /// Where the kernel keeps what a program may do.
 const CAPABILITIES: &[u8] = b"security.capability";
@@ -29,22 +29,22 @@ impl<S: StoreMut> Namespace<S> {
         name: &Bytes,
         value: &Bytes,
         condition: XattrCondition,
-    ) -> Step<Done> {
+    ) -> OpResult<Done> {
         let mut row = self.subject(node)?;
-        if self.level >= LISTS && is_list(name) && !self.take_list(&mut row, name, value)? {
-            return self.drop_list(now, row, name);
+        if self.level >= ACL_LEVEL && is_acl(name) && !self.apply_acl(&mut row, name, value)? {
+            return self.remove_acl(now, row, name);
         }
         let key = keys::xattr(node.ino, name);
         let before = self.store.get(&key)?;
         match (condition, &before) {
-            (XattrCondition::Create, Some(_)) => return Err(Stop::errno(Rank::NameTaken, Errno::Exists)),
-            (XattrCondition::Replace, None) => return Err(Stop::errno(Rank::NameMissing, Errno::NoXattr)),
+            (XattrCondition::Create, Some(_)) => return Err(EarlyExit::errno(Rank::NameTaken, Errno::Exists)),
+            (XattrCondition::Replace, None) => return Err(EarlyExit::errno(Rank::NameMissing, Errno::NoXattr)),
             _ => {}
         }
         let freed = before.as_ref().map_or(0, |before| stored_bytes(name, before));
         let bytes = row.xattr_bytes.saturating_sub(freed).saturating_add(stored_bytes(name, value));
         if bytes > XATTRS_BYTES_MAX || (before.is_none() && row.attr.xattrs >= XATTRS_MAX) {
-            return Err(Stop::errno(Rank::Limit, Errno::NoSpace));
+            return Err(EarlyExit::errno(Rank::Limit, Errno::NoSpace));
         }
         row.xattr_bytes = bytes;
         row.attr.xattrs += u32::from(before.is_none());
@@ -54,11 +54,11 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::node(row.attr))
     }
 
-    pub(crate) fn remove_xattr(&mut self, now: TimeNs, node: NodeRef, name: &Bytes) -> Step<Done> {
+    pub(crate) fn remove_xattr(&mut self, now: TimeNs, node: NodeRef, name: &Bytes) -> OpResult<Done> {
         let mut row = self.subject(node)?;
         let key = keys::xattr(node.ino, name);
         let Some(before) = self.store.get(&key)? else {
-            return Err(Stop::errno(Rank::NameMissing, Errno::NoXattr));
+            return Err(EarlyExit::errno(Rank::NameMissing, Errno::NoXattr));
         };
         row.xattr_bytes = row.xattr_bytes.saturating_sub(stored_bytes(name, &before));
         row.attr.xattrs = row.attr.xattrs.saturating_sub(1);
@@ -69,8 +69,8 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// An inode gets an access control list: its mode follows. False if that says it all, and there is no list to keep.
-    fn take_list(&self, row: &mut InodeRow, name: &[u8], value: &[u8]) -> Step<bool> {
-        let refused = |errno| Stop::errno(Rank::Kind, errno);
+    fn apply_acl(&self, row: &mut InodeRow, name: &[u8], value: &[u8]) -> OpResult<bool> {
+        let refused = |errno| EarlyExit::errno(Rank::Kind, errno);
         if value.len() > acl::BYTES_MAX {
             return Err(refused(Errno::TooBig));
         }
@@ -86,7 +86,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Without complaint if there is none.
-    fn drop_list(&mut self, now: TimeNs, mut row: InodeRow, name: &[u8]) -> Step<Done> {
+    fn remove_acl(&mut self, now: TimeNs, mut row: InodeRow, name: &[u8]) -> OpResult<Done> {
         let key = keys::xattr(row.attr.ino, name);
         if let Some(before) = self.store.get(&key)? {
             row.xattr_bytes = row.xattr_bytes.saturating_sub(stored_bytes(name, &before));
@@ -101,7 +101,7 @@ impl<S: StoreMut> Namespace<S> {
     /// An inode's permissions have changed: its access control list follows.
     pub(super) fn follow_mode(&mut self, attr: &Attr) -> Result<(), Error> {
         let key = keys::xattr(attr.ino, acl::ACCESS);
-        if self.level >= LISTS
+        if self.level >= ACL_LEVEL
             && attr.xattrs > 0
             && let Some(Ok(mut list)) = self.store.get(&key)?.map(|list| Acl::decode(&list))
         {
@@ -125,7 +125,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 }
 
-fn is_list(name: &[u8]) -> bool {
+fn is_acl(name: &[u8]) -> bool {
     name == acl::ACCESS || name == acl::DEFAULT
 }
 

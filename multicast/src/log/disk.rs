@@ -18,7 +18,7 @@ pub(crate) struct Disk<W> {
     /// The end of the log on disk.
     durable: LogIndex,
     /// What the disk was told to be committed.
-    committed_told: LogIndex,
+    committed_written: LogIndex,
     /// What may be told only when a token is durable; tokens ascend.
     held_back: VecDeque<(u64, W)>,
 }
@@ -31,7 +31,7 @@ impl<W> Disk<W> {
             persisted: 0,
             under_way: VecDeque::new(),
             durable,
-            committed_told: LogIndex::ZERO,
+            committed_written: LogIndex::ZERO,
             held_back: VecDeque::new(),
         }
     }
@@ -41,7 +41,7 @@ impl<W> Disk<W> {
     }
 
     pub(crate) fn restore_committed(&mut self, committed: LogIndex) {
-        self.committed_told = committed;
+        self.committed_written = committed;
     }
 
     pub(crate) fn append(&mut self, entry: Entry) {
@@ -72,7 +72,7 @@ impl<W> Disk<W> {
         self.pending.begin_at = Some(entry.index);
         self.durable = LogIndex::ZERO;
         // What was said of the log that is gone does not hold for this one: its group may have something else there, if it was forced.
-        self.committed_told = LogIndex::ZERO;
+        self.committed_written = LogIndex::ZERO;
         for (_, end) in &mut self.under_way {
             *end = LogIndex::ZERO;
         }
@@ -118,8 +118,8 @@ impl<W> Disk<W> {
             return None;
         }
         let committed = committed.min(self.durable);
-        if committed > self.committed_told {
-            self.committed_told = committed;
+        if committed > self.committed_written {
+            self.committed_written = committed;
             self.pending.committed = Some((promised, committed));
         }
         self.issued += 1;

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entries::Slot;
-use super::{HeldBack, ROUND_MAX, ReadFor, Replicator, Role};
+use super::{DeferredAction, ROUND_MAX, ReadPurpose, Replicator, Role};
 use crate::ids::{Ballot, Incarnation, Level, LogIndex, ReplicaId};
 use crate::membership::{Member, Membership};
 use crate::message::Message;
@@ -31,14 +31,14 @@ pub(super) struct Candidate {
     ballot: Ballot,
     /// Of anybody; those count that the membership names.
     promises: BTreeMap<ReplicaId, (Incarnation, Position)>,
-    fetching: Option<Fetching>,
+    fetching: Option<FetchProgress>,
     /// When to ask again what was not answered.
     pub(super) retry_due: Time,
 }
 
 /// The candidate takes over another voter's log.
 #[derive(Clone, Copy, Debug)]
-struct Fetching {
+struct FetchProgress {
     from: ReplicaId,
     /// The candidate has that log up to here …
     after: LogIndex,
@@ -149,7 +149,7 @@ impl Replicator {
         for voter in self.other_voters() {
             self.send_when_durable(voter, Message::Campaign { ballot });
         }
-        if let Some(HeldBack::OwnPromise(ballot)) = self.disk.hold_back(HeldBack::OwnPromise(ballot)) {
+        if let Some(DeferredAction::OwnPromise(ballot)) = self.disk.hold_back(DeferredAction::OwnPromise(ballot)) {
             self.own_promise_is_durable(ballot);
         }
     }
@@ -161,7 +161,7 @@ impl Replicator {
 
     pub(super) fn handle_campaign(&mut self, from: ReplicaId, ballot: Ballot) {
         if ballot.owner != Some(from) || ballot.round > ROUND_MAX {
-            return self.ignore(from, "campaigns in a ballot of another");
+            return self.ignore(from, "campaign in a ballot that is out of range or not the sender's");
         }
         if self.expelled.is_some() {
             return;
@@ -173,10 +173,10 @@ impl Replicator {
         if ballot > self.promised {
             self.promised = ballot;
             self.disk.promise(ballot);
-            self.clock_told = None;
+            self.clock_sent = None;
             self.become_follower(None);
         }
-        self.tell_clock(from);
+        self.send_clock(from);
         let (last, incarnation) = (self.entries.last(), self.incarnation);
         self.send_when_durable(from, Message::Promise { ballot, last, incarnation });
     }
@@ -209,7 +209,7 @@ impl Replicator {
             return;
         }
         if !self.may_lead() {
-            return self.leave_to_others();
+            return self.abandon_campaign();
         }
         let membership = self.memberships.latest();
         let promised = |voter: &Member| {
@@ -227,7 +227,7 @@ impl Replicator {
         let Some((until, from)) = best else { return self.start_ballot(ballot, self.first_record()) };
         let after = self.committed;
         let Role::Candidate(candidate) = &mut self.role else { return };
-        candidate.fetching = Some(Fetching { from, after, until });
+        candidate.fetching = Some(FetchProgress { from, after, until });
         self.fetch();
     }
 
@@ -251,7 +251,7 @@ impl Replicator {
         if !entries.is_empty() {
             self.send(from, Message::Fetched { ballot, after, entries });
         } else if self.reading.is_none() && first <= self.entries.last().index {
-            self.read_log(ReadFor::Candidate { candidate: from, ballot, after }, first);
+            self.read_log(ReadPurpose::Candidate { candidate: from, ballot, after }, first);
         }
     }
 
@@ -272,13 +272,13 @@ impl Replicator {
             if let Some(first) = first {
                 self.become_too_far_behind(first.index);
             }
-            return self.leave_to_others();
+            return self.abandon_campaign();
         }
         let Some(reached) = self.take_entries(from, after, entries) else { return };
         if reached >= fetching.until.index {
             // Anything else than what was promised is no log to lead with.
             if self.entries.last() != fetching.until {
-                return self.leave_to_others();
+                return self.abandon_campaign();
             }
             let Role::Candidate(candidate) = &mut self.role else { return };
             candidate.fetching = None;
@@ -286,12 +286,12 @@ impl Replicator {
             return self.lead_if_promised();
         }
         let Role::Candidate(candidate) = &mut self.role else { return };
-        candidate.fetching = Some(Fetching { after: reached, ..fetching });
+        candidate.fetching = Some(FetchProgress { after: reached, ..fetching });
         self.fetch();
     }
 
     /// It cannot be helped to lead.
-    fn leave_to_others(&mut self) {
+    fn abandon_campaign(&mut self) {
         self.become_follower(None);
         self.election_due = self.election_due.after_ms(2 * self.timing.election_timeout_ms);
     }
@@ -301,7 +301,7 @@ impl Replicator {
     pub(super) fn take_entries(&mut self, from: ReplicaId, after: LogIndex, entries: Vec<Entry>) -> Option<LogIndex> {
         let dense = entries.iter().zip(after.0 + 1..).all(|(entry, index)| entry.index.0 == index);
         if !dense || entries.iter().any(|entry| entry.ballot > self.promised) {
-            self.ignore(from, "entries with a hole or of the future");
+            self.ignore(from, "entries with a gap, or above the promised ballot");
             return None;
         }
         let reached = LogIndex(after.0 + entries.len() as u64);
@@ -312,7 +312,7 @@ impl Replicator {
         let first_new = entries.iter().position(is_new).unwrap_or(entries.len());
         let new: Result<Vec<Slot>, _> = entries.into_iter().skip(first_new).map(Slot::decode).collect();
         let Ok(new) = new else {
-            self.ignore(from, "entries that are no records");
+            self.ignore(from, "entries that cannot be decoded");
             return None;
         };
         let Some(first) = new.first().map(|slot| slot.entry.index) else { return Some(reached) };
@@ -358,7 +358,7 @@ impl Replicator {
 
     pub(super) fn handle_outbid(&mut self, from: ReplicaId, promised: Ballot) {
         if promised.round > ROUND_MAX {
-            return self.ignore(from, "promised an absurd ballot");
+            return self.ignore(from, "promised ballot is out of range");
         }
         self.see_round(promised);
         let own = match &self.role {

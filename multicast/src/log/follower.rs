@@ -24,12 +24,12 @@ impl Replicator {
             return self.send_when_durable(from, Message::Outbid { promised });
         }
         if ballot.owner != Some(from) || ballot.round > ROUND_MAX || previous.index.0 > u64::MAX / 2 {
-            return self.ignore(from, "appends in a ballot of another, or beyond reason");
+            return self.ignore(from, "append that is out of range, or not in the sender's ballot");
         }
         if ballot > self.promised {
             self.promised = ballot;
             self.disk.promise(ballot);
-            self.clock_told = None;
+            self.clock_sent = None;
         }
         let positions = std::iter::once(previous).chain(entries.iter().map(Entry::position));
         if let Some(index) = self.contradiction(positions) {
@@ -40,7 +40,7 @@ impl Replicator {
         }
         self.primary_heard = Some(self.now);
         self.expect_primary();
-        self.tell_clock(from);
+        self.send_clock(from);
         if !self.matches(previous) {
             let last = self.entries.last().index;
             // What was made in the same ballot as the wrong entry is probably wrong too; what is committed is not.
@@ -52,14 +52,14 @@ impl Replicator {
             let refusal = Message::AppendRefused { ballot, previous, retry_after, incarnation };
             return self.send_when_durable(from, refusal);
         }
-        let is_mere_news = entries.is_empty();
+        let has_no_entries = entries.is_empty();
         let Some(matched) = self.take_entries(from, previous.index, entries) else { return };
         if self.too_far_behind.is_some_and(|first| matched >= first) {
             self.too_far_behind = None;
         }
         self.committed = self.committed.max(committed.min(matched));
         self.everywhere = self.everywhere.max(everywhere.min(self.committed));
-        if is_mere_news && self.has_acknowledged_lately(ballot, matched) {
+        if has_no_entries && self.has_acknowledged_lately(ballot, matched) {
             return;
         }
         self.acknowledged = Some((ballot, matched, self.now));
@@ -70,8 +70,8 @@ impl Replicator {
     /// News of commits need no answer of their own. Heartbeats do: the answer shows that this voter lives, and stands in for
     /// one that was lost.
     fn has_acknowledged_lately(&self, ballot: Ballot, matched: LogIndex) -> bool {
-        self.acknowledged.is_some_and(|(told_ballot, told, at)| {
-            (told_ballot, told) == (ballot, matched) && self.now.ms_since(at) < self.timing.heartbeat_ms / 2
+        self.acknowledged.is_some_and(|(acked_ballot, acked, at)| {
+            (acked_ballot, acked) == (ballot, matched) && self.now.ms_since(at) < self.timing.heartbeat_ms / 2
         })
     }
 

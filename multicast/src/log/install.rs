@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::entries::Entries;
-use super::extent::Extent;
+use super::size::LogSize;
 use super::{Replicator, Role};
 use crate::core::Durable;
 use crate::error::Error;
@@ -24,8 +24,8 @@ impl Replicator {
     pub(super) fn finish_install(&mut self, copied: &Snapshot) {
         self.first_on_disk = copied.entry.index;
         self.disk.begin_at(copied.entry.clone());
-        self.extent = Extent::new(self.limits.log_bytes_max, self.limits.log_entries_max);
-        self.extent.push(copied.entry.index, copied.entry.len_bytes());
+        self.size = LogSize::new(self.limits.log_bytes_max, self.limits.log_entries_max);
+        self.size.push(copied.entry.index, copied.entry.len_bytes());
     }
 
     /// The sender knew in this ballot what is committed. Whoever knows it too must not help a lower one to decide otherwise.
@@ -33,7 +33,7 @@ impl Replicator {
         if copied.ballot > self.promised {
             self.promised = copied.ballot;
             self.disk.promise(copied.ballot);
-            self.clock_told = None;
+            self.clock_sent = None;
         }
     }
 

@@ -170,7 +170,7 @@ impl Replicator {
         let Role::Primary(primary) = &self.role else { return };
         let (now, patience_ms) = (self.now, self.timing.election_timeout_ms);
         let lost_disk = primary.followers.iter().find_map(|follower| {
-            let (incarnation, since) = follower.stranger.filter(|_| self.auto_replace)?;
+            let (incarnation, since) = follower.other_disk.filter(|_| self.auto_replace)?;
             let replica = follower.member.replica;
             (now.ms_since(since) >= patience_ms).then_some(MemberChange::Replace { replica, incarnation })
         });
@@ -203,7 +203,8 @@ impl Replicator {
         let timeout_ms = self.timing.election_timeout_ms;
         let Role::Primary(primary) = &mut self.role else { return None };
         let voters = primary.followers.iter().filter(|follower| follower.member.is_voter());
-        let heard = voters.filter(|follower| now.ms_since(follower.heard) < timeout_ms && follower.stranger.is_none());
+        let heard =
+            voters.filter(|follower| now.ms_since(follower.heard) < timeout_ms && follower.other_disk.is_none());
         // Of equally advanced ones the one that the operator prefers.
         let target = heard.rev().max_by_key(|follower| follower.matched)?.member.replica;
         primary.handing_over = Some((target, now.after_ms(timeout_ms)));
@@ -242,7 +243,7 @@ impl Replicator {
     }
 
     /// A follower needs what was dropped: only a copy of the state can help it.
-    pub(super) fn help(&mut self, replica: ReplicaId, from: LogIndex) {
+    pub(super) fn offer_snapshot(&mut self, replica: ReplicaId, from: LogIndex) {
         let (now, applied) = (self.now, self.applied);
         let Role::Primary(primary) = &mut self.role else { return };
         let mut followers = primary.followers.iter_mut();

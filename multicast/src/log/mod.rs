@@ -9,11 +9,11 @@ mod clocks;
 mod disk;
 mod election;
 mod entries;
-mod extent;
 mod follower;
 mod install;
 mod members;
 mod primary;
+mod size;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,18 +37,18 @@ use clocks::Clocks;
 use disk::Disk;
 use election::{Candidate, Probing};
 use entries::{Entries, Slot};
-use extent::Extent;
 use primary::Primary;
+use size::LogSize;
 
 /// No honest ballot gets here in the life of a universe; one beyond would break arithmetic.
 pub(crate) const ROUND_MAX: u64 = u64::MAX / 2;
 
 /// While a member gets a copy of the state, the log may be so many times as large as else.
-const COPYING_ROOM: u64 = 4;
+const SNAPSHOT_LOG_FACTOR: u64 = 4;
 
 /// A follower that drops its log for want of room keeps so many entries for those that may be a little behind: few enough to be written
 /// again elsewhere.
-const KEPT_BLINDLY: u64 = 512;
+const FOLLOWER_TAIL_ENTRIES: u64 = 512;
 
 /// One piece of memory for records, and how much must be left of it for the next.
 const RECORD_ROOM: usize = 16 << 10;
@@ -79,9 +79,9 @@ pub(crate) struct Replicator {
     entries: Entries,
     /// Where a primary's next records go, many to one piece of memory: they are made together and dropped together.
     room: BytesMut,
-    disk: Disk<HeldBack>,
+    disk: Disk<DeferredAction>,
     first_on_disk: LogIndex,
-    extent: Extent,
+    size: LogSize,
     committed: LogIndex,
     /// Handed out to be applied.
     applied: LogIndex,
@@ -94,10 +94,10 @@ pub(crate) struct Replicator {
     /// When a voter that hears nothing does something about it.
     election_due: Time,
     /// What is being read back from disk.
-    reading: Option<Reading>,
+    reading: Option<PendingRead>,
     clocks: Clocks,
     /// When this voter last told its time, and whom.
-    clock_told: Option<(ReplicaId, Time)>,
+    clock_sent: Option<(ReplicaId, Time)>,
     /// What this follower last acknowledged, and when.
     acknowledged: Option<(Ballot, LogIndex, Time)>,
     /// What this voter needs was dropped everywhere: the oldest entry that there is.
@@ -119,7 +119,7 @@ enum Role {
 
 /// What waits for the disk.
 #[derive(Clone, Debug)]
-enum HeldBack {
+enum DeferredAction {
     Send(ReplicaId, Message),
     /// The own promise of a candidate.
     OwnPromise(Ballot),
@@ -127,7 +127,7 @@ enum HeldBack {
 
 /// Who needs entries that are no longer in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ReadFor {
+enum ReadPurpose {
     /// Followers of this primary, whichever they help.
     Followers(Ballot),
     /// A candidate that fetches the log behind `after`.
@@ -136,8 +136,8 @@ enum ReadFor {
 
 /// A look at the disk that is under way.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
-    read_for: ReadFor,
+struct PendingRead {
+    read_for: ReadPurpose,
     from: LogIndex,
     /// The disk is known to agree with this log up to here since the look began; what it shows behind may be void.
     through: LogIndex,
@@ -148,8 +148,8 @@ impl Replicator {
         let applied = order.applied();
         let copied = order.copied().filter(|copied| install::is_unfinished(copied, &durable, applied));
         let first_on_disk = durable.first.max(LogIndex(1));
-        let mut extent = Extent::new(config.limits.log_bytes_max, config.limits.log_entries_max);
-        durable.entries.iter().for_each(|entry| extent.push(entry.index, entry.len_bytes()));
+        let mut size = LogSize::new(config.limits.log_bytes_max, config.limits.log_entries_max);
+        durable.entries.iter().for_each(|entry| size.push(entry.index, entry.len_bytes()));
         let entries = match copied {
             Some(copied) => Entries::load(vec![copied.entry.clone()], applied)?,
             None => Entries::load(durable.entries, applied)?,
@@ -177,7 +177,7 @@ impl Replicator {
             room: BytesMut::new(),
             disk: Disk::new(last.index),
             first_on_disk,
-            extent,
+            size,
             committed: applied,
             applied,
             everywhere: LogIndex::ZERO,
@@ -187,7 +187,7 @@ impl Replicator {
             election_due: now,
             reading: None,
             clocks: Clocks::new(config.limits.skew_ms_max),
-            clock_told: None,
+            clock_sent: None,
             acknowledged: None,
             too_far_behind: None,
             contradicted: None,
@@ -282,8 +282,8 @@ impl Replicator {
         self.now = now;
         for held_back in self.disk.persisted(token) {
             match held_back {
-                HeldBack::Send(to, message) => self.send(to, message),
-                HeldBack::OwnPromise(ballot) => self.own_promise_is_durable(ballot),
+                DeferredAction::Send(to, message) => self.send(to, message),
+                DeferredAction::OwnPromise(ballot) => self.own_promise_is_durable(ballot),
             }
         }
         self.advance_committed();
@@ -348,16 +348,16 @@ impl Replicator {
         let Some(reading) = self.reading.take() else { return };
         let entries = self.valid(&reading, entries);
         match reading.read_for {
-            ReadFor::Followers(ballot) => self.send_read_entries(ballot, &entries),
-            ReadFor::Candidate { candidate, ballot, after } if ballot == self.promised => {
+            ReadPurpose::Followers(ballot) => self.send_read_entries(ballot, &entries),
+            ReadPurpose::Candidate { candidate, ballot, after } if ballot == self.promised => {
                 self.send(candidate, Message::Fetched { ballot, after, entries });
             }
-            ReadFor::Candidate { .. } => {}
+            ReadPurpose::Candidate { .. } => {}
         }
     }
 
     /// What was read, as far as it is this log: the disk may still show what has been cut off in memory.
-    fn valid(&self, reading: &Reading, mut entries: Vec<Entry>) -> Vec<Entry> {
+    fn valid(&self, reading: &PendingRead, mut entries: Vec<Entry>) -> Vec<Entry> {
         let is_valid = |(index, entry): (u64, &Entry)| {
             let known = self.entries.position(entry.index);
             entry.index.0 == index
@@ -369,15 +369,15 @@ impl Replicator {
         entries
     }
 
-    fn read_log(&mut self, read_for: ReadFor, from: LogIndex) {
-        self.reading = Some(Reading { read_for, from, through: self.disk.durable() });
+    fn read_log(&mut self, read_for: ReadPurpose, from: LogIndex) {
+        self.reading = Some(PendingRead { read_for, from, through: self.disk.durable() });
         self.outputs.push_back(Output::ReadLog { from, bytes_max: self.limits.append_batch_bytes });
     }
 
     /// Puts an entry at the end of the log, in memory and on its way to the disk.
     fn push(&mut self, slot: Slot) {
         self.disk.append(slot.entry.clone());
-        self.extent.push(slot.entry.index, slot.entry.len_bytes());
+        self.size.push(slot.entry.index, slot.entry.len_bytes());
         let members = match &slot.record {
             Record::Config { membership } => Some((slot.entry.index, Arc::clone(membership))),
             _ => None,
@@ -392,7 +392,7 @@ impl Replicator {
     /// Voids the log from here on, in memory and on its way to the disk.
     fn truncate_from(&mut self, index: LogIndex) {
         let dropped_bytes = self.entries.truncate_from(index);
-        self.extent.truncate_from(index, dropped_bytes);
+        self.size.truncate_from(index, dropped_bytes);
         self.disk.truncate_from(index);
         if self.memberships.truncate_from(index) {
             self.follow_membership();
@@ -403,11 +403,11 @@ impl Replicator {
     }
 
     /// Tells the primary, or who wants to be, the time: now and then, and at once if it is another than before.
-    fn tell_clock(&mut self, to: ReplicaId) {
+    fn send_clock(&mut self, to: ReplicaId) {
         let is_news =
-            self.clock_told.is_none_or(|(told, at)| told != to || self.now.ms_since(at) >= clocks::CLOCK_INTERVAL_MS);
+            self.clock_sent.is_none_or(|(told, at)| told != to || self.now.ms_since(at) >= clocks::CLOCK_INTERVAL_MS);
         if is_news {
-            self.clock_told = Some((to, self.now));
+            self.clock_sent = Some((to, self.now));
             self.send(to, Message::Clock { now_ns: self.now.0 });
         }
     }
@@ -447,7 +447,7 @@ impl Replicator {
 
     /// Sends once everything written so far is durable.
     fn send_when_durable(&mut self, to: ReplicaId, message: Message) {
-        if let Some(HeldBack::Send(to, message)) = self.disk.hold_back(HeldBack::Send(to, message)) {
+        if let Some(DeferredAction::Send(to, message)) = self.disk.hold_back(DeferredAction::Send(to, message)) {
             self.send(to, message);
         }
     }
@@ -534,9 +534,9 @@ impl Replicator {
     /// against. While a member gets a copy of the state there may be more of them: it would need another one, and so on for ever.
     pub(crate) fn truncatable_below(&self) -> LogIndex {
         let last = self.entries.last().index;
-        let too_many = self.extent.cut(last, 1);
+        let too_many = self.size.cut(last, 1);
         let not_awaited =
-            self.awaited().map_or(too_many, |from| too_many.min(from).max(self.extent.cut(last, COPYING_ROOM)));
+            self.awaited().map_or(too_many, |from| too_many.min(from).max(self.size.cut(last, SNAPSHOT_LOG_FACTOR)));
         self.everywhere.max(not_awaited).min(self.applied)
     }
 
@@ -548,16 +548,16 @@ impl Replicator {
             return truncatable;
         }
         let needed = match &self.role {
-            Role::Primary(primary) => primary.needed_by_those_heard(self.now, self.timing.election_timeout_ms),
+            Role::Primary(primary) => primary.slowest_live_match(self.now, self.timing.election_timeout_ms),
             // Who is there only the primary knows.
-            _ => Some(LogIndex(self.applied.0.saturating_sub(KEPT_BLINDLY))),
+            _ => Some(LogIndex(self.applied.0.saturating_sub(FOLLOWER_TAIL_ENTRIES))),
         };
         truncatable.max(needed.map_or(self.applied, |needed| needed.min(self.applied)))
     }
 
     pub(crate) fn truncate_below(&mut self, index: LogIndex) {
         self.first_on_disk = self.first_on_disk.max(index);
-        self.extent.drop_below(index);
+        self.size.drop_below(index);
     }
 
     /// Writes all that is kept again, if it is in memory and not more than so many bytes.

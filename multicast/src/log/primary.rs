@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::entries::Entries;
 use super::members::Transfer;
-use super::{ReadFor, Replicator, Role};
+use super::{ReadPurpose, Replicator, Role};
 use crate::core::{FollowerStatus, Unhurried};
 use crate::ids::{Ballot, Incarnation, LogIndex, ReplicaId};
 use crate::membership::{Member, MemberRole};
@@ -23,7 +23,7 @@ pub(super) struct Primary {
     /// Who has been told to take over, and until when nothing is taken for that.
     pub(super) handing_over: Option<(ReplicaId, Time)>,
     /// Since when followers have not been told of a commit, because more is under way that it can go with.
-    news_since: Option<Time>,
+    commit_unsent_since: Option<Time>,
     /// Since when the preferred primary is up to date.
     preferred_since: Option<Time>,
     /// How far the own disk was, and since when it has got no further though there was something to do.
@@ -47,7 +47,7 @@ pub(super) struct Follower {
     /// Last index and bytes of each append that it has not acknowledged.
     unacknowledged: VecDeque<(LogIndex, usize)>,
     unacknowledged_bytes: usize,
-    told_committed: LogIndex,
+    committed_sent: LogIndex,
     /// Commits do not wait for it at present, as enough others are as fast.
     is_spare: bool,
     /// When it was last sent entries.
@@ -61,7 +61,7 @@ pub(super) struct Follower {
     /// What follows that copy begins here; it must be there when the copy is.
     pub(super) awaits: Option<LogIndex>,
     /// Another disk answers in its place, since then.
-    pub(super) stranger: Option<(Incarnation, Time)>,
+    pub(super) other_disk: Option<(Incarnation, Time)>,
     /// When it was last sent anything; `None`: send something at once.
     sent: Option<Time>,
     pub(super) heard: Time,
@@ -77,14 +77,14 @@ impl Follower {
             searching: false,
             unacknowledged: VecDeque::new(),
             unacknowledged_bytes: 0,
-            told_committed: LogIndex::ZERO,
+            committed_sent: LogIndex::ZERO,
             is_spare: false,
             served: None,
             gathering: None,
             beyond_help: false,
             transfer: Transfer::Possible,
             awaits: None,
-            stranger: None,
+            other_disk: None,
             sent: None,
             heard,
         }
@@ -139,34 +139,34 @@ impl Follower {
 
 impl Primary {
     /// What the slowest follower has that has lately been heard; none if there is none.
-    pub(super) fn needed_by_those_heard(&self, now: Time, patience_ms: u64) -> Option<LogIndex> {
+    pub(super) fn slowest_live_match(&self, now: Time, patience_ms: u64) -> Option<LogIndex> {
         let is_there = |follower: &&Follower| !follower.beyond_help && now.ms_since(follower.heard) < patience_ms;
         self.followers.iter().filter(is_there).map(|follower| follower.matched).min()
     }
 
     /// Followers learn of a commit at once if it is one entry's and nothing else is under way, so that whoever waits there for
     /// it waits no longer. Where more is going on, the news go with the next entries, or alone when that takes too long.
-    fn tells_news(&mut self, committed: LogIndex, last: LogIndex, now: Time) -> bool {
-        let is_behind = |follower: &Follower| follower.gathering.is_none() && follower.told_committed < committed;
-        let waits = |follower: &Follower| follower.stranger.is_none() && is_behind(follower);
+    fn should_send_commit(&mut self, committed: LogIndex, last: LogIndex, now: Time) -> bool {
+        let is_behind = |follower: &Follower| follower.gathering.is_none() && follower.committed_sent < committed;
+        let waits = |follower: &Follower| follower.other_disk.is_none() && is_behind(follower);
         if !self.followers.iter().any(|follower| !follower.searching && waits(follower)) {
-            self.news_since = None;
+            self.commit_unsent_since = None;
             return true;
         }
-        let since = *self.news_since.get_or_insert(now);
-        let told =
-            self.followers.iter().filter(|follower| waits(follower)).map(|follower| follower.told_committed).min();
-        let is_single = committed == last && told.is_some_and(|told| told.next() == committed);
-        let is_due = is_single || now.ms_since(since) >= NEWS_PATIENCE_MS;
+        let since = *self.commit_unsent_since.get_or_insert(now);
+        let oldest_sent =
+            self.followers.iter().filter(|follower| waits(follower)).map(|follower| follower.committed_sent).min();
+        let is_single = committed == last && oldest_sent.is_some_and(|sent| sent.next() == committed);
+        let is_due = is_single || now.ms_since(since) >= COMMIT_DELAY_MS;
         if is_due {
-            self.news_since = None;
+            self.commit_unsent_since = None;
         }
         is_due
     }
 
     /// When something is to be done without being asked.
     pub(super) fn due(&self) -> Time {
-        let news_due = self.news_since.map(|since| since.after_ms(NEWS_PATIENCE_MS));
+        let news_due = self.commit_unsent_since.map(|since| since.after_ms(COMMIT_DELAY_MS));
         let gathered = self.followers.iter().filter_map(|follower| follower.gathering);
         news_due.into_iter().chain(gathered).fold(self.heartbeat_due, Time::min)
     }
@@ -201,14 +201,14 @@ impl Primary {
 
 /// What goes to a follower besides the entries.
 #[derive(Clone, Copy)]
-struct Told {
+struct AppendHeader {
     ballot: Ballot,
     committed: LogIndex,
     everywhere: LogIndex,
     now: Time,
 }
 
-impl Told {
+impl AppendHeader {
     fn append(self, follower: &mut Follower, previous: Position, entries: Vec<Entry>) -> Message {
         if let Some(last) = entries.last() {
             let bytes = entries.iter().map(Entry::len_bytes).sum();
@@ -218,9 +218,9 @@ impl Told {
             follower.anchor = last.position();
             follower.served = Some(self.now);
         }
-        follower.told_committed = self.committed;
+        follower.committed_sent = self.committed;
         follower.sent = Some(self.now);
-        let Told { ballot, committed, everywhere, .. } = self;
+        let AppendHeader { ballot, committed, everywhere, .. } = self;
         Message::Append { ballot, previous, entries, committed, everywhere }
     }
 }
@@ -236,7 +236,7 @@ impl Replicator {
             followers: Vec::new(),
             heartbeat_due,
             handing_over: None,
-            news_since: None,
+            commit_unsent_since: None,
             preferred_since: None,
             flushed: (LogIndex::ZERO, self.now),
             read_failed: false,
@@ -284,7 +284,7 @@ impl Replicator {
         let dropped = if first > LogIndex(1) { first } else { LogIndex::ZERO };
         if previous <= dropped {
             self.send(from.0, Message::TooFarBehind { ballot, first: dropped });
-            return self.help(from.0, retry_after.next());
+            return self.offer_snapshot(from.0, retry_after.next());
         }
         let retry_after = retry_after.min(last).min(LogIndex(previous.0 - 1)).max(follower.matched).max(dropped);
         follower.search_at(retry_after.next());
@@ -301,13 +301,13 @@ impl Replicator {
         let mut followers = primary.followers.iter_mut().filter(|_| primary.ballot == ballot);
         let follower = followers.find(|follower| follower.member.replica == from)?;
         if follower.member.incarnation != incarnation {
-            if follower.stranger.is_none_or(|(known, _)| known != incarnation) {
-                follower.stranger = Some((incarnation, now));
+            if follower.other_disk.is_none_or(|(known, _)| known != incarnation) {
+                follower.other_disk = Some((incarnation, now));
                 self.outputs.push_back(Output::Event(Event::DiskReplaced { replica: from, incarnation }));
             }
             return None;
         }
-        follower.stranger = None;
+        follower.other_disk = None;
         follower.heard = now;
         Some(follower)
     }
@@ -316,14 +316,18 @@ impl Replicator {
     pub(super) fn send_appends(&mut self) {
         let last = self.entries.last().index;
         let Role::Primary(primary) = &mut self.role else { return };
-        let told =
-            Told { ballot: primary.ballot, committed: self.committed, everywhere: self.everywhere, now: self.now };
+        let header = AppendHeader {
+            ballot: primary.ballot,
+            committed: self.committed,
+            everywhere: self.everywhere,
+            now: self.now,
+        };
         let is_handing_over = primary.handing_over.is_some();
         for follower in &mut primary.followers {
             follower.gather(last, self.now, self.timing.spare_ms);
             follower.gathering = follower.gathering.filter(|_| !is_handing_over);
         }
-        let tells_news = primary.tells_news(self.committed, last, self.now);
+        let should_send_commit = primary.should_send_commit(self.committed, last, self.now);
         let mut read_from: Option<LogIndex> = None;
         for follower in &mut primary.followers {
             let to = (self.group, follower.member.replica);
@@ -331,7 +335,7 @@ impl Replicator {
             let first = self.first_on_disk;
             // What is not committed may still be voided: only voters need it. Whoever lost its disk gets no more than a sign.
             let last = if follower.member.is_voter() { last } else { self.committed };
-            let is_member = follower.stranger.is_none();
+            let is_member = follower.other_disk.is_none();
             let is_unknown = follower.previous(&self.entries).is_none();
             let is_dropped = if follower.searching {
                 follower.next <= first && is_unknown
@@ -359,24 +363,24 @@ impl Replicator {
                     read_from = read_from.or(Some(follower.next));
                     break;
                 }
-                self.outputs.push_back(Output::Send { to, message: told.append(follower, previous, entries) });
+                self.outputs.push_back(Output::Send { to, message: header.append(follower, previous, entries) });
                 sent = true;
             }
-            let is_behind = follower.gathering.is_none() && follower.told_committed < told.committed;
+            let is_behind = follower.gathering.is_none() && follower.committed_sent < header.committed;
             let is_news = !follower.searching && is_member && is_behind;
-            if !sent && (follower.sent.is_none() || (is_news && tells_news)) {
+            if !sent && (follower.sent.is_none() || (is_news && should_send_commit)) {
                 // Every log agrees on the beginning, which serves as heartbeat for those far behind.
                 let previous = follower.previous(&self.entries);
                 if previous.is_none() && follower.searching {
                     read_from = read_from.or(Some(LogIndex(follower.next.0 - 1)));
                 }
-                let message = told.append(follower, previous.unwrap_or_default(), Vec::new());
+                let message = header.append(follower, previous.unwrap_or_default(), Vec::new());
                 self.outputs.push_back(Output::Send { to, message });
             }
         }
         let may_read = self.reading.is_none() && !primary.read_failed;
         if let Some(from) = read_from.filter(|&from| may_read && from >= self.first_on_disk) {
-            self.read_log(ReadFor::Followers(told.ballot), from);
+            self.read_log(ReadPurpose::Followers(header.ballot), from);
         }
     }
 
@@ -388,9 +392,13 @@ impl Replicator {
         }
         primary.read_failed = read.is_empty();
         let last = self.entries.last().index;
-        let mut helpless = Vec::new();
-        let told =
-            Told { ballot: primary.ballot, committed: self.committed, everywhere: self.everywhere, now: self.now };
+        let mut need_snapshot = Vec::new();
+        let header = AppendHeader {
+            ballot: primary.ballot,
+            committed: self.committed,
+            everywhere: self.everywhere,
+            now: self.now,
+        };
         for follower in &mut primary.followers {
             let known = follower.previous(&self.entries);
             // What was read is not for whoever lacks nothing, or nothing that is not in memory.
@@ -398,11 +406,11 @@ impl Replicator {
             if known.is_some() && !lacks {
                 continue;
             }
-            if follower.stranger.is_some() {
+            if follower.other_disk.is_some() {
                 continue;
             }
             if read.is_empty() {
-                helpless.push((follower.member.replica, follower.next));
+                need_snapshot.push((follower.member.replica, follower.next));
                 continue;
             }
             let before = LogIndex(follower.next.0 - 1);
@@ -413,13 +421,13 @@ impl Replicator {
                 follower.sent = None;
             } else if let Some(at) = read.iter().position(|entry| entry.index == follower.next) {
                 let mut entries = read[at..].to_vec();
-                entries.retain(|entry| follower.member.is_voter() || entry.index <= told.committed);
-                let message = told.append(follower, previous, entries);
+                entries.retain(|entry| follower.member.is_voter() || entry.index <= header.committed);
+                let message = header.append(follower, previous, entries);
                 self.outputs.push_back(Output::Send { to: (self.group, follower.member.replica), message });
             }
         }
-        for (replica, from) in helpless {
-            self.help(replica, from);
+        for (replica, from) in need_snapshot {
+            self.offer_snapshot(replica, from);
         }
     }
 
@@ -471,7 +479,7 @@ impl Replicator {
         let durable = self.disk.durable();
         if self.committed <= durable || primary.flushed.0 != durable {
             primary.flushed = (durable, now);
-        } else if now.ms_since(primary.flushed.1) >= DISK_PATIENCE * timeout_ms {
+        } else if now.ms_since(primary.flushed.1) >= DISK_STALL_TIMEOUTS * timeout_ms {
             self.hand_over(now);
             return self.become_follower(None);
         }
@@ -510,7 +518,7 @@ impl Replicator {
     /// Where the log begins that followers need behind the copies of the state that they are getting.
     pub(super) fn awaited(&self) -> Option<LogIndex> {
         let Role::Primary(primary) = &self.role else { return None };
-        let lives = |follower: &&Follower| self.now.ms_since(follower.heard) < COPIED_PATIENCE_MS;
+        let lives = |follower: &&Follower| self.now.ms_since(follower.heard) < SNAPSHOT_SILENCE_MS;
         primary.followers.iter().filter(lives).filter_map(|follower| follower.awaits).min()
     }
 
@@ -521,7 +529,7 @@ impl Replicator {
         let would_commit = self.on_quorum(primary, last).is_some_and(|index| index > self.committed);
         let persisted = !would_commit && self.committed <= self.disk.durable() && self.disk.holds_nothing_back();
         let is_quiet = |follower: &Follower| {
-            let goes_on = !follower.searching && !follower.beyond_help && follower.stranger.is_none();
+            let goes_on = !follower.searching && !follower.beyond_help && follower.other_disk.is_none();
             goes_on && follower.member.is_voter() && (follower.next > last || follower.gathering.is_some())
         };
         let all_quiet = primary.handing_over.is_none() && primary.followers.iter().all(is_quiet);
@@ -539,18 +547,18 @@ impl Replicator {
             heard: follower.heard,
             beyond_help: follower.beyond_help,
             is_copying: follower.transfer == Transfer::UnderWay,
-            other_disk: follower.stranger.map(|(incarnation, _)| incarnation),
+            other_disk: follower.other_disk.map(|(incarnation, _)| incarnation),
         };
         primary.followers.iter().map(status).collect()
     }
 }
 
 /// So many election timeouts a primary waits for its disk. Disks pause now and then, and others' at the same time.
-const DISK_PATIENCE: u64 = 3;
+const DISK_STALL_TIMEOUTS: u64 = 3;
 /// The log is not kept any longer for a follower with a new copy of the state that has been silent for so long.
-const COPIED_PATIENCE_MS: u64 = 60_000;
+const SNAPSHOT_SILENCE_MS: u64 = 60_000;
 /// So long news of a commit wait for entries to go with, while more is under way.
-const NEWS_PATIENCE_MS: u64 = 2;
+const COMMIT_DELAY_MS: u64 = 2;
 
 /// How many entries a preferred primary may be behind when it takes over: it fetches them, so few.
 const HAND_OVER_LAG_MAX: u64 = 1000;

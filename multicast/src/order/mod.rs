@@ -25,8 +25,8 @@ use crate::record::{Contribution, Record, Refusal, Rejection};
 use crate::snapshot::{InstallRefused, Snapshot};
 use locks::Locks;
 use reply_rows::ReplyRows;
-use rows::{Dirty, RowKey};
-use sessions::{Ended, Session};
+use rows::{DirtyRows, RowKey};
+use sessions::{EndedSession, Session};
 
 /// How many replies a group keeps for a session until its client acknowledges them. A primary takes no more commands of a
 /// session beyond that; what it had taken before is executed.
@@ -42,9 +42,9 @@ pub struct OrderState {
     /// Shared with what has been contributed since it last changed.
     depends_on: Arc<VectorClock>,
     sessions: BTreeMap<SessionId, Session>,
-    ended: BTreeMap<SessionId, Ended>,
-    prepared: ByCommand<Prepared>,
-    settled: ByCommand<Settled>,
+    ended: BTreeMap<SessionId, EndedSession>,
+    prepared: ByCommand<PreparedCommand>,
+    settled: ByCommand<SettledCommand>,
     locks: Locks,
     /// None as long as it is the one of the founding.
     membership: Option<Arc<Membership>>,
@@ -52,14 +52,14 @@ pub struct OrderState {
     /// Where the state came from, if it was another replica's.
     copied: Option<Arc<Snapshot>>,
     /// Rows that differ from what was last drained.
-    dirty: Dirty,
+    dirty: DirtyRows,
     /// Which rows hold replies.
     reply_rows: ReplyRows,
 }
 
 /// A command of several groups between its `Prepare` and its `Finish` or `Abort`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedCommand {
     #[serde(deserialize_with = "crate::record::deserialize_shared")]
     pub(crate) command: Arc<Command>,
     /// What the id is bound to: follows from the command, and is asked for more often.
@@ -69,12 +69,12 @@ pub(crate) struct Prepared {
     pub(crate) timestamp: Timestamp,
     /// The `Prepare`.
     pub(crate) index: LogIndex,
-    pub(crate) committed: Option<Committed>,
+    pub(crate) committed: Option<CommitState>,
 }
 
 /// What `Commit` added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Committed {
+pub(crate) struct CommitState {
     /// The final timestamp.
     pub(crate) timestamp: Timestamp,
     pub(crate) contribution: Contribution,
@@ -82,7 +82,7 @@ pub(crate) struct Committed {
 
 /// A command that this group is through with, but which another destination may still ask about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Settled {
+pub(crate) struct SettledCommand {
     pub(crate) binding: u64,
     /// All destinations.
     #[serde(deserialize_with = "crate::record::deserialize_few")]
@@ -101,7 +101,7 @@ pub(crate) enum Verdict {
 
 /// What the replicated state says about a command id that comes with a binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum CommandStatus {
     /// It may be executed here.
     New,
     /// Its keys are locked.
@@ -133,7 +133,7 @@ impl OrderState {
             membership: None,
             level: Level::FIRST,
             copied: None,
-            dirty: Dirty::default(),
+            dirty: DirtyRows::default(),
             reply_rows: ReplyRows::default(),
         }
     }
@@ -141,7 +141,7 @@ impl OrderState {
     /// The same for a replica that keeps no rows: [`OrderState::drain_changes`] gives none, ever.
     #[must_use]
     pub fn without_rows(group: GroupId) -> Self {
-        OrderState { dirty: Dirty::off(), ..OrderState::new(group) }
+        OrderState { dirty: DirtyRows::off(), ..OrderState::new(group) }
     }
 
     /// Applies the next entry. Deterministic; on every replica, also on those that only follow.
@@ -186,17 +186,17 @@ impl OrderState {
     ) -> (Change, Option<Reply>) {
         self.raise_clock(timestamp);
         let binding = command.binding();
-        let reply = match self.standing(command.id, binding) {
-            Standing::New => {
+        let reply = match self.command_status(command.id, binding) {
+            CommandStatus::New => {
                 let outcome = machine.execute(&self.context_of(timestamp, command), command, &Contributions::new());
                 self.merge_dependencies(&command.clock);
                 self.store_reply(command.id, binding, Ok(outcome.clone()), command.acknowledged_below);
                 let reply = Reply { id: command.id, index: self.applied, result: Ok(outcome), elsewhere: Vec::new() };
                 return (Change::Executed(Arc::clone(command)), Some(reply));
             }
-            Standing::Prepared | Standing::Settled => return (Change::Skipped(command.id), None),
-            Standing::Executed(_) | Standing::Rejected(_) => self.stored_reply(command.id, binding),
-            Standing::Refused(reason) => {
+            CommandStatus::Prepared | CommandStatus::Settled => return (Change::Skipped(command.id), None),
+            CommandStatus::Executed(_) | CommandStatus::Rejected(_) => self.stored_reply(command.id, binding),
+            CommandStatus::Refused(reason) => {
                 let result = Err(Rejection { by: self.group, reason });
                 Some(Reply { id: command.id, index: self.applied, result, elsewhere: Vec::new() })
             }
@@ -207,28 +207,33 @@ impl OrderState {
     fn apply_prepare(&mut self, command: &Arc<Command>, timestamp: Timestamp) -> (Change, Option<Reply>) {
         self.raise_clock(timestamp);
         let (id, binding) = (command.id, command.binding());
-        match self.standing(id, binding) {
-            Standing::New => {
+        match self.command_status(id, binding) {
+            CommandStatus::New => {
                 let footprint = command.footprint(self.group).unwrap_or(&[]);
                 self.locks.lock(id, self.applied, footprint);
-                let prepared =
-                    Prepared { command: Arc::clone(command), binding, timestamp, index: self.applied, committed: None };
+                let prepared = PreparedCommand {
+                    command: Arc::clone(command),
+                    binding,
+                    timestamp,
+                    index: self.applied,
+                    committed: None,
+                };
                 self.prepared.insert(id, prepared);
                 self.dirty.insert(RowKey::Prepared(id));
                 (Change::Locked(Arc::clone(command)), None)
             }
             // The primary saw this coming too late: what it would have refused is refused here.
-            Standing::Refused(reason @ (Refusal::UnknownSession | Refusal::StaleSequence)) => {
+            CommandStatus::Refused(reason @ (Refusal::UnknownSession | Refusal::StaleSequence)) => {
                 let groups: Vec<GroupId> = command.groups().collect();
                 let change = self.apply_refuse(id, binding, &groups, reason);
                 let result = Err(Rejection { by: self.group, reason });
                 (change, Some(Reply { id, index: self.applied, result, elsewhere: Vec::new() }))
             }
-            Standing::Refused(Refusal::IdReused | Refusal::BeyondWindow)
-            | Standing::Prepared
-            | Standing::Settled
-            | Standing::Executed(_)
-            | Standing::Rejected(_) => (Change::Skipped(id), None),
+            CommandStatus::Refused(Refusal::IdReused | Refusal::BeyondWindow)
+            | CommandStatus::Prepared
+            | CommandStatus::Settled
+            | CommandStatus::Executed(_)
+            | CommandStatus::Rejected(_) => (Change::Skipped(id), None),
         }
     }
 
@@ -238,7 +243,7 @@ impl OrderState {
         timestamp: Timestamp,
         machine: &mut dyn Machine,
     ) -> (Change, Option<Reply>) {
-        let fits = |prepared: &&Prepared| prepared.committed.is_none() && timestamp >= prepared.timestamp;
+        let fits = |prepared: &&PreparedCommand| prepared.committed.is_none() && timestamp >= prepared.timestamp;
         let Some(prepared) = self.prepared.get(id).filter(fits) else { return (Change::Skipped(id), None) };
         let needs_contributions = machine.needs_contributions(&prepared.command);
         self.raise_clock(timestamp);
@@ -249,7 +254,7 @@ impl OrderState {
         self.merge_dependencies(&prepared.command.clock);
         let nothing =
             Contribution { value: Bytes::new(), index: self.applied, depends_on: Arc::clone(&self.depends_on) };
-        let committed = Committed { timestamp, contribution: nothing };
+        let committed = CommitState { timestamp, contribution: nothing };
         self.execute_prepared(id, prepared, committed, &Contributions::new(), Vec::new(), machine)
     }
 
@@ -266,7 +271,7 @@ impl OrderState {
             value = Bytes::new();
         }
         let contribution = Contribution { value, index: context.index, depends_on };
-        prepared.committed = Some(Committed { timestamp, contribution });
+        prepared.committed = Some(CommitState { timestamp, contribution });
         self.dirty.insert(RowKey::Prepared(id));
         Change::Committed(id)
     }
@@ -307,17 +312,17 @@ impl OrderState {
     fn execute_prepared(
         &mut self,
         id: CommandId,
-        prepared: Prepared,
-        committed: Committed,
+        prepared: PreparedCommand,
+        committed: CommitState,
         contributions: &Contributions,
         elsewhere: Vec<Elsewhere>,
         machine: &mut dyn Machine,
     ) -> (Change, Option<Reply>) {
-        let Prepared { command, binding, timestamp: proposal, .. } = prepared;
+        let PreparedCommand { command, binding, timestamp: proposal, .. } = prepared;
         let outcome = machine.execute(&self.context_of(committed.timestamp, &command), &command, contributions);
         self.store_reply(id, binding, Ok(outcome.clone()), command.acknowledged_below);
         let verdict = Verdict::Executed { timestamp: proposal, contribution: committed.contribution };
-        self.settled.insert(id, Settled { binding, groups: command.groups().collect(), verdict });
+        self.settled.insert(id, SettledCommand { binding, groups: command.groups().collect(), verdict });
         self.dirty.insert(RowKey::Settled(id));
         let reply = Reply { id, index: self.applied, result: Ok(outcome), elsewhere };
         (Change::Executed(command), Some(reply))
@@ -334,9 +339,9 @@ impl OrderState {
         if self.sessions.contains_key(&id.session) {
             self.store_reply(id, binding, Err(Rejection { by: self.group, reason }), 0);
         } else {
-            self.end_unheard(id);
+            self.raise_ended_floor(id);
         }
-        self.settled.insert(id, Settled { binding, groups: groups.into(), verdict: Verdict::Refused(reason) });
+        self.settled.insert(id, SettledCommand { binding, groups: groups.into(), verdict: Verdict::Refused(reason) });
         self.dirty.insert(RowKey::Settled(id));
         Change::Refused(id)
     }
@@ -400,27 +405,27 @@ impl OrderState {
 
     /// What this state says about an id. Facts first: what has been prepared or settled stays so, whatever became of its
     /// session.
-    pub(crate) fn standing(&self, id: CommandId, binding: u64) -> Standing {
-        let bound = |found: u64, standing: Standing| {
-            if found == binding { standing } else { Standing::Refused(Refusal::IdReused) }
+    pub(crate) fn command_status(&self, id: CommandId, binding: u64) -> CommandStatus {
+        let bound = |found: u64, command_status: CommandStatus| {
+            if found == binding { command_status } else { CommandStatus::Refused(Refusal::IdReused) }
         };
         if let Some(prepared) = self.prepared.get(id) {
-            return bound(prepared.binding, Standing::Prepared);
+            return bound(prepared.binding, CommandStatus::Prepared);
         }
         if let Some(settled) = self.settled.get(id) {
-            return bound(settled.binding, Standing::Settled);
+            return bound(settled.binding, CommandStatus::Settled);
         }
         let Some(session) = self.sessions.get(&id.session) else {
-            return Standing::Refused(Refusal::UnknownSession);
+            return CommandStatus::Refused(Refusal::UnknownSession);
         };
         if let Some(stored) = session.replies.get(&id.sequence) {
-            let standing = match &stored.result {
-                Ok(outcome) => Standing::Executed(outcome.clone()),
-                Err(rejection) => Standing::Rejected(*rejection),
+            let command_status = match &stored.result {
+                Ok(outcome) => CommandStatus::Executed(outcome.clone()),
+                Err(rejection) => CommandStatus::Rejected(*rejection),
             };
-            return bound(stored.binding, standing);
+            return bound(stored.binding, command_status);
         }
-        if id.sequence < session.floor { Standing::Refused(Refusal::StaleSequence) } else { Standing::New }
+        if id.sequence < session.floor { CommandStatus::Refused(Refusal::StaleSequence) } else { CommandStatus::New }
     }
 
     /// The reply to a command that was settled before, for a client that asks again, with the index at which it was: what is
@@ -432,7 +437,7 @@ impl OrderState {
         Some(Reply { id, index: stored.index, result, elsewhere: Vec::new() })
     }
 
-    fn remove_prepared(&mut self, id: CommandId) -> Option<Prepared> {
+    fn remove_prepared(&mut self, id: CommandId) -> Option<PreparedCommand> {
         let prepared = self.prepared.remove(id)?;
         self.locks.unlock(prepared.index, prepared.command.footprint(self.group).unwrap_or(&[]));
         self.dirty.insert(RowKey::Prepared(id));
@@ -572,11 +577,11 @@ impl OrderState {
         self.sessions.len()
     }
 
-    pub(crate) fn prepared(&self) -> &ByCommand<Prepared> {
+    pub(crate) fn prepared(&self) -> &ByCommand<PreparedCommand> {
         &self.prepared
     }
 
-    pub(crate) fn settled(&self) -> &ByCommand<Settled> {
+    pub(crate) fn settled(&self) -> &ByCommand<SettledCommand> {
         &self.settled
     }
 }

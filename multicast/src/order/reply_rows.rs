@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use super::OrderState;
-use super::rows::{Dirty, RowKey};
-use super::sessions::Stored;
+use super::rows::{DirtyRows, RowKey};
+use super::sessions::StoredReply;
 use crate::ids::{CommandId, LogIndex};
 
 /// Beyond so many rows the oldest gives what is left of it to the newest: a few replies that nobody acknowledges must not
@@ -22,11 +22,11 @@ pub(super) struct ReplyRows {
     /// So many of them were not, when that was last looked at.
     fresh_known: usize,
     /// By the log index as of which they were drained.
-    rows: BTreeMap<LogIndex, Shared>,
+    rows: BTreeMap<LogIndex, ReplyRow>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Shared {
+struct ReplyRow {
     /// What was written into it.
     replies: Vec<CommandId>,
     /// So many of them are still kept, and here.
@@ -35,7 +35,7 @@ struct Shared {
 
 impl ReplyRows {
     /// A reply that was in this row is dropped; `None` if it was in none yet.
-    pub(super) fn drop_reply(&mut self, row: Option<LogIndex>, dirty: &mut Dirty) {
+    pub(super) fn drop_reply(&mut self, row: Option<LogIndex>, dirty: &mut DirtyRows) {
         let Some(row) = row else { return };
         let Some(shared) = self.rows.get_mut(&row) else { return };
         shared.left -= 1;
@@ -92,13 +92,13 @@ impl OrderState {
     }
 
     /// What a row is to hold; `None` if there is none.
-    pub(super) fn replies_of_row(&self, row: LogIndex) -> Option<Vec<(CommandId, &Stored)>> {
+    pub(super) fn replies_of_row(&self, row: LogIndex) -> Option<Vec<(CommandId, &StoredReply)>> {
         let shared = self.reply_rows.rows.get(&row)?;
         let here = |&id: &CommandId| Some((id, self.reply(id).filter(|stored| stored.row == Some(row))?));
         Some(shared.replies.iter().filter_map(here).collect())
     }
 
-    fn reply(&self, id: CommandId) -> Option<&Stored> {
+    fn reply(&self, id: CommandId) -> Option<&StoredReply> {
         self.sessions.get(&id.session)?.replies.get(&id.sequence)
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::sessions::{Session, Stored};
-use super::{OrderState, Prepared, Settled};
+use super::sessions::{Session, StoredReply};
+use super::{OrderState, PreparedCommand, SettledCommand};
 use crate::error::Error;
 use crate::ids::{CommandId, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
 use crate::membership::Membership;
@@ -40,7 +40,7 @@ pub(super) enum RowKey {
 
 /// Rows that differ from what was last drained.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Dirty {
+pub(super) struct DirtyRows {
     /// Some perhaps more than once.
     keys: Vec<RowKey>,
     /// So many of them differ from each other; they come first.
@@ -51,9 +51,9 @@ pub(super) struct Dirty {
     is_off: bool,
 }
 
-impl Dirty {
-    pub(super) fn off() -> Dirty {
-        Dirty { is_off: true, ..Dirty::default() }
+impl DirtyRows {
+    pub(super) fn off() -> DirtyRows {
+        DirtyRows { is_off: true, ..DirtyRows::default() }
     }
 
     pub(super) fn is_off(&self) -> bool {
@@ -166,7 +166,7 @@ impl OrderState {
     /// [`Error::CorruptRow`] for a row that this version did not write.
     pub fn load(group: GroupId, rows: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> Result<Self, Error> {
         let mut state = OrderState::new(group);
-        let mut replies: Vec<(LogIndex, Vec<(CommandId, Stored)>)> = Vec::new();
+        let mut replies: Vec<(LogIndex, Vec<(CommandId, StoredReply)>)> = Vec::new();
         for (key, value) in rows {
             match RowKey::decode(&key)? {
                 RowKey::Meta => {
@@ -194,9 +194,9 @@ impl OrderState {
                     state.settled.insert(id, decode_value(&value)?);
                 }
                 RowKey::Prepared(id) => {
-                    let prepared: Prepared = decode_value(&value)?;
+                    let prepared: PreparedCommand = decode_value(&value)?;
                     let binding = prepared.command.binding();
-                    state.prepared.insert(id, Prepared { binding, ..prepared });
+                    state.prepared.insert(id, PreparedCommand { binding, ..prepared });
                 }
             }
         }
@@ -204,7 +204,7 @@ impl OrderState {
             state.load_replies(row, replies)?;
         }
         // In the order in which they were locked, as on a replica that never restarted.
-        let mut prepared: Vec<&Prepared> = state.prepared.unsorted().map(|(_, prepared)| prepared).collect();
+        let mut prepared: Vec<&PreparedCommand> = state.prepared.unsorted().map(|(_, prepared)| prepared).collect();
         prepared.sort_by_key(|prepared| prepared.index);
         for prepared in prepared {
             let footprint = prepared.command.footprint(group).unwrap_or(&[]);
@@ -214,7 +214,7 @@ impl OrderState {
     }
 
     /// What a row tells of sessions that still want it: it may hold what was dropped beside what was not.
-    fn load_replies(&mut self, row: LogIndex, replies: Vec<(CommandId, Stored)>) -> Result<(), Error> {
+    fn load_replies(&mut self, row: LogIndex, replies: Vec<(CommandId, StoredReply)>) -> Result<(), Error> {
         if row > self.applied || replies.iter().any(|(_, stored)| stored.index > row) {
             return Err(Error::CorruptRow(format!("replies of entries behind those of their row, {row}")));
         }
@@ -222,7 +222,7 @@ impl OrderState {
         for (id, stored) in replies {
             let wants = |session: &&mut Session| id.sequence >= session.floor && stored.index > session.opened;
             let Some(session) = self.sessions.get_mut(&id.session).filter(wants) else { continue };
-            if session.replies.insert(id.sequence, Stored { row: Some(row), ..stored }).is_some() {
+            if session.replies.insert(id.sequence, StoredReply { row: Some(row), ..stored }).is_some() {
                 return Err(Error::CorruptRow(format!("two replies to {id}")));
             }
             kept.push(id);
@@ -277,8 +277,8 @@ impl OrderState {
             }
             RowKey::Ended(session) => self.ended.get(&session).map(encode_value),
             RowKey::Replies(row) => self.replies_of_row(row).as_ref().map(encode_value),
-            RowKey::Settled(id) => self.settled.get(id).map(encode_value::<Settled>),
-            RowKey::Prepared(id) => self.prepared.get(id).map(encode_value::<Prepared>),
+            RowKey::Settled(id) => self.settled.get(id).map(encode_value::<SettledCommand>),
+            RowKey::Prepared(id) => self.prepared.get(id).map(encode_value::<PreparedCommand>),
         }
     }
 }

@@ -19,12 +19,12 @@ pub(crate) struct Session {
     /// The client needs no replies below this sequence, and nothing below it will be executed any more.
     pub(crate) floor: u64,
     /// What was settled at or above the floor, in any order of sequences.
-    pub(crate) replies: BTreeMap<u64, Stored>,
+    pub(crate) replies: BTreeMap<u64, StoredReply>,
 }
 
 /// What is left of a session that has ended: should it be opened again, nothing that it has executed executes once more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Ended {
+pub(crate) struct EndedSession {
     /// Where it ended.
     pub(crate) index: LogIndex,
     /// Above every sequence of which this group had heard.
@@ -37,7 +37,7 @@ const ENDED_MAX: usize = 16_384;
 
 /// A settled command of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stored {
+pub(crate) struct StoredReply {
     /// What the id is bound to.
     pub(crate) binding: u64,
     /// Where it was settled: what the result tells is as of then, however late it is asked for again.
@@ -60,7 +60,7 @@ impl OrderState {
     }
 
     /// Sees to it that a command of a session that is not open stays one that this group has not executed, should the session be opened.
-    pub(super) fn end_unheard(&mut self, id: CommandId) {
+    pub(super) fn raise_ended_floor(&mut self, id: CommandId) {
         let floor = id.sequence.saturating_add(1);
         if self.ended.get(&id.session).is_none_or(|ended| ended.floor < floor) {
             self.insert_ended(id.session, floor);
@@ -68,7 +68,7 @@ impl OrderState {
     }
 
     fn insert_ended(&mut self, id: SessionId, floor: u64) {
-        self.ended.insert(id, Ended { index: self.applied, floor });
+        self.ended.insert(id, EndedSession { index: self.applied, floor });
         self.dirty.insert(RowKey::Ended(id));
         if self.ended.len() > ENDED_MAX {
             let first = self.ended.iter().min_by_key(|(id, ended)| (ended.index, **id)).map(|(&id, _)| id);
@@ -117,7 +117,7 @@ impl OrderState {
         let index = self.applied;
         let Some(session) = self.sessions.get_mut(&id.session) else { return };
         if id.sequence >= session.floor {
-            session.replies.insert(id.sequence, Stored { binding, index, result, row: None });
+            session.replies.insert(id.sequence, StoredReply { binding, index, result, row: None });
             self.note_reply(id);
         }
         self.raise_floor(id, acknowledged_below);

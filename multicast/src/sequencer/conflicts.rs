@@ -8,7 +8,7 @@ use crate::hash::BuildWordHasher;
 use crate::ids::{CommandId, GroupId, Timestamp};
 
 /// Where a waiting command stands: the lower bound of its timestamp, then its id.
-pub(super) type Place = (Timestamp, CommandId);
+pub(super) type OrderKey = (Timestamp, CommandId);
 
 /// With one key for everything this is classic atomic multicast.
 const EVERYTHING: &[(Key, Mode)] = &[(Key(0), Mode::Write)];
@@ -29,24 +29,24 @@ pub(super) struct Conflicts {
 /// What waits at one key, by mode: many that commute with each other cost no more than one.
 #[derive(Clone, Debug, Default)]
 struct Queue {
-    reads: Places,
-    adds: Places,
-    writes: Places,
+    reads: OrderKeys,
+    adds: OrderKeys,
+    writes: OrderKeys,
 }
 
 /// Places in order. As a rule there is one, which needs no memory of its own.
 #[derive(Clone, Debug, Default)]
-struct Places {
-    first: Option<Place>,
-    rest: BTreeSet<Place>,
+struct OrderKeys {
+    first: Option<OrderKey>,
+    rest: BTreeSet<OrderKey>,
 }
 
-impl Places {
-    fn first(&self) -> Option<Place> {
+impl OrderKeys {
+    fn first(&self) -> Option<OrderKey> {
         self.first
     }
 
-    fn insert(&mut self, place: Place) {
+    fn insert(&mut self, place: OrderKey) {
         match self.first {
             Some(first) if first < place => _ = self.rest.insert(place),
             Some(first) if first > place => {
@@ -57,7 +57,7 @@ impl Places {
         }
     }
 
-    fn remove(&mut self, place: Place) {
+    fn remove(&mut self, place: OrderKey) {
         if self.first == Some(place) {
             self.first = self.rest.pop_first();
         } else {
@@ -65,13 +65,13 @@ impl Places {
         }
     }
 
-    fn iter(&self) -> impl Iterator<Item = Place> + '_ {
+    fn iter(&self) -> impl Iterator<Item = OrderKey> + '_ {
         self.first.iter().chain(&self.rest).copied()
     }
 }
 
 impl Queue {
-    fn of(&mut self, mode: Mode) -> &mut Places {
+    fn of(&mut self, mode: Mode) -> &mut OrderKeys {
         match mode {
             Mode::Read => &mut self.reads,
             Mode::Add => &mut self.adds,
@@ -80,7 +80,7 @@ impl Queue {
     }
 
     /// The first of each mode that there is.
-    fn firsts(&self) -> impl Iterator<Item = (Place, Mode)> + '_ {
+    fn firsts(&self) -> impl Iterator<Item = (OrderKey, Mode)> + '_ {
         let by_mode = [(&self.reads, Mode::Read), (&self.adds, Mode::Add), (&self.writes, Mode::Write)];
         by_mode.into_iter().filter_map(|(places, mode)| places.first().map(|place| (place, mode)))
     }
@@ -90,7 +90,7 @@ impl Queue {
     }
 
     /// The first of those that conflict with a mode, if it comes before this place.
-    fn blocker(&self, mode: Mode, place: Place) -> Option<CommandId> {
+    fn blocker(&self, mode: Mode, place: OrderKey) -> Option<CommandId> {
         let conflicting = self.firsts().filter(|(first, theirs)| theirs.conflicts(mode) && *first < place);
         conflicting.min().map(|((_, id), _)| id)
     }

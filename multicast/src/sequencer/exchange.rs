@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::multi::Stage;
-use super::proof::{INDEX_MAX, Reached};
-use super::{Closing, Sequencer, TIMESTAMP_MAX, Turn, is_well_formed, len_bytes};
+use super::proof::{INDEX_MAX, ProgressReport};
+use super::{CallContext, PendingClose, Sequencer, TIMESTAMP_MAX, is_well_formed, len_bytes};
 use crate::command::Command;
 use crate::ids::{CommandId, GroupId, ReplicaId, Timestamp};
 use crate::machine::CONTRIBUTION_BYTES_MAX;
 use crate::message::{Facts, Message};
-use crate::order::{OrderState, Standing, Verdict};
+use crate::order::{CommandStatus, OrderState, Verdict};
 use crate::output::{Event, Output};
 use crate::record::{Contribution, Record, Refusal, Rejection};
 
@@ -35,106 +35,106 @@ const BUSY_AFTER_MS: u64 = 20;
 
 /// Timestamps that came before their command.
 #[derive(Clone, Debug)]
-pub(super) struct Early {
+pub(super) struct EarlyTimestamps {
     pub(super) binding: u64,
     pub(super) timestamps: BTreeMap<GroupId, Timestamp>,
 }
 
 impl Sequencer {
     /// A message from a replica of another group.
-    pub(crate) fn handle_message(&mut self, turn: &mut Turn<'_>, from: (GroupId, ReplicaId), message: Message) {
+    pub(crate) fn handle_message(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), message: Message) {
         match message {
             Message::Propose { command } => {
-                self.heard(turn, from);
-                self.handle_propose(turn, from, &command);
+                self.heard(cx, from);
+                self.handle_propose(cx, from, &command);
             }
             Message::Facts(facts) => {
-                self.heard(turn, from);
-                self.handle_facts(turn, from, facts);
+                self.heard(cx, from);
+                self.handle_facts(cx, from, facts);
             }
             Message::Closed { commands } => {
                 if commands.len() > CLOSED_BATCH {
-                    return ignore(turn, from, "too many closed commands at once");
+                    return ignore(cx, from, "too many closed commands at once");
                 }
-                self.heard(turn, from);
+                self.heard(cx, from);
                 for (id, binding) in commands {
-                    self.handle_facts(turn, from, closed(id, binding));
+                    self.handle_facts(cx, from, closed(id, binding));
                 }
             }
             Message::NotPrimary { hint } => {
                 let pause_ms = self.timing.heartbeat_ms;
                 let Some(peer) = self.peers.get_mut(&from.0) else { return };
-                if peer.not_primary(turn.now, from.1, hint, pause_ms) {
-                    self.ask_again(turn, from.0);
+                if peer.not_primary(cx.now, from.1, hint, pause_ms) {
+                    self.ask_again(cx, from.0);
                 }
             }
             Message::Busy { id, binding } => {
-                self.heard(turn, from);
-                self.handle_busy(turn, id, binding);
+                self.heard(cx, from);
+                self.handle_busy(cx, id, binding);
             }
             Message::Reached { question, committed, last, version, incarnation } => {
-                let answer = Reached { question, committed, last, version, incarnation };
-                self.handle_reached(turn, from, answer);
+                let answer = ProgressReport { question, committed, last, version, incarnation };
+                self.handle_reached(cx, from, answer);
             }
-            _ => ignore(turn, from, "not a message between groups"),
+            _ => ignore(cx, from, "not a message between groups"),
         }
-        self.run(turn);
+        self.run(cx);
     }
 
-    fn heard(&mut self, turn: &mut Turn<'_>, from: (GroupId, ReplicaId)) {
+    fn heard(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId)) {
         let pause_ms = self.timing.heartbeat_ms;
         let Some(peer) = self.peers.get_mut(&from.0) else { return };
-        if peer.heard(turn.now, from.1, pause_ms) {
+        if peer.heard(cx.now, from.1, pause_ms) {
             // What was asked of the old primary may have been lost with it.
-            self.ask_again(turn, from.0);
+            self.ask_again(cx, from.0);
         }
     }
 
-    fn handle_propose(&mut self, turn: &mut Turn<'_>, from: (GroupId, ReplicaId), command: &Arc<Command>) {
+    fn handle_propose(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), command: &Arc<Command>) {
         let (id, binding) = (command.id, command.binding());
         let concerns_both = command.footprint(self.group).is_some() && command.footprint(from.0).is_some();
         if !concerns_both || !is_well_formed(command) {
-            return ignore(turn, from, "proposal that is malformed or not for this group");
+            return ignore(cx, from, "proposal that is malformed or not for this group");
         }
-        let stranger = command.groups().find(|&group| !self.knows(group));
+        let unknown_group = command.groups().find(|&group| !self.knows(group));
         if let Some(multi) = self.multis.get(id) {
             if multi.binding == binding {
-                return self.answer(turn, from, id, binding);
+                return self.answer(cx, from, id, binding);
             }
             // What is under way may vanish with this primary, and a refusal holds for ever.
-            if let Standing::Refused(reason @ Refusal::IdReused) = turn.order.standing(id, binding) {
-                answer_rejected(turn, from, id, binding, Rejection { by: self.group, reason });
+            if let CommandStatus::Refused(reason @ Refusal::IdReused) = cx.order.command_status(id, binding) {
+                answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
             return;
         }
         if self.singles.contains_key(&id) {
             return;
         }
-        match turn.order.standing(id, binding) {
+        match cx.order.command_status(id, binding) {
             // Its keys are locked where it comes from, so it should not have to wait for the next regular attempt.
             // Nor until everybody is known whom it takes to end it.
-            Standing::New if !self.takes_foreign(command) || stranger.is_some() => {
-                stranger.into_iter().for_each(|group| Self::ask_who(turn, group));
-                turn.send(from, Message::Busy { id, binding });
+            CommandStatus::New if !self.takes_foreign(command) || unknown_group.is_some() => {
+                unknown_group.into_iter().for_each(|group| Self::report_unknown_group(cx, group));
+                cx.send(from, Message::Busy { id, binding });
             }
-            Standing::New if turn.order.session_is_flooded(command) => {
+            CommandStatus::New if cx.order.session_is_flooded(command) => {
                 // To tell the other group to wait could be for ever, and to go on keeping refusals, too.
-                let timestamp = self.next_timestamp(turn);
-                turn.append(Record::SessionClose { sessions: vec![id.session], timestamp });
-                self.refuse(turn, command, Refusal::UnknownSession);
+                let timestamp = self.next_timestamp(cx);
+                cx.append(Record::SessionClose { sessions: vec![id.session], timestamp });
+                self.refuse(cx, command, Refusal::UnknownSession);
             }
-            Standing::New if turn.order.session_is_full(command) => {
-                self.refuse(turn, command, Refusal::BeyondWindow);
+            CommandStatus::New if cx.order.session_is_full(command) => {
+                self.refuse(cx, command, Refusal::BeyondWindow);
             }
-            Standing::New => self.prepare(turn, command),
-            Standing::Refused(Refusal::UnknownSession) => self.refuse(turn, command, Refusal::UnknownSession),
+            CommandStatus::New => self.prepare(cx, command),
+            CommandStatus::Refused(Refusal::UnknownSession) => self.refuse(cx, command, Refusal::UnknownSession),
             // These never change again, so they need no record.
-            Standing::Refused(reason) => {
-                answer_rejected(turn, from, id, binding, Rejection { by: self.group, reason });
+            CommandStatus::Refused(reason) => {
+                answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
-            Standing::Rejected(rejection) => answer_rejected(turn, from, id, binding, rejection),
-            Standing::Executed(_) => turn.send(from, Message::Facts(closed(id, binding))),
-            Standing::Prepared | Standing::Settled => self.answer(turn, from, id, binding),
+            CommandStatus::Rejected(rejection) => answer_rejected(cx, from, id, binding, rejection),
+            CommandStatus::Executed(_) => cx.send(from, Message::Facts(closed(id, binding))),
+            CommandStatus::Prepared | CommandStatus::Settled => self.answer(cx, from, id, binding),
         }
     }
 
@@ -144,7 +144,7 @@ impl Sequencer {
     }
 
     /// The other group is alive and has no room: it is asked again soon, then less soon.
-    fn handle_busy(&mut self, turn: &mut Turn<'_>, id: CommandId, binding: u64) {
+    fn handle_busy(&mut self, cx: &mut CallContext<'_>, id: CommandId, binding: u64) {
         let resend_ms = self.timing.resend_ms;
         let Some(multi) = self.multis.get_mut(id) else { return };
         if multi.binding != binding || multi.stage != Stage::Preparing {
@@ -152,43 +152,43 @@ impl Sequencer {
         }
         multi.busy_after_ms = (multi.busy_after_ms * 2).max(BUSY_AFTER_MS).min(resend_ms);
         let after_ms = multi.busy_after_ms;
-        self.rearm(id, turn.now, after_ms);
+        self.rearm(id, cx.now, after_ms);
     }
 
-    fn handle_facts(&mut self, turn: &mut Turn<'_>, from: (GroupId, ReplicaId), facts: Facts) {
+    fn handle_facts(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), facts: Facts) {
         let (id, binding) = (facts.id, facts.binding);
         if facts.timestamp.is_some_and(|timestamp| timestamp > TIMESTAMP_MAX) {
-            return ignore(turn, from, "timestamp of a far future");
+            return ignore(cx, from, "timestamp is out of range");
         }
         if facts.contribution.as_ref().is_some_and(|contribution| !is_reasonable(contribution)) {
-            return ignore(turn, from, "contribution that is too large, or of a far future");
+            return ignore(cx, from, "contribution that is too large, or has an index out of range");
         }
         let Some(multi) = self.multis.get_mut(id).filter(|multi| multi.binding == binding) else {
-            return self.handle_facts_of_unknown(turn, from, &facts);
+            return self.handle_facts_of_unknown(cx, from, &facts);
         };
-        let Some(told) = multi.others.get_mut(from.0) else {
-            return ignore(turn, from, "facts from a group that is no destination");
+        let Some(remote) = multi.others.get_mut(from.0) else {
+            return ignore(cx, from, "facts from a group that is not a destination");
         };
-        told.closed |= facts.closed;
+        remote.closed |= facts.closed;
         let wants_contribution = matches!(multi.stage, Stage::Preparing | Stage::Ordered | Stage::Committing);
-        if facts.contribution.is_some() && told.contribution.is_none() && wants_contribution {
-            told.contribution = facts.contribution;
+        if facts.contribution.is_some() && remote.contribution.is_none() && wants_contribution {
+            remote.contribution = facts.contribution;
             self.awake.push_back(id);
         }
         if let Some(timestamp) = facts.timestamp {
             self.learn_timestamp(id, from.0, timestamp);
         }
         if let Some(rejection) = facts.refused {
-            self.abort(turn, id, rejection);
+            self.abort(cx, id, rejection);
         }
         if facts.ask {
-            self.answer(turn, from, id, binding);
+            self.answer(cx, from, id, binding);
         }
-        self.forget_if_closed(turn, id);
+        self.forget_if_closed(cx, id);
     }
 
     /// Facts about something that is not under way here: not yet, or not any more.
-    fn handle_facts_of_unknown(&mut self, turn: &mut Turn<'_>, from: (GroupId, ReplicaId), facts: &Facts) {
+    fn handle_facts_of_unknown(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), facts: &Facts) {
         let (id, binding) = (facts.id, facts.binding);
         if facts.closed || facts.refused.is_some() {
             // Should it be submitted again after all, others take part with new ones, or not at all.
@@ -196,58 +196,58 @@ impl Sequencer {
         }
         if facts.closed {
             if facts.ask {
-                self.close_unknown(turn, from, id, binding);
+                self.close_unknown(cx, from, id, binding);
             }
             return;
         }
-        let standing = turn.order.standing(id, binding);
-        match standing {
-            Standing::Rejected(rejection) if facts.ask => answer_rejected(turn, from, id, binding, rejection),
-            Standing::Refused(reason @ (Refusal::StaleSequence | Refusal::IdReused)) if facts.ask => {
-                answer_rejected(turn, from, id, binding, Rejection { by: self.group, reason });
+        let command_status = cx.order.command_status(id, binding);
+        match command_status {
+            CommandStatus::Rejected(rejection) if facts.ask => answer_rejected(cx, from, id, binding, rejection),
+            CommandStatus::Refused(reason @ (Refusal::StaleSequence | Refusal::IdReused)) if facts.ask => {
+                answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
-            Standing::Settled if facts.ask => self.answer(turn, from, id, binding),
-            Standing::New => self.keep_early(from.0, facts),
+            CommandStatus::Settled if facts.ask => self.answer(cx, from, id, binding),
+            CommandStatus::New => self.keep_early(from.0, facts),
             _ => {}
         }
     }
 
     /// Another group is through with something that is not under way here, and may forget it once this group needs nothing of it.
-    fn close_unknown(&mut self, turn: &mut Turn<'_>, from: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        let is_passed = match turn.order.standing(id, binding) {
-            Standing::Executed(_) | Standing::Rejected(_) => true,
+    fn close_unknown(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), id: CommandId, binding: u64) {
+        let is_passed = match cx.order.command_status(id, binding) {
+            CommandStatus::Executed(_) | CommandStatus::Rejected(_) => true,
             // A later log says the same.
-            Standing::Refused(Refusal::StaleSequence | Refusal::IdReused) => true,
+            CommandStatus::Refused(Refusal::StaleSequence | Refusal::IdReused) => true,
             _ => false,
         };
         if is_passed {
-            return turn.send(from, Message::Facts(closed(id, binding)));
+            return cx.send(from, Message::Facts(closed(id, binding)));
         }
         // Either it is long forgotten, or it was prepared under a newer primary, of which this one has not heard, and waits
         // there for what the other group would forget. An entry that commits in this ballot tells.
         if self.closing.len() < CLOSING_MAX {
-            self.handle_tick(turn);
-            self.closing.push_back(Closing { after: turn.log.last().index, to: from, id, binding });
+            self.handle_tick(cx);
+            self.closing.push_back(PendingClose { after: cx.log.last().index, to: from, id, binding });
         }
     }
 
     /// Answers those who asked before an entry that is applied by now: this was the primary then.
-    pub(super) fn close_confirmed(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn close_confirmed(&mut self, cx: &mut CallContext<'_>) {
         while let Some(closing) = self.closing.front() {
-            if closing.after > turn.order.applied() {
+            if closing.after > cx.order.applied() {
                 break;
             }
-            if let Some(Closing { to, id, binding, .. }) = self.closing.pop_front()
+            if let Some(PendingClose { to, id, binding, .. }) = self.closing.pop_front()
                 && !self.multis.contains(id)
             {
-                turn.send(to, Message::Facts(closed(id, binding)));
+                cx.send(to, Message::Facts(closed(id, binding)));
             }
         }
     }
 
     fn keep_early(&mut self, from: GroupId, facts: &Facts) {
         let Some(timestamp) = facts.timestamp else { return };
-        let fresh = || Early { binding: facts.binding, timestamps: BTreeMap::new() };
+        let fresh = || EarlyTimestamps { binding: facts.binding, timestamps: BTreeMap::new() };
         let early = self.early.entry(facts.id).or_insert_with(fresh);
         if early.binding == facts.binding && self.peers.contains_key(&from) {
             early.timestamps.insert(from, timestamp);
@@ -258,75 +258,75 @@ impl Sequencer {
     }
 
     /// Asks for everything that a command lacks, and comes back to it later.
-    pub(super) fn resend(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(super) fn resend(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
         let after_ms = multi.resend_after_ms;
         let lacking: Vec<GroupId> =
-            multi.others.iter().filter(|(_, told)| multi.lacks(told)).map(|(group, _)| group).collect();
+            multi.others.iter().filter(|(_, remote)| multi.lacks(remote)).map(|(group, _)| group).collect();
         for group in lacking {
-            self.ask_about(turn, id, group);
+            self.ask_about(cx, id, group);
         }
         let next_ms = after_ms.saturating_mul(2).min(self.timing.resend_ms_max);
-        self.rearm(id, turn.now, after_ms);
+        self.rearm(id, cx.now, after_ms);
         if let Some(multi) = self.multis.get_mut(id) {
             multi.resend_after_ms = next_ms;
         }
     }
 
     /// Asks a group again for everything that is lacking of it.
-    pub(super) fn ask_again(&mut self, turn: &mut Turn<'_>, group: GroupId) {
-        let lacks = |multi: &super::Multi| multi.others.get(group).is_some_and(|told| multi.lacks(told));
+    pub(super) fn ask_again(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
+        let lacks = |multi: &super::MultiCommand| multi.others.get(group).is_some_and(|remote| multi.lacks(remote));
         let mut ids: Vec<CommandId> =
             self.multis.unsorted().filter(|(_, multi)| lacks(multi)).map(|(id, _)| id).collect();
         ids.sort_unstable();
         for id in ids {
-            self.ask_about(turn, id, group);
+            self.ask_about(cx, id, group);
         }
     }
 
-    fn ask_about(&mut self, turn: &mut Turn<'_>, id: CommandId, group: GroupId) {
+    fn ask_about(&mut self, cx: &mut CallContext<'_>, id: CommandId, group: GroupId) {
         let Some(multi) = self.multis.get(id) else { return };
-        let mut facts = own_facts(turn.order, id, multi.binding);
+        let mut facts = own_facts(cx.order, id, multi.binding);
         let propose = multi.stage == Stage::Preparing;
         let command = multi.command.clone();
         if let Some(command) = command.filter(|_| propose) {
-            self.ask(turn, group, Message::Propose { command });
+            self.ask(cx, group, Message::Propose { command });
         }
         if !propose || facts.timestamp.is_some() {
             facts.ask = true;
-            self.ask(turn, group, Message::Facts(facts));
+            self.ask(cx, group, Message::Facts(facts));
         }
     }
 
     /// Sends something that wants an answer to where the group's primary probably is.
-    pub(super) fn ask(&mut self, turn: &mut Turn<'_>, group: GroupId, message: Message) {
+    pub(super) fn ask(&mut self, cx: &mut CallContext<'_>, group: GroupId, message: Message) {
         let patience_ms = self.timing.resend_ms;
         match self.peers.get_mut(&group) {
             Some(peer) => {
-                let target = peer.ask(turn.now, patience_ms);
-                turn.send((group, target), message);
+                let target = peer.ask(cx.now, patience_ms);
+                cx.send((group, target), message);
             }
-            None => Self::ask_who(turn, group),
+            None => Self::report_unknown_group(cx, group),
         }
     }
 
     /// Tells the other destinations what the log says.
-    pub(super) fn tell_all(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(super) fn broadcast_facts(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
-        let mut facts = own_facts(turn.order, id, multi.binding);
+        let mut facts = own_facts(cx.order, id, multi.binding);
         if multi.stage == Stage::Settled {
             // They have the rest already, or will ask for it.
             (facts.timestamp, facts.contribution) = (None, None);
         }
         for group in multi.others.groups() {
             if let Some(peer) = self.peers.get(&group) {
-                turn.send((group, peer.target()), Message::Facts(facts.clone()));
+                cx.send((group, peer.target()), Message::Facts(facts.clone()));
             }
         }
     }
 
     /// The other destinations need not know at once that this group is through: a busy one tells it of many together.
-    pub(super) fn tell_closed(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(super) fn queue_closed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
         let batch = if self.multis.len() < CLOSED_BATCH { 1 } else { CLOSED_BATCH };
         for group in multi.others.groups() {
@@ -334,34 +334,34 @@ impl Sequencer {
             let commands = self.closed.entry(group).or_default();
             commands.push((id, multi.binding));
             if commands.len() >= batch {
-                turn.send((group, peer.target()), Message::Closed { commands: std::mem::take(commands) });
+                cx.send((group, peer.target()), Message::Closed { commands: std::mem::take(commands) });
             } else {
-                self.forget_due.get_or_insert(turn.now.after_ms(self.timing.forget_ms));
+                self.forget_due.get_or_insert(cx.now.after_ms(self.timing.forget_ms));
             }
         }
     }
 
-    pub(super) fn tell_all_closed(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn flush_closed(&mut self, cx: &mut CallContext<'_>) {
         for (&group, commands) in &mut self.closed {
             if let Some(peer) = self.peers.get(&group)
                 && !commands.is_empty()
             {
-                turn.send((group, peer.target()), Message::Closed { commands: std::mem::take(commands) });
+                cx.send((group, peer.target()), Message::Closed { commands: std::mem::take(commands) });
             }
         }
     }
 
-    pub(super) fn tell_rejection(&mut self, turn: &mut Turn<'_>, id: CommandId, rejection: Rejection) {
+    pub(super) fn broadcast_rejection(&mut self, cx: &mut CallContext<'_>, id: CommandId, rejection: Rejection) {
         let Some(multi) = self.multis.get(id) else { return };
         for group in multi.others.groups() {
             if let Some(peer) = self.peers.get(&group) {
-                answer_rejected(turn, (group, peer.target()), id, multi.binding, rejection);
+                answer_rejected(cx, (group, peer.target()), id, multi.binding, rejection);
             }
         }
     }
 
-    fn answer(&mut self, turn: &mut Turn<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        turn.send(to, Message::Facts(own_facts(turn.order, id, binding)));
+    fn answer(&mut self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
+        cx.send(to, Message::Facts(own_facts(cx.order, id, binding)));
     }
 }
 
@@ -395,10 +395,16 @@ fn closed(id: CommandId, binding: u64) -> Facts {
     Facts { id, binding, timestamp: None, contribution: None, refused: None, closed: true, ask: false }
 }
 
-fn answer_rejected(turn: &mut Turn<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64, rejection: Rejection) {
-    turn.send(to, Message::Facts(Facts { refused: Some(rejection), ..closed(id, binding) }));
+fn answer_rejected(
+    cx: &mut CallContext<'_>,
+    to: (GroupId, ReplicaId),
+    id: CommandId,
+    binding: u64,
+    rejection: Rejection,
+) {
+    cx.send(to, Message::Facts(Facts { refused: Some(rejection), ..closed(id, binding) }));
 }
 
-fn ignore(turn: &mut Turn<'_>, from: (GroupId, ReplicaId), reason: &'static str) {
-    turn.outputs.push_back(Output::Event(Event::IgnoredMessage { from, reason }));
+fn ignore(cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), reason: &'static str) {
+    cx.outputs.push_back(Output::Event(Event::IgnoredMessage { from, reason }));
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::multi::{Multi, Stage, Told};
-use super::{Sequencer, Turn};
+use super::multi::{MultiCommand, RemoteFacts, Stage};
+use super::{CallContext, Sequencer};
 use crate::command::Command;
-use crate::explore::{Kept, Place, Places};
+use crate::explore::{HashScope, WaitQueue, Waiter};
 use crate::ids::{LogIndex, Timestamp};
 use crate::planted::Planted;
 use crate::record::Contribution;
@@ -22,7 +22,7 @@ pub(super) struct Mistake {
     waiting: VecDeque<Arc<Command>>,
 }
 
-impl Told {
+impl RemoteFacts {
     /// For [`Planted::FinishEarly`].
     pub(super) fn assume_contribution(&mut self) {
         let nothing = || Contribution { value: Bytes::new(), index: LogIndex::ZERO, depends_on: Arc::default() };
@@ -50,31 +50,32 @@ impl Sequencer {
         waits
     }
 
-    pub(super) fn prepare_waiting(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn prepare_waiting(&mut self, cx: &mut CallContext<'_>) {
         for command in std::mem::take(&mut self.mistake.waiting) {
-            self.prepare(turn, &command);
+            self.prepare(cx, &command);
         }
     }
 
-    /// See [`crate::Core::places`].
-    pub(crate) fn places(&self) -> Places {
-        let held = self.held.iter().map(|(&id, held)| Place { id, bound: held.timestamp, lacks: Vec::new() });
-        let is_waiting = |multi: &Multi| !matches!(multi.stage, Stage::Settled | Stage::Refusing | Stage::Aborting);
+    /// See [`crate::Core::wait_queue`].
+    pub(crate) fn wait_queue(&self) -> WaitQueue {
+        let held = self.held.iter().map(|(&id, held)| Waiter { id, bound: held.timestamp, lacks: Vec::new() });
+        let is_waiting =
+            |multi: &MultiCommand| !matches!(multi.stage, Stage::Settled | Stage::Refusing | Stage::Aborting);
         let multis = self.multis.unsorted().filter(|(_, multi)| is_waiting(multi)).map(|(id, multi)| {
-            let is_missing = |told: &Told| multi.stage == Stage::Preparing && told.timestamp.is_none();
-            let lacks = multi.others.iter().filter(|(_, told)| is_missing(told)).map(|(group, _)| group).collect();
-            Place { id, bound: multi.bound, lacks }
+            let is_missing = |remote: &RemoteFacts| multi.stage == Stage::Preparing && remote.timestamp.is_none();
+            let lacks = multi.others.iter().filter(|(_, remote)| is_missing(remote)).map(|(group, _)| group).collect();
+            Waiter { id, bound: multi.bound, lacks }
         });
-        let mut waiting: Vec<Place> = held.chain(multis).collect();
+        let mut waiting: Vec<Waiter> = held.chain(multis).collect();
         waiting.sort_by_key(|place| place.id);
-        Places { clock: self.clock, waiting }
+        WaitQueue { clock: self.clock, waiting }
     }
 
     /// Everything here that may make a difference while time stands still and no message is lost. Left out is: what follows
     /// from the rest (`conflicts`, loads, counts of peers); what only time brings up (timers, when who was heard, what is to
-    /// be forgotten); of a command what its stage does not look at any more; what `kept` says.
-    pub(crate) fn hash_behaviour(&self, kept: Kept, state: &mut impl Hasher) {
-        kept.clock.then_some(self.clock).hash(state);
+    /// be forgotten); of a command what its stage does not look at any more; what `scope` says.
+    pub(crate) fn hash_behaviour(&self, scope: HashScope, state: &mut impl Hasher) {
+        scope.clock.then_some(self.clock).hash(state);
         let mut singles: Vec<_> = self.singles.keys().collect();
         singles.sort_unstable();
         singles.hash(state);
@@ -88,12 +89,12 @@ impl Sequencer {
             if !matches!(multi.stage, Stage::Settled | Stage::Refusing | Stage::Aborting) {
                 multi.bound.hash(state);
             }
-            for (group, told) in multi.others.iter() {
-                (group, told.closed).hash(state);
+            for (group, remote) in multi.others.iter() {
+                (group, remote.closed).hash(state);
                 if multi.stage == Stage::Preparing {
-                    told.timestamp.is_some().hash(state);
+                    remote.timestamp.is_some().hash(state);
                 }
-                told.contribution.as_ref().map(|contribution| &contribution.value).hash(state);
+                remote.contribution.as_ref().map(|contribution| &contribution.value).hash(state);
             }
         }
         self.early.len().hash(state);

@@ -24,17 +24,17 @@ use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId, Timestamp};
 use crate::log::Replicator;
 use crate::membership::Membership;
 use crate::message::Message;
-use crate::order::{OrderState, Standing};
+use crate::order::{CommandStatus, OrderState};
 use crate::output::{Applied, Change, Decline, Event, Output};
 #[cfg(feature = "explore")]
 use crate::planted::Planted;
 use crate::record::{Record, Refusal};
 use crate::time::Time;
 use conflicts::Conflicts;
-use exchange::Early;
-use multi::Multi;
+use exchange::EarlyTimestamps;
+use multi::MultiCommand;
 use peers::Peer;
-use proof::{Proof, Unproven};
+use proof::{Proof, UnprovenCommand};
 
 /// The most destinations of one command: their contributions fit one record.
 pub const DESTINATIONS_MAX: usize = 8;
@@ -53,17 +53,17 @@ pub(crate) struct Sequencer {
     /// Commands of this group alone that are logged or held, with their bytes.
     singles: HashMap<CommandId, usize, BuildWordHasher>,
     /// Those of them that wait for a conflicting command, with their timestamps. Not logged.
-    held: BTreeMap<CommandId, Held>,
+    held: BTreeMap<CommandId, BlockedCommand>,
     /// Commands whose clients claim to have seen more of another group than is known here.
-    unproven: BTreeMap<CommandId, Unproven>,
+    unproven: BTreeMap<CommandId, UnprovenCommand>,
     proof_due: Option<Time>,
     /// Orders questions and what waits for answers.
     serial: u64,
     conflicts: Conflicts,
-    multis: ByCommand<Multi>,
+    multis: ByCommand<MultiCommand>,
     load: Load,
     /// Timestamps that came before their command.
-    early: BTreeMap<CommandId, Early>,
+    early: BTreeMap<CommandId, EarlyTimestamps>,
     peers: BTreeMap<GroupId, Peer>,
     /// Commands that may be able to go on.
     awake: VecDeque<CommandId>,
@@ -75,14 +75,14 @@ pub(crate) struct Sequencer {
     /// When to forget, and to tell what is closed, at the latest.
     forget_due: Option<Time>,
     /// Questions of groups that are through with something unknown here.
-    closing: VecDeque<Closing>,
+    closing: VecDeque<PendingClose>,
     #[cfg(feature = "explore")]
     mistake: explore::Mistake,
 }
 
 /// A command of this group alone that waits for one that comes first.
 #[derive(Clone, Debug)]
-struct Held {
+struct BlockedCommand {
     timestamp: Timestamp,
     command: Arc<Command>,
     since: Time,
@@ -90,7 +90,7 @@ struct Held {
 
 /// To be answered once it is sure that this was the primary when it was asked.
 #[derive(Clone, Debug)]
-struct Closing {
+struct PendingClose {
     /// An entry that was appended after the question.
     after: LogIndex,
     to: (GroupId, ReplicaId),
@@ -118,14 +118,14 @@ impl Load {
 }
 
 /// What the sequencer works with during one call.
-pub(crate) struct Turn<'a> {
+pub(crate) struct CallContext<'a> {
     pub(crate) now: Time,
     pub(crate) log: &'a mut Replicator,
     pub(crate) order: &'a OrderState,
     pub(crate) outputs: &'a mut VecDeque<Output>,
 }
 
-impl Turn<'_> {
+impl CallContext<'_> {
     fn append(&mut self, record: Record) {
         let appended = self.log.append(record);
         assert!(appended.is_some(), "a sequencer exists only while its replica is primary");
@@ -141,24 +141,24 @@ impl Turn<'_> {
 }
 
 impl Sequencer {
-    /// Takes over: `turn.order` has applied everything up to the entry that started the ballot.
-    pub(crate) fn new(config: &Config, directory: &BTreeMap<GroupId, Membership>, turn: &mut Turn<'_>) -> Self {
+    /// Takes over: `cx.order` has applied everything up to the entry that started the ballot.
+    pub(crate) fn new(config: &Config, directory: &BTreeMap<GroupId, Membership>, cx: &mut CallContext<'_>) -> Self {
         let mut sequencer = Sequencer {
             group: config.group,
             limits: config.limits,
             timing: config.timing,
-            clock: turn.order.clock(),
+            clock: cx.order.clock(),
             singles: HashMap::default(),
             held: BTreeMap::new(),
             unproven: BTreeMap::new(),
             proof_due: None,
             // Later than in any reign before, so that no answer passes for one to a question of this one.
-            serial: turn.now.0,
+            serial: cx.now.0,
             conflicts: Conflicts::new(config.group, config.classic),
             multis: ByCommand::new(),
             load: Load::default(),
             early: BTreeMap::new(),
-            peers: directory.iter().map(|(&group, members)| (group, Peer::new(turn.now, members))).collect(),
+            peers: directory.iter().map(|(&group, members)| (group, Peer::new(cx.now, members))).collect(),
             awake: VecDeque::new(),
             timers: BTreeSet::new(),
             forgettable: Vec::new(),
@@ -168,29 +168,29 @@ impl Sequencer {
             #[cfg(feature = "explore")]
             mistake: explore::Mistake::default(),
         };
-        sequencer.rebuild(turn);
+        sequencer.rebuild(cx);
         sequencer
     }
 
     /// Another group has other members than was known, or is new.
-    pub(crate) fn peer_moved(&mut self, turn: &mut Turn<'_>, group: GroupId, members: &Membership) {
+    pub(crate) fn peer_moved(&mut self, cx: &mut CallContext<'_>, group: GroupId, members: &Membership) {
         if let Some(peer) = self.peers.get_mut(&group) {
-            if peer.moved(turn.now, members) {
-                self.ask_again(turn, group);
+            if peer.moved(cx.now, members) {
+                self.ask_again(cx, group);
             }
             return;
         }
-        let mut peer = Peer::new(turn.now, members);
+        let mut peer = Peer::new(cx.now, members);
         // An earlier primary may have known it, and have logged commands with it.
         peer.unfinished = self.multis.unsorted().filter(|(_, multi)| multi.others.get(group).is_some()).count();
         self.peers.insert(group, peer);
-        self.ask_again(turn, group);
-        self.inquire_if_claimed(turn, group);
+        self.ask_again(cx, group);
+        self.inquire_if_claimed(cx, group);
     }
 
     /// Somebody must find out who belongs to that group.
-    fn ask_who(turn: &mut Turn<'_>, group: GroupId) {
-        turn.outputs.push_back(Output::Event(Event::UnknownGroup { group }));
+    fn report_unknown_group(cx: &mut CallContext<'_>, group: GroupId) {
+        cx.outputs.push_back(Output::Event(Event::UnknownGroup { group }));
     }
 
     fn knows(&self, group: GroupId) -> bool {
@@ -198,93 +198,96 @@ impl Sequencer {
     }
 
     /// A client asks for a command.
-    pub(crate) fn handle_submit(&mut self, turn: &mut Turn<'_>, command: Arc<Command>) {
-        self.submit(turn, command, Proof::Wanted);
-        self.run(turn);
+    pub(crate) fn handle_submit(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
+        self.submit(cx, command, Proof::Wanted);
+        self.run(cx);
     }
 
-    fn submit(&mut self, turn: &mut Turn<'_>, command: Arc<Command>, proof: Proof) {
+    fn submit(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>, proof: Proof) {
         let id = command.id;
-        if let Err(reason) = self.check_shape(turn, &command) {
-            return turn.decline(id, reason);
+        if let Err(reason) = self.check_shape(cx, &command) {
+            return cx.decline(id, reason);
         }
         let binding = command.binding();
-        if let Some(reply) = turn.order.stored_reply(id, binding) {
-            return turn.outputs.push_back(Output::Reply(reply));
+        if let Some(reply) = cx.order.stored_reply(id, binding) {
+            return cx.outputs.push_back(Output::Reply(reply));
         }
         if self.singles.contains_key(&id) || self.unproven.contains_key(&id) {
             return;
         }
         if self.multis.contains(id) {
-            return self.submitted_again(turn, id, binding);
+            return self.submitted_again(cx, id, binding);
         }
-        match turn.order.standing(id, binding) {
-            Standing::New => {}
-            Standing::Refused(reason) => return turn.decline(id, Decline::Refused(reason)),
+        match cx.order.command_status(id, binding) {
+            CommandStatus::New => {}
+            CommandStatus::Refused(reason) => return cx.decline(id, Decline::Refused(reason)),
             // Settled here, and the session is gone.
-            Standing::Prepared | Standing::Settled | Standing::Executed(_) | Standing::Rejected(_) => {
-                return turn.decline(id, Decline::Refused(Refusal::UnknownSession));
+            CommandStatus::Prepared
+            | CommandStatus::Settled
+            | CommandStatus::Executed(_)
+            | CommandStatus::Rejected(_) => {
+                return cx.decline(id, Decline::Refused(Refusal::UnknownSession));
             }
         }
-        if self.is_overloaded() || turn.order.session_is_full(&command) {
-            return turn.decline(id, Decline::Overloaded);
+        if self.is_overloaded() || cx.order.session_is_full(&command) {
+            return cx.decline(id, Decline::Overloaded);
         }
-        if proof == Proof::Wanted && !self.prove(turn, &command) {
+        if proof == Proof::Wanted && !self.prove(cx, &command) {
             return;
         }
         if command.is_multi_group() {
-            self.begin_multi(turn, command);
+            self.begin_multi(cx, command);
         } else {
-            self.take_single(turn, command);
+            self.take_single(cx, command);
         }
     }
 
     /// Nobody waits for a command any more: one that is held would keep its room for as long as what it waits for.
-    pub(crate) fn handle_withdraw(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(crate) fn handle_withdraw(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         if self.held.remove(&id).is_some() {
             self.release_single(id);
             self.conflicts.remove(id, &mut self.awake);
-            self.run(turn);
+            self.run(cx);
         }
         self.take_unproven(id);
     }
 
     /// A session is to be opened or closed.
-    pub(crate) fn handle_session(&mut self, turn: &mut Turn<'_>, change: SessionChange) {
-        let timestamp = self.next_timestamp(turn);
+    pub(crate) fn handle_session(&mut self, cx: &mut CallContext<'_>, change: SessionChange) {
+        let timestamp = self.next_timestamp(cx);
         let declined = match change {
-            SessionChange::Open(session) if turn.order.session_count() >= self.limits.sessions_max => {
+            SessionChange::Open(session) if cx.order.session_count() >= self.limits.sessions_max => {
                 (session, Decline::Overloaded)
             }
-            SessionChange::Open(session) => return turn.append(Record::SessionOpen { session, timestamp }),
-            SessionChange::Close(session) if !turn.order.knows_session(session) => {
+            SessionChange::Open(session) => return cx.append(Record::SessionOpen { session, timestamp }),
+            SessionChange::Close(session) if !cx.order.knows_session(session) => {
                 (session, Decline::Refused(Refusal::UnknownSession))
             }
             SessionChange::Close(session) => {
-                return turn.append(Record::SessionClose { sessions: vec![session], timestamp });
+                return cx.append(Record::SessionClose { sessions: vec![session], timestamp });
             }
         };
-        turn.outputs.push_back(Output::SessionDeclined { session: declined.0, reason: declined.1 });
+        cx.outputs.push_back(Output::SessionDeclined { session: declined.0, reason: declined.1 });
     }
 
     /// Logs the time.
-    pub(crate) fn handle_tick(&mut self, turn: &mut Turn<'_>) {
-        let timestamp = self.next_timestamp(turn);
-        turn.append(Record::Tick { timestamp });
+    pub(crate) fn handle_tick(&mut self, cx: &mut CallContext<'_>) {
+        let timestamp = self.next_timestamp(cx);
+        cx.append(Record::Tick { timestamp });
     }
 
     /// An entry was applied to the state.
-    pub(crate) fn handle_applied(&mut self, turn: &mut Turn<'_>, applied: &Applied) {
+    pub(crate) fn handle_applied(&mut self, cx: &mut CallContext<'_>, applied: &Applied) {
         match &applied.change {
             Change::Executed(command) if !command.is_multi_group() => self.release_single(command.id),
-            Change::Executed(command) => self.multi_executed(turn, command.id),
-            Change::Locked(command) => self.multi_locked(turn, command.id),
-            Change::Committed(id) => self.multi_committed(turn, *id),
-            Change::Aborted(command) => self.multi_aborted(turn, command.id, applied),
-            Change::Refused(id) => self.multi_refused(turn, *id),
+            Change::Executed(command) => self.multi_executed(cx, command.id),
+            Change::Locked(command) => self.multi_locked(cx, command.id),
+            Change::Committed(id) => self.multi_committed(cx, *id),
+            Change::Aborted(command) => self.multi_aborted(cx, command.id, applied),
+            Change::Refused(id) => self.multi_refused(cx, *id),
             Change::Skipped(id) => {
                 self.release_single(*id);
-                self.multi_skipped(turn, *id);
+                self.multi_skipped(cx, *id);
             }
             Change::Nothing
             | Change::SessionOpened(_)
@@ -292,27 +295,27 @@ impl Sequencer {
             | Change::Members(_)
             | Change::Level(_) => {}
         }
-        self.close_confirmed(turn);
-        self.run(turn);
+        self.close_confirmed(cx);
+        self.run(cx);
     }
 
-    pub(crate) fn handle_timeout(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut CallContext<'_>) {
         while let Some(&(due, id)) = self.timers.first() {
-            if due > turn.now {
+            if due > cx.now {
                 break;
             }
             self.timers.remove(&(due, id));
-            if self.is_due(id, turn.now) {
-                self.resend(turn, id);
+            if self.is_due(id, cx.now) {
+                self.resend(cx, id);
             }
         }
-        if self.forget_due.is_some_and(|due| due <= turn.now) {
+        if self.forget_due.is_some_and(|due| due <= cx.now) {
             self.forget_due = None;
-            self.forget(turn);
-            self.tell_all_closed(turn);
+            self.forget(cx);
+            self.flush_closed(cx);
         }
-        if self.proof_due.is_some_and(|due| due <= turn.now) {
-            self.proof_timeout(turn);
+        if self.proof_due.is_some_and(|due| due <= cx.now) {
+            self.proof_timeout(cx);
         }
     }
 
@@ -349,7 +352,7 @@ impl Sequencer {
 
     /// Commands of this group alone that wait, the oldest first.
     pub(crate) fn held(&self) -> Vec<Unfinished> {
-        let describe = |(&id, held): (&CommandId, &Held)| {
+        let describe = |(&id, held): (&CommandId, &BlockedCommand)| {
             let waits_for = self.conflicts.blocker_of(id).map(Wait::Conflict).into_iter().collect();
             Unfinished { id, groups: vec![self.group], since: held.since, locks_keys: false, waits_for }
         };
@@ -358,8 +361,8 @@ impl Sequencer {
         held
     }
 
-    fn take_single(&mut self, turn: &mut Turn<'_>, command: Arc<Command>) {
-        let timestamp = self.next_timestamp(turn);
+    fn take_single(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
+        let timestamp = self.next_timestamp(cx);
         let bytes = len_bytes(&command);
         self.load.add(bytes);
         self.singles.insert(command.id, bytes);
@@ -368,9 +371,9 @@ impl Sequencer {
         let is_blocked = is_blocked && !self.has(Planted::SinglesOvertake);
         if is_blocked {
             self.conflicts.insert(&command, timestamp);
-            self.held.insert(command.id, Held { timestamp, command, since: turn.now });
+            self.held.insert(command.id, BlockedCommand { timestamp, command, since: cx.now });
         } else {
-            turn.append(Record::Single { command, timestamp });
+            cx.append(Record::Single { command, timestamp });
         }
     }
 
@@ -381,15 +384,15 @@ impl Sequencer {
     }
 
     /// Lets everything go on that can.
-    fn run(&mut self, turn: &mut Turn<'_>) {
+    fn run(&mut self, cx: &mut CallContext<'_>) {
         #[cfg(feature = "explore")]
-        self.prepare_waiting(turn);
+        self.prepare_waiting(cx);
         while let Some(id) = self.awake.pop_front() {
             if self.multis.contains(id) {
-                self.advance_multi(turn, id);
+                self.advance_multi(cx, id);
             } else if self.held.contains_key(&id) && self.conflicts.blocker_of(id).is_none() {
-                if let Some(Held { timestamp, command, .. }) = self.held.remove(&id) {
-                    turn.append(Record::Single { command, timestamp });
+                if let Some(BlockedCommand { timestamp, command, .. }) = self.held.remove(&id) {
+                    cx.append(Record::Single { command, timestamp });
                 }
                 self.conflicts.remove(id, &mut self.awake);
             }
@@ -397,8 +400,8 @@ impl Sequencer {
     }
 
     /// The next time of a hybrid clock. Whoever makes the record bounds it; whoever applies it takes it as it is.
-    fn next_timestamp(&mut self, turn: &Turn<'_>) -> Timestamp {
-        let now = turn.log.trusted_time(turn.now).unwrap_or_default();
+    fn next_timestamp(&mut self, cx: &CallContext<'_>) -> Timestamp {
+        let now = cx.log.trusted_time(cx.now).unwrap_or_default();
         self.clock = Timestamp(now.0.min(TIMESTAMP_MAX.0).max(self.clock.0.saturating_add(1)));
         self.clock
     }
@@ -408,7 +411,7 @@ impl Sequencer {
     }
 
     /// What a client may not send.
-    fn check_shape(&self, turn: &Turn<'_>, command: &Command) -> Result<(), Decline> {
+    fn check_shape(&self, cx: &CallContext<'_>, command: &Command) -> Result<(), Decline> {
         if command.footprint(self.group).is_none() {
             return Err(Decline::WrongGroup);
         }
@@ -416,7 +419,7 @@ impl Sequencer {
             return Err(Decline::Malformed);
         }
         // Who has seen what is not here has seen a newer primary's log, of which this one has not heard yet.
-        let last = turn.log.last().index;
+        let last = cx.log.last().index;
         let seen = command.clock.index(self.group).max(command.clock.effects(self.group));
         if seen > last {
             return Err(Decline::NotPrimary { hint: None });

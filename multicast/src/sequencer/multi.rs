@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::conflicts::Conflicts;
-use super::{Sequencer, Turn, len_bytes};
+use super::{CallContext, Sequencer, len_bytes};
 use crate::by_group::ByGroup;
 use crate::command::Command;
 use crate::core::{Unfinished, Wait};
 use crate::ids::{CommandId, GroupId, Timestamp};
 use crate::message::Message;
-use crate::order::{OrderState, Prepared, Settled, Standing, Verdict};
+use crate::order::{CommandStatus, OrderState, PreparedCommand, SettledCommand, Verdict};
 use crate::output::{Applied, Decline, Output};
 #[cfg(feature = "explore")]
 use crate::planted::Planted;
@@ -20,7 +20,7 @@ use crate::time::Time;
 const FORGET_BATCH: usize = 256;
 
 #[derive(Clone, Debug)]
-pub(super) struct Multi {
+pub(super) struct MultiCommand {
     pub(super) binding: u64,
     /// Gone once settled.
     pub(super) command: Option<Arc<Command>>,
@@ -31,11 +31,11 @@ pub(super) struct Multi {
     /// The largest timestamp known: a lower bound of the final one.
     pub(super) bound: Timestamp,
     /// What the other destinations have told.
-    pub(super) others: ByGroup<Told>,
+    pub(super) others: ByGroup<RemoteFacts>,
     since: Time,
     pub(super) resend_due: Time,
     /// When [`Sequencer::timers`] will look at it: not later than that.
-    looked_at: Option<Time>,
+    timer_at: Option<Time>,
     pub(super) resend_after_ms: u64,
     /// How long it last waited for a group without room.
     pub(super) busy_after_ms: u64,
@@ -64,42 +64,42 @@ pub(super) enum Stage {
 
 /// What another destination has told of its log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Told {
+pub(super) struct RemoteFacts {
     pub(super) timestamp: Option<Timestamp>,
     pub(super) contribution: Option<Contribution>,
     pub(super) closed: bool,
 }
 
-impl Multi {
+impl MultiCommand {
     fn new(now: Time, binding: u64, stage: Stage, others: impl Iterator<Item = GroupId>) -> Self {
-        Multi {
+        MultiCommand {
             binding,
             command: None,
             stage,
             needs_order_alone: false,
             bound: Timestamp::default(),
-            others: others.map(|group| (group, Told::default())).collect(),
+            others: others.map(|group| (group, RemoteFacts::default())).collect(),
             since: now,
             resend_due: now,
-            looked_at: None,
+            timer_at: None,
             resend_after_ms: 0,
             busy_after_ms: 0,
             load_bytes: 0,
         }
     }
 
-    /// True if this command waits for something that `told`'s group has not told.
-    pub(super) fn lacks(&self, told: &Told) -> bool {
+    /// True if this command waits for something that `remote`'s group has not told.
+    pub(super) fn lacks(&self, remote: &RemoteFacts) -> bool {
         match self.stage {
-            Stage::Preparing => told.timestamp.is_none(),
-            Stage::Committing => told.contribution.is_none() && !self.needs_order_alone,
-            Stage::Settled => !told.closed,
+            Stage::Preparing => remote.timestamp.is_none(),
+            Stage::Committing => remote.contribution.is_none() && !self.needs_order_alone,
+            Stage::Settled => !remote.closed,
             Stage::Ordered | Stage::Finishing | Stage::Aborting | Stage::Refusing => false,
         }
     }
 
     fn lacks_nothing(&self) -> bool {
-        !self.others.iter().any(|(_, told)| self.lacks(told))
+        !self.others.iter().any(|(_, remote)| self.lacks(remote))
     }
 
     pub(super) fn describe(
@@ -112,7 +112,7 @@ impl Multi {
         let mut groups: Vec<GroupId> = self.others.groups().chain([own]).collect();
         groups.sort_unstable();
         let lacking = |wait: fn(GroupId) -> Wait| {
-            let lacking = self.others.iter().filter(|(_, told)| self.lacks(told));
+            let lacking = self.others.iter().filter(|(_, remote)| self.lacks(remote));
             lacking.map(|(group, _)| wait(group)).collect::<Vec<Wait>>()
         };
         let waits_for = match self.stage {
@@ -129,21 +129,21 @@ impl Multi {
 
 impl Sequencer {
     /// Everything that the replicated state knows of and that is not through; asks the other groups about it.
-    pub(super) fn rebuild(&mut self, turn: &mut Turn<'_>) {
-        for (id, prepared) in turn.order.prepared().sorted() {
-            self.rebuild_prepared(turn.now, id, prepared);
+    pub(super) fn rebuild(&mut self, cx: &mut CallContext<'_>) {
+        for (id, prepared) in cx.order.prepared().sorted() {
+            self.rebuild_prepared(cx.now, id, prepared);
         }
-        for (id, settled) in turn.order.settled().sorted() {
-            self.rebuild_settled(turn.now, id, settled);
+        for (id, settled) in cx.order.settled().sorted() {
+            self.rebuild_settled(cx.now, id, settled);
         }
         for id in self.multis.ids() {
             self.awake.push_back(id);
-            self.rearm(id, turn.now, 0);
+            self.rearm(id, cx.now, 0);
         }
-        self.run(turn);
+        self.run(cx);
     }
 
-    fn rebuild_prepared(&mut self, now: Time, id: CommandId, prepared: &Prepared) {
+    fn rebuild_prepared(&mut self, now: Time, id: CommandId, prepared: &PreparedCommand) {
         let command = &prepared.command;
         let (stage, bound) = match &prepared.committed {
             Some(committed) => (Stage::Committing, committed.timestamp),
@@ -153,43 +153,43 @@ impl Sequencer {
         self.attach_command(command, bound);
     }
 
-    fn rebuild_settled(&mut self, now: Time, id: CommandId, settled: &Settled) {
+    fn rebuild_settled(&mut self, now: Time, id: CommandId, settled: &SettledCommand) {
         self.insert_multi(now, id, settled.binding, Stage::Settled, settled.groups.iter().copied());
     }
 
     /// A client's command for several groups.
-    pub(super) fn begin_multi(&mut self, turn: &mut Turn<'_>, command: Arc<Command>) {
-        let (now, own) = (turn.now, self.group);
+    pub(super) fn begin_multi(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
+        let (now, own) = (cx.now, self.group);
         for group in command.groups().filter(|&group| group != own) {
             let Some(peer) = self.peers.get(&group) else {
-                Self::ask_who(turn, group);
-                return turn.decline(command.id, Decline::Unavailable { group });
+                Self::report_unknown_group(cx, group);
+                return cx.decline(command.id, Decline::Unavailable { group });
             };
             // Nobody has heard of it yet, so nothing is left behind.
             if peer.is_silent(now, self.timing.silence_ms) {
-                return turn.decline(command.id, Decline::Unavailable { group });
+                return cx.decline(command.id, Decline::Unavailable { group });
             }
             if peer.unfinished >= self.limits.unfinished_per_group_max {
-                return turn.decline(command.id, Decline::Overloaded);
+                return cx.decline(command.id, Decline::Overloaded);
             }
         }
         for group in command.groups().filter(|&group| group != own) {
-            self.ask(turn, group, Message::Propose { command: Arc::clone(&command) });
+            self.ask(cx, group, Message::Propose { command: Arc::clone(&command) });
         }
-        self.prepare(turn, &command);
+        self.prepare(cx, &command);
     }
 
     /// Logs the `Prepare`, which never waits.
-    pub(super) fn prepare(&mut self, turn: &mut Turn<'_>, command: &Arc<Command>) {
+    pub(super) fn prepare(&mut self, cx: &mut CallContext<'_>, command: &Arc<Command>) {
         #[cfg(feature = "explore")]
         if self.waits_before_prepare(command) {
             return;
         }
         let id = command.id;
-        let timestamp = self.next_timestamp(turn);
-        turn.append(Record::Prepare { command: Arc::clone(command), timestamp });
+        let timestamp = self.next_timestamp(cx);
+        cx.append(Record::Prepare { command: Arc::clone(command), timestamp });
         let binding = command.binding();
-        self.insert_multi(turn.now, id, binding, Stage::Preparing, command.groups());
+        self.insert_multi(cx.now, id, binding, Stage::Preparing, command.groups());
         self.attach_command(command, timestamp);
         if let Some(early) = self.early.remove(&id).filter(|early| early.binding == binding) {
             for (group, timestamp) in early.timestamps {
@@ -199,11 +199,11 @@ impl Sequencer {
     }
 
     /// Logs that this group will never prepare the command.
-    pub(super) fn refuse(&mut self, turn: &mut Turn<'_>, command: &Command, reason: Refusal) {
+    pub(super) fn refuse(&mut self, cx: &mut CallContext<'_>, command: &Command, reason: Refusal) {
         let (id, binding) = (command.id, command.binding());
         self.early.remove(&id);
-        turn.append(Record::Refuse { id, binding, groups: command.groups().collect(), reason });
-        self.insert_multi(turn.now, id, binding, Stage::Refusing, command.groups());
+        cx.append(Record::Refuse { id, binding, groups: command.groups().collect(), reason });
+        self.insert_multi(cx.now, id, binding, Stage::Refusing, command.groups());
     }
 
     fn insert_multi(
@@ -215,7 +215,7 @@ impl Sequencer {
         groups: impl Iterator<Item = GroupId>,
     ) {
         let own = self.group;
-        let multi = Multi::new(now, binding, stage, groups.filter(|&group| group != own));
+        let multi = MultiCommand::new(now, binding, stage, groups.filter(|&group| group != own));
         for group in multi.others.groups() {
             if let Some(peer) = self.peers.get_mut(&group) {
                 peer.unfinished += 1;
@@ -236,11 +236,11 @@ impl Sequencer {
 
     pub(super) fn learn_timestamp(&mut self, id: CommandId, group: GroupId, timestamp: Timestamp) {
         let Some(multi) = self.multis.get_mut(id) else { return };
-        let Some(told) = multi.others.get_mut(group) else { return };
-        if multi.stage != Stage::Preparing || told.timestamp.is_some() {
+        let Some(remote) = multi.others.get_mut(group) else { return };
+        if multi.stage != Stage::Preparing || remote.timestamp.is_some() {
             return;
         }
-        told.timestamp = Some(timestamp);
+        remote.timestamp = Some(timestamp);
         #[cfg(feature = "explore")]
         let timestamp = if self.mistake.planted == Some(Planted::OwnTimestamp) { multi.bound } else { timestamp };
         multi.bound = multi.bound.max(timestamp);
@@ -249,7 +249,7 @@ impl Sequencer {
     }
 
     /// Goes as far as facts and conflicts allow.
-    pub(super) fn advance_multi(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(super) fn advance_multi(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         #[cfg(feature = "explore")]
         let clock = self.clock;
         let Some(multi) = self.multis.get_mut(id) else { return };
@@ -268,33 +268,34 @@ impl Sequencer {
         let is_blocked = is_blocked && self.mistake.planted != Some(Planted::CommitOvertakes);
         if multi.stage == Stage::Ordered && !is_blocked {
             multi.stage = Stage::Committing;
-            turn.append(Record::Commit { id, timestamp: multi.bound });
+            cx.append(Record::Commit { id, timestamp: multi.bound });
             if multi.needs_order_alone {
                 self.conflicts.remove(id, &mut self.awake);
             }
         }
         #[cfg(feature = "explore")]
         if multi.stage == Stage::Committing && self.mistake.planted == Some(Planted::FinishEarly) {
-            multi.others.iter_mut().for_each(|(_, told)| told.assume_contribution());
+            multi.others.iter_mut().for_each(|(_, remote)| remote.assume_contribution());
         }
         if multi.stage == Stage::Committing && !multi.needs_order_alone && multi.lacks_nothing() {
             multi.stage = Stage::Finishing;
-            let take = |(group, told): (GroupId, &mut Told)| told.contribution.take().map(|taken| (group, taken));
+            let take =
+                |(group, remote): (GroupId, &mut RemoteFacts)| remote.contribution.take().map(|taken| (group, taken));
             let contributions = multi.others.iter_mut().filter_map(take).collect();
-            turn.append(Record::Finish { id, contributions });
+            cx.append(Record::Finish { id, contributions });
             self.conflicts.remove(id, &mut self.awake);
         }
         if multi.stage != before {
-            self.rearm(id, turn.now, self.timing.resend_ms);
+            self.rearm(id, cx.now, self.timing.resend_ms);
         }
     }
 
     /// Another destination will never prepare it, so it will never be executed anywhere.
-    pub(super) fn abort(&mut self, turn: &mut Turn<'_>, id: CommandId, rejection: Rejection) {
+    pub(super) fn abort(&mut self, cx: &mut CallContext<'_>, id: CommandId, rejection: Rejection) {
         let Some(multi) = self.multis.get_mut(id) else { return };
         if multi.stage == Stage::Preparing {
             multi.stage = Stage::Aborting;
-            turn.append(Record::Abort { id, rejection });
+            cx.append(Record::Abort { id, rejection });
             self.conflicts.remove(id, &mut self.awake);
         }
     }
@@ -308,72 +309,72 @@ impl Sequencer {
         }
     }
 
-    pub(super) fn multi_locked(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        self.tell_all(turn, id);
+    pub(super) fn multi_locked(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
+        self.broadcast_facts(cx, id);
     }
 
-    pub(super) fn multi_committed(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        self.tell_all(turn, id);
+    pub(super) fn multi_committed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
+        self.broadcast_facts(cx, id);
     }
 
-    pub(super) fn multi_executed(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(super) fn multi_executed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         self.conflicts.remove(id, &mut self.awake);
-        self.settle(turn, id);
-        self.tell_closed(turn, id);
-        self.forget_if_closed(turn, id);
+        self.settle(cx, id);
+        self.queue_closed(cx, id);
+        self.forget_if_closed(cx, id);
     }
 
-    pub(super) fn multi_refused(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(super) fn multi_refused(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         self.conflicts.remove(id, &mut self.awake);
-        self.settle(turn, id);
-        self.tell_all(turn, id);
-        self.forget_if_closed(turn, id);
+        self.settle(cx, id);
+        self.broadcast_facts(cx, id);
+        self.forget_if_closed(cx, id);
     }
 
-    fn settle(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    fn settle(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         self.release_load(id);
         let Some(multi) = self.multis.get_mut(id) else { return };
         multi.stage = Stage::Settled;
         multi.command = None;
         // Others may keep it for a while that they are through, too.
-        self.rearm(id, turn.now, self.timing.resend_ms + self.timing.forget_ms);
+        self.rearm(id, cx.now, self.timing.resend_ms + self.timing.forget_ms);
     }
 
-    pub(super) fn multi_aborted(&mut self, turn: &mut Turn<'_>, id: CommandId, applied: &Applied) {
+    pub(super) fn multi_aborted(&mut self, cx: &mut CallContext<'_>, id: CommandId, applied: &Applied) {
         if let Some(Err(rejection)) = applied.reply.as_ref().map(|reply| &reply.result) {
-            self.tell_rejection(turn, id, *rejection);
+            self.broadcast_rejection(cx, id, *rejection);
         }
         self.remove_multi(id);
     }
 
     /// A record of it had no effect. If nothing is known of it, nothing is to be done about it.
-    pub(super) fn multi_skipped(&mut self, turn: &mut Turn<'_>, id: CommandId) {
-        if !turn.order.prepared().contains(id) && !turn.order.settled().contains(id) {
+    pub(super) fn multi_skipped(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
+        if !cx.order.prepared().contains(id) && !cx.order.settled().contains(id) {
             self.conflicts.remove(id, &mut self.awake);
             self.remove_multi(id);
         }
     }
 
     /// The client asks again for something that is under way or was refused.
-    pub(super) fn submitted_again(&mut self, turn: &mut Turn<'_>, id: CommandId, binding: u64) {
+    pub(super) fn submitted_again(&mut self, cx: &mut CallContext<'_>, id: CommandId, binding: u64) {
         let Some(multi) = self.multis.get(id) else { return };
         if multi.binding != binding {
             // What is under way may vanish with this primary: then the id is free.
-            if let Standing::Refused(reason @ Refusal::IdReused) = turn.order.standing(id, binding) {
-                turn.outputs.push_back(Output::Declined { id, reason: Decline::Refused(reason) });
+            if let CommandStatus::Refused(reason @ Refusal::IdReused) = cx.order.command_status(id, binding) {
+                cx.outputs.push_back(Output::Declined { id, reason: Decline::Refused(reason) });
             }
             return;
         }
         if multi.stage == Stage::Settled {
-            let reason = match turn.order.settled().get(id).map(|settled| &settled.verdict) {
+            let reason = match cx.order.settled().get(id).map(|settled| &settled.verdict) {
                 Some(Verdict::Refused(reason)) => *reason,
                 Some(Verdict::Executed { .. }) | None => Refusal::UnknownSession,
             };
-            turn.decline(id, Decline::Refused(reason));
+            cx.decline(id, Decline::Refused(reason));
         }
     }
 
-    pub(super) fn forget_if_closed(&mut self, turn: &mut Turn<'_>, id: CommandId) {
+    pub(super) fn forget_if_closed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let closed = self.multis.get(id).is_some_and(|multi| multi.stage == Stage::Settled && multi.lacks_nothing());
         if !closed {
             return;
@@ -381,16 +382,16 @@ impl Sequencer {
         self.remove_multi(id);
         self.forgettable.push(id);
         if self.forgettable.len() >= FORGET_BATCH {
-            self.forget(turn);
+            self.forget(cx);
         } else {
-            self.forget_due.get_or_insert(turn.now.after_ms(self.timing.forget_ms));
+            self.forget_due.get_or_insert(cx.now.after_ms(self.timing.forget_ms));
         }
     }
 
-    pub(super) fn forget(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn forget(&mut self, cx: &mut CallContext<'_>) {
         let ids = std::mem::take(&mut self.forgettable);
         if !ids.is_empty() {
-            turn.append(Record::Forget { ids });
+            cx.append(Record::Forget { ids });
         }
     }
 
@@ -406,7 +407,7 @@ impl Sequencer {
     fn remove_multi(&mut self, id: CommandId) {
         self.release_load(id);
         let Some(multi) = self.multis.remove(id) else { return };
-        if let Some(at) = multi.looked_at {
+        if let Some(at) = multi.timer_at {
             self.timers.remove(&(at, id));
         }
         for group in multi.others.groups() {
@@ -421,29 +422,29 @@ impl Sequencer {
         let Some(multi) = self.multis.get_mut(id) else { return };
         multi.resend_after_ms = after_ms.max(self.timing.resend_ms);
         multi.resend_due = now.after_ms(after_ms);
-        self.look_at_when_due(id);
+        self.schedule_timer(id);
     }
 
     /// What is put off, as it is at each step, keeps its place among the timers until that has come.
-    fn look_at_when_due(&mut self, id: CommandId) {
+    fn schedule_timer(&mut self, id: CommandId) {
         let Some(multi) = self.multis.get_mut(id) else { return };
         let due = multi.resend_due;
-        match multi.looked_at {
+        match multi.timer_at {
             Some(at) if at <= due => return,
             Some(at) => _ = self.timers.remove(&(at, id)),
             None => {}
         }
-        multi.looked_at = Some(due);
+        multi.timer_at = Some(due);
         self.timers.insert((due, id));
     }
 
     /// The timers have come to this one. True if it is due; else they will come back.
     pub(super) fn is_due(&mut self, id: CommandId, now: Time) -> bool {
         let Some(multi) = self.multis.get_mut(id) else { return false };
-        multi.looked_at = None;
+        multi.timer_at = None;
         let is_due = multi.resend_due <= now;
         if !is_due {
-            self.look_at_when_due(id);
+            self.schedule_timer(id);
         }
         is_due
     }

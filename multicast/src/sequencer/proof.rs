@@ -22,7 +22,7 @@
 use std::sync::Arc;
 
 use super::peers::{Inquiry, Peer};
-use super::{Sequencer, Turn, len_bytes};
+use super::{CallContext, Sequencer, len_bytes};
 use crate::command::Command;
 use crate::ids::{CommandId, GroupId, Incarnation, LogIndex, ReplicaId};
 use crate::message::Message;
@@ -47,7 +47,7 @@ pub(super) enum Proof {
 
 /// A command that waits for the proof of its clock. Counts for the load; nothing of it is logged.
 #[derive(Clone, Debug)]
-pub(super) struct Unproven {
+pub(super) struct UnprovenCommand {
     command: Arc<Command>,
     /// Answers to later questions may judge it.
     serial: u64,
@@ -55,7 +55,7 @@ pub(super) struct Unproven {
 }
 
 /// What a voter of another group says of its log, see [`Message::Reached`].
-pub(super) struct Reached {
+pub(super) struct ProgressReport {
     pub(super) question: u64,
     pub(super) committed: LogIndex,
     pub(super) last: LogIndex,
@@ -65,50 +65,50 @@ pub(super) struct Reached {
 
 impl Sequencer {
     /// True if the command may be logged as it is; otherwise it is held for now.
-    pub(super) fn prove(&mut self, turn: &mut Turn<'_>, command: &Arc<Command>) -> bool {
-        let is_proven = self.is_proven(turn, command);
+    pub(super) fn prove(&mut self, cx: &mut CallContext<'_>, command: &Arc<Command>) -> bool {
+        let is_proven = self.is_proven(cx, command);
         if !is_proven {
-            self.hold_unproven(turn, Arc::clone(command));
+            self.hold_unproven(cx, Arc::clone(command));
         }
         // After the question that the command itself may need: an older one could not judge it.
-        self.stay_informed(turn, command);
+        self.renew_subscriptions(cx, command);
         is_proven
     }
 
-    fn is_proven(&self, turn: &Turn<'_>, command: &Command) -> bool {
-        self.claims(turn, command).next().is_none()
+    fn is_proven(&self, cx: &CallContext<'_>, command: &Command) -> bool {
+        self.claims(cx, command).next().is_none()
     }
 
     /// What the command's clock claims beyond what is known. Of its own log this group knows itself.
     fn claims<'a>(
         &'a self,
-        turn: &'a Turn<'_>,
+        cx: &'a CallContext<'_>,
         command: &'a Command,
     ) -> impl Iterator<Item = (GroupId, LogIndex, Option<&'a Peer>)> + 'a {
         command.clock.claims().filter_map(move |(group, index)| {
             let peer = self.peers.get(&group);
-            let is_claim = group != self.group && index > known(turn, group, peer);
+            let is_claim = group != self.group && index > known(cx, group, peer);
             is_claim.then_some((group, index, peer))
         })
     }
 
-    fn hold_unproven(&mut self, turn: &mut Turn<'_>, command: Arc<Command>) {
+    fn hold_unproven(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
         self.serial += 1;
         self.load.add(len_bytes(&command));
-        let (id, serial, due) = (command.id, self.serial, turn.now.after_ms(self.timing.resend_ms.saturating_mul(2)));
-        self.proof_due.get_or_insert(turn.now.after_ms(self.timing.resend_ms));
-        let groups: Vec<GroupId> = self.claims(turn, &command).map(|(group, ..)| group).collect();
-        self.unproven.insert(id, Unproven { command, serial, due });
+        let (id, serial, due) = (command.id, self.serial, cx.now.after_ms(self.timing.resend_ms.saturating_mul(2)));
+        self.proof_due.get_or_insert(cx.now.after_ms(self.timing.resend_ms));
+        let groups: Vec<GroupId> = self.claims(cx, &command).map(|(group, ..)| group).collect();
+        self.unproven.insert(id, UnprovenCommand { command, serial, due });
         for group in groups {
             let resend_ms = self.timing.resend_ms;
-            let is_open = |peer: &Peer| peer.inquiry.is_some() && !peer.last_inquired_before(turn.now, resend_ms);
+            let is_open = |peer: &Peer| peer.inquiry.is_some() && !peer.last_inquired_before(cx.now, resend_ms);
             if !self.peers.get(&group).is_some_and(is_open) {
-                self.inquire(turn, group);
+                self.inquire(cx, group);
             }
         }
     }
 
-    pub(super) fn take_unproven(&mut self, id: CommandId) -> Option<Unproven> {
+    pub(super) fn take_unproven(&mut self, id: CommandId) -> Option<UnprovenCommand> {
         let unproven = self.unproven.remove(&id)?;
         self.load.remove(len_bytes(&unproven.command));
         Some(unproven)
@@ -116,41 +116,41 @@ impl Sequencer {
 
     /// Asks in the background for what later commands will claim, while claims of a group move on. One that the group's state
     /// depends on already is no sign of it: a client carries all that it has ever seen.
-    fn stay_informed(&mut self, turn: &mut Turn<'_>, command: &Command) {
+    fn renew_subscriptions(&mut self, cx: &mut CallContext<'_>, command: &Command) {
         let renew_ms = self.timing.resend_ms.max(self.timing.eager_ms / 2);
         for (group, index) in command.clock.claims() {
-            let moves = index > turn.order.depends_on().index(group);
-            if moves && self.peers.get(&group).is_some_and(|peer| peer.last_inquired_before(turn.now, renew_ms)) {
-                self.inquire(turn, group);
+            let moves = index > cx.order.depends_on().index(group);
+            if moves && self.peers.get(&group).is_some_and(|peer| peer.last_inquired_before(cx.now, renew_ms)) {
+                self.inquire(cx, group);
             }
         }
     }
 
     /// Asks all voters of a group, anew.
-    fn inquire(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+    fn inquire(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
         self.serial += 1;
         let question = self.serial;
-        let Some(peer) = self.peers.get_mut(&group) else { return Self::ask_who(turn, group) };
-        peer.inquired_at = Some(turn.now);
+        let Some(peer) = self.peers.get_mut(&group) else { return Self::report_unknown_group(cx, group) };
+        peer.inquired_at = Some(cx.now);
         peer.inquiry = Some(Inquiry { question, lasts: std::collections::BTreeMap::new() });
         for voter in peer.voters() {
-            turn.send((group, voter), Message::HowFar { question });
+            cx.send((group, voter), Message::HowFar { question });
         }
     }
 
     /// Its members are known now: commands may wait for what they say.
-    pub(super) fn inquire_if_claimed(&mut self, turn: &mut Turn<'_>, group: GroupId) {
-        let claims_some = |unproven: &Unproven| self.claims(turn, &unproven.command).any(|(of, ..)| of == group);
+    pub(super) fn inquire_if_claimed(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
+        let claims_some = |unproven: &UnprovenCommand| self.claims(cx, &unproven.command).any(|(of, ..)| of == group);
         if self.unproven.values().any(claims_some) {
-            self.inquire(turn, group);
+            self.inquire(cx, group);
         }
     }
 
     pub(super) fn handle_reached(
         &mut self,
-        turn: &mut Turn<'_>,
+        cx: &mut CallContext<'_>,
         from: (GroupId, ReplicaId),
-        Reached { question, committed, last, version, incarnation }: Reached,
+        ProgressReport { question, committed, last, version, incarnation }: ProgressReport,
     ) {
         let group = from.0;
         let Some(peer) = self.peers.get_mut(&group) else { return };
@@ -158,9 +158,9 @@ impl Sequencer {
             return;
         }
         peer.reached = peer.reached.max(committed);
-        peer.reached_at = turn.now;
+        peer.reached_at = cx.now;
         if version > peer.version() {
-            turn.send(from, Message::AskMembers { version: peer.version() });
+            cx.send(from, Message::AskMembers { version: peer.version() });
         }
         // Under a membership that is not known here another quorum may have decided; but then one of any quorum of this
         // one has it in its log.
@@ -177,9 +177,9 @@ impl Sequencer {
             peer.inquiry = None;
             self.clip_claims(group, question, longest);
         }
-        self.release_proven(turn);
-        if judged.is_some() && self.waits_for_more(turn, group, question) {
-            self.inquire(turn, group);
+        self.release_proven(cx);
+        if judged.is_some() && self.waits_for_more(cx, group, question) {
+            self.inquire(cx, group);
         }
     }
 
@@ -193,58 +193,58 @@ impl Sequencer {
     }
 
     /// Lets those go on that are proven by now, as they came.
-    fn release_proven(&mut self, turn: &mut Turn<'_>) {
-        let proven = self.unproven.iter().filter(|(_, unproven)| self.is_proven(turn, &unproven.command));
+    fn release_proven(&mut self, cx: &mut CallContext<'_>) {
+        let proven = self.unproven.iter().filter(|(_, unproven)| self.is_proven(cx, &unproven.command));
         let mut proven: Vec<(u64, CommandId)> = proven.map(|(&id, unproven)| (unproven.serial, id)).collect();
         proven.sort_unstable();
         for (_, id) in proven {
             if let Some(unproven) = self.take_unproven(id) {
-                self.submit(turn, unproven.command, Proof::Waived);
+                self.submit(cx, unproven.command, Proof::Waived);
             }
         }
     }
 
     /// True if something that came after the question waits for this group.
-    fn waits_for_more(&self, turn: &Turn<'_>, group: GroupId, question: u64) -> bool {
+    fn waits_for_more(&self, cx: &CallContext<'_>, group: GroupId, question: u64) -> bool {
         let mut later = self.unproven.values().filter(|unproven| unproven.serial > question);
-        later.any(|unproven| self.claims(turn, &unproven.command).any(|(of, ..)| of == group))
+        later.any(|unproven| self.claims(cx, &unproven.command).any(|(of, ..)| of == group))
     }
 
     /// Asks again, and ends the waiting of those that have waited for long.
-    pub(super) fn proof_timeout(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn proof_timeout(&mut self, cx: &mut CallContext<'_>) {
         self.proof_due = None;
-        self.release_proven(turn);
+        self.release_proven(cx);
         let due: Vec<CommandId> =
-            self.unproven.iter().filter(|(_, unproven)| unproven.due <= turn.now).map(|(&id, _)| id).collect();
+            self.unproven.iter().filter(|(_, unproven)| unproven.due <= cx.now).map(|(&id, _)| id).collect();
         for id in due {
             let Some(unproven) = self.take_unproven(id) else { continue };
-            let implausible = self.claims(turn, &unproven.command).find(|(group, index, peer)| {
-                let silent_s = peer.map_or(0, |peer| turn.now.ms_since(peer.reached_at) / 1000);
+            let implausible = self.claims(cx, &unproven.command).find(|(group, index, peer)| {
+                let silent_s = peer.map_or(0, |peer| cx.now.ms_since(peer.reached_at) / 1000);
                 let unseen_max = UNSEEN_MAX.saturating_add(silent_s.saturating_mul(UNSEEN_PER_SECOND_MAX));
-                index.0 > known(turn, *group, *peer).0.saturating_add(unseen_max)
+                index.0 > known(cx, *group, *peer).0.saturating_add(unseen_max)
             });
             match implausible.map(|(group, ..)| group) {
-                Some(group) => turn.decline(id, Decline::Unavailable { group }),
-                None => self.submit(turn, unproven.command, Proof::Waived),
+                Some(group) => cx.decline(id, Decline::Unavailable { group }),
+                None => self.submit(cx, unproven.command, Proof::Waived),
             }
         }
         let mut groups: Vec<GroupId> = Vec::new();
         for unproven in self.unproven.values() {
-            groups.extend(self.claims(turn, &unproven.command).map(|(group, ..)| group));
+            groups.extend(self.claims(cx, &unproven.command).map(|(group, ..)| group));
         }
         groups.sort_unstable();
         groups.dedup();
         if !groups.is_empty() {
-            self.proof_due = Some(turn.now.after_ms(self.timing.resend_ms));
+            self.proof_due = Some(cx.now.after_ms(self.timing.resend_ms));
         }
         for group in groups {
-            self.inquire(turn, group);
+            self.inquire(cx, group);
         }
-        self.run(turn);
+        self.run(cx);
     }
 }
 
 /// How far another group's log is at least.
-fn known(turn: &Turn<'_>, group: GroupId, peer: Option<&Peer>) -> LogIndex {
-    peer.map_or(LogIndex::ZERO, |peer| peer.reached).max(turn.order.depends_on().index(group))
+fn known(cx: &CallContext<'_>, group: GroupId, peer: Option<&Peer>) -> LogIndex {
+    peer.map_or(LogIndex::ZERO, |peer| peer.reached).max(cx.order.depends_on().index(group))
 }

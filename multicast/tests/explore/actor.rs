@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use multicast::command::Command;
 use multicast::core::{Durable, SessionChange};
-use multicast::explore::Kept;
+use multicast::explore::HashScope;
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId};
 use multicast::planted::Planted;
 use multicast::{
@@ -202,9 +202,9 @@ impl Actor {
     }
 
     pub fn standings(&self) -> Standings {
-        let places = self.core.as_ref().map(Core::places).unwrap_or_default();
-        let mut standings = Standings { clock: places.clock.0, known: self.notes.executed, ..Standings::default() };
-        for place in places.waiting {
+        let wait_queue = self.core.as_ref().map(Core::wait_queue).unwrap_or_default();
+        let mut standings = Standings { clock: wait_queue.clock.0, known: self.notes.executed, ..Standings::default() };
+        for place in wait_queue.waiting {
             let at = place.id.sequence as usize - 1;
             standings.known |= 1 << at;
             standings.ordered |= u8::from(place.lacks.is_empty()) << at;
@@ -318,10 +318,10 @@ impl Actor {
         let mut state = Xxh3::new();
         let kept = match identity {
             Identity::Whole => None,
-            Identity::Behaviour(settled) => Some(Kept { settled, proposals: true, clock: true }),
+            Identity::Behaviour(settled) => Some(HashScope { settled, proposals: true, clock: true }),
             Identity::Future => {
                 let clock = self.notes.visitors & !self.standings().known != 0;
-                Some(Kept { settled: false, proposals: false, clock })
+                Some(HashScope { settled: false, proposals: false, clock })
             }
         };
         match (kept, &self.core) {

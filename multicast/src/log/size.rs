@@ -9,7 +9,7 @@ const MARKS: u64 = 64;
 
 /// Bytes of the log, by stretches. What was there before a restart counts only by its number of entries.
 #[derive(Clone, Debug)]
-pub(crate) struct Extent {
+pub(crate) struct LogSize {
     bytes_max: u64,
     entries_max: u64,
     /// The last index of each stretch, and its bytes.
@@ -19,9 +19,9 @@ pub(crate) struct Extent {
     bytes: u64,
 }
 
-impl Extent {
+impl LogSize {
     pub(crate) fn new(bytes_max: u64, entries_max: u64) -> Self {
-        Extent { bytes_max, entries_max, marks: VecDeque::new(), open: 0, bytes: 0 }
+        LogSize { bytes_max, entries_max, marks: VecDeque::new(), open: 0, bytes: 0 }
     }
 
     pub(crate) fn push(&mut self, index: LogIndex, len_bytes: usize) {
