@@ -1,11 +1,11 @@
-//! A map from commands to something: looked up far more often than it is walked through.
+//! A hash map keyed by command id, for data that is looked up far more often than it is iterated.
 
 use std::collections::HashMap;
 
 use crate::hash::BuildWordHasher;
 use crate::ids::CommandId;
 
-/// Values by command, without an order of their own: whoever needs one asks for them sorted.
+/// Values by command id, unordered. Callers that depend on an order use `ids` or `sorted`.
 #[derive(Clone, Debug)]
 pub(crate) struct ByCommand<V>(HashMap<CommandId, V, BuildWordHasher>);
 
@@ -41,14 +41,14 @@ impl<V> ByCommand<V> {
         ids
     }
 
-    /// All, by id.
+    /// All entries, sorted by id.
     pub(crate) fn sorted(&self) -> Vec<(CommandId, &V)> {
         let mut all: Vec<(CommandId, &V)> = self.0.iter().map(|(&id, value)| (id, value)).collect();
         all.sort_unstable_by_key(|(id, _)| *id);
         all
     }
 
-    /// All, in no order: for what does not depend on one.
+    /// All entries in arbitrary order. The caller's result must not depend on that order.
     pub(crate) fn unsorted(&self) -> impl Iterator<Item = (CommandId, &V)> {
         self.0.iter().map(|(&id, value)| (id, value))
     }

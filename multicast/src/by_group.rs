@@ -1,5 +1,4 @@
-//! A map from groups to something, for few groups: one piece of memory or none of its own, where a tree would take a large
-//! node for each.
+//! A small map keyed by group. It needs at most one allocation, where a B-tree would allocate a large node per map.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,35 +9,34 @@ use smallvec::SmallVec;
 
 use crate::ids::GroupId;
 
-/// So much room is made on the word of whoever sends it.
+/// Most entries that are preallocated from an untrusted size hint.
 const ROOM_MAX: usize = 8;
 
-/// Values by group, in the order of the groups. So many are `INLINE`, where the map itself is. Encoded like any other map; in
-/// another order it is refused.
+/// Values sorted by group; up to `INLINE` of them are stored without allocating. Encoded like any other map, but
+/// decoding rejects unsorted keys.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ByGroup<V, const INLINE: usize = 0>(SmallVec<[(GroupId, V); INLINE]>);
 
 impl<V, const INLINE: usize> ByGroup<V, INLINE> {
-    /// Empty.
+    /// An empty map.
     #[must_use]
     pub fn new() -> Self {
         ByGroup(SmallVec::new())
     }
 
-    /// Empty, with room for so many.
+    /// An empty map with capacity for `count` entries.
     #[must_use]
     pub(crate) fn with_room(count: usize) -> Self {
         ByGroup(SmallVec::with_capacity(count))
     }
 
-    /// How many there are.
     #[must_use]
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
     fn find(&self, group: GroupId) -> Result<usize, usize> {
-        // Few enough to look at one after the other, and often added in order.
+        // Linear search: there are few entries, and they are often added in order.
         match self.0.iter().position(|(at, _)| *at >= group) {
             Some(slot) if self.0[slot].0 == group => Ok(slot),
             Some(slot) => Err(slot),
@@ -70,12 +68,12 @@ impl<V, const INLINE: usize> ByGroup<V, INLINE> {
         self.find(group).ok().map(|slot| self.0.remove(slot).1)
     }
 
-    /// All, by group.
+    /// All entries, sorted by group.
     pub fn iter(&self) -> impl Iterator<Item = (GroupId, &V)> + Clone {
         self.0.iter().map(|(group, value)| (*group, value))
     }
 
-    /// All, by group.
+    /// All entries, sorted by group.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (GroupId, &mut V)> {
         self.0.iter_mut().map(|(group, value)| (*group, value))
     }

@@ -1,4 +1,4 @@
-//! What is ordered: a command with its destinations and, for each, the keys that it touches.
+//! Commands, the unit of ordering: a payload, its destination groups, and the keys that it touches in each.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -7,19 +7,18 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::ids::{CommandId, GroupId, VectorClock};
 
-/// One thing that commands conflict over, as a 64-bit hash of its name. Two names that share a hash only wait for each
-/// other without need.
+/// The unit of conflict between commands: a 64-bit hash of an object's name. A collision only causes needless waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key(pub u64);
 
 /// How a command touches a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Mode {
-    /// Depends on it, leaves it. Commutes with itself.
+    /// Depends on the value without changing it. Commutes with itself.
     Read,
-    /// Adds to it without depending on its value (a link count, a newer mtime). Commutes with itself.
+    /// Adds to the value without depending on it (a link count, a newer mtime). Commutes with itself.
     Add,
-    /// Depends on it and changes it. Commutes with nothing.
+    /// Depends on the value and changes it. Commutes with nothing.
     Write,
 }
 
@@ -30,14 +29,14 @@ impl Mode {
         self == Mode::Write || self != other
     }
 
-    /// True if a reader must not look past an unfinished command that touches its key so.
+    /// True if a reader must not look past an unfinished command that touches its key in this mode.
     #[must_use]
     pub fn changes(self) -> bool {
         self != Mode::Read
     }
 }
 
-/// Keys with how they are touched. Most commands touch no more than fit in without memory of their own.
+/// Keys with their access modes. Most footprints fit inline, without allocating.
 pub type Footprint = SmallVec<[(Key, Mode); 4]>;
 
 /// One destination group of a command and what the command touches there.
@@ -50,15 +49,15 @@ pub struct Destination {
     pub footprint: Footprint,
 }
 
-/// A command as its client sent it. Its payload means nothing here.
+/// A command as its client sent it. Its payload is opaque to this crate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// Executes once under this id, wherever and how often it arrives.
+    /// The command executes once under this id, wherever and however often it arrives.
     pub id: CommandId,
     /// The client needs no replies of its session below this sequence any more: groups may forget them, and refuse
     /// commands below it that they have not executed.
     pub acknowledged_below: u64,
-    /// What the client had seen when it asked: whoever reads the effect must be able to read its causes.
+    /// The client's clock at submission. A reader of the command's effect must be able to read these causes.
     pub clock: VectorClock,
     /// At least one, sorted by group, each group once.
     pub destinations: Vec<Destination>,
@@ -81,8 +80,8 @@ impl Command {
         self.destinations.iter().map(|destination| destination.group)
     }
 
-    /// What the id is bound to: a hash of destinations and payload. The same id with another binding is a client's
-    /// mistake and is never executed. Clock and acknowledgement may differ between attempts.
+    /// The binding of the id: a hash of destinations, footprints and payload. The same id with another binding is a
+    /// client's mistake and is never executed. Clock and acknowledgement may differ between attempts.
     #[must_use]
     pub fn binding(&self) -> u64 {
         const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -9,69 +9,71 @@ use crate::membership::VOTERS_MAX;
 /// The most bytes of payload and footprint that any replica takes, whatever its limits say.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 
-/// Who a replica is, whom it knows, and how patient it is.
+/// A replica's identity, known groups, timeouts and limits.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The group that this replica belongs to.
     pub group: GroupId,
     /// This replica.
     pub replica: ReplicaId,
-    /// Its disk.
+    /// The incarnation of the replica's disk.
     pub incarnation: Incarnation,
-    /// The voters of every group of the cluster, this one included, the preferred primary first: as they were at the founding
-    /// of this group, and as far as known of the others. This one's members since then are in its log.
+    /// The voters of every group, the preferred primary first: the founding voters for this group, the last known ones
+    /// for the others. Later changes to this group's membership are in its log.
     pub groups: BTreeMap<GroupId, Vec<ReplicaId>>,
-    /// A voter that comes back with an empty disk is replaced by itself: it follows, and becomes a voter again once it has
-    /// caught up. Default true.
+    /// A voter that comes back with an empty disk is replaced automatically: it follows, and becomes a voter again once
+    /// it has caught up. Default true.
     pub auto_replace: bool,
-    /// Classic atomic multicast: every command conflicts with every other. For comparison and tests. Must be the same on
-    /// all voters of all groups.
+    /// Classic atomic multicast: every command conflicts with every other. For comparison and tests. Must be the same
+    /// on all voters of all groups.
     pub classic: bool,
-    /// The level with which the log begins, if this replica begins it: all voters of the founding must know it. Later it is raised by
-    /// [`crate::Core::raise_level`]. Default: the first.
+    /// The level with which the log begins, if this replica begins it: all voters of the founding must know it. Later
+    /// it is raised by [`crate::Core::raise_level`]. Default: the first.
     pub founding_level: Level,
     /// Seed of the jitter of election timeouts. Should differ between replicas.
     pub seed: u64,
-    /// Patience.
+    /// Timeouts and intervals.
     pub timing: Timing,
-    /// Bounds.
+    /// Resource limits.
     pub limits: Limits,
 }
 
-/// How long things may take. All in milliseconds.
+/// Timeouts and intervals, all in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// A primary that has nothing to say says so this often. Default 100.
+    /// Interval between the heartbeats of an idle primary. Default 100.
     pub heartbeat_ms: u64,
     /// A follower that has heard nothing from a primary for this long, plus up to as much again (drawn anew each time),
     /// campaigns. At least three heartbeats and well above the round trip between voters. Default 1000.
     pub election_timeout_ms: u64,
-    /// What another group's primary has not answered is sent again after this long, then after twice as long, and so on.
-    /// Must exceed the round trip between groups, else everything is sent twice. Default 600.
+    /// Delay before an unanswered request to another group's primary is resent; doubles with each attempt. Must exceed
+    /// the round trip between groups, else everything is sent twice. Default 600.
     pub resend_ms: u64,
-    /// … but never more seldom than this. Default 5000.
+    /// Upper bound of the resend delay. Default 5000.
     pub resend_ms_max: u64,
     /// A group whose primary has left questions unanswered for this long gets no new commands from here. Default 5000.
     pub silence_ms: u64,
-    /// A primary that is not the first in the group's list hands over to the first one once that has been up to date for
-    /// this long. Zero: never. Default 10000.
+    /// A primary that is not the first in the group's list hands over to the first one once that has been up to date
+    /// for this long. Zero: never. Default 10000.
     pub return_ms: u64,
     /// Ids that every destination has finished are forgotten by a log record at most this often. Default 200.
     pub forget_ms: u64,
-    /// Another group's primary that asks how far this group is hears of its progress for so long. Must exceed the resend interval, and
-    /// should be the same everywhere. Default 10000.
+    /// How long another group's primary receives progress reports after asking `HowFar`. Must exceed the resend
+    /// interval, and should be the same everywhere. Default 10000.
     pub subscription_ms: u64,
-    /// … but at most this often. Commands of clients that have just seen this group's state wait about so long elsewhere. Default 10.
+    /// Minimum interval between progress reports. A client that has just seen this group's state waits about this long
+    /// for its next command in another group. Default 10.
     pub progress_ms: u64,
-    /// For so long after the question a primary tells sooner: once in as many milliseconds as there are subscribers. Who needs that
-    /// for longer asks again after half of its own, or after the resend interval if that is longer. Default 2000.
+    /// For this long after a `HowFar`, a primary reports faster, at intervals of one millisecond per subscriber. A
+    /// subscriber renews after half of its own `eager_ms`, or after the resend interval if that is longer. Default
+    /// 2000.
     pub eager_ms: u64,
-    /// While much is under way, a voter beyond a quorum is sent entries this far apart at least. The longer, the less it costs, and the
-    /// later it knows what is new. Default 5.
+    /// Minimum interval between appends to a spare voter (one beyond the quorum) under load. A longer interval costs
+    /// less, but lets the voter lag more. Default 5.
     pub spare_ms: u64,
 }
 
-/// The most of each thing. Together they bound a core's memory to roughly `log_tail_bytes + in_flight_bytes × 2 +
+/// Resource limits. Together they bound a core's memory to roughly `log_tail_bytes + in_flight_bytes × 2 +
 /// append_window_bytes × followers`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -79,7 +81,7 @@ pub struct Limits {
     pub command_bytes_max: usize,
     /// Commands accepted here and not executed yet; more are declined as overload. Default 16384.
     pub in_flight_max: usize,
-    /// Their bytes. Default 64 MiB.
+    /// Total bytes of the commands in flight. Default 64 MiB.
     pub in_flight_bytes_max: usize,
     /// Unfinished commands that concern one other group; more are declined as overload. Default 4096.
     pub unfinished_per_group_max: usize,
@@ -87,18 +89,20 @@ pub struct Limits {
     pub append_batch_bytes: usize,
     /// Appends that one follower has not acknowledged. Default 8 MiB.
     pub append_window_bytes: usize,
-    /// Applied entries kept in memory as long as some member lacks them; older ones are read back from disk. Default 32 MiB.
+    /// Applied entries kept in memory as long as some member lacks them; older ones are read back from disk. Default 32
+    /// MiB.
     pub log_tail_bytes: usize,
     /// Open sessions of the group. Default 65536.
     pub sessions_max: usize,
-    /// The log on disk, in bytes since the start of the process: beyond, its oldest applied part is dropped although some
-    /// voter may still lack it, which then is beyond help. Default 4 GiB.
+    /// Bytes of log on disk, counting only those since the process started. Beyond this the oldest applied entries are
+    /// dropped even if a voter lacks them; that voter then needs a snapshot. Default 4 GiB.
     pub log_bytes_max: u64,
-    /// The same in entries, of which also those from before a restart count. Default 16 Mi.
+    /// Like `log_bytes_max`, in entries, including those from before a restart. Default 16 Mi.
     pub log_entries_max: u64,
-    /// How far the time that a primary gives may be ahead of what a quorum's clocks say, in milliseconds. Default 10000.
+    /// How far the time that a primary gives may be ahead of what a quorum's clocks say, in milliseconds. Default
+    /// 10000.
     pub skew_ms_max: u64,
-    /// Replicas of other groups that hear of this group's progress; more must ask each time. Default 256.
+    /// Replicas of other groups that receive progress reports; any further ones must ask each time. Default 256.
     pub subscribers_max: usize,
 }
 
@@ -163,7 +167,7 @@ impl Config {
         self.groups.get(&self.group).map_or(&[], Vec::as_slice)
     }
 
-    /// Checks what the types cannot.
+    /// Checks that the settings are consistent.
     ///
     /// # Errors
     /// [`Error::Configuration`] with the first contradiction.

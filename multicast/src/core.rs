@@ -2,25 +2,26 @@
 //!
 //! # The driver's duties
 //! 1. Give every call the time, see [`Time`]. After a restart it must not be earlier than before.
-//! 2. Hand in what came: messages (decoded, with the sender that the connection proves), submissions, persisted tokens, and
-//!    [`Core::handle_timeout`] when [`Core::poll_timeout`] is due. Many inputs may be handed in before the next step; what
-//!    they append goes to disk and to each follower as one batch.
-//! 3. Then loop: take [`Core::poll_output`] until there is none and do each; call [`Core::apply_next`] until there is none.
-//!    Both may cause more of the other, so repeat until neither gives anything.
-//! 4. `Persist`: make durable what it names, in the order of the tokens, beside the loop; then call
-//!    [`Core::handle_persisted`]. If the disk fails, stop the process: never tell a token that is not durable.
-//! 5. `Send`: encode and send, in order per receiver; messages may be lost, never altered. Nothing needs to be held back.
+//! 2. Pass in all input: messages (decoded, with the sender that the connection proves), submissions, persisted tokens,
+//!    and [`Core::handle_timeout`] when [`Core::poll_timeout`] is due. Many inputs may be passed in before the next
+//!    step; what they append goes to disk and to each follower as one batch.
+//! 3. Then loop: take [`Core::poll_output`] until there is none and do each; call [`Core::apply_next`] until there is
+//!    none. Both may cause more of the other, so repeat until neither gives anything.
+//! 4. `Persist`: make durable its writes, in token order, concurrently with the loop; then call
+//!    [`Core::handle_persisted`]. If the disk fails, stop the process: never report a token that is not durable.
+//! 5. `Send`: encode and send, in order per receiver; messages may be lost, never altered. Nothing needs to be held
+//!    back.
 //! 6. `Reply`, `Declined`, and the reply in an [`Applied`]: to the client's session, if it is connected here.
-//! 7. Write the rows of the machine and of [`OrderState::drain_changes`] in one batch, whenever it likes after applying
+//! 7. Write the rows of the machine and of [`OrderState::drain_changes`] in one batch, at any time after applying
 //!    entries, but whole entries only. The log is kept until that batch is durable.
-//! 8. On start: hand back the rows, and the log from disk as [`Durable`]: it must reach back to the applied index. Then call
-//!    [`Core::restore_committed`].
+//! 8. On start: hand back the rows, and the log from disk as [`Durable`]: it must reach back to the applied index. Then
+//!    call [`Core::restore_committed`].
 //! 9. Drop log entries below [`Core::truncatable_below`] *and* below what the store has flushed, then call
 //!    [`Core::truncate_below`]. If what is left pins an old file, call [`Core::rewrite_kept`].
 //! 10. `ReadLog`: read entries back and call [`Core::handle_log_read`].
-//! 11. `SendSnapshot`, and what comes of it elsewhere: see [`crate::snapshot`].
-//! 12. [`Event::UnknownGroup`]: find out who belongs to that group, and call [`Core::learn_members`]. Any node may know; each
-//!     may be asked by [`Message::AskMembers`], in the group's name.
+//! 11. `SendSnapshot`: see [`crate::snapshot`] for the duties of sender and receiver.
+//! 12. [`Event::UnknownGroup`]: find out who belongs to that group, and call [`Core::learn_members`]. Any node may
+//!     know; each may be asked by [`Message::AskMembers`], in the group's name.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -41,10 +42,10 @@ use crate::snapshot::{InstallRefused, Snapshot};
 use crate::subscribers::Subscribers;
 use crate::time::Time;
 
-/// More groups than that no cluster has.
+/// Most groups in a cluster.
 const GROUPS_MAX: usize = 4096;
 
-/// What the disk of a replica holds of its log.
+/// A replica's promise and log as recovered from disk.
 #[derive(Clone, Debug, Default)]
 pub struct Durable {
     /// The highest ballot promised.
@@ -64,12 +65,12 @@ pub enum SessionChange {
     Close(SessionId),
 }
 
-/// What need not be handed in at once; see [`Core::unhurried`]. The default: all must.
+/// Inputs that the driver may delay; see [`Core::unhurried`]. By default none may be delayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Unhurried {
-    /// The own disk's progress: no quorum has followed yet.
+    /// The completion of a local write may wait, because no quorum has the entries yet.
     pub persisted: bool,
-    /// A follower's [`Message::Appended`] up to here: a quorum had that before.
+    /// A [`Message::Appended`] up to this index may wait, because a quorum already has those entries.
     pub appended_through: LogIndex,
 }
 
@@ -80,7 +81,7 @@ pub struct Core {
     pub(crate) now: Time,
     pub(crate) order: OrderState,
     pub(crate) log: Replicator,
-    /// While this replica is primary and has applied everything from before.
+    /// Present while this replica is primary and has applied all entries of earlier ballots.
     pub(crate) sequencer: Option<Sequencer>,
     subscribers: Subscribers,
     /// The members of the other groups, as far as known.
@@ -91,7 +92,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// A replica as it starts, from what its disk holds.
+    /// Starts a replica from its recovered log and state.
     ///
     /// # Errors
     /// If the configuration contradicts itself, or the log does not reach the state's applied index.
@@ -115,7 +116,8 @@ impl Core {
         })
     }
 
-    /// A message came. The connection must prove `from`; it is checked here against what is known of the groups.
+    /// Handles a peer's message. The connection must authenticate `from`; it is checked here against the known
+    /// memberships.
     pub fn handle_message(&mut self, now: Time, from: (GroupId, ReplicaId), message: Message) {
         self.see_time(now);
         if from.0 == self.config.group {
@@ -129,11 +131,11 @@ impl Core {
             return self.answer_members(from, version);
         }
         let Some(known) = self.directory.get(&from.0) else {
-            // What it says it says again, once it is known who may say it.
+            // Safe to drop: the sender resends, and is accepted once its group's members are known.
             return self.outputs.push_back(Output::Event(Event::UnknownGroup { group: from.0 }));
         };
         if known.member(from.1).is_none() {
-            // It says nothing that would not be said again, once it is known.
+            // Safe to drop: the sender resends, and is accepted once it is known to be a member.
             let message = Message::AskMembers { version: known.version };
             return self.outputs.push_back(Output::Send { to: from, message });
         }
@@ -153,8 +155,8 @@ impl Core {
         }
     }
 
-    /// A replica of another group says who its group's members are. It must be one of them, by either account. Of a group that is
-    /// new here any node may tell: its members may be new as well.
+    /// Handles another group's membership. The sender must be in the known or in the reported membership. For an
+    /// unknown group any sender is accepted, because the members may be new as well.
     fn hear_members(&mut self, from: (GroupId, ReplicaId), members: Membership) {
         let known = self.directory.get(&from.0);
         let is_entitled = members.member(from.1).is_some() || known.is_none_or(|known| known.member(from.1).is_some());
@@ -163,8 +165,8 @@ impl Core {
         }
     }
 
-    /// Another group's members, from elsewhere: another replica of this node knows them, or they were kept on disk. Older
-    /// ones than known are ignored. The group itself may be new: groups are founded while others work.
+    /// Records another group's membership, obtained from another replica of this node or from disk. Older versions are
+    /// ignored. The group itself may be new: groups are founded while others work.
     pub fn learn_members(&mut self, now: Time, group: GroupId, members: Membership) {
         self.see_time(now);
         let is_news = match self.directory.get(&group) {
@@ -180,8 +182,8 @@ impl Core {
         self.outputs.push_back(Output::Event(Event::PeerMembers { group, version }));
     }
 
-    /// This group's members, from elsewhere: an operator has them of its primary. Whoever is none any more by them is quiet
-    /// from now on, as if another member had said so.
+    /// Takes this group's membership as an operator obtained it from the primary. If it excludes this replica, the
+    /// replica goes quiet, as if another member had sent it.
     pub fn hear_removal(&mut self, now: Time, members: &Membership) {
         self.see_time(now);
         if members.is_valid() {
@@ -196,13 +198,14 @@ impl Core {
         !self.log.is_expelled() && self.log.membership().has(self.config.replica, self.config.incarnation)
     }
 
-    /// Who belongs to the other groups, as far as known.
+    /// The last known memberships of the other groups.
     #[must_use]
     pub fn directory(&self) -> &BTreeMap<GroupId, Membership> {
         &self.directory
     }
 
-    /// Says who belongs to this group, if that is news for somebody who knows this version. Who knows none knows version zero.
+    /// Sends this group's membership if it is newer than `version`. Version zero is always answered: it also stands for
+    /// no known membership.
     fn answer_members(&mut self, to: (GroupId, ReplicaId), version: u64) {
         if version == 0 || self.log.known_members().version > version {
             self.send_members(to);
@@ -214,7 +217,7 @@ impl Core {
         self.outputs.push_back(Output::Send { to, message });
     }
 
-    /// Also those of the founding: the others may never have heard of this group.
+    /// Sends the membership to all other groups, even the founding one: they may never have heard of this group.
     fn broadcast_members(&mut self) {
         let others = self.directory.iter().flat_map(|(&group, members)| {
             let replicas = members.members.iter().map(|member| member.replica);
@@ -226,8 +229,9 @@ impl Core {
         }
     }
 
-    /// Adds, promotes, removes or replaces a member. Only a primary can; one change at a time. Gives the entry that says so:
-    /// it is done when that is applied ([`Change::Members`]), and may still be undone by another primary until then.
+    /// Adds, promotes, removes or replaces a member. Only a primary can; one change at a time. Returns the entry's
+    /// index: the change is complete when that entry is applied ([`Change::Members`]), and may still be undone by
+    /// another primary until then.
     ///
     /// # Errors
     /// If nothing was logged.
@@ -238,8 +242,9 @@ impl Core {
         changed
     }
 
-    /// From the entry on that this gives, the log may hold what `level` allows. The caller has made sure that every member's program
-    /// knows it: one that does not can read no further. A level that the group has already is the one that it has.
+    /// Raises the group's level, and returns the index from which it holds. The caller must ensure that every member's
+    /// program knows `level`; one that does not can read no further. Logs nothing if the group is at that level or
+    /// above.
     ///
     /// # Errors
     /// If nothing was logged: only a primary that takes commands can.
@@ -257,17 +262,17 @@ impl Core {
         self.log.append(Record::Level { level }).ok_or(ChangeRefused::NotPrimary { hint: None })
     }
 
-    /// Makes this replica the only voter of its group, without asking anybody: for a group whose quorum is lost for good.
+    /// Makes this replica the only voter of its group, without consensus: for a group whose quorum is lost for good.
     /// Members in `keep` may follow it, and voters among them become voters again once they have caught up.
     ///
-    /// **Unsafe.** What was acknowledged and did not reach this replica is lost, also what other groups have been told of it:
-    /// commands of several groups may be executed in one and never in the other. The replica with the most advanced log loses
-    /// least. Old voters that are not in `keep` must never run again; if they do, they are told to stop by whoever knows
-    /// the new membership, but two of them may have found each other before.
+    /// **Unsafe.** Acknowledged entries that did not reach this replica are lost, even if other groups have learned of
+    /// them: commands of several groups may be executed in one and never in the other. The replica with the most
+    /// advanced log loses least. Old voters that are not in `keep` must never run again; if they do, any replica that
+    /// knows the new membership stops them, but two of them may have found each other before.
     ///
     /// # Errors
-    /// If `replica` and `incarnation`, which the operator names, are not this one's, if a primary is heard of, or if this
-    /// replica was never a member. Nothing was logged then.
+    /// If `replica` and `incarnation`, which the operator names, are not this one's, if a primary is heard of, or if
+    /// this replica was never a member. Nothing was logged then.
     pub fn force_membership(
         &mut self,
         now: Time,
@@ -283,39 +288,40 @@ impl Core {
         forced
     }
 
-    /// As primary: the most advanced voter takes over at once, and nothing new is taken here meanwhile. Gives that one; none
-    /// if this is not the primary, or nobody can. Before a stop: call it, and go on until [`Event::BecameFollower`], or no
-    /// longer than the election timeout.
+    /// Asks the most advanced voter to take over at once, and declines new commands meanwhile. Returns that voter;
+    /// `None` if this is not the primary or no voter can. Before stopping, call this and keep driving the core until
+    /// [`Event::BecameFollower`], for at most the election timeout.
     pub fn hand_over(&mut self, now: Time) -> Option<ReplicaId> {
         self.see_time(now);
         self.log.hand_over(self.now)
     }
 
-    /// This replica is to lead no more, at once: its state cannot be trusted.
+    /// Gives up leadership at once, for a replica whose state cannot be trusted.
     pub fn step_down(&mut self, now: Time) {
         self.see_time(now);
         self.log.step_down(self.now);
         self.follow_role();
     }
 
-    /// What to send in front of a copy of this state, as it is now; none before the first entry.
+    /// The header to send before a copy of the current state; `None` before the first entry.
     #[must_use]
     pub fn snapshot(&self) -> Option<Snapshot> {
         let entry = self.log.entry(self.order.applied())?;
         Some(Snapshot { ballot: self.log.promised(), entry })
     }
 
-    /// The copy that [`Output::SendSnapshot`] asked for is in place at the receiver, up to that index; or it failed, and may
-    /// be asked for again.
+    /// Reports the result of an [`Output::SendSnapshot`]: the index that the receiver installed, or `None` if the
+    /// transfer failed and may be requested again.
     pub fn handle_snapshot_sent(&mut self, now: Time, to: ReplicaId, installed: Option<LogIndex>) {
         self.see_time(now);
         self.log.snapshot_sent(self.now, to, installed);
     }
 
-    /// Whether a copy that stands there could be installed: to be asked before it is fetched, and before it is put in place.
+    /// Checks whether a snapshot at index `copy` could be installed. Call it before fetching the snapshot, and again
+    /// before installing it.
     ///
     /// # Errors
-    /// Why not.
+    /// If the local state is at least as new, or this replica is primary.
     pub fn check_snapshot(&self, copy: LogIndex) -> Result<(), InstallRefused> {
         let applied = self.order.applied();
         if copy <= applied {
@@ -327,11 +333,11 @@ impl Core {
         Ok(())
     }
 
-    /// Another replica's state is in the place of the own one on this disk, and from now on here: see [`crate::snapshot`].
-    /// What the log holds behind it stays, if it follows from it.
+    /// Switches to a snapshot that has already replaced the local state on disk; see [`crate::snapshot`]. Later log
+    /// entries are kept if the log agrees with the snapshot.
     ///
     /// # Errors
-    /// If it was not taken over. Nothing was changed here.
+    /// If the snapshot is refused. The core is then unchanged.
     pub fn install_snapshot(&mut self, now: Time, order: OrderState) -> Result<(), InstallRefused> {
         self.see_time(now);
         self.check_snapshot(order.applied())?;
@@ -350,13 +356,13 @@ impl Core {
         self.log.membership()
     }
 
-    /// True if others have said that this replica is no member any more.
+    /// True if other replicas have reported that this one was removed from the group.
     #[must_use]
     pub fn is_expelled(&self) -> bool {
         self.log.is_expelled()
     }
 
-    /// A client asks for a command. The reply comes from [`Core::apply_next`], as an [`Output::Reply`] or as an
+    /// Submits a client's command. The reply comes from [`Core::apply_next`], as an [`Output::Reply`] or as an
     /// [`Output::Declined`].
     pub fn handle_submit(&mut self, now: Time, command: Arc<Command>) {
         self.see_time(now);
@@ -371,14 +377,15 @@ impl Core {
         }
     }
 
-    /// Nobody waits for this command any more: if it is held and not logged, it is dropped without an answer, and makes room.
-    /// It may be submitted again.
+    /// Withdraws a command whose client has stopped waiting. If it is held and not logged, it is dropped without an
+    /// answer, and makes room. It may be submitted again.
     pub fn handle_withdraw(&mut self, now: Time, id: CommandId) {
         self.see_time(now);
         self.with_sequencer(|sequencer, cx| sequencer.handle_withdraw(cx, id));
     }
 
-    /// A session is to be opened or closed. [`crate::Change::SessionOpened`] tells when it is done.
+    /// Opens or closes a session. [`crate::Change::SessionOpened`] or [`crate::Change::SessionsClosed`] reports
+    /// completion.
     pub fn handle_session(&mut self, now: Time, change: SessionChange) {
         self.see_time(now);
         if !self.with_sequencer(|sequencer, cx| sequencer.handle_session(cx, change)) {
@@ -409,19 +416,19 @@ impl Core {
         self.with_sequencer(|sequencer, cx| sequencer.handle_timeout(cx));
     }
 
-    /// Moves the replicated time of an idle group by a log record. For a driver that needs deadlines in replicated state.
-    /// Does nothing on a replica that does not take commands.
+    /// Moves the replicated time of an idle group by a log record. For a driver that needs deadlines in replicated
+    /// state. Does nothing on a replica that does not take commands.
     pub fn handle_tick(&mut self, now: Time) {
         self.see_time(now);
         self.with_sequencer(|sequencer, cx| sequencer.handle_tick(cx));
     }
 
-    /// The next thing to do.
+    /// The driver's next action.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front().or_else(|| self.log.poll_output()).or_else(|| self.report_progress())
     }
 
-    /// Tells who wants to know that more is committed.
+    /// Sends the commit index to the subscribers, if a report is due.
     fn report_progress(&mut self) -> Option<Output> {
         let due = self.subscribers.take_due(self.now, self.log.committed(), self.sequencer.is_some());
         for to in due {
@@ -448,8 +455,8 @@ impl Core {
         sequencer.into_iter().chain(progress).chain([self.log.poll_timeout()]).min()
     }
 
-    /// What would move nothing on if it came alone, as things stand now: a driver that has nothing else to do may leave it
-    /// lying until something else comes, [`Core::poll_timeout`] included. Good until the next input.
+    /// The inputs that would cause no progress on their own. An idle driver may delay them until another input arrives
+    /// or [`Core::poll_timeout`] is due. Valid until the next input.
     #[must_use]
     pub fn unhurried(&self) -> Unhurried {
         self.log.unhurried()
@@ -484,7 +491,7 @@ impl Core {
         self.log.see_time(self.now);
     }
 
-    /// Lets the sequencer do something, if there is one.
+    /// Runs `act` on the sequencer. False if there is none.
     fn with_sequencer(&mut self, act: impl FnOnce(&mut Sequencer, &mut CallContext<'_>)) -> bool {
         let Some(sequencer) = &mut self.sequencer else { return false };
         let mut cx = CallContext { now: self.now, log: &mut self.log, order: &self.order, outputs: &mut self.outputs };
@@ -492,7 +499,7 @@ impl Core {
         true
     }
 
-    /// Begins or ends to take commands, as the role in the log demands. After every call that may change it.
+    /// Creates or drops the sequencer to match the role in the log. Must follow every call that may change the role.
     fn follow_role(&mut self) {
         match self.log.primary_ballot() {
             Some((ballot, start)) => {
@@ -538,7 +545,7 @@ impl Core {
         &mut self.order
     }
 
-    /// What this replica is at the moment.
+    /// This replica's current role and progress.
     #[must_use]
     pub fn status(&self) -> Status {
         let role = match (self.log.primary_ballot(), &self.sequencer) {
@@ -569,19 +576,19 @@ impl Core {
         }
     }
 
-    /// Commands of several groups that are not through, the oldest first, with what each waits for. Empty on followers.
+    /// Unfinished multi-group commands, the oldest first, with what each waits for. Empty on followers.
     #[must_use]
     pub fn unfinished(&self) -> Vec<Unfinished> {
         self.sequencer.as_ref().map_or_else(Vec::new, |sequencer| sequencer.unfinished(&self.order))
     }
 
-    /// Commands of this group alone that wait for one of those, the oldest first. Empty on followers.
+    /// Single-group commands that wait for a conflicting command, the oldest first. Empty on followers.
     #[must_use]
     pub fn held(&self) -> Vec<Unfinished> {
         self.sequencer.as_ref().map_or_else(Vec::new, Sequencer::held)
     }
 
-    /// Who is primary, if this replica is sure.
+    /// The primary, if this replica is sure of it.
     #[must_use]
     pub fn primary(&self) -> Option<ReplicaId> {
         self.log.primary(self.now)
@@ -593,30 +600,29 @@ impl Core {
         self.sequencer.is_some()
     }
 
-    /// As far as the core is concerned, the log may be dropped below this index: what is there is on every member's disk, or
-    /// the log is larger than [`crate::Limits::log_bytes_max`] or [`crate::Limits::log_entries_max`] allow.
+    /// As far as the core is concerned, the log may be dropped below this index: those entries are on every member's
+    /// disk, or the log is larger than [`crate::Limits::log_bytes_max`] or [`crate::Limits::log_entries_max`] allow.
     #[must_use]
     pub fn truncatable_below(&self) -> LogIndex {
         self.log.truncatable_below()
     }
 
-    /// As [`Core::truncatable_below`], for a disk that has no room for what members lack which are away: they will get a copy of the
-    /// state.
+    /// Like [`Core::truncatable_below`], for a disk that is short of space: keeps nothing for absent members, which
+    /// will get a snapshot.
     #[must_use]
     pub fn droppable_below(&self) -> LogIndex {
         self.log.droppable_below()
     }
 
-    /// On start, before anything else: the newest [`crate::Writes::committed`] that the disk holds. What it covers can be
-    /// applied at once.
+    /// Restores the newest [`crate::Writes::committed`] found on disk; call it first after start. Entries up to it can
+    /// be applied at once.
     pub fn restore_committed(&mut self, committed: LogIndex) {
         self.log.restore_committed(committed);
     }
 
-    /// Asks for everything that is kept on disk to be written again, promise and entries, so that a log of one file after
-    /// the other can free an old file which holds nothing but the end of an idle group's log. It comes as
-    /// [`crate::Writes::rewrite`]. Call it after [`Core::truncate_below`]. False, and nothing happens, if that would be more
-    /// than so many bytes, or is not possible at the moment.
+    /// Requests a rewrite of the promise and all retained entries ([`crate::Writes::rewrite`]), so that a segmented log
+    /// can free an old file that holds only the tail of an idle group. Call it after [`Core::truncate_below`]. Returns
+    /// false and does nothing if that exceeds `bytes_max` or is not possible now.
     pub fn rewrite_kept(&mut self, bytes_max: usize) -> bool {
         self.log.rewrite_kept(bytes_max)
     }
@@ -634,91 +640,92 @@ pub struct Status {
     pub group: GroupId,
     /// Its number.
     pub replica: ReplicaId,
-    /// Its disk.
+    /// The incarnation of the replica's disk.
     pub incarnation: Incarnation,
     /// The group's members by its log, committed or not.
     pub membership: Membership,
-    /// Others say that it is no member any more.
+    /// True if other replicas have reported that this one was removed from the group.
     pub is_expelled: bool,
-    /// What it is.
+    /// The replica's role.
     pub role: RoleName,
-    /// Who is primary, as far as it knows.
+    /// The primary, if known.
     pub primary: Option<ReplicaId>,
     /// The highest ballot it promised.
     pub promised: Ballot,
-    /// The end of its log …
+    /// The last index of the log.
     pub last: LogIndex,
-    /// … and the ballot of the entry there: of two logs that with the higher one is ahead, whichever is longer.
+    /// The ballot of the last entry. Of two logs, the one with the higher ballot is ahead, regardless of length.
     pub last_ballot: Ballot,
-    /// … on its disk.
+    /// The last index that is on the local disk.
     pub durable: LogIndex,
-    /// … on a quorum.
+    /// The last index known to be on a quorum.
     pub committed: LogIndex,
-    /// … in its state.
+    /// The last index applied to the state.
     pub applied: LogIndex,
     /// Commands taken and not executed (primary only).
     pub in_flight: usize,
-    /// How far each other member is (primary only).
+    /// The progress of each other member (primary only).
     pub followers: Vec<FollowerStatus>,
-    /// Set while this voter lags so far behind that what it needs was dropped: the oldest entry that the primary has.
+    /// Set while this voter lags so far behind that the entries it needs were dropped: the oldest entry that the
+    /// primary has.
     pub too_far_behind: Option<LogIndex>,
     /// Groups that leave questions unanswered, since when (primary only).
     pub silent_groups: Vec<(GroupId, Time)>,
 }
 
-/// How far a follower is.
+/// A follower's replication progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowerStatus {
     /// The member.
     pub replica: ReplicaId,
-    /// Its disk.
+    /// The incarnation of the member's disk.
     pub incarnation: Incarnation,
-    /// What it is.
+    /// The member's role.
     pub role: MemberRole,
     /// Its log equals the primary's up to here, on disk.
     pub matched: LogIndex,
     /// When it last answered.
     pub heard: Time,
-    /// It lacks entries that were dropped: only a copy of the state can help it …
+    /// The member lacks entries that were dropped, and needs a snapshot.
     pub beyond_help: bool,
-    /// … which is under way.
+    /// A snapshot is being sent to the member.
     pub is_copying: bool,
-    /// It came back with this other disk.
+    /// The new incarnation, if the member came back with another disk.
     pub other_disk: Option<Incarnation>,
 }
 
-/// What a replica is.
+/// A replica's role, for display.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoleName {
     /// Follows a primary, or waits for one.
     Follower,
-    /// Wants to be primary.
+    /// Is probing or campaigning to become primary.
     Candidate,
-    /// Is primary but has not applied everything from before.
+    /// Is primary but has not applied all entries of earlier ballots.
     Recovering,
     /// Is primary and takes commands.
     Primary,
 }
 
-/// A command that is not through.
+/// An unfinished command, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unfinished {
     /// The command.
     pub id: CommandId,
     /// Its destinations.
     pub groups: Vec<GroupId>,
-    /// Since when this primary knows it.
+    /// When this primary learned of the command.
     pub since: Time,
     /// True while its keys are locked here.
     pub locks_keys: bool,
-    /// What it waits for.
+    /// The reasons why the command is waiting.
     pub waits_for: Vec<Wait>,
 }
 
-/// What an unfinished command waits for.
+/// A reason why an unfinished command is waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// A record of it to be committed in this group.
+    /// One of its records is not yet committed in this group.
     OwnLog,
     /// That group's timestamp.
     Timestamp(GroupId),
@@ -726,6 +733,6 @@ pub enum Wait {
     Conflict(CommandId),
     /// That group's contribution.
     Contribution(GroupId),
-    /// That group's word that it is through.
+    /// That group's confirmation that it has finished the command.
     Close(GroupId),
 }

@@ -1,15 +1,15 @@
-//! What can go wrong around the core. What goes wrong inside a command is an outcome, not an error.
+//! Errors of decoding, recovery and configuration. A command's own failure is an outcome, not an error.
 
 use thiserror::Error;
 
 use crate::ids::LogIndex;
 
-/// What the caller should do about an [`Error`].
+/// Classifies an [`Error`] by how the caller should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorClass {
     /// The peer sent something that this version does not understand: drop it, keep the connection or not.
     Peer,
-    /// What was read from disk contradicts itself: do not start this replica.
+    /// The data read from disk contradicts itself: do not start this replica.
     Corrupt,
     /// The configuration makes no sense: tell the operator.
     Configuration,
@@ -18,20 +18,20 @@ pub enum ErrorClass {
 /// An error of this crate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Error {
-    /// Bytes that are no message or record.
+    /// Bytes that are not a valid message or record.
     #[error("{what} of {len_bytes} bytes cannot be decoded: {reason}")]
     Malformed {
-        /// What they should have been.
+        /// The kind of value that was being decoded.
         what: &'static str,
-        /// How many there were.
+        /// The length of the input.
         len_bytes: usize,
-        /// Why they are not.
+        /// The reason why decoding failed.
         reason: String,
     },
     /// Bytes of a version that this program does not know.
     #[error("{what} has version {found}, this program speaks {known}")]
     UnknownVersion {
-        /// What it is.
+        /// The kind of value that was being decoded.
         what: &'static str,
         /// The version found.
         found: u8,
@@ -41,11 +41,11 @@ pub enum Error {
     /// More bytes than a message or record may have.
     #[error("{what} has {len_bytes} bytes, the limit is {limit_bytes}")]
     TooLarge {
-        /// What it is.
+        /// The kind of value that was being decoded.
         what: &'static str,
-        /// Its size.
+        /// The length of the input.
         len_bytes: usize,
-        /// The most it may have.
+        /// The largest allowed length.
         limit_bytes: usize,
     },
     /// A row of the replicated state cannot be read back.
@@ -58,7 +58,7 @@ pub enum Error {
         first: LogIndex,
         /// The newest entry that was found.
         last: LogIndex,
-        /// What the state has applied.
+        /// The state's applied index.
         applied: LogIndex,
     },
     /// The configuration contradicts itself.
@@ -67,7 +67,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// What the caller should do.
+    /// How the caller should react.
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {

@@ -1,4 +1,4 @@
-//! For the exhaustive exploration in this crate's tests: planted mistakes, and what tells two cores apart.
+//! For the exhaustive exploration in this crate's tests: planted mistakes, and state hashing.
 
 use std::hash::{Hash, Hasher};
 
@@ -6,39 +6,39 @@ use crate::core::Core;
 use crate::ids::{CommandId, GroupId, Timestamp};
 use crate::planted::Planted;
 
-/// What counts in [`Core::hash_behaviour`].
+/// Selects the optional parts of the state that [`Core::hash_behaviour`] includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashScope {
-    /// What is settled: others may ask for it again.
+    /// Include settled commands, which other groups may ask about again.
     pub settled: bool,
-    /// This group's own timestamps: else all that lack them have been sent them, and get them.
+    /// Include this group's proposed timestamps. Needless once they are sent and certain to arrive.
     pub proposals: bool,
-    /// The clock: else no command will get a timestamp here any more.
+    /// Include the clock. Needless once no further command will get a timestamp here.
     pub clock: bool,
 }
 
-/// What a primary's clock and its waiting commands are to each other.
+/// A primary's clock and its waiting commands.
 #[derive(Clone, Debug, Default)]
 pub struct WaitQueue {
-    /// What was last given to a command, or became the final timestamp of one.
+    /// The latest timestamp that was assigned to a command or became final.
     pub clock: Timestamp,
-    /// All that wait here, for facts or for each other, by id.
+    /// The commands that wait here, for facts or for each other, by id.
     pub waiting: Vec<Waiter>,
 }
 
-/// Where a waiting command stands.
+/// A waiting command's position in the order.
 #[derive(Clone, Debug)]
 pub struct Waiter {
     /// The command.
     pub id: CommandId,
-    /// The largest timestamp of it that is known.
+    /// The command's largest known timestamp.
     pub bound: Timestamp,
-    /// The groups whose timestamps are missing: of none if `bound` is the final one.
+    /// The groups whose timestamps are missing; empty if `bound` is the final one.
     pub lacks: Vec<GroupId>,
 }
 
 impl Core {
-    /// Gets the protocol wrong from now on.
+    /// Enables a deliberate protocol mistake.
     pub fn plant(&mut self, planted: Planted) {
         self.log.plant(planted);
         self.planted = Some(planted);
@@ -47,15 +47,15 @@ impl Core {
         }
     }
 
-    /// What waits here, and where. Nothing on a replica that does not take commands.
+    /// The waiting commands and their positions. Empty on a replica that does not take commands.
     #[must_use]
     pub fn wait_queue(&self) -> WaitQueue {
         self.sequencer.as_ref().map(crate::sequencer::Sequencer::wait_queue).unwrap_or_default()
     }
 
-    /// Hashes all that may make a difference to what this core does from now on, for a primary that is alone in its group,
-    /// with everything on disk and applied, while time stands still and clients carry no clocks. The log then only grows: no
-    /// rule looks back into it. `scope` says what else may be left out.
+    /// Hashes all state that may affect this core's future behaviour, for a primary that is alone in its group, with
+    /// everything on disk and applied, while time stands still and clients carry no clocks. The log then only grows: no
+    /// rule looks back into it. `scope` selects the optional parts.
     ///
     /// # Panics
     /// If something is not on disk, not applied or not sent.

@@ -1,4 +1,4 @@
-//! Hashing without ambient randomness, for look-ups: nothing may depend on the order in which such a map is walked through.
+//! Hashing without ambient randomness, for look-ups: nothing may depend on the iteration order of such a map.
 
 use std::hash::{BuildHasherDefault, Hasher};
 

@@ -21,7 +21,7 @@ impl fmt::Display for GroupId {
     }
 }
 
-/// One replica of a group: the number of the node that hosts it. Which of that node's disks it is, the [`Incarnation`] says.
+/// One replica of a group: the number of the node that hosts it. The [`Incarnation`] identifies the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId(pub u32);
 
@@ -31,8 +31,8 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// Which disk of a node holds a replica: a replica whose disk was lost comes back with another one, and so is another member.
-/// One that forgot its promises must not pass for the one that gave them.
+/// Identifies the disk that holds a replica. A replica whose disk was lost comes back with another one, and so is
+/// another member. One that forgot its promises must not pass for the one that gave them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -47,15 +47,16 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// What a group's log may hold and what its records do: the lowest of what its members' programs know. It is replicated state, raised
-/// by a record, so that replicas whose programs differ do the same with one log.
+/// A group's feature level, which determines the records that its log may hold and their effects. Every member's
+/// program must know it. It is replicated state, raised by a record, so that different program versions execute one log
+/// identically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Level(pub u16);
 
 impl Level {
-    /// That of the first release.
+    /// The level of the first release.
     pub const FIRST: Level = Level(1);
-    /// The highest that this program knows.
+    /// The highest level that this program knows.
     pub const NEWEST: Level = Level(2);
 }
 
@@ -115,12 +116,12 @@ impl fmt::Display for SessionId {
     }
 }
 
-/// What makes a command execute exactly once: its session and the session's own counter, from 1.
+/// Identifies a command for exactly-once execution: its session and the session's own counter, from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CommandId {
-    /// Who asked.
+    /// The session that submitted the command.
     pub session: SessionId,
-    /// The how-manieth command of that session, over all groups.
+    /// The command's number within the session, counted over all groups.
     pub sequence: u64,
 }
 
@@ -130,23 +131,23 @@ impl fmt::Display for CommandId {
     }
 }
 
-/// What a vector clock says of each group. That of a command knows few groups as a rule, and is copied, sent and dropped with
-/// it; one of more than fit in has memory of its own.
+/// A vector clock's components. A command's clock usually names few groups and is copied, sent and dropped with the
+/// command, so a few components are stored inline.
 type Components<V> = ByGroup<V, 3>;
 
 /// "Has seen": group → log index. A missing group stands for index zero.
 ///
-/// Beside what was seen of each group's log it knows, for each group, the newest command of several groups which that one has
-/// committed and whose *effect* was seen in another one: whoever carries it must not read past that command's keys there. What was
-/// merely logged there, and executed nowhere yet, holds up no reader. Whose command it is stands there too, and the newest of
-/// everybody else: a client knows what its own have changed.
+/// For each group the clock also tracks *effects*: the newest multi-group command that the group has committed and
+/// whose effect was seen in another group. A reader with this clock must not read past that command's keys there.
+/// Commands that are logged but not yet executed anywhere block no reader. The clock also records that command's
+/// session and the newest effect of any other session, because a client knows what its own commands changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VectorClock {
     seen: Components<LogIndex>,
     effects: Components<Effect>,
 }
 
-/// The newest effect, and the newest one by anybody else.
+/// The newest effect, its session, and the newest effect of any other session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Effect {
     index: LogIndex,
@@ -155,14 +156,14 @@ struct Effect {
 }
 
 impl Effect {
-    /// The newest one that is not that session's.
+    /// The newest effect of any session but `session`.
     fn beside(&self, session: SessionId) -> LogIndex {
         if self.by == session { self.others } else { self.index }
     }
 
-    /// For each session, what is beside it in either.
+    /// Merges so that `beside` returns, for each session, the maximum over both inputs.
     fn merge(&self, other: &Effect) -> Effect {
-        // One group commits one command at an index; who claims something else is believed nothing in particular.
+        // A group commits one command per index; for clocks that claim otherwise the result is unspecified.
         let (newer, older) =
             if (self.index, self.by) >= (other.index, other.by) { (self, other) } else { (other, self) };
         Effect { others: newer.others.max(older.beside(newer.by)), ..*newer }
@@ -188,13 +189,13 @@ impl VectorClock {
         self.effects.get(group).map_or(LogIndex::ZERO, |effect| effect.index)
     }
 
-    /// The same, without the commands of a session.
+    /// Like [`VectorClock::effects`], ignoring the commands of `session`.
     #[must_use]
     pub fn effects_beside(&self, group: GroupId, session: SessionId) -> LogIndex {
         self.effects.get(group).map_or(LogIndex::ZERO, |effect| effect.beside(session))
     }
 
-    /// Notes that `group`'s log has been seen up to `index`; never goes back. True if that was news.
+    /// Notes that `group`'s log has been seen up to `index`; never goes back. True if the clock advanced.
     pub fn advance(&mut self, group: GroupId, index: LogIndex) -> bool {
         raise(&mut self.seen, group, index)
     }
@@ -215,14 +216,14 @@ impl VectorClock {
         raise(&mut self.seen, group, effect.index);
     }
 
-    /// Takes what `other` says of effects in `group`.
+    /// Merges the effects that `other` records for `group`.
     pub fn merge_effects(&mut self, other: &VectorClock, group: GroupId) {
         if let Some(effect) = other.effects.get(group) {
             self.merge_effect(group, effect);
         }
     }
 
-    /// What it says of one group.
+    /// This clock restricted to one group.
     #[must_use]
     pub fn only(&self, group: GroupId) -> VectorClock {
         let mut clock = VectorClock::new();
@@ -241,7 +242,7 @@ impl VectorClock {
         }
     }
 
-    /// Takes back what this clock claims of `group` beyond `index`.
+    /// Lowers this clock's components for `group` to at most `index`.
     pub(crate) fn clip(&mut self, group: GroupId, index: LogIndex) {
         if let Some(seen) = self.seen.get_mut(group) {
             *seen = index.min(*seen);
@@ -256,17 +257,17 @@ impl VectorClock {
         }
     }
 
-    /// The most that this clock claims of each group.
+    /// The indexes that this clock claims: those seen, then those of effects.
     pub(crate) fn claims(&self) -> impl Iterator<Item = (GroupId, LogIndex)> + '_ {
         self.iter().chain(self.iter_effects())
     }
 
-    /// False if it cannot have come about by seeing.
+    /// False if no sequence of observations can have produced this clock.
     pub(crate) fn is_sound(&self) -> bool {
         self.effects.iter().all(|(_, effect)| effect.others <= effect.index && effect.index > LogIndex::ZERO)
     }
 
-    /// What was seen of each group's log, by group.
+    /// The seen indexes, sorted by group.
     pub fn iter(&self) -> impl Iterator<Item = (GroupId, LogIndex)> + '_ {
         self.seen.iter().map(|(group, &index)| (group, index))
     }

@@ -1,8 +1,8 @@
 //! Replicated logs per group, and a conflict-aware atomic multicast over several groups.
 //!
-//! This crate is a pure core: no clock, socket, thread or ambient randomness. [`core::Core`] is one group's replica as a
-//! value: `handle_*` puts something in, `poll_output` takes out what the driver must do, `apply_next` executes what is
-//! committed. Everything that decides is here; the driver, or the simulator, only carries.
+//! This crate is a pure core: no clock, socket, thread or ambient randomness. [`core::Core`] is one group's replica as
+//! a value: `handle_*` puts something in, `poll_output` takes out what the driver must do, `apply_next` executes what
+//! is committed. All decisions are made here; the driver, or the simulator, only performs I/O.
 
 mod by_command;
 mod by_group;

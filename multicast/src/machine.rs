@@ -1,4 +1,4 @@
-//! What executes commands: the state machine that a group replicates.
+//! The interface of the state machine that a group replicates.
 
 use bytes::Bytes;
 
@@ -6,11 +6,11 @@ use crate::by_group::ByGroup;
 use crate::command::Command;
 use crate::ids::{GroupId, Level, LogIndex, SessionId, Timestamp};
 
-/// The most bytes of one contribution. A longer one is replaced by an empty one, on every replica: a machine must read an
-/// empty contribution where it expects something as a "no".
+/// The most bytes of one contribution. A longer one is replaced by an empty one, on every replica: a machine must read
+/// an empty contribution where it expects something as a "no".
 pub const CONTRIBUTION_BYTES_MAX: usize = 1 << 20;
 
-/// What each destination gives to a command of several groups; no memory of its own for two.
+/// Each destination's contribution to a multi-group command. Two fit inline.
 pub type Contributions = ByGroup<Bytes, 2>;
 
 /// Where and when something executes: the same on every replica of the group.
@@ -22,48 +22,49 @@ pub struct Context {
     pub index: LogIndex,
     /// The command's place in the order. For a command of several groups it is the same in each.
     pub timestamp: Timestamp,
-    /// The replicated time in nanoseconds since the Unix epoch, chosen by primaries: grows along every key's history and
-    /// is the same in every destination of a command. (Timestamps are hybrid clocks, so it is the timestamp's number.)
+    /// The replicated time in nanoseconds since the Unix epoch, chosen by primaries: grows along every key's history
+    /// and is the same in every destination of a command. (Timestamps are hybrid clocks, so it is the timestamp's
+    /// number.)
     pub time_ns: u64,
-    /// What the group's log says that all its members can do. Whatever a machine does otherwise than the first release, for the
-    /// same state and the same arguments, it may only do from a level on that says so.
+    /// The group's feature level. Any behaviour that differs from the first release, for the same state and arguments,
+    /// must be conditional on it.
     pub level: Level,
-    /// Another command that is prepared here changes a key that this one changes too: both add to it. What this one reads
-    /// of such a key is not the last word for whoever has seen the other's effect in another group. The same for what a
-    /// contribution says of it.
+    /// Another command prepared here adds to a key that this one adds to as well. The value that this command reads or
+    /// contributes for such a key may be outdated for a client that has seen the other command's effect in another
+    /// group.
     pub is_contended: bool,
 }
 
-/// A deterministic state machine. Everything that it does is a function of its state and of these arguments; it is total:
-/// a payload that makes no sense gives an outcome that says so, never a panic.
+/// A deterministic state machine. Everything that it does is a function of its state and of these arguments; it is
+/// total: a payload that makes no sense gives an outcome that says so, never a panic.
 pub trait Machine {
-    /// This group's share of what a command of several groups needs to know: may it execute here, what moves. Must not
-    /// change the state, depends only on keys of the command's footprint in this group, and may be empty. At most
-    /// [`CONTRIBUTION_BYTES_MAX`].
+    /// Computes this group's contribution to a multi-group command: whether it may execute here, and any data that
+    /// moves. Must not change the state, depends only on keys of the command's footprint in this group, and may be
+    /// empty. At most [`CONTRIBUTION_BYTES_MAX`].
     fn contribute(&mut self, context: &Context, command: &Command) -> Bytes;
 
-    /// Whether a command of several groups must know what its destinations contribute. If not, each of them executes it as
-    /// soon as its place in the order is certain, with no contributions: a log record and an exchange less. Conflicting
-    /// commands still execute in the same order everywhere, but that is all, as with any atomic multicast: whoever has the
-    /// reply of one destination, or of a command that came after it there, may still overtake it in another (Pacheco, Dotti
-    /// and Pedone, LADC 2022). Depends on nothing but the command's id, destinations and payload, and must be the same in
-    /// every destination, for ever. By default: yes.
+    /// Whether a command of several groups must know what its destinations contribute. If not, each of them executes it
+    /// as soon as its place in the order is certain, with no contributions: this saves a log record and an exchange.
+    /// Conflicting commands still execute in the same order everywhere, but that is all, as with any atomic multicast:
+    /// a client that has the reply of one destination, or of a command that came after it there, may still overtake it
+    /// in another (Pacheco, Dotti and Pedone, LADC 2022). Depends on nothing but the command's id, destinations and
+    /// payload, and must be the same in every destination, for ever. By default: yes.
     fn needs_contributions(&self, _command: &Command) -> bool {
         true
     }
 
-    /// Executes a command and returns its encoded outcome. `contributions` is empty for a command of one group, and for one
-    /// that needs none; else it holds those of *all* destinations, this group's own included, and is the same map in every
-    /// destination.
+    /// Executes a command and returns its encoded outcome. `contributions` is empty for a command of one group, and for
+    /// one that needs none; else it holds those of *all* destinations, this group's own included, and is the same map
+    /// in every destination.
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes;
 
     /// A session was opened in this group.
     fn session_opened(&mut self, context: &Context, session: SessionId);
 
-    /// A session was closed or has expired in this group: what it held is free.
+    /// A session was closed or has expired in this group: its resources are released.
     fn session_closed(&mut self, context: &Context, session: SessionId);
 
-    /// The driver asked for an entry that says nothing but the time: a chance to go on with what takes many entries.
+    /// A `Tick` entry was applied: a chance to continue work that is spread over many entries.
     fn tick(&mut self, _context: &Context) {}
 }
 

@@ -1,4 +1,4 @@
-//! Who belongs to a group. The membership is part of the log: it holds from the moment that its record is appended.
+//! Group membership. It is part of the log: it holds from the moment that its record is appended.
 
 use std::sync::Arc;
 
@@ -13,18 +13,18 @@ pub const VOTERS_MAX: usize = 7;
 /// The most members of one group.
 pub const MEMBERS_MAX: usize = 64;
 
-/// No honest version gets here.
+/// Largest accepted version. Correct replicas never reach it.
 const VERSION_MAX: u64 = u64::MAX / 2;
 
-/// A forced membership is above all that the lost voters may have made: by so much, counted in versions.
+/// A forced membership jumps to the next multiple of this, to exceed any version that the lost voters may have made.
 const FORCED_VERSIONS: u64 = 1 << 32;
 
-/// What a member does.
+/// A member's role in replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberRole {
-    /// Makes quorums, and may lead.
+    /// Counts in quorums, and may lead.
     Voter,
-    /// Follows what is committed. Never counts.
+    /// Receives committed entries. Never counts in quorums.
     Learner,
     /// A learner that the primary makes a voter as soon as it has caught up.
     Joining,
@@ -33,16 +33,16 @@ pub enum MemberRole {
 /// One member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Where.
+    /// The member's replica.
     pub replica: ReplicaId,
-    /// On which disk: with another one it is another member.
+    /// The incarnation of its disk. With another disk the replica is another member.
     pub incarnation: Incarnation,
-    /// As what.
+    /// The member's role.
     pub role: MemberRole,
 }
 
 impl Member {
-    /// True if it counts.
+    /// True if the member counts in quorums.
     #[must_use]
     pub fn is_voter(&self) -> bool {
         self.role == MemberRole::Voter
@@ -58,39 +58,38 @@ pub struct Membership {
     pub members: Vec<Member>,
 }
 
-/// A change of a group's membership. At most one voter comes or goes with each, so that any quorum before shares a voter with
-/// any quorum after.
+/// A change of a group's membership. At most one voter comes or goes with each, so that any quorum before shares a
+/// voter with any quorum after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberChange {
-    /// A replica that follows.
+    /// Adds a learner.
     AddLearner {
-        /// Which.
+        /// The replica to add.
         replica: ReplicaId,
-        /// Its disk.
+        /// The incarnation of its disk.
         incarnation: Incarnation,
     },
-    /// A replica that follows, and is made a voter by the primary as soon as it has caught up. Of a learner: the same from
-    /// now on.
+    /// Adds a joining member, which the primary promotes once it has caught up. An existing learner becomes a joining
+    /// member.
     AddVoter {
-        /// Which.
+        /// The replica to add.
         replica: ReplicaId,
-        /// Its disk.
+        /// The incarnation of its disk.
         incarnation: Incarnation,
     },
     /// Makes a learner a voter at once.
     Promote {
-        /// Which.
+        /// The learner to promote.
         replica: ReplicaId,
     },
-    /// Not a member any more, whatever it was.
+    /// Removes a member of any role.
     Remove {
-        /// Which.
+        /// The member to remove.
         replica: ReplicaId,
     },
-    /// A member has lost its disk: the old one goes, the new one follows; in place of a voter it becomes one again as soon as
-    /// it has caught up.
+    /// Replaces a member's lost disk. A voter becomes a joining member, and is promoted again once it has caught up.
     Replace {
-        /// Which.
+        /// The member that lost its disk.
         replica: ReplicaId,
         /// The new disk.
         incarnation: Incarnation,
@@ -98,7 +97,7 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
-    /// Whom it concerns.
+    /// The replica that the change concerns.
     #[must_use]
     pub fn replica(&self) -> ReplicaId {
         match *self {
@@ -114,47 +113,48 @@ impl MemberChange {
 /// Why a membership was not changed. Nothing was logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum ChangeRefused {
-    /// Only the primary can.
+    /// Only the primary changes the membership.
     #[error("this replica is not the group's primary")]
     NotPrimary {
-        /// Who may be.
+        /// The probable primary, if known.
         hint: Option<ReplicaId>,
     },
-    /// This primary has not committed anything of its own yet: what went before may still change.
+    /// This primary has not yet committed an entry of its own ballot, so earlier entries may still change.
     #[error("the group's new primary is not up to date yet")]
     NotReady,
-    /// One at a time.
+    /// The previous change is not committed yet.
     #[error("another change of the membership is under way")]
     UnderWay,
-    /// It is no member.
+    /// The replica is not a member.
     #[error("{0} is not a member of the group")]
     NotAMember(ReplicaId),
-    /// It is what it is to become.
+    /// The change would have no effect.
     #[error("{0} is that already")]
     AlreadyThere(ReplicaId),
-    /// It is a member with another disk.
+    /// The replica is a member with another disk.
     #[error("{0} is a member with another disk: replace it")]
     OtherDisk(ReplicaId),
-    /// A group without voters is none.
+    /// The change would leave the group without voters.
     #[error("it is the group's last voter")]
     LastVoter,
     /// More than [`VOTERS_MAX`], those that are to become voters counted, or [`MEMBERS_MAX`].
     #[error(
-        "it would have more than {} voters, those that are to become voters counted, or more than {} members: remove one first",
+        "it would have more than {} voters, those that are to become voters counted, or more than {} members: \
+         remove one first",
         VOTERS_MAX,
         MEMBERS_MAX
     )]
     TooMany,
-    /// A voter that lacks so much would hold up the group.
+    /// The learner lags so far that as a voter it would hold up the group.
     #[error("{behind} entries behind")]
     Lagging {
-        /// How many entries.
+        /// The number of committed entries that it lacks.
         behind: u64,
     },
-    /// It has not answered lately.
+    /// The replica has not answered recently.
     #[error("{0} does not answer")]
     Silent(ReplicaId),
-    /// Those voters that would be left and answer are no quorum: the group would stand still.
+    /// Too few of the remaining voters answer to form a quorum: the group would stall.
     #[error("too few of the voters that would be left answer")]
     NoQuorumLeft,
 }
@@ -165,13 +165,13 @@ pub enum ForceRefused {
     /// The operator meant another replica, or another disk of it.
     #[error("this is another replica than the one that was named")]
     OtherReplica,
-    /// It never was a member, as far as it knows.
+    /// This replica never was a member, as far as it knows.
     #[error("this replica is not a member of the group")]
     NotAMember,
     /// A primary was heard of lately, or this is one.
     #[error("the group has a primary")]
     GroupLives,
-    /// Ballots have no room left.
+    /// Ballot rounds or membership versions are exhausted.
     #[error("no higher ballot is possible")]
     Exhausted,
 }
@@ -185,7 +185,7 @@ impl Membership {
         Membership { version: 0, members: voters.iter().map(member).collect() }
     }
 
-    /// False for what no group can have.
+    /// True if the numbers of voters and members and the version are in range, and no replica appears twice.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let voters = self.voters().count();
@@ -226,10 +226,10 @@ impl Membership {
         self.member(replica).is_some_and(|member| member.incarnation == incarnation && member.is_voter())
     }
 
-    /// What this becomes by a change, as far as the membership alone can tell.
+    /// The membership after `change`. Checks only the rules that need no other state.
     ///
     /// # Errors
-    /// If it makes no sense, or nothing would change.
+    /// If the change is invalid, or nothing would change.
     pub fn changed(&self, change: MemberChange) -> Result<Membership, ChangeRefused> {
         let replica = change.replica();
         let mut next = Membership { version: self.version.saturating_add(1), members: self.members.clone() };
@@ -267,7 +267,7 @@ impl Membership {
                 }
             }
         }
-        // One too many would join for ever: it cannot become what it waits for.
+        // A joining member beyond the limit of voters could never be promoted.
         let is_one_too_many = next.voters_to_be() > VOTERS_MAX.max(self.voters_to_be());
         match next.is_valid() && !is_one_too_many {
             true => Ok(next),
@@ -276,14 +276,14 @@ impl Membership {
         }
     }
 
-    /// True if nobody else can become a voter.
+    /// True if no further member can become a voter.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.voters_to_be() >= VOTERS_MAX
     }
 
-    /// The membership that an operator forces upon what is left of a group: one voter, and those of `keep` that are members
-    /// now, who join again.
+    /// The membership that an operator forces upon what is left of a group: one voter, and those of `keep` that are
+    /// members now, who join again.
     #[must_use]
     pub fn forced(&self, survivor: Member, keep: &[ReplicaId]) -> Membership {
         let rejoin = self.members.iter().filter(|member| member.replica != survivor.replica);
@@ -296,7 +296,7 @@ impl Membership {
         Membership { version, members: std::iter::once(survivor).chain(rejoin).collect() }
     }
 
-    /// The voters, and those that become voters by themselves.
+    /// The number of voters and joining members.
     fn voters_to_be(&self) -> usize {
         self.members.iter().filter(|member| member.role != MemberRole::Learner).count()
     }
@@ -308,11 +308,11 @@ impl Membership {
     }
 }
 
-/// The memberships that a log holds: the one of the applied state, and those behind it, which may still be voided.
+/// The memberships that a log holds: the one of the applied state, and later ones, which may still be truncated.
 #[derive(Clone, Debug)]
 pub(crate) struct Memberships {
     applied: Arc<Membership>,
-    /// Where it came in, or later.
+    /// An index at or after the record of `applied`.
     applied_at: LogIndex,
     newer: Vec<(LogIndex, Arc<Membership>)>,
 }
@@ -322,17 +322,17 @@ impl Memberships {
         Memberships { applied, applied_at, newer: Vec::new() }
     }
 
-    /// Whose log reaches this far has the latest.
+    /// A log that reaches this index contains the latest membership.
     pub(crate) fn latest_at(&self) -> LogIndex {
         self.newer.last().map_or(self.applied_at, |(index, _)| *index)
     }
 
-    /// The one that counts.
+    /// The effective membership: the latest in the log.
     pub(crate) fn latest(&self) -> &Arc<Membership> {
         self.newer.last().map_or(&self.applied, |(_, membership)| membership)
     }
 
-    /// The latest that is committed, if the log is up to `committed`.
+    /// The latest membership at or before the index `committed`.
     pub(crate) fn committed(&self, committed: LogIndex) -> &Arc<Membership> {
         let newest = self.newer.iter().rev().find(|(index, _)| *index <= committed);
         newest.map_or(&self.applied, |(_, membership)| membership)
@@ -347,7 +347,7 @@ impl Memberships {
         self.newer.push((index, membership));
     }
 
-    /// Voids those from `index` on. True if there were any.
+    /// Drops the memberships from `index` on. True if there were any.
     pub(crate) fn truncate_from(&mut self, index: LogIndex) -> bool {
         let before = self.newer.len();
         self.newer.retain(|(at, _)| *at < index);
@@ -393,7 +393,7 @@ mod tests {
         }
         assert!(full[1].changed(MemberChange::Promote { replica: ReplicaId(7) }).is_ok());
         assert!(members(&[Voter, Voter, Voter, Voter, Voter, Voter, Learner]).changed(add).is_ok());
-        // As it could be made before.
+        // Earlier versions could create such a membership.
         let too_many = members(&[Voter, Voter, Voter, Voter, Voter, Voter, Voter, Joining, Joining]);
         assert!(too_many.changed(MemberChange::Remove { replica: ReplicaId(8) }).is_ok());
     }

@@ -1,13 +1,13 @@
-//! What replicas tell each other.
+//! Messages between replicas.
 //!
 //! Inside a group (voter to voter):
 //!
 //! | message | who, when | what it promises |
 //! | --- | --- | --- |
-//! | `Probe` | a voter that misses its primary, before it campaigns | nothing |
+//! | `Probe` | a voter that misses its primary, before campaigning | nothing |
 //! | `ProbeAnswer` | the probed voter, at once | nothing; willing if it misses its primary too |
 //! | `Campaign` | a voter that a quorum is willing to follow; its own promise is durable | nothing |
-//! | `Promise` | a voter, once its promise is durable | takes nothing from lower ballots any more; its log ends there |
+//! | `Promise` | a voter, once its promise is durable | rejects lower ballots from now on; its log ends there |
 //! | `Outbid` | a voter that promised a higher ballot | nothing; makes the sender give up |
 //! | `Fetch` | a candidate whose log is not the most advanced of its quorum | nothing |
 //! | `Fetched` | a voter that promised the candidate's ballot | these entries are in its log there |
@@ -15,22 +15,22 @@
 //! | `Appended` | a follower, once durable | its log equals the primary's up to `matched`, and is on disk |
 //! | `AppendRefused` | a follower that lacks the entry before the first | nothing; says where its log ends |
 //! | `TakeOver` | a primary to the preferred one, once that is up to date | nothing; asks it to campaign |
-//! | `TooFarBehind` | a primary or the owner of the best log, to a voter that needs what was dropped | nothing |
+//! | `TooFarBehind` | a primary, to a member that needs dropped entries | nothing |
 //! | `Clock` | a voter to the primary or candidate that it answers, now and then | nothing |
-//! | `Members` | a replica to one that probes and is no member any more | these are the members, committed |
+//! | `Members` | a replica to one that probes and was removed | these are the members, committed |
 //!
-//! Between groups (primary to primary); a fact is committed in the sender's log, so it holds whoever is primary:
+//! Between groups (primary to primary); a fact is committed in the sender's log, so it holds across changes of primary:
 //!
 //! | message | who, when | what it promises |
 //! | --- | --- | --- |
-//! | `Propose` | a primary that takes or has prepared a command, to destinations that have not told their timestamp | nothing |
+//! | `Propose` | a primary that accepts or has prepared a command, where it lacks a timestamp | nothing |
 //! | `Facts` | a destination, when a fact about a command is committed, or when asked | each fact in it, for ever |
-//! | `Closed` | a destination that has executed commands; a busy one tells of many together | it needs nothing about them any more |
-//! | `NotPrimary` | a replica that got either of these and is no primary | nothing; says who may be |
+//! | `Closed` | a destination that has executed commands; batched under load | it needs nothing more about them |
+//! | `NotPrimary` | a non-primary that got one of the above | nothing; names the probable primary |
 //! | `Busy` | a primary that has no room for a proposed command | nothing; asks to be asked again soon |
-//! | `HowFar` | a primary whose clients see ever more of a group, to all its voters: when one has seen more than is known, and now and then | nothing |
-//! | `Reached` | a voter, whatever it is in its group: at once, and for a while whenever more is committed | all up to `committed` is; its disk has nothing behind `last` |
-//! | `Members` | a primary whose group's members have changed, to all replicas that it knows; any replica beside `NotPrimary`, or when asked | these are its group's members, committed |
+//! | `HowFar` | a primary, to all voters of a group: on an unproven claim, and while claims advance | nothing |
+//! | `Reached` | any voter: when asked, then for a while on commits | `committed` holds; its disk ends at `last` |
+//! | `Members` | a primary, to all, on a change; any replica, if asked or with `NotPrimary` | they are committed |
 //! | `AskMembers` | a replica that hears one which it does not know, or of a newer membership | nothing |
 
 use std::sync::Arc;
@@ -44,50 +44,51 @@ use crate::ids::{Ballot, CommandId, Incarnation, LogIndex, ReplicaId, Timestamp}
 use crate::membership::Membership;
 use crate::record::{Contribution, Entry, Position, Rejection, decode_versioned, encode_behind};
 
-/// Version of the encoding of [`Message`], its first byte. Variants and fields are only ever appended with a new version.
+/// Version of the encoding of [`Message`], its first byte. Variants and fields are only ever appended with a new
+/// version.
 pub const MESSAGE_VERSION: u8 = 5;
 
 /// The most bytes that one encoded message may have.
 pub const MESSAGE_BYTES_MAX: usize = 20 << 20;
 
-/// In place of a question's number: the sender tells by itself, so this is no answer to anything.
+/// The question number of an unsolicited progress report.
 pub const UNASKED: u64 = 0;
 
-/// One message. See the module's table.
+/// A message between replicas. The module's tables list senders and guarantees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Would you follow me?
+    /// Pre-vote: asks whether the receiver would follow the sender.
     Probe {
         /// The round of probing, to match answers.
         ballot: Ballot,
-        /// The sender's disk.
+        /// The incarnation of the sender's disk.
         incarnation: Incarnation,
         /// The version of the membership in its log.
         version: u64,
     },
     /// Answers `Probe`.
     ProbeAnswer {
-        /// The probe's.
+        /// The probe's ballot.
         ballot: Ballot,
-        /// Yes.
+        /// True if the voter would follow the prober.
         willing: bool,
         /// The highest ballot that the answering voter has promised.
         promised: Ballot,
-        /// The sender's disk.
+        /// The incarnation of the sender's disk.
         incarnation: Incarnation,
     },
-    /// Follow me in this ballot.
+    /// Requests a promise for a ballot.
     Campaign {
         /// The ballot.
         ballot: Ballot,
     },
     /// Answers `Campaign`.
     Promise {
-        /// The campaign's.
+        /// The campaign's ballot.
         ballot: Ballot,
         /// The end of the voter's log.
         last: Position,
-        /// The disk that the promise is on: another one promises nothing.
+        /// The incarnation of the disk that holds the promise. It binds no other incarnation.
         incarnation: Incarnation,
     },
     /// Answers anything of a ballot below the promised one.
@@ -95,7 +96,7 @@ pub enum Message {
         /// The higher ballot.
         promised: Ballot,
     },
-    /// Give me your log behind this index.
+    /// Requests the receiver's log entries after an index.
     Fetch {
         /// The candidate's ballot.
         ballot: Ballot,
@@ -106,8 +107,8 @@ pub enum Message {
     Fetched {
         /// The candidate's ballot.
         ballot: Ballot,
-        /// Just before the first entry. Later than asked if the log was dropped up to there: the candidate must have the
-        /// first entry, or it is too far behind.
+        /// Just before the first entry. Later than asked if the log was dropped up to there: the candidate must have
+        /// the first entry, or it is too far behind.
         after: LogIndex,
         /// The entries; none if they cannot be read.
         entries: Vec<Entry>,
@@ -127,69 +128,69 @@ pub enum Message {
     },
     /// Answers `Append`.
     Appended {
-        /// The append's.
+        /// The append's ballot.
         ballot: Ballot,
         /// The log equals the primary's up to here and is durable.
         matched: LogIndex,
-        /// … on this disk.
+        /// The incarnation of the disk that holds the entries.
         incarnation: Incarnation,
     },
     /// Answers `Append`.
     AppendRefused {
-        /// The append's.
+        /// The append's ballot.
         ballot: Ballot,
         /// Where the append wanted to begin, to match answers.
         previous: LogIndex,
-        /// The primary should try behind this index: it is in this log, or known to be committed.
+        /// The primary should retry after this index: it is in this log, or known to be committed.
         retry_after: LogIndex,
-        /// The sender's disk.
+        /// The incarnation of the sender's disk.
         incarnation: Incarnation,
     },
     /// Campaign now, without probing.
     TakeOver {
-        /// The ballot of the primary that says so.
+        /// The ballot of the primary that hands over.
         ballot: Ballot,
     },
-    /// Prepare this, please.
+    /// Asks another destination to prepare a command.
     Propose {
         /// The command.
         #[serde(deserialize_with = "crate::record::deserialize_shared")]
         command: Arc<Command>,
     },
-    /// What the sender's log says about a command.
+    /// The sender's committed facts about a command.
     Facts(Facts),
-    /// Not me.
+    /// The sender is not its group's primary.
     NotPrimary {
-        /// Who, as far as known.
+        /// The probable primary, if known.
         hint: Option<ReplicaId>,
     },
-    /// What you lack was dropped.
+    /// The entries that the receiver lacks were dropped.
     TooFarBehind {
         /// The sender's ballot.
         ballot: Ballot,
         /// The oldest entry that the sender has.
         first: LogIndex,
     },
-    /// What time it is.
+    /// The sender's current time.
     Clock {
         /// By the sender's clock, in nanoseconds since the Unix epoch.
         now_ns: u64,
     },
-    /// Not now: too much is under way. Answers `Propose`.
+    /// Answers `Propose`: the sender is overloaded.
     Busy {
         /// The proposed command.
         id: CommandId,
-        /// … and what its id is bound to.
+        /// The command's [`Command::binding`].
         binding: u64,
     },
-    /// How far is your group's log? And for a while from now on, please.
+    /// Asks how far the receiver's log has got, and subscribes to progress reports for a while.
     HowFar {
         /// To match answers. Not [`UNASKED`].
         question: u64,
     },
-    /// Answers `HowFar`, or tells of progress to who has asked lately.
+    /// Answers `HowFar`, or reports progress to a subscriber.
     Reached {
-        /// The question's, or [`UNASKED`].
+        /// The question's number, or [`UNASKED`].
         question: u64,
         /// Committed up to here at least.
         committed: LogIndex,
@@ -197,60 +198,60 @@ pub enum Message {
         last: LogIndex,
         /// The version of the membership that this log ends with, committed or not.
         version: u64,
-        /// The sender's disk.
+        /// The incarnation of the sender's disk.
         incarnation: Incarnation,
     },
-    /// My group's members, as my log has them committed.
+    /// The committed membership of the sender's group.
     Members(Membership),
-    /// Who are your group's members, if you know of a newer version?
+    /// Requests the membership of the receiver's group, if it is newer than `version`.
     AskMembers {
-        /// The one that is known.
+        /// The version that the sender knows.
         version: u64,
     },
-    /// What the machine's state at an index came to, between the replicas of a group. For the driver: the core takes no notice.
+    /// The digest of the machine's state at an index, exchanged within a group. The driver handles it, not the core.
     Digest {
         /// The index.
         index: LogIndex,
-        /// The state's digest behind it.
+        /// The digest after applying that entry.
         digest: u128,
     },
-    /// My state is not the group's: send me a copy of yours. For the driver, like `Digest`.
+    /// Requests a snapshot because the sender's state has diverged. The driver handles it, like `Digest`.
     AskCopy {
-        /// The sender's disk.
+        /// The incarnation of the sender's disk.
         incarnation: Incarnation,
-        /// Its state is of this index: only a later one can take its place.
+        /// The sender's applied index. Only a later snapshot can replace its state.
         applied: LogIndex,
     },
-    /// The sender is through with commands that it has executed, and needs nothing about them any more.
+    /// The sender has executed these commands, and needs nothing more about them.
     Closed {
-        /// Their ids, with what these are bound to.
+        /// The commands' ids and bindings.
         commands: Vec<(CommandId, u64)>,
     },
 }
 
-/// What a destination's log says about a command.
+/// A destination's committed facts about a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Facts {
     /// The command.
     pub id: CommandId,
-    /// What its id is bound to: destinations and content. Facts about another binding are not facts about this command.
+    /// The command's [`Command::binding`]. Facts about another binding are not facts about this command.
     pub binding: u64,
     /// Prepared, with this proposal.
     pub timestamp: Option<Timestamp>,
     /// Committed, with this contribution.
     pub contribution: Option<Contribution>,
-    /// Will never be prepared by the sender: it, or somebody whose refusal it has logged, refused.
+    /// The sender will never prepare the command: it refused it, or has logged another destination's refusal.
     pub refused: Option<Rejection>,
     /// The sender has executed or given up the command (or never had it) and needs nothing about it any more.
     pub closed: bool,
-    /// The sender wants to know what the receiver's log says.
+    /// The sender requests the receiver's facts.
     pub ask: bool,
 }
 
-/// How an encoded [`Message::Append`] begins, behind the version.
+/// The byte after the version in an encoded [`Message::Append`].
 const APPEND_TAG: u8 = 7;
 
-/// A [`Message::Append`] as it came.
+/// A [`Message::Append`] that borrows from the received bytes.
 #[derive(Deserialize)]
 struct TaggedAppend<'a> {
     _tag: u8,
@@ -262,7 +263,7 @@ struct TaggedAppend<'a> {
     everywhere: LogIndex,
 }
 
-/// An [`Entry`] as it came.
+/// An [`Entry`] that borrows from the received bytes.
 #[derive(Deserialize)]
 struct BorrowedEntry<'a> {
     index: LogIndex,
@@ -270,8 +271,8 @@ struct BorrowedEntry<'a> {
     record: &'a [u8],
 }
 
-/// The entries come into one piece of memory: they are dropped together, too. They have it for themselves: kept for long, they
-/// must not keep what else has come.
+/// Decodes an append whose entries share `bytes`, as they are dropped together. The buffer must be theirs alone: they
+/// live long, and must not pin other received data.
 fn decode_append(bytes: &Bytes) -> Result<Message, Error> {
     let append: TaggedAppend<'_> = decode_versioned("message", MESSAGE_VERSION, MESSAGE_BYTES_MAX, bytes)?;
     let TaggedAppend { ballot, previous, entries, committed, everywhere, .. } = append;
@@ -281,8 +282,8 @@ fn decode_append(bytes: &Bytes) -> Result<Message, Error> {
 }
 
 impl Message {
-    /// True if its sender looks for a group: where no replica of that group is any more, it is told who the members are, if that is
-    /// known there. Answers are not: two nodes would go on for ever.
+    /// True if a node that no longer hosts the addressed group should answer with the group's members, if it knows
+    /// them. False for answers, or two nodes would reply to each other for ever.
     #[must_use]
     pub fn looks_for_members(&self) -> bool {
         matches!(
@@ -297,7 +298,7 @@ impl Message {
         )
     }
 
-    /// The message as it travels.
+    /// Encodes the message for the wire.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut buffer = BytesMut::new();
@@ -305,13 +306,13 @@ impl Message {
         buffer.freeze()
     }
 
-    /// Appends the message as it travels.
+    /// Appends the encoded message to `buffer`.
     pub fn encode_behind(&self, buffer: &mut BytesMut) {
         let records = match self {
             Message::Append { entries, .. } => entries.iter().map(|entry| entry.record.len() + 32).sum(),
             _ => 0,
         };
-        // Growing step by step is dear.
+        // Reserve once: repeated growth is expensive.
         buffer.reserve(128 + records);
         buffer.put_u8(MESSAGE_VERSION);
         encode_behind(self, buffer);
@@ -320,7 +321,7 @@ impl Message {
     /// Reads a message.
     ///
     /// # Errors
-    /// If the bytes are no message of this version, or too many.
+    /// If the bytes are not a message of this version, or exceed the size limit.
     pub fn decode(bytes: &[u8]) -> Result<Message, Error> {
         if bytes.get(1) == Some(&APPEND_TAG) && bytes.len() <= MESSAGE_BYTES_MAX {
             return decode_append(&Bytes::copy_from_slice(bytes));

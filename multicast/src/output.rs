@@ -1,4 +1,4 @@
-//! What a core wants of its driver.
+//! A core's outputs: actions for the driver, replies, and events.
 
 use std::sync::Arc;
 
@@ -11,22 +11,22 @@ use crate::membership::Membership;
 use crate::message::Message;
 use crate::record::{Entry, Refusal, Rejection};
 
-/// One thing for the driver to do. In the order given.
+/// An action for the driver. Actions must be performed in order.
 #[derive(Clone, Debug)]
 pub enum Output {
-    /// Make durable, in the order of tokens, then tell [`crate::Core::handle_persisted`]. Nothing that depends on it is
-    /// given out before.
+    /// Make the writes durable, in token order, then call [`crate::Core::handle_persisted`]. Nothing that depends on it
+    /// is given out before.
     Persist {
-        /// Grows by one each time. Telling a token tells all before it.
+        /// Grows by one each time. Confirming a token confirms all earlier ones.
         token: u64,
-        /// What.
+        /// The batch to write.
         writes: Writes,
     },
-    /// Send; may get lost.
+    /// Send a message. It may get lost.
     Send {
-        /// To that replica of that group.
+        /// The receiver.
         to: (GroupId, ReplicaId),
-        /// What.
+        /// The message to send.
         message: Message,
     },
     /// A submitted command had been executed before: here is its reply again.
@@ -36,53 +36,53 @@ pub enum Output {
     Declined {
         /// The command.
         id: CommandId,
-        /// Why.
+        /// The reason for declining.
         reason: Decline,
     },
     /// Opening or closing a session was not taken.
     SessionDeclined {
         /// The session.
         session: SessionId,
-        /// Why.
+        /// The reason for declining.
         reason: Decline,
     },
-    /// Read entries from the log on disk, from this index on, up to about so many bytes (at least one entry), and hand
+    /// Read entries from the log on disk, from this index on, up to about `bytes_max` (at least one entry), and hand
     /// them to [`crate::Core::handle_log_read`]; none if it cannot. One at a time.
     ReadLog {
-        /// The first.
+        /// The first index to read.
         from: LogIndex,
-        /// About how many bytes.
+        /// The approximate size limit.
         bytes_max: usize,
     },
     /// A member of this group needs entries that were dropped: send it a copy of this replica's state, with
-    /// [`crate::Core::snapshot`] in front, beside everything else; then, whatever became of it, call
-    /// [`crate::Core::handle_snapshot_sent`]. Asked for once until then.
+    /// [`crate::Core::snapshot`] in front, in the background; then, on success or failure, call
+    /// [`crate::Core::handle_snapshot_sent`]. Not requested again until then.
     SendSnapshot {
-        /// To that replica …
+        /// The receiver.
         to: ReplicaId,
-        /// … with that disk.
+        /// The incarnation that the receiver must have.
         incarnation: Incarnation,
     },
-    /// For status, logs, tests.
+    /// A notification for status, logs and tests.
     Event(Event),
 }
 
-/// What must reach the disk together, before the token is told. In the order of the fields.
+/// Writes that must reach the disk together, in field order, before their token is confirmed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Writes {
     /// The highest ballot promised.
     pub promised: Option<Ballot>,
-    /// Known by now, to be kept beside the ballot that is promised by then: the log on disk is committed up to this index.
-    /// Told only with something else that must be written.
+    /// The promised ballot, and the index up to which the log on disk is committed. Only set when the batch has other
+    /// writes.
     pub committed: Option<(Ballot, LogIndex)>,
-    /// The whole log is void, and begins anew at this index, with the first of those to append: the state was replaced by
-    /// another replica's. In one piece with what is here.
+    /// Discard the whole log and restart it at this index with the first entry of `append`, because a snapshot has
+    /// replaced the state. Atomic with the rest of the batch.
     pub begin_at: Option<LogIndex>,
-    /// Entries from this index on are void.
+    /// Discard the entries from this index on.
     pub truncate_from: Option<LogIndex>,
-    /// All entries that are kept, dense, up to the end of the log on disk: to be written again where new ones go, so that
-    /// the old place can be freed. In one piece with what is here: after a crash they are there once or twice, never gone.
-    /// See [`crate::Core::rewrite_kept`].
+    /// All entries that are kept, dense, up to the end of the log on disk: to be written again where new ones go, so
+    /// that the old place can be freed. Atomic with the rest of the batch: after a crash they are there once or twice,
+    /// never gone. See [`crate::Core::rewrite_kept`].
     pub rewrite: Vec<Entry>,
     /// Entries to append, dense.
     pub append: Vec<Entry>,
@@ -95,48 +95,48 @@ pub struct Reply {
     pub id: CommandId,
     /// The client's clock must cover this index of the group after the reply, beside the group's dependency vector.
     pub index: LogIndex,
-    /// The machine's outcome; or it was not and will not be executed, under this id.
+    /// The machine's outcome, or the reason why the command will never execute under this id.
     pub result: Result<Bytes, Rejection>,
-    /// What it means for whoever has seen other groups; empty for one of this group alone, and when asked for again.
+    /// The command's positions in its other destinations. Empty for single-group commands and repeated replies.
     pub elsewhere: Vec<Elsewhere>,
 }
 
-/// What the effect of a command of several groups, seen in one of them, says about another destination.
+/// The position of an executed multi-group command in another destination's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Elsewhere {
     /// The other destination.
     pub group: GroupId,
-    /// Its state as of there went into the outcome; the command is locked there.
+    /// The outcome reflects that group's state at this index, where the command holds its locks.
     pub index: LogIndex,
 }
 
 /// Why a command or session was not taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decline {
-    /// This replica is not the primary; perhaps that one is.
+    /// This replica is not the primary.
     NotPrimary {
-        /// Who, as far as known.
+        /// The probable primary, if known.
         hint: Option<ReplicaId>,
     },
     /// This replica has just become primary and is not up to date yet. Ask again soon.
     NotReady,
     /// Too much is in flight. Ask again later.
     Overloaded,
-    /// That destination has not answered for a while, or who belongs to it is not known here yet; new commands for it would only
-    /// lock their keys.
+    /// That destination has not answered for a while, or its members are not known here yet; new commands for it would
+    /// only lock their keys.
     Unavailable {
-        /// That one.
+        /// The unavailable destination.
         group: GroupId,
     },
     /// This group is not among the destinations.
     WrongGroup,
     /// Destinations or footprint are not sorted, or too large.
     Malformed,
-    /// It will never be executed under this id.
+    /// The command will never be executed under this id.
     Refused(Refusal),
 }
 
-/// A change of state that is worth telling.
+/// A noteworthy change of state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// This replica is primary of the ballot.
@@ -144,45 +144,45 @@ pub enum Event {
         /// The ballot.
         ballot: Ballot,
     },
-    /// … has applied all that went before, and takes commands now.
+    /// This primary has applied all entries of earlier ballots, and now accepts commands.
     BecameReady {
         /// The ballot.
         ballot: Ballot,
     },
-    /// This replica is not primary (any more). What was logged may or may not be executed: clients ask the new primary.
+    /// This replica is not primary (any more). Logged commands may or may not be executed: clients ask the new primary.
     BecameFollower {
-        /// Whom it follows, if known.
+        /// The new primary, if known.
         primary: Option<ReplicaId>,
     },
-    /// A message from a peer made no sense and was dropped.
+    /// A message from a peer was invalid and was dropped.
     IgnoredMessage {
-        /// From.
+        /// The sender.
         from: (GroupId, ReplicaId),
-        /// Why.
+        /// The defect of the message.
         reason: &'static str,
     },
-    /// A voter lags so far behind that the entries which it needs were dropped: only a copy of another voter's state could
-    /// help it. Told by the primary, and, with its own number, by the voter itself; once, until it is better.
+    /// A voter needs entries that were dropped, so only a snapshot can bring it up to date. Emitted by the primary and
+    /// by the voter itself, once until it recovers.
     FollowerBeyondHelp {
         /// The voter.
         replica: ReplicaId,
-        /// What it needs.
+        /// The first index that the voter needs.
         from: LogIndex,
     },
-    /// Another group's members are others than this replica knew: see [`crate::Core::directory`].
+    /// This replica has learned a newer membership of another group: see [`crate::Core::directory`].
     PeerMembers {
-        /// That group.
+        /// The other group.
         group: GroupId,
         /// The version known now.
         version: u64,
     },
-    /// A command or a message names a group that this replica has never heard of: it may have been founded lately. Whoever knows
-    /// its members should tell ([`crate::Core::learn_members`]). Told again as long as that matters.
+    /// A command or message names an unknown group, perhaps a new one. The driver should supply its members
+    /// ([`crate::Core::learn_members`]). Repeated for as long as they are needed.
     UnknownGroup {
-        /// That group.
+        /// The unknown group.
         group: GroupId,
     },
-    /// A member of this group came back with another disk: the old one's entries and promises are gone. Told by the
+    /// A member of this group came back with another disk: the old one's entries and promises are gone. Emitted by the
     /// primary, once for each disk.
     DiskReplaced {
         /// The member.
@@ -190,37 +190,37 @@ pub enum Event {
         /// Its new disk.
         incarnation: Incarnation,
     },
-    /// The primary's log is another than what this replica knows to be committed: a membership was forced upon a replica that
-    /// had less. This one takes nothing any more, and must come back with an empty disk. Told once in a ballot.
+    /// The primary's log contradicts entries committed here: a membership was forced on a replica with a shorter log.
+    /// This replica accepts no more entries and must rejoin with an empty disk. Emitted once per ballot.
     Contradicted {
-        /// Where.
+        /// The index at which the logs differ.
         index: LogIndex,
     },
-    /// This replica is no member of its group any more.
+    /// This replica was removed from its group.
     Expelled {
-        /// By this version of the membership, or one before.
+        /// A membership version that excludes this replica.
         version: u64,
     },
 }
 
-/// What applying one entry did.
+/// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
     /// The entry.
     pub index: LogIndex,
-    /// What changed.
+    /// The entry's effect.
     pub change: Change,
-    /// A reply for the client, if the entry settles a command. Every replica produces it; whoever has the client
-    /// connected sends it, usually the primary.
+    /// A reply for the client, if the entry settles a command. Every replica produces it; the one to which the client
+    /// is connected sends it, usually the primary.
     pub reply: Option<Reply>,
 }
 
-/// What an applied entry changed.
+/// The effect of an applied entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Nothing to see.
+    /// No visible effect.
     Nothing,
-    /// The command executed. One of several groups also released its keys.
+    /// The command executed. A multi-group command also released its keys.
     Executed(Arc<Command>),
     /// The command's keys are locked from this index on.
     Locked(Arc<Command>),

@@ -1,4 +1,5 @@
-//! Mistakes planted on purpose, one at a time: an exploration that cannot fail is worthless. Only built for this crate's tests.
+//! Mistakes planted on purpose, one at a time: an exploration that cannot fail is worthless. Only built for this
+//! crate's tests.
 
 /// A known way to get the protocol wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,7 +10,7 @@ pub enum Planted {
     FinishEarly,
     /// A command of several groups waits for conflicting ones before its `Prepare`.
     PrepareWaits,
-    /// What is only read conflicts with nothing.
+    /// Read keys conflict with nothing.
     ReadsIgnored,
     /// Commands of one group do not wait for smaller conflicting ones.
     SinglesOvertake,
@@ -17,7 +18,7 @@ pub enum Planted {
     CommitOvertakes,
     /// Each group orders by its own proposal instead of the largest.
     OwnTimestamp,
-    /// A candidate begins with its own log, whatever those have that promised.
+    /// A candidate leads with its own log, even if a promising voter's is more advanced.
     OwnLogWins,
     /// A voter that has promised a higher ballot still takes a lower one's appends.
     StaleAppends,

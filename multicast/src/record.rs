@@ -1,4 +1,4 @@
-//! What a group's log holds. Applying the records in order is the only way that replicated state changes.
+//! The records of a group's log. Applying the records in order is the only way that replicated state changes.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -30,7 +30,7 @@ pub struct Position {
     pub index: LogIndex,
 }
 
-/// One slot of a log as it lies on disk and travels. The record is encoded once, by the primary that made it.
+/// One slot of a log as stored on disk and sent to peers. The record is encoded once, by the primary that made it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The slot.
@@ -48,14 +48,14 @@ impl Entry {
         Position { ballot: self.ballot, index: self.index }
     }
 
-    /// How many bytes it counts for in batches and windows.
+    /// The entry's size as counted in batches and windows.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.record.len() + ENTRY_OVERHEAD_BYTES
     }
 }
 
-/// What an entry costs beside its record.
+/// Bytes counted per entry in addition to its record.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// Why a group will never prepare a command.
@@ -71,23 +71,23 @@ pub enum Refusal {
     IdReused,
 }
 
-/// Who refused a command, and why.
+/// A refusal together with the group that made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rejection {
     /// The destination that will never prepare it.
     pub by: GroupId,
-    /// Why.
+    /// The reason for the refusal.
     pub reason: Refusal,
 }
 
-/// What one destination gives to a command of several groups, from its committed log.
+/// One destination's input to a multi-group command, computed from its committed log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contribution {
-    /// What the machine contributed.
+    /// The machine's encoded contribution.
     pub value: Bytes,
-    /// Where in that group's log it was computed: whoever sees the effect has seen that group up to there …
+    /// The index at which it was computed. A client that sees the command's effect has seen that group up to here.
     pub index: LogIndex,
-    /// … and what that group's state depended on there.
+    /// That group's dependencies at `index`.
     #[serde(deserialize_with = "crate::record::deserialize_shared")]
     pub depends_on: Arc<VectorClock>,
 }
@@ -124,25 +124,25 @@ pub enum Record {
     Finish {
         /// The command.
         id: CommandId,
-        /// What the other destinations contributed.
+        /// The other destinations' contributions.
         contributions: ByGroup<Contribution>,
     },
     /// This group will never prepare the command. Has no effect after its `Prepare`.
     Refuse {
         /// The command.
         id: CommandId,
-        /// What the id was bound to in the proposal that is refused.
+        /// The binding of the refused proposal.
         binding: u64,
         /// The proposal's destinations, all of which must learn of it.
         groups: Vec<GroupId>,
-        /// Why.
+        /// The reason for the refusal.
         reason: Refusal,
     },
     /// Another destination refused the command: unlocks.
     Abort {
         /// The command.
         id: CommandId,
-        /// Who refused, and why.
+        /// The refusing group and its reason.
         rejection: Rejection,
     },
     /// No destination needs anything of these any more: drops contributions and refusals.
@@ -154,19 +154,19 @@ pub enum Record {
     SessionOpen {
         /// The session.
         session: SessionId,
-        /// When.
+        /// The replicated time of this record.
         timestamp: Timestamp,
     },
     /// Closes sessions, on request or because they expired.
     SessionClose {
         /// The sessions.
         sessions: Vec<SessionId>,
-        /// When.
+        /// The replicated time of this record.
         timestamp: Timestamp,
     },
     /// Moves the replicated time of an idle group.
     Tick {
-        /// When.
+        /// The replicated time of this record.
         timestamp: Timestamp,
     },
     /// The group's members from here on: it counts in each log as soon as it is there, committed or not.
@@ -174,28 +174,28 @@ pub enum Record {
         /// The members.
         membership: Arc<Membership>,
     },
-    /// What the log may hold from here on, and what its records do. Programs that do not know this record cannot read on, and so
-    /// never do something else.
+    /// Raises the group's feature level. Programs that do not know this record cannot read past it, and so cannot
+    /// diverge.
     Level {
-        /// Lower ones than before change nothing.
+        /// The new level. A lower one than the current has no effect.
         level: Level,
     },
 }
 
 impl Record {
-    /// The record as it is logged.
+    /// Encodes the record for the log.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         self.encode_in(&mut BytesMut::new())
     }
 
-    /// The record as it is logged, in memory that it shares with others.
+    /// Encodes the record into a buffer that it shares with other records.
     pub(crate) fn encode_in(&self, room: &mut BytesMut) -> Bytes {
         let payload = match self {
             Record::Single { command, .. } | Record::Prepare { command, .. } => command.payload.len(),
             _ => 0,
         };
-        // Growing step by step is dear.
+        // Reserve once: repeated growth is expensive.
         room.reserve(192 + payload);
         room.put_u8(RECORD_VERSION);
         encode_behind(self, room);
@@ -205,7 +205,7 @@ impl Record {
     /// Reads a logged record back.
     ///
     /// # Errors
-    /// If the bytes are no record of this version.
+    /// If the bytes are not a record of this version.
     pub fn decode(bytes: &[u8]) -> Result<Record, Error> {
         let record = decode_versioned("log record", RECORD_VERSION, RECORD_BYTES_MAX, bytes)?;
         match &record {
@@ -218,7 +218,7 @@ impl Record {
     }
 }
 
-/// A buffer that begins with a version byte and need not grow up to `len` bytes: growing by doubling is dear.
+/// A buffer that begins with a version byte and need not grow up to `len` bytes: growing by doubling is expensive.
 pub(crate) fn room_for(version: u8, len: usize) -> Vec<u8> {
     let mut room = Vec::with_capacity(1 + len);
     room.push(version);
@@ -231,10 +231,10 @@ pub(crate) fn encode_behind<T: Serialize + ?Sized, B: BufMut>(value: &T, buffer:
     postcard::serialize_with_flavor(value, behind).expect("plain data always encodes");
 }
 
-/// Plain data is many small pieces: so many bytes of them go to the buffer together.
+/// Bytes gathered before each write to the buffer: the serializer emits many small pieces.
 const GATHERED_MAX: usize = 64;
 
-/// Where [`encode_behind`] writes.
+/// The output of [`encode_behind`].
 struct BufferedWriter<'a, B> {
     buffer: &'a mut B,
     gathered: [u8; GATHERED_MAX],
@@ -281,7 +281,7 @@ impl<B: BufMut> postcard::ser_flavors::Flavor for BufferedWriter<'_, B> {
     }
 }
 
-/// A sequence of few. However many its sender claims, memory is taken as they come.
+/// Deserializes a short sequence. Allocates as items arrive, not by the length that the sender claims.
 pub(crate) fn deserialize_few<'de, A: Array<Item: Deserialize<'de>>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<SmallVec<A>, D::Error> {
@@ -306,14 +306,14 @@ pub(crate) fn deserialize_few<'de, A: Array<Item: Deserialize<'de>>, D: Deserial
     deserializer.deserialize_seq(SmallVecVisitor(PhantomData))
 }
 
-/// What is shared is made where it stays: serde itself would make a box first, and copy it.
+/// Deserializes straight into an `Arc`; serde would allocate a box first and copy it.
 pub(crate) fn deserialize_shared<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Arc<T>, D::Error> {
     T::deserialize(deserializer).map(Arc::new)
 }
 
-/// Decodes a postcard value behind a version byte; all of the bytes must be used.
+/// Decodes a postcard value after a version byte; all of the bytes must be used.
 pub(crate) fn decode_versioned<'a, T: Deserialize<'a>>(
     what: &'static str,
     known: u8,

@@ -1,10 +1,10 @@
-//! What a copy of a replica's state needs beside its rows, to become another replica's.
+//! Snapshots: the header that accompanies a replica's rows when they are copied to another replica.
 //!
-//! The rows travel beside the core, as the driver likes: all rows of the machine and of the order, as they are at the entry
-//! that [`crate::Core::snapshot`] names. The receiver loads the order from them and gives it the snapshot
-//! ([`crate::OrderState::begin_at`]), writes the row that this makes beside the others, puts the whole in the place of its own
-//! state in one step, and calls [`crate::Core::install_snapshot`]. After a crash right behind that step
-//! [`crate::Core::new`] sees from the state where the log must begin. Whatever is interrupted can be begun again.
+//! The driver transfers the rows itself: all rows of the machine and of the order, as they are at the entry that
+//! [`crate::Core::snapshot`] names. The receiver loads the order from them and gives it the snapshot
+//! ([`crate::OrderState::begin_at`]), writes the row that this makes beside the others, replaces its own state
+//! atomically, and calls [`crate::Core::install_snapshot`]. After a crash right after that step [`crate::Core::new`]
+//! sees from the state where the log must begin. An interrupted transfer can be restarted.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -17,27 +17,27 @@ use crate::record::{Entry, RECORD_BYTES_MAX, Record, decode_versioned};
 /// Version of the encoding of [`Snapshot`], its first byte.
 const SNAPSHOT_VERSION: u8 = 1;
 
-/// Where a state stands in the log.
+/// The log position of a copied state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The sender knew in this ballot that the entry is committed: whoever takes the state takes nothing of lower ones.
+    /// The sender knew in this ballot that the entry is committed: the receiver rejects lower ballots from then on.
     pub ballot: Ballot,
     /// The last entry that the state has applied: the receiver's log begins with it.
     pub entry: Entry,
 }
 
-/// Why a state was not taken over. Nothing was changed.
+/// Why a snapshot was not installed. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum InstallRefused {
-    /// The own state is as new.
+    /// The local state is at least as new.
     #[error("the own state is at {applied}, the copy at {copy}")]
     Stale {
-        /// The own state's.
+        /// The local applied index.
         applied: LogIndex,
-        /// The copy's.
+        /// The snapshot's index.
         copy: LogIndex,
     },
-    /// A primary has all that there is.
+    /// This replica is primary, so its log is complete.
     #[error("this replica is the group's primary")]
     Primary,
     /// The state is of another group, or does not say where in the log it stands, or contradicts itself.
@@ -46,7 +46,7 @@ pub enum InstallRefused {
 }
 
 impl Snapshot {
-    /// As it travels.
+    /// Encodes the header for the wire.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let buffer =
@@ -54,10 +54,10 @@ impl Snapshot {
         Bytes::from(buffer)
     }
 
-    /// Reads what came.
+    /// Decodes and validates a header.
     ///
     /// # Errors
-    /// If the bytes are no snapshot of this version, or it makes no sense.
+    /// If the bytes are not a valid snapshot header of this version.
     pub fn decode(bytes: &[u8]) -> Result<Snapshot, Error> {
         let snapshot: Snapshot = decode_versioned("snapshot", SNAPSHOT_VERSION, 2 * RECORD_BYTES_MAX, bytes)?;
         Record::decode(&snapshot.entry.record)?;

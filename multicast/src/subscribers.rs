@@ -1,13 +1,13 @@
-//! Replicas of other groups that want to hear how far this group's log is.
+//! Replicas of other groups that subscribe to this group's commit index.
 //!
-//! A client hears of what is committed here when it happens, and soon claims elsewhere to have seen it. If the primary there had
-//! to ask only then, each such command would wait for an answer from far away. So whoever asks is told of progress for a while:
-//! it knows about when the client does. No progress, no message, no timer.
+//! A client learns of commits here as they happen, and soon claims them in another group. If the primary there asked
+//! only then, each such command would wait for a wide-area round trip. So a replica that asks gets progress reports for
+//! a while, and learns of commits about when the client does. An idle group sends nothing and sets no timer.
 //!
-//! Most clients hear of what is committed from the primary, as the answer to an update, and a client that works in several
-//! groups in turn claims that in the next one a moment later. So a primary tells sooner than others do, the sooner the fewer
-//! listen: one message in a millisecond on average, however many they are. That costs a few hundredths of a processor in each group, so it
-//! ends soon after the last question: a client that has come from elsewhere once, and stays, does not pay for it for long.
+//! Most clients learn of a commit from the primary's reply, and one that alternates between groups claims it a moment
+//! later. So a primary reports faster than other replicas: on average one message per millisecond, shared among its
+//! subscribers. That costs a few percent of a processor per group, so it ends soon after the last question: a client
+//! that changed groups only once does not cause that cost for long.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::ids::{GroupId, LogIndex, ReplicaId};
 use crate::time::Time;
 
-/// Who is told, and what all of them were told. Volatile: who hears nothing asks again.
+/// The subscribers and the last index reported to them. Volatile: a subscriber that hears nothing asks again.
 #[derive(Clone, Debug)]
 pub(crate) struct Subscribers {
     keep_ms: u64,
@@ -26,7 +26,7 @@ pub(crate) struct Subscribers {
     ends: BTreeMap<(GroupId, ReplicaId), Time>,
     reported: LogIndex,
     reported_at: Option<Time>,
-    /// Until then a primary tells sooner.
+    /// Until this time a primary reports at the faster rate.
     eager_until: Time,
 }
 
@@ -44,7 +44,7 @@ impl Subscribers {
         }
     }
 
-    /// A replica asked, and is answered beside this. If there are too many, that is all that it gets.
+    /// Adds or renews a subscription, unless the limit is reached. The caller answers the question in either case.
     pub(crate) fn subscribe(&mut self, now: Time, replica: (GroupId, ReplicaId), committed: LogIndex) {
         if self.ends.len() >= self.count_max {
             self.ends.retain(|_, end| *end > now);
@@ -58,7 +58,7 @@ impl Subscribers {
         }
     }
 
-    /// When they are to be told, if there is anything to tell.
+    /// When the next report is due; `None` if there is nothing to report.
     pub(crate) fn due(&self, committed: LogIndex, is_primary: bool) -> Option<Time> {
         let is_news = !self.ends.is_empty() && committed > self.reported;
         let Some(reported_at) = self.reported_at else { return is_news.then(Time::default) };
@@ -67,7 +67,7 @@ impl Subscribers {
         is_news.then(|| reported_at.after_ms(pause_ms))
     }
 
-    /// Whom to tell now.
+    /// Returns the subscribers to report to now, and records the report as sent.
     pub(crate) fn take_due(&mut self, now: Time, committed: LogIndex, is_primary: bool) -> Vec<(GroupId, ReplicaId)> {
         if self.due(committed, is_primary).is_none_or(|due| due > now) {
             return Vec::new();

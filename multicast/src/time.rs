@@ -1,16 +1,16 @@
-//! Time as the driver tells it.
+//! Time as supplied by the driver.
 
 use std::ops::Add;
 
 /// Nanoseconds since the Unix epoch, as the driver reads them. The core never asks a clock.
 ///
 /// The driver reads the wall clock once at start and adds monotonic time to it, so that its `Time` never goes back; the
-/// core takes the larger of what it is told and what it was told before.
+/// core uses the latest time that it has been given.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Time(pub u64);
 
 impl Time {
-    /// This time plus so many milliseconds.
+    /// This time plus `duration_ms`.
     #[must_use]
     pub fn after_ms(self, duration_ms: u64) -> Time {
         self + duration_ms.saturating_mul(1_000_000)

@@ -1,4 +1,4 @@
-//! What time it is, as a quorum sees it: one wrong clock must not drag the group's time.
+//! The time as a quorum sees it: one wrong clock must not drag the group's time.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,19 @@ use crate::ids::ReplicaId;
 use crate::membership::Membership;
 use crate::time::Time;
 
-/// A voter tells the primary its time this often.
+/// Interval at which a voter sends its time to the primary.
 pub(super) const CLOCK_INTERVAL_MS: u64 = 1000;
 
-/// How far the other voters' clocks are ahead of the own one, as far as known.
+/// The known offsets of the other voters' clocks from the local one.
 #[derive(Clone, Debug)]
 pub(crate) struct Clocks {
     /// The other voters.
     voters: Vec<ReplicaId>,
     quorum_size: usize,
     skew_ns_max: i128,
-    /// In nanoseconds; too small by the time that the news travelled.
+    /// Each clock's lead in nanoseconds, underestimated by the message delay.
     ahead: BTreeMap<ReplicaId, i128>,
-    /// So far ahead is the last clock of the quorum that is furthest ahead. None while too few clocks are known.
+    /// The largest lead that a whole quorum of clocks reaches. `None` while too few clocks are known.
     quorum_ahead: Option<i128>,
 }
 
@@ -28,7 +28,7 @@ impl Clocks {
         Clocks { voters: Vec::new(), quorum_size: 1, skew_ns_max, ahead: BTreeMap::new(), quorum_ahead: Some(0) }
     }
 
-    /// Whose clocks count from now on.
+    /// Adopts a new membership: only its voters' clocks count.
     pub(crate) fn follow(&mut self, membership: &Membership, me: ReplicaId) {
         self.voters = membership.voters().map(|member| member.replica).filter(|&voter| voter != me).collect();
         self.quorum_size = membership.quorum_size();
@@ -48,8 +48,8 @@ impl Clocks {
         self.quorum_ahead = ahead.get(self.quorum_size - 1).copied();
     }
 
-    /// The own time, but no later than some quorum's clocks say, each of them, give or take the tolerated skew. None while
-    /// too few clocks are known.
+    /// The local time, capped at the time that a whole quorum has reached plus the tolerated skew. `None` while too few
+    /// clocks are known.
     pub(crate) fn trusted(&self, now: Time) -> Option<Time> {
         let latest = self.quorum_ahead?.saturating_add(self.skew_ns_max);
         let trusted = i128::from(now.0) + latest.min(0);

@@ -1,4 +1,4 @@
-//! What must reach the disk, in which order, and what waits for it.
+//! Ordered batches of log writes, and the actions that wait for them to be durable.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use crate::ids::{Ballot, LogIndex};
 use crate::output::Writes;
 use crate::record::Entry;
 
-/// Collects the writes of one driver turn, and knows how far the disk is.
+/// Collects the writes of one driver turn, and tracks which are durable.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk<W> {
     pending: Writes,
@@ -15,11 +15,11 @@ pub(crate) struct Disk<W> {
     persisted: u64,
     /// The end of the log in each batch that is under way.
     under_way: VecDeque<(u64, LogIndex)>,
-    /// The end of the log on disk.
+    /// The last index that is on the local disk.
     durable: LogIndex,
-    /// What the disk was told to be committed.
+    /// The commit index last handed to the disk.
     committed_written: LogIndex,
-    /// What may be told only when a token is durable; tokens ascend.
+    /// Actions that wait until their token is durable; tokens ascend.
     held_back: VecDeque<(u64, W)>,
 }
 
@@ -71,7 +71,8 @@ impl<W> Disk<W> {
         self.pending.truncate_from = None;
         self.pending.begin_at = Some(entry.index);
         self.durable = LogIndex::ZERO;
-        // What was said of the log that is gone does not hold for this one: its group may have something else there, if it was forced.
+        // The old log's commit index does not hold for the new one: after a forced membership the group may have other
+        // entries there.
         self.committed_written = LogIndex::ZERO;
         for (_, end) in &mut self.under_way {
             *end = LogIndex::ZERO;
@@ -79,7 +80,7 @@ impl<W> Disk<W> {
         self.append(entry);
     }
 
-    /// Writes all that is kept again. False if that cannot be now.
+    /// Queues a rewrite of the retained entries. False if that is not possible now.
     pub(crate) fn rewrite(&mut self, promised: Ballot, mut kept: Vec<Entry>) -> bool {
         if self.pending.truncate_from.is_some() || self.pending.begin_at.is_some() || !self.pending.rewrite.is_empty() {
             return false;
@@ -95,7 +96,7 @@ impl<W> Disk<W> {
         self.held_back.is_empty()
     }
 
-    /// Lets `what` wait for everything written so far; gives it back if nothing is outstanding.
+    /// Defers `what` until all writes so far are durable; returns it if none is outstanding.
     #[must_use]
     pub(crate) fn hold_back(&mut self, what: W) -> Option<W> {
         let token = if self.pending == Writes::default() { self.issued } else { self.issued + 1 };
@@ -106,8 +107,8 @@ impl<W> Disk<W> {
         None
     }
 
-    /// The batch of this turn, if anything is to be written; with it goes the news of what is committed. Only of what is on
-    /// disk: behind that there may still be entries that this batch voids.
+    /// Takes this turn's batch, if there is anything to write. The commit index goes with it, capped at the durable
+    /// index: beyond that the disk may still hold entries that this batch truncates.
     pub(crate) fn take_batch(
         &mut self,
         last: LogIndex,
@@ -127,7 +128,7 @@ impl<W> Disk<W> {
         Some((self.issued, std::mem::take(&mut self.pending)))
     }
 
-    /// Everything up to `token` is durable: what was held back for it.
+    /// Marks all batches up to `token` as durable, and returns the actions that waited for them.
     pub(crate) fn persisted(&mut self, token: u64) -> Vec<W> {
         assert!(token <= self.issued, "no token is told before it was given out");
         self.persisted = self.persisted.max(token);

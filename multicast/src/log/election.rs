@@ -1,10 +1,11 @@
 //! How a voter becomes primary.
 //!
-//! 1. A voter that hears no primary probes: it asks whether the others miss it too. This promises nothing, so a voter that
-//!    was cut off or restarted does not depose a primary that works.
+//! 1. A voter that hears no primary probes: it asks whether the others miss it too. This promises nothing, so a voter
+//!    that was cut off or restarted does not depose a primary that works.
 //! 2. With a quorum willing it chooses a ballot above all it knows, makes its own promise durable and campaigns.
-//! 3. Voters promise, durably, and tell where their logs end. The most advanced log of the quorum holds every committed
-//!    entry; a candidate with a lesser one fetches it from its owner, who has promised and so does not change it.
+//! 3. Voters promise, durably, and report where their logs end. The most advanced log of the quorum holds every
+//!    committed entry; a candidate with a lesser one fetches it from its owner, who has promised and so does not change
+//!    it.
 //! 4. Then it is primary, and starts the ballot with a `Noop`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,20 +30,20 @@ pub(super) struct Probing {
 #[derive(Clone, Debug)]
 pub(super) struct Candidate {
     ballot: Ballot,
-    /// Of anybody; those count that the membership names.
+    /// All promises received; only those of voters in the membership count.
     promises: BTreeMap<ReplicaId, (Incarnation, Position)>,
     fetching: Option<FetchProgress>,
-    /// When to ask again what was not answered.
+    /// When to repeat unanswered requests.
     pub(super) retry_due: Time,
 }
 
-/// The candidate takes over another voter's log.
+/// A candidate's progress in fetching another voter's log.
 #[derive(Clone, Copy, Debug)]
 struct FetchProgress {
     from: ReplicaId,
-    /// The candidate has that log up to here …
+    /// The candidate has that log up to this index.
     after: LogIndex,
-    /// … and it ends here.
+    /// The end of that log.
     until: Position,
 }
 
@@ -60,9 +61,9 @@ impl Replicator {
         self.campaign_if_wanted();
     }
 
-    /// Whoever may not lead and hears no primary asks whether it is a member still: nobody tells those that do not ask. Of the
-    /// own log only that counts which is committed, as nobody else may have the rest. All whom it names may have been removed
-    /// before: these know who came after them.
+    /// Asks whether this replica is still a member, when it may not lead and hears no primary: removals are only
+    /// reported on request. Uses the committed membership, since no other replica may have the rest of the log. All
+    /// those members may have been removed earlier, so the successors that they name are asked too.
     pub(super) fn ask_whether_member(&mut self) {
         self.expect_primary();
         let members = self.committed_membership();
@@ -98,8 +99,8 @@ impl Replicator {
 
     pub(super) fn handle_probe(&mut self, from: ReplicaId, ballot: Ballot, incarnation: Incarnation, version: u64) {
         let members = self.memberships.committed(self.committed);
-        // Whoever knows a later membership than this voter may be a member by that. Of two with one number the committed one
-        // counts.
+        // A sender that knows a later membership than this voter may be a member of it. Of two memberships with the
+        // same version, the committed one counts.
         let is_stranger = !members.has(from, incarnation);
         if (members.version > version && !members.is_voter(from, incarnation))
             || (members.version == version && is_stranger)
@@ -192,19 +193,19 @@ impl Replicator {
         }
     }
 
-    /// What a primary begins its ballot with. The very first entry of a log says at which level the group was founded, so that this does not
-    /// depend on what any other replica's configuration says by now.
+    /// The first record of a ballot. The very first entry of a log says at which level the group was founded, so that
+    /// this does not depend on what any other replica's configuration says by now.
     fn first_record(&self) -> Record {
         let level = self.founding_level;
         let is_founding = self.entries.last().index == LogIndex::ZERO && level > Level::FIRST;
         if is_founding { Record::Level { level } } else { Record::Noop }
     }
 
-    /// Leads, if a quorum of those voters has promised that the own log names, and none of them has a more advanced log. A
-    /// log that is taken over may name others, who must then be asked, too.
+    /// Becomes primary if a quorum of the voters named by the local log has promised and none of them has a more
+    /// advanced log. A fetched log may name other voters, who must then be asked too.
     fn lead_if_promised(&mut self) {
         let Role::Candidate(candidate) = &self.role else { return };
-        // The own promise must be among them: what this voter promised binds it only once durable.
+        // The candidate's own promise is required, and binds it only once durable.
         if !candidate.promises.contains_key(&self.me) {
             return;
         }
@@ -244,7 +245,7 @@ impl Replicator {
         if ballot != self.promised || ballot.owner != Some(from) {
             return;
         }
-        // If the candidate lacks what was dropped here it will see from the first entry that it got.
+        // If the candidate needs entries that were dropped here, it sees that from the first entry it gets.
         let after = after.max(LogIndex(self.first_on_disk.0 - 1));
         let first = LogIndex(after.0.saturating_add(1));
         let entries = self.entries.batch(first, self.limits.append_batch_bytes);
@@ -276,7 +277,7 @@ impl Replicator {
         }
         let Some(reached) = self.take_entries(from, after, entries) else { return };
         if reached >= fetching.until.index {
-            // Anything else than what was promised is no log to lead with.
+            // The candidate may lead only with exactly the log that the promise described.
             if self.entries.last() != fetching.until {
                 return self.abandon_campaign();
             }
@@ -290,14 +291,14 @@ impl Replicator {
         self.fetch();
     }
 
-    /// It cannot be helped to lead.
+    /// Gives up a campaign that cannot succeed, and backs off so that others can win.
     fn abandon_campaign(&mut self) {
         self.become_follower(None);
         self.election_due = self.election_due.after_ms(2 * self.timing.election_timeout_ms);
     }
 
-    /// Brings the log in line with entries that follow `after`, where both logs are known to agree. Gives the index of the
-    /// last, or none if they make no sense.
+    /// Brings the log in line with entries that follow `after`, where both logs are known to agree. Returns the last
+    /// entry's index, or `None` if they are invalid.
     pub(super) fn take_entries(&mut self, from: ReplicaId, after: LogIndex, entries: Vec<Entry>) -> Option<LogIndex> {
         let dense = entries.iter().zip(after.0 + 1..).all(|(entry, index)| entry.index.0 == index);
         if !dense || entries.iter().any(|entry| entry.ballot > self.promised) {
@@ -371,7 +372,7 @@ impl Replicator {
         }
     }
 
-    /// The primary says that it is this voter's turn.
+    /// Campaigns at once, at the current primary's request.
     pub(super) fn handle_take_over(&mut self, from: ReplicaId, ballot: Ballot) {
         let is_current = ballot == self.promised && ballot.owner == Some(from);
         if is_current && matches!(self.role, Role::Follower) && self.may_lead() {

@@ -1,4 +1,4 @@
-//! The end of a log in memory, decoded: everything that is not applied, and a tail of what is, for followers that lag.
+//! The in-memory tail of the log: all unapplied entries, decoded, and some applied ones for followers that lag.
 
 use std::collections::VecDeque;
 
@@ -10,14 +10,14 @@ use crate::record::{Entry, Position, Record};
 #[derive(Clone, Debug)]
 pub(crate) struct Entries {
     entries: VecDeque<Entry>,
-    /// Of the last so many of them, those that are not applied; followers need only the bytes.
+    /// The decoded records of the unapplied suffix of `entries`; followers need only the bytes.
     records: VecDeque<Record>,
     /// The index before the first entry.
     before: LogIndex,
     len_bytes: usize,
 }
 
-/// An entry that has been made or read just now.
+/// An entry together with its decoded record.
 #[derive(Clone, Debug)]
 pub(crate) struct Slot {
     pub(crate) entry: Entry,
@@ -26,7 +26,7 @@ pub(crate) struct Slot {
 
 impl Slot {
     /// # Errors
-    /// If the entry's bytes are no record.
+    /// If the entry's bytes are not a valid record.
     pub(crate) fn decode(entry: Entry) -> Result<Slot, Error> {
         let record = Record::decode(&entry.record)?;
         Ok(Slot { entry, record })
@@ -35,7 +35,7 @@ impl Slot {
 
 impl Entries {
     /// # Errors
-    /// If the entries are not dense, do not reach `applied`, or are no records from there on.
+    /// If the entries are not dense, do not reach `applied`, or cannot be decoded from there on.
     pub(crate) fn load(entries: Vec<Entry>, applied: LogIndex) -> Result<Self, Error> {
         let first = entries.first().map_or(LogIndex(1), |entry| entry.index);
         let last = entries.last().map_or(LogIndex::ZERO, |entry| entry.index);
@@ -45,7 +45,7 @@ impl Entries {
         }
         let len_bytes = entries.iter().map(Entry::len_bytes).sum();
         if let Some(entry) = entries.iter().find(|entry| entry.index == applied) {
-            // Goes into copies.
+            // This entry goes into snapshots, so it must be valid too.
             Record::decode(&entry.record)?;
         }
         let unapplied = entries.iter().filter(|entry| entry.index > applied);
@@ -53,7 +53,7 @@ impl Entries {
         Ok(Entries { entries: entries.into(), records, before: LogIndex(first.0 - 1), len_bytes })
     }
 
-    /// The log begins anew with this one, which is applied.
+    /// Restarts the log with `entry`, which is already applied.
     pub(crate) fn begin_at(entry: Entry) -> Self {
         let (before, len_bytes) = (LogIndex(entry.index.0 - 1), entry.len_bytes());
         Entries { entries: VecDeque::from([entry]), records: VecDeque::new(), before, len_bytes }
@@ -110,7 +110,7 @@ impl Entries {
         first
     }
 
-    /// Entries from `index` on, at least one and then up to so many bytes; none beyond the end.
+    /// Entries from `index` on, at least one and then up to `bytes_max`; none beyond the end.
     pub(crate) fn batch(&self, index: LogIndex, bytes_max: usize) -> Vec<Entry> {
         let mut batch = Vec::new();
         let mut len_bytes = 0;
@@ -133,7 +133,7 @@ impl Entries {
         self.records.push_back(slot.record);
     }
 
-    /// Drops `index` and all behind it; tells how many bytes that were.
+    /// Drops the entries from `index` on, and returns their size in bytes.
     pub(crate) fn truncate_from(&mut self, index: LogIndex) -> usize {
         let before_bytes = self.len_bytes;
         assert!(index > self.before, "what is cut off lies in memory");
@@ -145,8 +145,8 @@ impl Entries {
         before_bytes - self.len_bytes
     }
 
-    /// Drops the oldest entries below `index` while there are more bytes than wanted, and those below `everywhere`, which
-    /// nobody will ask for: memory that is used again soon costs much less than memory that is not.
+    /// Drops the oldest entries below `index` while `bytes_max` is exceeded, and those below `everywhere`, which no
+    /// member will request: memory that is reused soon is much cheaper than fresh memory.
     pub(crate) fn trim(&mut self, index: LogIndex, everywhere: LogIndex, bytes_max: usize) {
         while let Some(oldest) = self.entries.front() {
             let is_wanted = self.len_bytes <= bytes_max && oldest.index >= everywhere;

@@ -1,4 +1,4 @@
-//! What a follower does with a primary's appends.
+//! The follower's side of replication: handling appends.
 
 use super::{ROUND_MAX, Replicator, Role};
 use crate::ids::{Ballot, LogIndex, ReplicaId};
@@ -43,7 +43,7 @@ impl Replicator {
         self.send_clock(from);
         if !self.matches(previous) {
             let last = self.entries.last().index;
-            // What was made in the same ballot as the wrong entry is probably wrong too; what is committed is not.
+            // Entries from the ballot of the mismatch probably mismatch too; committed entries cannot.
             let retry_after =
                 if last < previous.index { last } else { self.entries.before_run(previous.index).max(self.committed) };
             let previous = previous.index;
@@ -67,8 +67,8 @@ impl Replicator {
         self.send_when_durable(from, Message::Appended { ballot, matched, incarnation });
     }
 
-    /// News of commits need no answer of their own. Heartbeats do: the answer shows that this voter lives, and stands in for
-    /// one that was lost.
+    /// Updates of the commit index need no answer. Heartbeats do: the answer shows that this voter is alive, and stands
+    /// in for one that was lost.
     fn has_acknowledged_lately(&self, ballot: Ballot, matched: LogIndex) -> bool {
         self.acknowledged.is_some_and(|(acked_ballot, acked, at)| {
             (acked_ballot, acked) == (ballot, matched) && self.now.ms_since(at) < self.timing.heartbeat_ms / 2
@@ -76,7 +76,7 @@ impl Replicator {
     }
 
     pub(super) fn handle_too_far_behind(&mut self, from: ReplicaId, ballot: Ballot, first: LogIndex) {
-        // What is here, or is known to be committed and so was here, cannot be lacking.
+        // Entries known to be committed are or were in this log, so they cannot be missing.
         if ballot == self.promised && ballot.owner == Some(from) && first > self.committed {
             self.become_too_far_behind(first);
         }
@@ -89,9 +89,9 @@ impl Replicator {
         }
     }
 
-    /// Where a primary's log is another than what is committed here. No quorum can bring that about: it takes a membership
-    /// that was forced upon a replica which had less than this one. What is committed here ends in a ballot that the forced
-    /// one is above, so this is seen also where the own entries have left the memory.
+    /// The first index at which the primary's log contradicts the locally committed one. Only a membership forced on a
+    /// replica with a shorter log can cause that. The forced ballot is above that of the last committed entry, so this
+    /// is detected even where the local entries have left memory.
     fn contradiction(&self, positions: impl Iterator<Item = Position>) -> Option<LogIndex> {
         let newest = self.entries.position(self.committed)?.ballot;
         let mut committed = positions.filter(|position| position.index <= self.committed);
@@ -99,11 +99,12 @@ impl Replicator {
             let known = self.entries.position(position.index);
             position.ballot > newest || known.is_some_and(|known| known != *position)
         };
-        // The beginning of all logs goes with every ballot.
+        // Index zero matches every ballot.
         committed.find(|position| position.index > LogIndex::ZERO && differs(position)).map(|position| position.index)
     }
 
-    /// Nothing of it is taken or acknowledged: this replica has what its group does not have any more.
+    /// Reports, once per ballot, that this replica has committed entries that its group has lost. The append is neither
+    /// accepted nor acknowledged.
     fn note_contradiction(&mut self, ballot: Ballot, index: LogIndex) {
         if self.contradicted != Some(ballot) {
             self.contradicted = Some(ballot);
@@ -111,8 +112,8 @@ impl Replicator {
         }
     }
 
-    /// True if this log has the primary's entry there: then all before it agree too. Committed entries are the same in all
-    /// logs, also those that have left this memory.
+    /// True if this log has the primary's entry there: then all before it agree too. Committed entries are the same in
+    /// all logs, also those that have left this memory.
     fn matches(&self, previous: Position) -> bool {
         previous.index <= self.committed || self.entries.position(previous.index) == Some(previous)
     }

@@ -1,4 +1,4 @@
-//! Another replica's state in the place of the own one: where the log begins then.
+//! Adjusts the log when a snapshot replaces the local state.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use crate::record::Record;
 use crate::snapshot::Snapshot;
 use crate::time::Time;
 
-/// True if the state was copied, and the power went before the log was made to begin there.
+/// True if a snapshot was installed, but a crash came before the log was restarted at its entry.
 pub(super) fn is_unfinished(copied: &Snapshot, durable: &Durable, applied: LogIndex) -> bool {
     let position = copied.entry.position();
     copied.entry.index == applied && !durable.entries.iter().any(|entry| entry.position() == position)
 }
 
 impl Replicator {
-    /// On start: the state is a copy, and the log does not have its last entry.
+    /// Restarts the log on disk at the snapshot's entry, which it lacks.
     pub(super) fn finish_install(&mut self, copied: &Snapshot) {
         self.first_on_disk = copied.entry.index;
         self.disk.begin_at(copied.entry.clone());
@@ -28,7 +28,8 @@ impl Replicator {
         self.size.push(copied.entry.index, copied.entry.len_bytes());
     }
 
-    /// The sender knew in this ballot what is committed. Whoever knows it too must not help a lower one to decide otherwise.
+    /// Promises the snapshot's ballot: a replica that knows what was committed in it must not help a lower ballot
+    /// decide otherwise.
     pub(super) fn promise_at_least(&mut self, copied: &Snapshot) {
         if copied.ballot > self.promised {
             self.promised = copied.ballot;
@@ -37,7 +38,7 @@ impl Replicator {
         }
     }
 
-    /// The state is that of the snapshot from now on. What of the log agrees with it is kept.
+    /// Adopts a snapshot. The log is kept if it contains the snapshot's entry.
     pub(crate) fn install(
         &mut self,
         now: Time,
@@ -49,7 +50,8 @@ impl Replicator {
         if self.entries.position(index) != Some(copied.entry.position()) {
             Record::decode(&copied.entry.record)?;
             self.entries = Entries::begin_at(copied.entry.clone());
-            // What was committed behind it has gone with the log; its group may have something else there, if it was forced.
+            // Later committed entries went with the log; after a forced membership the group may have other entries
+            // there.
             (self.committed, self.everywhere) = (index, self.everywhere.min(index));
             self.finish_install(copied);
             if let Some(reading) = &mut self.reading {
@@ -70,7 +72,7 @@ impl Replicator {
         Ok(())
     }
 
-    /// Learns the memberships that the log holds behind the applied state.
+    /// Learns the memberships that the log holds after the applied index.
     pub(super) fn find_memberships(&mut self) {
         for (index, record) in self.entries.unapplied() {
             if let Record::Config { membership } = record {

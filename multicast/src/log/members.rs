@@ -1,8 +1,8 @@
-//! Who belongs to the group, and how that changes: one voter at a time, by a record that counts as soon as it is in a log.
+//! Membership changes: one voter at a time, by a record that counts as soon as it is in a log.
 //!
-//! Any quorum before a change shares a voter with any quorum after it. For that, the change before must be committed, and the
-//! primary must have committed something in its own ballot: else a membership of an earlier ballot may be alive somewhere of
-//! which this log knows nothing, two changes away.
+//! Any quorum before a change shares a voter with any quorum after it. For that, the change before must be committed,
+//! and the primary must have committed something in its own ballot: else a membership of an earlier ballot may be alive
+//! somewhere of which this log knows nothing, two changes away.
 
 use std::sync::Arc;
 
@@ -15,16 +15,16 @@ use crate::output::{Event, Output};
 use crate::record::Record;
 use crate::time::Time;
 
-/// A learner that lacks more than so many entries does not become a voter.
+/// A learner that lacks more than this many entries does not become a voter.
 const PROMOTE_LAG_MAX: u64 = 1000;
 
-/// A copy of the state that failed is sent again after so many heartbeats.
+/// Heartbeats to wait before a failed snapshot is sent again.
 const TRANSFER_PAUSE: u64 = 5;
 
-/// A forced ballot is above all that the lost voters may have promised: by so many rounds.
+/// Rounds that a forced ballot skips, to exceed anything that the lost voters may have promised.
 const FORCED_ROUNDS: u64 = 1 << 40;
 
-/// Whether a follower is sent a copy of the state.
+/// The state of a snapshot transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
     Possible,
@@ -38,13 +38,13 @@ impl Replicator {
         self.memberships.latest()
     }
 
-    /// The latest one that is committed.
+    /// The latest committed membership.
     pub(crate) fn committed_membership(&self) -> &Arc<Membership> {
         self.memberships.committed(self.committed)
     }
 
-    /// The latest members that this replica has heard of as committed. Of what has become of its group since it was removed its log says
-    /// nothing, and others may look for the group here.
+    /// The latest membership known to be committed. A removed replica's log lacks the later changes, yet others may
+    /// still look for the group here.
     pub(crate) fn known_members(&self) -> &Membership {
         let own = self.committed_membership();
         self.expelled.as_ref().filter(|others| others.version > own.version).unwrap_or(own)
@@ -61,7 +61,7 @@ impl Replicator {
         self.expelled.is_some()
     }
 
-    /// After each change of the membership that counts, and on becoming primary.
+    /// Updates clocks and followers. Called whenever the effective membership changes, and on becoming primary.
     pub(super) fn follow_membership(&mut self) {
         let membership = Arc::clone(self.memberships.latest());
         self.clocks.follow(&membership, self.me);
@@ -79,7 +79,7 @@ impl Replicator {
             };
             let follower = match known.iter().position(is_same) {
                 Some(at) => known.swap_remove(at).with_role(member.role),
-                // Most likely it has the same log; if not, it says so.
+                // Assume that the voter has the same log; if not, it refuses the append.
                 None if member.is_voter() => Follower::new(*member, end, now),
                 None => Follower::new(*member, committed.next(), Time::default()),
             };
@@ -89,9 +89,9 @@ impl Replicator {
         primary.choose_spares(membership.quorum_size().saturating_sub(own));
     }
 
-    /// Others say who is a member.
+    /// Handles a committed membership reported by another replica.
     pub(crate) fn handle_members(&mut self, members: &Membership) {
-        // What the own log says beyond what is committed may be void, and another change with the same number.
+        // An uncommitted membership in the local log may have been superseded by another with the same version.
         let is_refuted =
             self.membership().version > members.version && self.membership().has(self.me, self.incarnation);
         let is_news = members.version > self.committed_membership().version
@@ -112,7 +112,7 @@ impl Replicator {
         }
     }
 
-    /// Logs a change, as primary. Gives the entry's index.
+    /// Logs a change, as primary. Returns the entry's index.
     pub(crate) fn change_membership(&mut self, now: Time, change: MemberChange) -> Result<LogIndex, ChangeRefused> {
         self.now = now;
         let Role::Primary(primary) = &self.role else {
@@ -134,7 +134,7 @@ impl Replicator {
             return Err(ChangeRefused::NoQuorumLeft);
         }
         let appended = self.append(Record::Config { membership: Arc::new(next) });
-        // A primary that takes itself out needs nobody else's disk, or has it already.
+        // If the primary removes itself, the remaining quorum may already have entries that are not yet committed.
         self.advance_committed();
         appended.ok_or(ChangeRefused::NotPrimary { hint: None })
     }
@@ -150,7 +150,7 @@ impl Replicator {
             return Err(ChangeRefused::Silent(replica));
         }
         let behind = self.committed.0.saturating_sub(follower.matched.0);
-        // It must know that it is a member: one that was a voter before, and was removed, believes the removal else.
+        // The learner must have the latest membership: a former voter would otherwise still believe its removal.
         let is_lagging = behind > PROMOTE_LAG_MAX || follower.matched < self.memberships.latest_at();
         if is_lagging { Err(ChangeRefused::Lagging { behind }) } else { Ok(()) }
     }
@@ -165,7 +165,7 @@ impl Replicator {
         membership.voters().filter(is_heard).count()
     }
 
-    /// What a primary does by itself: replaces voters that lost their disks, and makes voters of those that wait for it.
+    /// The primary's automatic changes: replaces voters that lost their disks, and promotes joining members.
     pub(super) fn maintain_membership(&mut self) {
         let Role::Primary(primary) = &self.role else { return };
         let (now, patience_ms) = (self.now, self.timing.election_timeout_ms);
@@ -180,24 +180,25 @@ impl Replicator {
             is_ready.then_some(MemberChange::Promote { replica })
         });
         if let Some(change) = lost_disk.or(joining) {
-            // What is refused now is tried again with the next heartbeat.
+            // A refused change is retried at the next heartbeat.
             let _ = self.change_membership(now, change);
         }
     }
 
-    /// A primary that is no voter any more has done its duty once that is committed.
+    /// Steps down once this primary's removal from the voters is committed.
     pub(super) fn leave_if_removed(&mut self) {
         let is_voter = self.membership().is_voter(self.me, self.incarnation);
         if is_voter || self.memberships.is_changing(self.committed) {
             return;
         }
-        // Of the commit, too, the others should know.
+        // Let the others learn of the commit first.
         self.send_appends();
         self.hand_over(self.now);
         self.become_follower(None);
     }
 
-    /// Lets the most advanced voter take over at once. Until it does, or a while has passed, this primary takes nothing new.
+    /// Lets the most advanced voter take over at once. Until it does, or a while has passed, this primary takes nothing
+    /// new.
     pub(crate) fn hand_over(&mut self, now: Time) -> Option<ReplicaId> {
         self.now = now;
         let timeout_ms = self.timing.election_timeout_ms;
@@ -205,7 +206,7 @@ impl Replicator {
         let voters = primary.followers.iter().filter(|follower| follower.member.is_voter());
         let heard =
             voters.filter(|follower| now.ms_since(follower.heard) < timeout_ms && follower.other_disk.is_none());
-        // Of equally advanced ones the one that the operator prefers.
+        // Ties go to the voter that the operator prefers.
         let target = heard.rev().max_by_key(|follower| follower.matched)?.member.replica;
         primary.handing_over = Some((target, now.after_ms(timeout_ms)));
         let ballot = primary.ballot;
@@ -214,13 +215,13 @@ impl Replicator {
         Some(target)
     }
 
-    /// Who is about to take over.
+    /// The voter that is about to take over, if any.
     pub(crate) fn handing_over(&self, now: Time) -> Option<ReplicaId> {
         let Role::Primary(primary) = &self.role else { return None };
         primary.handing_over.filter(|(_, until)| *until > now).map(|(target, _)| target)
     }
 
-    /// Makes this replica the group's only voter, without asking anybody. See [`crate::Core::force_membership`].
+    /// Makes this replica the group's only voter, without consensus. See [`crate::Core::force_membership`].
     pub(crate) fn force_membership(&mut self, now: Time, keep: &[ReplicaId]) -> Result<LogIndex, ForceRefused> {
         self.now = now;
         if self.primary(now).is_some() {
@@ -242,7 +243,7 @@ impl Replicator {
         Ok(self.entries.last().index)
     }
 
-    /// A follower needs what was dropped: only a copy of the state can help it.
+    /// Starts a snapshot transfer to a follower that needs dropped entries, unless one is running or has just ended.
     pub(super) fn offer_snapshot(&mut self, replica: ReplicaId, from: LogIndex) {
         let (now, applied) = (self.now, self.applied);
         let Role::Primary(primary) = &mut self.role else { return };
@@ -263,7 +264,7 @@ impl Replicator {
         }
     }
 
-    /// The copy was sent, and is in place up to `installed`; or it failed.
+    /// Ends a snapshot transfer. `installed` is the index that the follower has now, or `None` on failure.
     pub(crate) fn snapshot_sent(&mut self, now: Time, replica: ReplicaId, installed: Option<LogIndex>) {
         self.now = now;
         let (last, first) = (self.entries.last().index, self.first_on_disk);

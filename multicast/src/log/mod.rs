@@ -1,9 +1,9 @@
 //! One group's replicated log: Multi-Paxos with a primary per ballot.
 //!
-//! The promise and the log are one durable thing: a voter answers for them only once they are on disk. A candidate adopts
-//! the most advanced log of a quorum of promises, starts its ballot with an entry of its own, and brings the followers'
-//! logs in line with its own by matching (ballot, index). An entry is committed when it is on a quorum's disks and an entry
-//! of the current ballot behind or at it is too.
+//! The promise and the log are one durable thing: a voter answers for them only once they are on disk. A candidate
+//! adopts the most advanced log of a quorum of promises, starts its ballot with an entry of its own, and brings the
+//! followers' logs in line with its own by matching (ballot, index). An entry is committed when it is on a quorum's
+//! disks and an entry of the current ballot at or after it is too.
 
 mod clocks;
 mod disk;
@@ -40,17 +40,17 @@ use entries::{Entries, Slot};
 use primary::Primary;
 use size::LogSize;
 
-/// No honest ballot gets here in the life of a universe; one beyond would break arithmetic.
+/// Largest accepted round. Correct replicas never reach it; larger ones could overflow.
 pub(crate) const ROUND_MAX: u64 = u64::MAX / 2;
 
-/// While a member gets a copy of the state, the log may be so many times as large as else.
+/// Factor by which the log may exceed its limits while a member receives a snapshot.
 const SNAPSHOT_LOG_FACTOR: u64 = 4;
 
-/// A follower that drops its log for want of room keeps so many entries for those that may be a little behind: few enough to be written
-/// again elsewhere.
+/// Entries that a follower keeps for slightly lagging members when it drops its log for lack of space. Few enough to be
+/// rewritten.
 const FOLLOWER_TAIL_ENTRIES: u64 = 512;
 
-/// One piece of memory for records, and how much must be left of it for the next.
+/// Bytes of one buffer for encoded records, and the remaining capacity below which a new one is allocated.
 const RECORD_ROOM: usize = 16 << 10;
 const RECORD_ROOM_MIN: usize = 512;
 
@@ -61,11 +61,11 @@ pub(crate) struct Replicator {
     me: ReplicaId,
     incarnation: Incarnation,
     memberships: Memberships,
-    /// What counts as long as the log says nothing else.
+    /// The founding membership, which holds until the log has another.
     genesis: Arc<Membership>,
-    /// The members by which this replica is none any more, as others say.
+    /// A membership, reported by others, that excludes this replica.
     expelled: Option<Membership>,
-    /// Later members than this log has, as others say: whom to ask. They never count.
+    /// A membership, reported by others, that is newer than the log's. Used to choose whom to ask, never for quorums.
     heard_of: Option<Membership>,
     auto_replace: bool,
     founding_level: Level,
@@ -74,16 +74,16 @@ pub(crate) struct Replicator {
     random: Random,
     now: Time,
     promised: Ballot,
-    /// The highest round that anybody has told of.
+    /// The highest round that any peer has reported.
     round_seen: u64,
     entries: Entries,
-    /// Where a primary's next records go, many to one piece of memory: they are made together and dropped together.
+    /// The buffer into which a primary encodes records. They share it because they are created and dropped together.
     room: BytesMut,
     disk: Disk<DeferredAction>,
     first_on_disk: LogIndex,
     size: LogSize,
     committed: LogIndex,
-    /// Handed out to be applied.
+    /// The last index handed out to be applied.
     applied: LogIndex,
     /// Every member has the log on disk up to here.
     everywhere: LogIndex,
@@ -91,16 +91,16 @@ pub(crate) struct Replicator {
     /// The replica that was last seen acting as primary, and when.
     primary: Option<ReplicaId>,
     primary_heard: Option<Time>,
-    /// When a voter that hears nothing does something about it.
+    /// When the election timeout expires.
     election_due: Time,
-    /// What is being read back from disk.
+    /// The outstanding read of the log on disk.
     reading: Option<PendingRead>,
     clocks: Clocks,
-    /// When this voter last told its time, and whom.
+    /// To whom this voter last sent its time, and when.
     clock_sent: Option<(ReplicaId, Time)>,
-    /// What this follower last acknowledged, and when.
+    /// This follower's last acknowledgement, and its time.
     acknowledged: Option<(Ballot, LogIndex, Time)>,
-    /// What this voter needs was dropped everywhere: the oldest entry that there is.
+    /// The oldest entry still available, if the entries that this voter needs were dropped.
     too_far_behind: Option<LogIndex>,
     /// The ballot whose log contradicts what is committed here.
     contradicted: Option<Ballot>,
@@ -117,29 +117,29 @@ enum Role {
     Primary(Primary),
 }
 
-/// What waits for the disk.
+/// An action that waits until earlier writes are durable.
 #[derive(Clone, Debug)]
 enum DeferredAction {
     Send(ReplicaId, Message),
-    /// The own promise of a candidate.
+    /// Count the candidate's own promise.
     OwnPromise(Ballot),
 }
 
-/// Who needs entries that are no longer in memory.
+/// The recipient of entries that are read back from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadPurpose {
-    /// Followers of this primary, whichever they help.
+    /// Any followers of this primary that need them.
     Followers(Ballot),
-    /// A candidate that fetches the log behind `after`.
+    /// A candidate that fetches the log after `after`.
     Candidate { candidate: ReplicaId, ballot: Ballot, after: LogIndex },
 }
 
-/// A look at the disk that is under way.
+/// An outstanding read of the log on disk.
 #[derive(Clone, Copy, Debug)]
 struct PendingRead {
     read_for: ReadPurpose,
     from: LogIndex,
-    /// The disk is known to agree with this log up to here since the look began; what it shows behind may be void.
+    /// The disk has agreed with the in-memory log up to here since the read began; later entries may be obsolete.
     through: LogIndex,
 }
 
@@ -314,7 +314,7 @@ impl Replicator {
         }
     }
 
-    /// The next thing to do. What the last inputs appended is given out as one batch for the disk and one for each follower.
+    /// The driver's next action. Newly appended entries form one batch for the disk and one for each follower.
     pub(crate) fn poll_output(&mut self) -> Option<Output> {
         if self.outputs.is_empty() {
             self.send_appends();
@@ -356,7 +356,7 @@ impl Replicator {
         }
     }
 
-    /// What was read, as far as it is this log: the disk may still show what has been cut off in memory.
+    /// The prefix of `entries` that belongs to the current log: the disk may still hold entries truncated in memory.
     fn valid(&self, reading: &PendingRead, mut entries: Vec<Entry>) -> Vec<Entry> {
         let is_valid = |(index, entry): (u64, &Entry)| {
             let known = self.entries.position(entry.index);
@@ -389,7 +389,7 @@ impl Replicator {
         }
     }
 
-    /// Voids the log from here on, in memory and on its way to the disk.
+    /// Truncates the log from `index` on in memory, and queues the same for the disk.
     fn truncate_from(&mut self, index: LogIndex) {
         let dropped_bytes = self.entries.truncate_from(index);
         self.size.truncate_from(index, dropped_bytes);
@@ -402,7 +402,7 @@ impl Replicator {
         }
     }
 
-    /// Tells the primary, or who wants to be, the time: now and then, and at once if it is another than before.
+    /// Sends the local time to the primary or candidate: periodically, and at once when the recipient changes.
     fn send_clock(&mut self, to: ReplicaId) {
         let is_news =
             self.clock_sent.is_none_or(|(told, at)| told != to || self.now.ms_since(at) >= clocks::CLOCK_INTERVAL_MS);
@@ -412,7 +412,7 @@ impl Replicator {
         }
     }
 
-    /// Leads, or tries to, no more.
+    /// Stops leading or campaigning.
     pub(crate) fn step_down(&mut self, now: Time) {
         self.now = now;
         if !matches!(self.role, Role::Follower) {
@@ -434,7 +434,7 @@ impl Replicator {
         }
     }
 
-    /// Starts the time within which a primary should be heard, jittered so that voters do not campaign together.
+    /// Restarts the election timeout, jittered so that voters do not campaign together.
     fn expect_primary(&mut self) {
         let timeout_ms = self.timing.election_timeout_ms;
         let jitter_ms = self.random.below(timeout_ms);
@@ -478,8 +478,8 @@ impl Replicator {
         matches!(self.role, Role::Probing(_) | Role::Candidate(_))
     }
 
-    /// Who is primary, if this replica is sure: it has heard it lately, in the highest ballot that it has promised. Whoever
-    /// is sent on so comes to ever higher ballots, and so never in a circle.
+    /// The primary, if this replica has heard from it recently in the highest ballot that it has promised. Redirects
+    /// therefore lead to ever higher ballots and cannot loop.
     pub(crate) fn primary(&self, now: Time) -> Option<ReplicaId> {
         match self.role {
             Role::Primary(_) => Some(self.me),
@@ -492,17 +492,17 @@ impl Replicator {
         }
     }
 
-    /// The time to give to what is logged. None while too few voters' clocks are known.
+    /// The time for new records. None while too few voters' clocks are known.
     pub(crate) fn trusted_time(&self, now: Time) -> Option<Time> {
         self.clocks.trusted(now)
     }
 
-    /// What this voter needs was dropped everywhere: the oldest entry that there is.
+    /// The oldest entry still available, if the entries that this voter needs were dropped.
     pub(crate) fn too_far_behind(&self) -> Option<LogIndex> {
         self.too_far_behind
     }
 
-    /// The disk knew so much to be committed.
+    /// Restores the commit index that was recorded on disk.
     pub(crate) fn restore_committed(&mut self, committed: LogIndex) {
         let committed = committed.min(self.disk.durable());
         self.committed = self.committed.max(committed);
@@ -530,8 +530,9 @@ impl Replicator {
         self.committed
     }
 
-    /// Entries below this one are on every member's disk, or too many. The one at it must stay: it is what others match
-    /// against. While a member gets a copy of the state there may be more of them: it would need another one, and so on for ever.
+    /// Entries below this index are on every member's disk, or exceed the log's limits. The entry at it must stay for
+    /// others to match against. The limits are relaxed while a member receives a snapshot, or it would need one
+    /// snapshot after another.
     pub(crate) fn truncatable_below(&self) -> LogIndex {
         let last = self.entries.last().index;
         let too_many = self.size.cut(last, 1);
@@ -540,8 +541,8 @@ impl Replicator {
         self.everywhere.max(not_awaited).min(self.applied)
     }
 
-    /// The same if there is no room for what members lack that are away. Those that get a copy of the state, or are there, are waited for
-    /// still.
+    /// Like `truncatable_below`, but keeps nothing for absent members. Entries are still kept for members that respond
+    /// or are receiving a snapshot.
     pub(crate) fn droppable_below(&self) -> LogIndex {
         let truncatable = self.truncatable_below();
         if self.awaited().is_some() {
@@ -549,7 +550,7 @@ impl Replicator {
         }
         let needed = match &self.role {
             Role::Primary(primary) => primary.slowest_live_match(self.now, self.timing.election_timeout_ms),
-            // Who is there only the primary knows.
+            // Only the primary knows which members respond.
             _ => Some(LogIndex(self.applied.0.saturating_sub(FOLLOWER_TAIL_ENTRIES))),
         };
         truncatable.max(needed.map_or(self.applied, |needed| needed.min(self.applied)))
@@ -560,7 +561,7 @@ impl Replicator {
         self.size.drop_below(index);
     }
 
-    /// Writes all that is kept again, if it is in memory and not more than so many bytes.
+    /// Rewrites all retained entries, if they are in memory and fit `bytes_max`.
     pub(crate) fn rewrite_kept(&mut self, bytes_max: usize) -> bool {
         let last = self.entries.last().index;
         let kept = self.entries.batch(self.first_on_disk, bytes_max);

@@ -1,4 +1,4 @@
-//! What a primary does: appends in a pipeline, commits, tells, notices that it is cut off, hands over.
+//! The primary's side of replication: pipelined appends, commits, detecting a lost quorum, and handover.
 
 use std::collections::VecDeque;
 
@@ -20,19 +20,19 @@ pub(super) struct Primary {
     pub(super) start: LogIndex,
     pub(super) followers: Vec<Follower>,
     pub(super) heartbeat_due: Time,
-    /// Who has been told to take over, and until when nothing is taken for that.
+    /// The voter that was asked to take over, and until when commands are declined for it.
     pub(super) handing_over: Option<(ReplicaId, Time)>,
-    /// Since when followers have not been told of a commit, because more is under way that it can go with.
+    /// Since when a new commit index has been waiting to be sent along with further entries.
     commit_unsent_since: Option<Time>,
     /// Since when the preferred primary is up to date.
     preferred_since: Option<Time>,
-    /// How far the own disk was, and since when it has got no further though there was something to do.
+    /// The local durable index, and since when it has been stuck behind the commit index.
     flushed: (LogIndex, Time),
-    /// The disk could not read back what some follower needs: no use asking again in this heartbeat.
+    /// Reading entries back from disk failed; no retry until the next heartbeat.
     read_failed: bool,
 }
 
-/// How far one follower is.
+/// A follower's replication progress.
 #[derive(Clone, Debug)]
 pub(super) struct Follower {
     pub(super) member: Member,
@@ -42,25 +42,25 @@ pub(super) struct Follower {
     next: LogIndex,
     /// The position before `next`, if it has left this memory and was read back from disk.
     anchor: Position,
-    /// Where its log parts from this one is not known: nothing is sent but questions.
+    /// The point where its log diverges is unknown: only empty appends are sent.
     searching: bool,
     /// Last index and bytes of each append that it has not acknowledged.
     unacknowledged: VecDeque<(LogIndex, usize)>,
     unacknowledged_bytes: usize,
     committed_sent: LogIndex,
-    /// Commits do not wait for it at present, as enough others are as fast.
+    /// Commits do not wait for this voter at present, as enough others are as fast.
     is_spare: bool,
     /// When it was last sent entries.
     served: Option<Time>,
-    /// Until then entries for it are gathered.
+    /// Its entries are held back until this time, to form a larger batch.
     gathering: Option<Time>,
-    /// It lacks what was dropped, and has been told so.
+    /// The follower needs entries that were dropped, and this has been reported.
     pub(super) beyond_help: bool,
-    /// The copy of the state that it needs then.
+    /// The state of its snapshot transfer.
     pub(super) transfer: Transfer,
-    /// What follows that copy begins here; it must be there when the copy is.
+    /// The log must be kept from this index on, so that the follower can continue after its snapshot.
     pub(super) awaits: Option<LogIndex>,
-    /// Another disk answers in its place, since then.
+    /// Another incarnation that answers in this member's place, and since when.
     pub(super) other_disk: Option<(Incarnation, Time)>,
     /// When it was last sent anything; `None`: send something at once.
     sent: Option<Time>,
@@ -95,13 +95,13 @@ impl Follower {
         self
     }
 
-    /// Something else than the next entries is to be tried: does its log have what is before `next`?
+    /// Starts probing whether the follower has the entry before `next`.
     pub(super) fn search_at(&mut self, next: LogIndex) {
         self.restart_at(next);
         (self.searching, self.sent) = (true, None);
     }
 
-    /// It is about to get a copy of the state as of `from` or later.
+    /// Records the start of a transfer of a snapshot at index `from` or later.
     pub(super) fn send_copy(&mut self, from: LogIndex) {
         (self.transfer, self.awaits) = (Transfer::UnderWay, Some(from));
     }
@@ -138,14 +138,14 @@ impl Follower {
 }
 
 impl Primary {
-    /// What the slowest follower has that has lately been heard; none if there is none.
+    /// The lowest `matched` of the followers that responded recently and need no snapshot.
     pub(super) fn slowest_live_match(&self, now: Time, patience_ms: u64) -> Option<LogIndex> {
         let is_there = |follower: &&Follower| !follower.beyond_help && now.ms_since(follower.heard) < patience_ms;
         self.followers.iter().filter(is_there).map(|follower| follower.matched).min()
     }
 
-    /// Followers learn of a commit at once if it is one entry's and nothing else is under way, so that whoever waits there for
-    /// it waits no longer. Where more is going on, the news go with the next entries, or alone when that takes too long.
+    /// Whether to send the commit index without entries now. A single commit with nothing else in flight is sent at
+    /// once, so that waiters on followers proceed. Otherwise it goes with the next entries, or alone after a delay.
     fn should_send_commit(&mut self, committed: LogIndex, last: LogIndex, now: Time) -> bool {
         let is_behind = |follower: &Follower| follower.gathering.is_none() && follower.committed_sent < committed;
         let waits = |follower: &Follower| follower.other_disk.is_none() && is_behind(follower);
@@ -164,15 +164,15 @@ impl Primary {
         is_due
     }
 
-    /// When something is to be done without being asked.
+    /// The primary's next deadline.
     pub(super) fn due(&self) -> Time {
         let news_due = self.commit_unsent_since.map(|since| since.after_ms(COMMIT_DELAY_MS));
         let gathered = self.followers.iter().filter_map(|follower| follower.gathering);
         news_due.into_iter().chain(gathered).fold(self.heartbeat_due, Time::min)
     }
 
-    /// A commit needs so many followers; the other voters are spare. Each portion of entries costs a follower a flush and several
-    /// changes of threads, whether it is long or short, so spare ones get fewer and longer ones.
+    /// Marks all voters beyond the `needed` followers as spare. Every batch costs a follower a flush and several thread
+    /// switches regardless of its size, so spare voters get fewer and larger batches.
     pub(super) fn choose_spares(&mut self, needed: usize) {
         let voters = self.followers.iter().filter(|follower| follower.member.is_voter());
         let mut wanted = needed.saturating_sub(voters.filter(|follower| !follower.is_spare).count());
@@ -185,7 +185,7 @@ impl Primary {
         }
     }
 
-    /// A commit came about by a spare follower: it changes places with the slowest of the others.
+    /// Swaps a spare follower whose answer caused a commit with the slowest non-spare one.
     fn prefer(&mut self, faster: ReplicaId) {
         let prompt = |follower: &&mut Follower| follower.member.is_voter() && !follower.is_spare;
         let slowest = self.followers.iter_mut().filter(prompt).min_by_key(|follower| follower.matched);
@@ -199,7 +199,7 @@ impl Primary {
     }
 }
 
-/// What goes to a follower besides the entries.
+/// The fields of an `Append` that are the same for all followers, and the time of sending.
 #[derive(Clone, Copy)]
 struct AppendHeader {
     ballot: Ballot,
@@ -276,7 +276,7 @@ impl Replicator {
     ) {
         let (last, first) = (self.entries.last().index, self.first_on_disk);
         let Some(follower) = self.hear_follower(from, ballot) else { return };
-        // Refusals of what was sent before the search, or before something that has arrived since, are old news.
+        // Ignore refusals of appends that predate the search or a later acknowledgement.
         let is_old = previous <= follower.matched || (follower.searching && previous.next() != follower.next);
         if is_old {
             return;
@@ -290,7 +290,7 @@ impl Replicator {
         follower.search_at(retry_after.next());
     }
 
-    /// The follower that has answered in this ballot, if it is the member and not what came in its place.
+    /// Records an answer and returns the follower, if the ballot is current and the incarnation is the member's.
     fn hear_follower(
         &mut self,
         (from, incarnation): (ReplicaId, Incarnation),
@@ -312,7 +312,8 @@ impl Replicator {
         Some(follower)
     }
 
-    /// Sends each follower what it can take, in one message per turn if it fits, and the news of commits.
+    /// Sends each follower the entries that its window allows, in one message per turn if it fits, and the commit
+    /// index.
     pub(super) fn send_appends(&mut self) {
         let last = self.entries.last().index;
         let Role::Primary(primary) = &mut self.role else { return };
@@ -333,7 +334,8 @@ impl Replicator {
             let to = (self.group, follower.member.replica);
             let mut sent = false;
             let first = self.first_on_disk;
-            // What is not committed may still be voided: only voters need it. Whoever lost its disk gets no more than a sign.
+            // Uncommitted entries may still be replaced, so only voters get them. A member that lost its disk gets only
+            // heartbeats.
             let last = if follower.member.is_voter() { last } else { self.committed };
             let is_member = follower.other_disk.is_none();
             let is_unknown = follower.previous(&self.entries).is_none();
@@ -343,8 +345,8 @@ impl Replicator {
                 follower.next < first || (follower.next == first && is_unknown)
             };
             if is_member && is_dropped {
-                // Dropped before it was sent, or while it was looked for: perhaps the follower has it, else it must learn
-                // that it is lost.
+                // The entry was dropped before it was sent, or during the search. Probe at the oldest entry: the
+                // follower either has it or learns that it is too far behind.
                 follower.search_at(first.next());
             }
             while !follower.searching
@@ -401,7 +403,7 @@ impl Replicator {
         };
         for follower in &mut primary.followers {
             let known = follower.previous(&self.entries);
-            // What was read is not for whoever lacks nothing, or nothing that is not in memory.
+            // Skip followers that need nothing from disk.
             let lacks = !follower.searching && follower.next <= last && self.entries.get(follower.next).is_none();
             if known.is_some() && !lacks {
                 continue;
@@ -431,7 +433,7 @@ impl Replicator {
         }
     }
 
-    /// Commits what a quorum has on disk, the own disk counting like any other.
+    /// Commits what a quorum has on disk, the local disk counting like any other.
     pub(super) fn advance_committed(&mut self) {
         let Role::Primary(primary) = &self.role else { return };
         let durable = self.disk.durable();
@@ -446,7 +448,7 @@ impl Replicator {
         }
     }
 
-    /// What a quorum has on disk, the own disk being so far.
+    /// The highest index on a quorum's disks, assuming that the local disk has reached `own`.
     fn on_quorum(&self, primary: &Primary, own: LogIndex) -> Option<LogIndex> {
         let membership = self.memberships.latest();
         let voters = primary.followers.iter().filter(|follower| follower.member.is_voter());
@@ -472,10 +474,10 @@ impl Replicator {
         let membership = self.memberships.latest();
         let own = usize::from(membership.is_voter(self.me, self.incarnation));
         if heard + own < membership.quorum_size() {
-            // Cut off: whoever asks here should look elsewhere.
+            // Cut off from the quorum: clients should look elsewhere.
             return self.become_follower(None);
         }
-        // Others have on disk what this one's does not take: they can execute it, and this replica cannot.
+        // If the local disk stalls, the others can execute committed entries and this replica cannot.
         let durable = self.disk.durable();
         if self.committed <= durable || primary.flushed.0 != durable {
             primary.flushed = (durable, now);
@@ -515,7 +517,7 @@ impl Replicator {
         }
     }
 
-    /// Where the log begins that followers need behind the copies of the state that they are getting.
+    /// The lowest index that followers will need after the snapshots that they are receiving.
     pub(super) fn awaited(&self) -> Option<LogIndex> {
         let Role::Primary(primary) = &self.role else { return None };
         let lives = |follower: &&Follower| self.now.ms_since(follower.heard) < SNAPSHOT_SILENCE_MS;
@@ -553,12 +555,12 @@ impl Replicator {
     }
 }
 
-/// So many election timeouts a primary waits for its disk. Disks pause now and then, and others' at the same time.
+/// Election timeouts for which a primary tolerates a stalled disk. Disks pause now and then, often several at once.
 const DISK_STALL_TIMEOUTS: u64 = 3;
-/// The log is not kept any longer for a follower with a new copy of the state that has been silent for so long.
+/// After this much silence the log is no longer kept for a follower that was sent a snapshot.
 const SNAPSHOT_SILENCE_MS: u64 = 60_000;
-/// So long news of a commit wait for entries to go with, while more is under way.
+/// How long, under load, a new commit index waits for entries to be sent with.
 const COMMIT_DELAY_MS: u64 = 2;
 
-/// How many entries a preferred primary may be behind when it takes over: it fetches them, so few.
+/// How many entries a preferred primary may be behind when it takes over. Small, because it must fetch them.
 const HAND_OVER_LAG_MAX: u64 = 1000;

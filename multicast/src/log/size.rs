@@ -1,20 +1,20 @@
-//! How large the log on disk is, roughly: enough to say where to cut it off.
+//! An estimate of the log's size on disk, precise enough to choose where to truncate it.
 
 use std::collections::VecDeque;
 
 use crate::ids::LogIndex;
 
-/// The log on disk is cut at one of about so many places.
+/// Approximate number of truncation points in a full log.
 const MARKS: u64 = 64;
 
-/// Bytes of the log, by stretches. What was there before a restart counts only by its number of entries.
+/// The log's size in bytes, by ranges of entries. History from before a restart counts only by its number of entries.
 #[derive(Clone, Debug)]
 pub(crate) struct LogSize {
     bytes_max: u64,
     entries_max: u64,
-    /// The last index of each stretch, and its bytes.
+    /// The last index of each range, and its bytes.
     marks: VecDeque<(LogIndex, u64)>,
-    /// Bytes behind the last mark.
+    /// Bytes after the last mark.
     open: u64,
     bytes: u64,
 }
@@ -32,7 +32,7 @@ impl LogSize {
         }
     }
 
-    /// The entries from `index` on are void; they had so many bytes.
+    /// Accounts for truncating the entries from `index` on, which had `len_bytes`.
     pub(crate) fn truncate_from(&mut self, index: LogIndex, len_bytes: usize) {
         while let Some(&(last, bytes)) = self.marks.back() {
             if last < index {
@@ -56,7 +56,7 @@ impl LogSize {
         }
     }
 
-    /// Below which index the log must be dropped to be within so many times its limits.
+    /// The index below which the log must be dropped to fit its limits multiplied by `times`.
     pub(crate) fn cut(&self, last: LogIndex, times: u64) -> LogIndex {
         let mut excess = self.bytes.saturating_sub(self.bytes_max.saturating_mul(times));
         let mut by_bytes = LogIndex::ZERO;

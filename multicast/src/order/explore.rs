@@ -1,4 +1,4 @@
-//! What an exhaustive exploration needs to know of the replicated state.
+//! Hashing of the replicated state for exhaustive exploration.
 
 use std::hash::{Hash, Hasher};
 
@@ -6,10 +6,9 @@ use super::{OrderState, Verdict};
 use crate::explore::HashScope;
 
 impl OrderState {
-    /// Everything here that may make a difference to the order of commands. Left out is: where in the log something stands
-    /// and what it depends on (only readers and clients' clocks look at that); the clock, of which the sequencer has a later
-    /// one; locks, which follow from the prepared commands; what is only written (`dirty`) or the same all the time (members).
-    /// `scope` says what of the rest counts.
+    /// Hashes the state that may affect the order of commands. Omits log indexes and dependencies (only readers and
+    /// clients' clocks use them), the clock (the sequencer's is later), locks (derived from prepared commands), `dirty`
+    /// (write-only) and members (constant). `scope` selects the optional parts.
     pub(crate) fn hash_behaviour(&self, scope: HashScope, state: &mut impl Hasher) {
         for (id, session) in &self.sessions {
             (id, session.floor, session.replies.len()).hash(state);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::command::{Key, Mode};
 use crate::ids::{CommandId, LogIndex};
 
-/// Which unfinished commands touch which keys. Several may share a key: a `Prepare` never waits.
+/// The keys locked by unfinished commands. Several may share a key: a `Prepare` never waits.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
     /// By key, then by the index of the `Prepare`.
@@ -25,7 +25,7 @@ impl Locks {
         }
     }
 
-    /// Those that will change the key and were prepared up to `last`, in the order of their `Prepare`s.
+    /// The commands that will change the key and were prepared up to `last`, in the order of their `Prepare`s.
     fn changing_up_to(&self, key: Key, last: LogIndex) -> impl Iterator<Item = CommandId> + '_ {
         let locks = self.locks.range((key, LogIndex::ZERO)..=(key, last));
         locks.filter(|(_, (_, mode))| mode.changes()).map(|(_, &(id, _))| id)

@@ -28,32 +28,32 @@ use reply_rows::ReplyRows;
 use rows::{DirtyRows, RowKey};
 use sessions::{EndedSession, Session};
 
-/// How many replies a group keeps for a session until its client acknowledges them. A primary takes no more commands of a
-/// session beyond that; what it had taken before is executed.
+/// How many replies a group keeps for a session until its client acknowledges them. A primary takes no more commands of
+/// a session beyond that; those already accepted still execute.
 pub const SESSION_WINDOW: usize = 4096;
 
-/// Sessions, prepared commands with their locks, contributions owed to other groups, clock and dependencies. A function of
-/// the log's prefix; survives as rows of a key-value store.
+/// Sessions, prepared commands with their locks, contributions owed to other groups, clock and dependencies. A function
+/// of the log's prefix; survives as rows of a key-value store.
 #[derive(Clone, Debug)]
 pub struct OrderState {
     group: GroupId,
     applied: LogIndex,
     clock: Timestamp,
-    /// Shared with what has been contributed since it last changed.
+    /// Shared with the contributions made since it last changed.
     depends_on: Arc<VectorClock>,
     sessions: BTreeMap<SessionId, Session>,
     ended: BTreeMap<SessionId, EndedSession>,
     prepared: ByCommand<PreparedCommand>,
     settled: ByCommand<SettledCommand>,
     locks: Locks,
-    /// None as long as it is the one of the founding.
+    /// `None` while the founding membership holds.
     membership: Option<Arc<Membership>>,
     level: Level,
-    /// Where the state came from, if it was another replica's.
+    /// The snapshot from which this state was installed, if any.
     copied: Option<Arc<Snapshot>>,
-    /// Rows that differ from what was last drained.
+    /// The rows changed since the last drain.
     dirty: DirtyRows,
-    /// Which rows hold replies.
+    /// The assignment of stored replies to rows.
     reply_rows: ReplyRows,
 }
 
@@ -62,17 +62,17 @@ pub struct OrderState {
 pub(crate) struct PreparedCommand {
     #[serde(deserialize_with = "crate::record::deserialize_shared")]
     pub(crate) command: Arc<Command>,
-    /// What the id is bound to: follows from the command, and is asked for more often.
+    /// Caches `command.binding()`, which is needed often.
     #[serde(skip)]
     pub(crate) binding: u64,
     /// This group's proposal.
     pub(crate) timestamp: Timestamp,
-    /// The `Prepare`.
+    /// The index of the `Prepare`.
     pub(crate) index: LogIndex,
     pub(crate) committed: Option<CommitState>,
 }
 
-/// What `Commit` added.
+/// The state that `Commit` adds to a prepared command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CommitState {
     /// The final timestamp.
@@ -80,7 +80,7 @@ pub(crate) struct CommitState {
     pub(crate) contribution: Contribution,
 }
 
-/// A command that this group is through with, but which another destination may still ask about.
+/// A command that this group has finished, but which another destination may still ask about.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SettledCommand {
     pub(crate) binding: u64,
@@ -99,10 +99,10 @@ pub(crate) enum Verdict {
     Refused(Refusal),
 }
 
-/// What the replicated state says about a command id that comes with a binding.
+/// The status of a command id and binding in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum CommandStatus {
-    /// It may be executed here.
+    /// The command is new and may be executed here.
     New,
     /// Its keys are locked.
     Prepared,
@@ -112,7 +112,7 @@ pub(crate) enum CommandStatus {
     Executed(Bytes),
     /// Given up for good.
     Rejected(Rejection),
-    /// It may not be executed here.
+    /// The command must not be executed here.
     Refused(Refusal),
 }
 
@@ -138,7 +138,7 @@ impl OrderState {
         }
     }
 
-    /// The same for a replica that keeps no rows: [`OrderState::drain_changes`] gives none, ever.
+    /// Like [`OrderState::new`], for a replica that keeps no rows: [`OrderState::drain_changes`] never returns any.
     #[must_use]
     pub fn without_rows(group: GroupId) -> Self {
         OrderState { dirty: DirtyRows::off(), ..OrderState::new(group) }
@@ -147,7 +147,8 @@ impl OrderState {
     /// Applies the next entry. Deterministic; on every replica, also on those that only follow.
     ///
     /// # Panics
-    /// If `index` is not the one behind [`OrderState::applied`]: executing a log with a hole would be silent corruption.
+    /// If `index` does not directly follow [`OrderState::applied`]: executing a log with a hole would be silent
+    /// corruption.
     pub fn apply(&mut self, index: LogIndex, record: &Record, machine: &mut dyn Machine) -> Applied {
         assert_eq!(index, self.applied.next(), "entries of {} are applied in order, each once", self.group);
         self.applied = index;
@@ -222,7 +223,7 @@ impl OrderState {
                 self.dirty.insert(RowKey::Prepared(id));
                 (Change::Locked(Arc::clone(command)), None)
             }
-            // The primary saw this coming too late: what it would have refused is refused here.
+            // The session changed after the primary checked it, so the command is refused now.
             CommandStatus::Refused(reason @ (Refusal::UnknownSession | Refusal::StaleSequence)) => {
                 let groups: Vec<GroupId> = command.groups().collect();
                 let change = self.apply_refuse(id, binding, &groups, reason);
@@ -335,7 +336,7 @@ impl OrderState {
         if settled_before {
             return Change::Skipped(id);
         }
-        // Others abort it on the ground that this group has never told a timestamp, and so must never tell one.
+        // Other destinations abort because this group never sent a timestamp, so it must never send one.
         if self.sessions.contains_key(&id.session) {
             self.store_reply(id, binding, Err(Rejection { by: self.group, reason }), 0);
         } else {
@@ -347,7 +348,7 @@ impl OrderState {
     }
 
     fn apply_abort(&mut self, id: CommandId, rejection: Rejection) -> (Change, Option<Reply>) {
-        // After its `Commit` all destinations have prepared it, so nobody can have refused it.
+        // After its `Commit` all destinations have prepared it, so none can have refused it.
         let may_abort = self.prepared.get(id).is_some_and(|prepared| prepared.committed.is_none());
         let Some(prepared) = may_abort.then(|| self.remove_prepared(id)).flatten() else {
             return (Change::Skipped(id), None);
@@ -403,7 +404,7 @@ impl OrderState {
         Change::Level(level)
     }
 
-    /// What this state says about an id. Facts first: what has been prepared or settled stays so, whatever became of its
+    /// Looks up a command's status. Prepared and settled commands keep theirs regardless of what became of their
     /// session.
     pub(crate) fn command_status(&self, id: CommandId, binding: u64) -> CommandStatus {
         let bound = |found: u64, command_status: CommandStatus| {
@@ -428,8 +429,8 @@ impl OrderState {
         if id.sequence < session.floor { CommandStatus::Refused(Refusal::StaleSequence) } else { CommandStatus::New }
     }
 
-    /// The reply to a command that was settled before, for a client that asks again, with the index at which it was: what is
-    /// told must not pass for the newest state.
+    /// The stored reply for a client that retries. It carries the index at which the command was settled, so that the
+    /// result is not mistaken for the newest state.
     pub(crate) fn stored_reply(&self, id: CommandId, binding: u64) -> Option<Reply> {
         let stored = self.sessions.get(&id.session)?.replies.get(&id.sequence)?;
         let reused = Rejection { by: self.group, reason: Refusal::IdReused };
@@ -455,7 +456,7 @@ impl OrderState {
         }
     }
 
-    /// For a command that executes and holds no locks (any more).
+    /// The context for a command that executes and holds no locks (any more).
     fn context_of(&self, timestamp: Timestamp, command: &Command) -> Context {
         let footprint = command.footprint(self.group).unwrap_or(&[]);
         let is_contended = footprint.iter().any(|(key, mode)| mode.changes() && self.locks.is_changing(*key));
@@ -472,18 +473,18 @@ impl OrderState {
         }
         let depends_on = Arc::make_mut(&mut self.depends_on);
         for (group, index) in seen.iter() {
-            // A group's own index is told beside its vector.
+            // A group's own index is reported separately from its dependencies.
             if group != self.group {
                 depends_on.advance(group, index);
             }
         }
-        // But that an effect of what is still locked here was seen elsewhere, only the vector tells.
+        // Its own effects are kept: only they record that a command still locked here was seen executed elsewhere.
         for (group, _) in seen.iter_effects() {
             depends_on.merge_effects(seen, group);
         }
     }
 
-    /// Makes a state that was another replica's ready to become this one's: it, and its rows, say from now on where its log
+    /// Prepares a state copied from another replica for installation: records, in the state and its rows, where its log
     /// begins. See [`crate::snapshot`].
     ///
     /// # Errors
@@ -507,7 +508,7 @@ impl OrderState {
         self.membership.as_ref()
     }
 
-    /// What the log may hold, and what its records do.
+    /// The group's feature level.
     #[must_use]
     pub fn level(&self) -> Level {
         self.level
@@ -531,7 +532,7 @@ impl OrderState {
         self.clock
     }
 
-    /// What a client must have seen of other groups' logs once it has seen this state.
+    /// The positions in other groups' logs that a client depends on once it has seen this state.
     #[must_use]
     pub fn depends_on(&self) -> &VectorClock {
         &self.depends_on

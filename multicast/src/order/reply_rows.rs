@@ -1,5 +1,5 @@
-//! Which row holds which reply. Most replies are dropped soon after they were stored, so with a row for each, most writes of
-//! a busy group would be theirs. Those that were stored since rows were last drained share one; it goes with the last of them.
+//! Packs stored replies into rows. Most replies are dropped soon, so with one row each they would dominate a busy
+//! group's writes. All replies stored between two drains share a row, which is deleted with the last of them.
 
 use std::collections::BTreeMap;
 
@@ -8,18 +8,18 @@ use super::rows::{DirtyRows, RowKey};
 use super::sessions::StoredReply;
 use crate::ids::{CommandId, LogIndex};
 
-/// Beyond so many rows the oldest gives what is left of it to the newest: a few replies that nobody acknowledges must not
-/// keep all that was ever stored beside them.
+/// Beyond this many rows, the oldest row's remaining replies move to the newest: a few unacknowledged replies must not
+/// pin all that was stored with them.
 const ROWS_MAX: usize = 1024;
-/// So many replies are not looked through.
+/// Slack, in replies, before `fresh` is pruned.
 const FRESH_ROOM: usize = 1024;
 
 /// The rows of replies.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReplyRows {
-    /// In no row yet. Some are perhaps dropped again.
+    /// Replies that are in no row yet. Some may have been dropped since.
     fresh: Vec<CommandId>,
-    /// So many of them were not, when that was last looked at.
+    /// The length of `fresh` after it was last pruned.
     fresh_known: usize,
     /// By the log index as of which they were drained.
     rows: BTreeMap<LogIndex, ReplyRow>,
@@ -27,14 +27,14 @@ pub(super) struct ReplyRows {
 
 #[derive(Clone, Debug, Default)]
 struct ReplyRow {
-    /// What was written into it.
+    /// The replies that were written into the row.
     replies: Vec<CommandId>,
-    /// So many of them are still kept, and here.
+    /// How many of them are still live and assigned to this row.
     left: usize,
 }
 
 impl ReplyRows {
-    /// A reply that was in this row is dropped; `None` if it was in none yet.
+    /// Releases a dropped reply's share of `row`, which is `None` if the reply was in no row yet.
     pub(super) fn drop_reply(&mut self, row: Option<LogIndex>, dirty: &mut DirtyRows) {
         let Some(row) = row else { return };
         let Some(shared) = self.rows.get_mut(&row) else { return };
@@ -47,13 +47,13 @@ impl ReplyRows {
 }
 
 impl OrderState {
-    /// A reply has come that is in no row yet.
+    /// Registers a new reply for the next row.
     pub(super) fn note_reply(&mut self, id: CommandId) {
         if self.dirty.is_off() {
             return;
         }
         self.reply_rows.fresh.push(id);
-        // Where nobody drains, what was dropped must not fill the memory.
+        // Bounds memory even if rows are never drained.
         if self.reply_rows.fresh.len() > 2 * self.reply_rows.fresh_known + FRESH_ROOM {
             let mut fresh = std::mem::take(&mut self.reply_rows.fresh);
             fresh.retain(|&id| self.reply(id).is_some());
@@ -84,14 +84,14 @@ impl OrderState {
         }
     }
 
-    /// This row holds these replies too.
+    /// Assigns further replies to a row.
     pub(super) fn keep_row(&mut self, row: LogIndex, replies: Vec<CommandId>) {
         let shared = self.reply_rows.rows.entry(row).or_default();
         shared.left += replies.len();
         shared.replies.extend(replies);
     }
 
-    /// What a row is to hold; `None` if there is none.
+    /// The live replies of a row; `None` if the row does not exist.
     pub(super) fn replies_of_row(&self, row: LogIndex) -> Option<Vec<(CommandId, &StoredReply)>> {
         let shared = self.reply_rows.rows.get(&row)?;
         let here = |&id: &CommandId| Some((id, self.reply(id).filter(|stored| stored.row == Some(row))?));

@@ -20,7 +20,7 @@ pub const ROW_VERSION: u8 = 4;
 pub(super) enum RowKey {
     /// `b`: the snapshot that this state came with. Each replica's own, so no part of the digest.
     Copied,
-    /// `c`: the members, if they are others than at the founding.
+    /// `c`: the members, if they have changed since the founding.
     Members,
     /// `e` session: it has ended.
     Ended(SessionId),
@@ -38,16 +38,16 @@ pub(super) enum RowKey {
     Level,
 }
 
-/// Rows that differ from what was last drained.
+/// The rows changed since the last drain.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DirtyRows {
-    /// Some perhaps more than once.
+    /// The changed keys, possibly with duplicates.
     keys: Vec<RowKey>,
-    /// So many of them differ from each other; they come first.
+    /// The length of the deduplicated prefix of `keys`.
     known: usize,
-    /// [`RowKey::Meta`], which every entry changes, is not among them.
+    /// [`RowKey::Meta`] has changed. It is tracked apart from `keys` because every entry changes it.
     is_meta: bool,
-    /// Nothing is noted.
+    /// Tracking is disabled.
     is_off: bool,
 }
 
@@ -72,7 +72,7 @@ impl DirtyRows {
             return;
         }
         self.keys.push(key);
-        // Where nobody drains, rows that change often must not fill the memory.
+        // Bounds memory even if rows are never drained.
         if self.keys.len() > 2 * self.known + DIRTY_ROOM {
             self.tidy();
         }
@@ -84,7 +84,7 @@ impl DirtyRows {
         self.known = self.keys.len();
     }
 
-    /// By key, each once.
+    /// Takes the changed keys, sorted and deduplicated.
     fn take(&mut self) -> Vec<RowKey> {
         if std::mem::take(&mut self.is_meta) {
             self.keys.push(RowKey::Meta);
@@ -96,7 +96,7 @@ impl DirtyRows {
     }
 }
 
-/// So many keys are not looked through.
+/// Slack, in keys, before duplicates are removed.
 const DIRTY_ROOM: usize = 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -213,7 +213,7 @@ impl OrderState {
         Ok(state)
     }
 
-    /// What a row tells of sessions that still want it: it may hold what was dropped beside what was not.
+    /// Loads a row's live replies. The row may also hold replies that were dropped since it was written.
     fn load_replies(&mut self, row: LogIndex, replies: Vec<(CommandId, StoredReply)>) -> Result<(), Error> {
         if row > self.applied || replies.iter().any(|(_, stored)| stored.index > row) {
             return Err(Error::CorruptRow(format!("replies of entries behind those of their row, {row}")));
@@ -235,19 +235,20 @@ impl OrderState {
         Ok(())
     }
 
-    /// The rows changed since the last call, by key: the new value, or none for a row that is gone. Write them in the same
-    /// batch as the machine's, whose state then has the same applied index.
+    /// The rows changed since the last call, by key: the new value, or none for a row that is gone. Write them in the
+    /// same batch as the machine's, whose state then has the same applied index.
     pub fn drain_changes(&mut self) -> Vec<(Vec<u8>, Option<Vec<u8>>)> {
         self.gather_replies();
         let dirty = self.dirty.take();
         dirty.into_iter().map(|key| (key.encode(), self.row(key))).collect()
     }
 
-    /// A hash of the whole state, the same on all replicas that have applied the same prefix. Costs a walk over all rows.
+    /// A hash of the whole state, the same on all replicas that have applied the same prefix. Costs a walk over all
+    /// rows.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let sessions = self.sessions.keys().map(|&session| RowKey::Session(session));
-        // Which row holds a reply is each replica's own.
+        // Hash replies, not their rows: the assignment to rows differs between replicas.
         let replies = self.sessions.iter().flat_map(|(&session, state)| {
             state.replies.iter().map(move |(&sequence, stored)| encode_value(&(session, sequence, stored)))
         });

@@ -1,4 +1,4 @@
-//! Sessions: what makes a command execute once, however often and wherever it arrives.
+//! Sessions, which make a command execute once, however often and wherever it arrives.
 
 use std::collections::BTreeMap;
 
@@ -14,33 +14,33 @@ use crate::record::Rejection;
 /// One open session.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Session {
-    /// Where it began. What has the same id and was settled before belongs to one that has ended.
+    /// The index at which the session was opened. Earlier replies with its id belong to an ended session.
     pub(crate) opened: LogIndex,
     /// The client needs no replies below this sequence, and nothing below it will be executed any more.
     pub(crate) floor: u64,
-    /// What was settled at or above the floor, in any order of sequences.
+    /// The replies at or above the floor, by sequence. Sequences may settle in any order.
     pub(crate) replies: BTreeMap<u64, StoredReply>,
 }
 
-/// What is left of a session that has ended: should it be opened again, nothing that it has executed executes once more.
+/// The tombstone of an ended session: if it is reopened, none of its commands executes again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndedSession {
-    /// Where it ended.
+    /// The index at which the session ended.
     pub(crate) index: LogIndex,
     /// Above every sequence of which this group had heard.
     pub(crate) floor: u64,
 }
 
-/// Ended sessions that a group remembers; at the bound the one that ended first goes. A client that comes back with an id so
-/// old breaks the rule that ids are drawn anew.
+/// Ended sessions that a group remembers; at the bound the one that ended first goes. A client that comes back with an
+/// id so old breaks the rule that ids are drawn anew.
 const ENDED_MAX: usize = 16_384;
 
 /// A settled command of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredReply {
-    /// What the id is bound to.
+    /// The command's binding.
     pub(crate) binding: u64,
-    /// Where it was settled: what the result tells is as of then, however late it is asked for again.
+    /// The index at which the command was settled. The result reflects that state, however late it is requested again.
     pub(crate) index: LogIndex,
     pub(crate) result: Result<Bytes, Rejection>,
     /// The row that holds it, if one does.
@@ -59,7 +59,7 @@ impl OrderState {
         self.insert_ended(id, floor);
     }
 
-    /// Sees to it that a command of a session that is not open stays one that this group has not executed, should the session be opened.
+    /// Ensures that a command of a session that is not open cannot execute here if the session is opened later.
     pub(super) fn raise_ended_floor(&mut self, id: CommandId) {
         let floor = id.sequence.saturating_add(1);
         if self.ended.get(&id.session).is_none_or(|ended| ended.floor < floor) {
@@ -89,13 +89,13 @@ impl OrderState {
         }
     }
 
-    /// True if even refusals that nobody asks for have filled the session: each is kept like a reply.
+    /// True if unacknowledged refusals, which are stored like replies, have filled the session to twice its window.
     pub(crate) fn session_is_flooded(&self, command: &Command) -> bool {
         self.leaves_unacknowledged(command, 2 * SESSION_WINDOW)
     }
 
-    /// True if the command's session leaves too many replies unacknowledged, counting what the command acknowledges. (Its
-    /// sequences say nothing: they run over all groups, so each group sees them with gaps of any width.)
+    /// True if the command's session leaves too many replies unacknowledged, counting what the command acknowledges.
+    /// (Its sequences say nothing: they run over all groups, so each group sees them with gaps of any width.)
     pub(crate) fn session_is_full(&self, command: &Command) -> bool {
         self.leaves_unacknowledged(command, SESSION_WINDOW)
     }
@@ -123,7 +123,7 @@ impl OrderState {
         self.raise_floor(id, acknowledged_below);
     }
 
-    /// Drops what the client needs no more.
+    /// Raises the session's floor and drops the replies below it.
     fn raise_floor(&mut self, id: CommandId, acknowledged_below: u64) {
         let Some(session) = self.sessions.get_mut(&id.session) else { return };
         // A client cannot have the reply to the command that it is sending.

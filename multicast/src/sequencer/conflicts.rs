@@ -1,4 +1,4 @@
-//! Which waiting command comes before which, by key.
+//! Per-key queues that order waiting commands.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -7,26 +7,26 @@ use crate::command::{Command, Key, Mode};
 use crate::hash::BuildWordHasher;
 use crate::ids::{CommandId, GroupId, Timestamp};
 
-/// Where a waiting command stands: the lower bound of its timestamp, then its id.
+/// A waiting command's sort key: the lower bound of its timestamp, then its id.
 pub(super) type OrderKey = (Timestamp, CommandId);
 
 /// With one key for everything this is classic atomic multicast.
 const EVERYTHING: &[(Key, Mode)] = &[(Key(0), Mode::Write)];
 
-/// All commands that are not through: prepared ones of several groups, and held ones of this group alone. Costs nothing
+/// The conflict index of unfinished commands: prepared multi-group ones, and held single-group ones. Costs nothing
 /// while there are none, else a look-up for each key of a footprint.
 #[derive(Clone, Debug)]
 pub(super) struct Conflicts {
     group: GroupId,
     classic: bool,
-    /// What waits at each key, first come first.
+    /// The commands that wait at each key, in order.
     by_key: HashMap<Key, Queue, BuildWordHasher>,
     waiting: HashMap<CommandId, (Timestamp, Arc<Command>), BuildWordHasher>,
     #[cfg(feature = "explore")]
     pub(super) planted: Option<crate::planted::Planted>,
 }
 
-/// What waits at one key, by mode: many that commute with each other cost no more than one.
+/// The commands that wait at one key, by mode: many that commute with each other cost no more than one.
 #[derive(Clone, Debug, Default)]
 struct Queue {
     reads: OrderKeys,
@@ -34,7 +34,7 @@ struct Queue {
     writes: OrderKeys,
 }
 
-/// Places in order. As a rule there is one, which needs no memory of its own.
+/// A sorted set. Usually it has one element, which is stored inline.
 #[derive(Clone, Debug, Default)]
 struct OrderKeys {
     first: Option<OrderKey>,
@@ -79,7 +79,7 @@ impl Queue {
         }
     }
 
-    /// The first of each mode that there is.
+    /// The first waiter of each mode.
     fn firsts(&self) -> impl Iterator<Item = (OrderKey, Mode)> + '_ {
         let by_mode = [(&self.reads, Mode::Read), (&self.adds, Mode::Add), (&self.writes, Mode::Write)];
         by_mode.into_iter().filter_map(|(places, mode)| places.first().map(|place| (place, mode)))
@@ -89,14 +89,14 @@ impl Queue {
         self.firsts().next().is_none()
     }
 
-    /// The first of those that conflict with a mode, if it comes before this place.
+    /// The first waiter that conflicts with `mode`, if it precedes `place`.
     fn blocker(&self, mode: Mode, place: OrderKey) -> Option<CommandId> {
         let conflicting = self.firsts().filter(|(first, theirs)| theirs.conflicts(mode) && *first < place);
         conflicting.min().map(|((_, id), _)| id)
     }
 
-    /// After something of `mode` left its place: those at the head that no other keeps waiting at this key, if it was that
-    /// one that kept them.
+    /// Wakes the commands at the head that a departed waiter of `mode` may have blocked, and that nothing else blocks
+    /// at this key.
     fn wake_heads(&self, mode: Mode, wake: &mut VecDeque<CommandId>) {
         let Some(((_, head), head_mode)) = self.firsts().min() else { return };
         if !head_mode.conflicts(mode) {

@@ -1,8 +1,8 @@
-//! What primaries of different groups tell each other.
+//! The exchange of facts between the primaries of different groups.
 //!
-//! A primary tells each fact to the other destinations once, when it is committed. From then on whoever lacks something asks
-//! for it, with back-off, and gets everything that the asked group's log says. So nothing is acknowledged as such, lost
-//! messages cost time only, and a new primary needs to know nothing but its log.
+//! A primary sends each fact to the other destinations once, when it is committed. After that, a primary that lacks a
+//! fact asks for it, with back-off, and gets all of the other group's facts about the command. So no acknowledgements
+//! are needed, lost messages only cost time, and a new primary needs nothing but its log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use crate::order::{CommandStatus, OrderState, Verdict};
 use crate::output::{Event, Output};
 use crate::record::{Contribution, Record, Refusal, Rejection};
 
-/// Timestamps that overtook their command: kept for so many commands; what does not fit is asked for later.
+/// Most commands for which early timestamps are kept. Evicted timestamps are requested later.
 const EARLY_MAX: usize = 4096;
 
-/// So many closed commands are worth a message at once. While fewer are unfinished each has its own.
+/// Commands per `Closed` message. While fewer are unfinished, each gets its own message.
 const CLOSED_BATCH: usize = 64;
 
-/// Questions beyond this are asked again later.
+/// Most pending answers in `closing`. Further questions are dropped, and their senders repeat them.
 const CLOSING_MAX: usize = 1024;
 
 /// A foreign primary's proposals are taken beyond the limit for clients by this factor, as other groups wait for them.
@@ -85,7 +85,7 @@ impl Sequencer {
         let pause_ms = self.timing.heartbeat_ms;
         let Some(peer) = self.peers.get_mut(&from.0) else { return };
         if peer.heard(cx.now, from.1, pause_ms) {
-            // What was asked of the old primary may have been lost with it.
+            // Requests sent to the old primary may have been lost with it.
             self.ask_again(cx, from.0);
         }
     }
@@ -101,7 +101,8 @@ impl Sequencer {
             if multi.binding == binding {
                 return self.answer(cx, from, id, binding);
             }
-            // What is under way may vanish with this primary, and a refusal holds for ever.
+            // Refuse only from applied state: a command in flight may vanish with this primary, but a refusal is
+            // permanent.
             if let CommandStatus::Refused(reason @ Refusal::IdReused) = cx.order.command_status(id, binding) {
                 answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
@@ -111,14 +112,15 @@ impl Sequencer {
             return;
         }
         match cx.order.command_status(id, binding) {
-            // Its keys are locked where it comes from, so it should not have to wait for the next regular attempt.
-            // Nor until everybody is known whom it takes to end it.
+            // Overloaded, or a destination is still unknown. The command holds locks at the sender, so ask for a retry
+            // sooner than the regular resend.
             CommandStatus::New if !self.takes_foreign(command) || unknown_group.is_some() => {
                 unknown_group.into_iter().for_each(|group| Self::report_unknown_group(cx, group));
                 cx.send(from, Message::Busy { id, binding });
             }
             CommandStatus::New if cx.order.session_is_flooded(command) => {
-                // To tell the other group to wait could be for ever, and to go on keeping refusals, too.
+                // Close the session: otherwise the other group could wait for ever, or refusals could pile up without
+                // bound.
                 let timestamp = self.next_timestamp(cx);
                 cx.append(Record::SessionClose { sessions: vec![id.session], timestamp });
                 self.refuse(cx, command, Refusal::UnknownSession);
@@ -187,11 +189,11 @@ impl Sequencer {
         self.forget_if_closed(cx, id);
     }
 
-    /// Facts about something that is not under way here: not yet, or not any more.
+    /// Handles facts about a command that is not yet, or no longer, in flight here.
     fn handle_facts_of_unknown(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), facts: &Facts) {
         let (id, binding) = (facts.id, facts.binding);
         if facts.closed || facts.refused.is_some() {
-            // Should it be submitted again after all, others take part with new ones, or not at all.
+            // If the command is resubmitted, the others take part with new timestamps or not at all.
             self.early.remove(&id);
         }
         if facts.closed {
@@ -212,26 +214,27 @@ impl Sequencer {
         }
     }
 
-    /// Another group is through with something that is not under way here, and may forget it once this group needs nothing of it.
+    /// Answers a group that has finished a command which is not in flight here. That group may forget the command once
+    /// this one needs nothing more about it.
     fn close_unknown(&mut self, cx: &mut CallContext<'_>, from: (GroupId, ReplicaId), id: CommandId, binding: u64) {
         let is_passed = match cx.order.command_status(id, binding) {
             CommandStatus::Executed(_) | CommandStatus::Rejected(_) => true,
-            // A later log says the same.
+            // These refusals hold for every longer log too.
             CommandStatus::Refused(Refusal::StaleSequence | Refusal::IdReused) => true,
             _ => false,
         };
         if is_passed {
             return cx.send(from, Message::Facts(closed(id, binding)));
         }
-        // Either it is long forgotten, or it was prepared under a newer primary, of which this one has not heard, and waits
-        // there for what the other group would forget. An entry that commits in this ballot tells.
+        // Either the command is long forgotten, or a newer primary, unknown to this one, has prepared it and needs the
+        // facts that the other group would forget. Committing an entry in this ballot rules out the latter.
         if self.closing.len() < CLOSING_MAX {
             self.handle_tick(cx);
             self.closing.push_back(PendingClose { after: cx.log.last().index, to: from, id, binding });
         }
     }
 
-    /// Answers those who asked before an entry that is applied by now: this was the primary then.
+    /// Answers the questions that preceded an entry which is now applied: it proves that this replica was primary then.
     pub(super) fn close_confirmed(&mut self, cx: &mut CallContext<'_>) {
         while let Some(closing) = self.closing.front() {
             if closing.after > cx.order.applied() {
@@ -257,7 +260,7 @@ impl Sequencer {
         }
     }
 
-    /// Asks for everything that a command lacks, and comes back to it later.
+    /// Requests all facts that a command lacks, and schedules the next attempt.
     pub(super) fn resend(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
         let after_ms = multi.resend_after_ms;
@@ -273,7 +276,7 @@ impl Sequencer {
         }
     }
 
-    /// Asks a group again for everything that is lacking of it.
+    /// Repeats the requests for all facts that are missing from `group`.
     pub(super) fn ask_again(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
         let lacks = |multi: &super::MultiCommand| multi.others.get(group).is_some_and(|remote| multi.lacks(remote));
         let mut ids: Vec<CommandId> =
@@ -298,7 +301,7 @@ impl Sequencer {
         }
     }
 
-    /// Sends something that wants an answer to where the group's primary probably is.
+    /// Sends a request to the group's presumed primary.
     pub(super) fn ask(&mut self, cx: &mut CallContext<'_>, group: GroupId, message: Message) {
         let patience_ms = self.timing.resend_ms;
         match self.peers.get_mut(&group) {
@@ -310,7 +313,7 @@ impl Sequencer {
         }
     }
 
-    /// Tells the other destinations what the log says.
+    /// Sends this group's facts about a command to the other destinations.
     pub(super) fn broadcast_facts(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
         let mut facts = own_facts(cx.order, id, multi.binding);
@@ -325,7 +328,8 @@ impl Sequencer {
         }
     }
 
-    /// The other destinations need not know at once that this group is through: a busy one tells it of many together.
+    /// Notifies the other destinations that this group has finished a command. This is not urgent, so it is batched
+    /// under load.
     pub(super) fn queue_closed(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         let Some(multi) = self.multis.get(id) else { return };
         let batch = if self.multis.len() < CLOSED_BATCH { 1 } else { CLOSED_BATCH };

@@ -1,4 +1,4 @@
-//! What an exhaustive exploration needs to know of a sequencer.
+//! Hashing and planted mistakes of the sequencer, for exhaustive exploration.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -71,9 +71,9 @@ impl Sequencer {
         WaitQueue { clock: self.clock, waiting }
     }
 
-    /// Everything here that may make a difference while time stands still and no message is lost. Left out is: what follows
-    /// from the rest (`conflicts`, loads, counts of peers); what only time brings up (timers, when who was heard, what is to
-    /// be forgotten); of a command what its stage does not look at any more; what `scope` says.
+    /// Hashes the state that may affect behaviour while time stands still and no message is lost. Omits derived state
+    /// (`conflicts`, loads, peers' counts), time-driven state (timers, last contacts, ids to forget), fields that a
+    /// command's stage no longer uses, and the parts that `scope` excludes.
     pub(crate) fn hash_behaviour(&self, scope: HashScope, state: &mut impl Hasher) {
         scope.clock.then_some(self.clock).hash(state);
         let mut singles: Vec<_> = self.singles.keys().collect();

@@ -1,8 +1,8 @@
-//! What a primary decides: timestamps, who waits for whom, when to log what. Volatile: a new primary rebuilds it from the
-//! replicated state, and asks the other groups for their facts again.
+//! The sequencer makes a primary's decisions: it assigns timestamps, orders conflicting commands and appends records.
+//! Volatile: a new primary rebuilds it from the replicated state, and asks the other groups for their facts again.
 //!
-//! Everything appended here stands in the log behind everything appended before, so what follows may rely on it before it is
-//! committed: if it gets lost, so does what follows. Facts for other groups are taken from the applied state only.
+//! A record may rely on earlier records before they are committed: if one is lost, so are all that follow it. Facts for
+//! other groups are taken from the applied state only.
 
 mod conflicts;
 mod exchange;
@@ -42,7 +42,7 @@ pub const DESTINATIONS_MAX: usize = 8;
 /// Timestamps are nanoseconds; one beyond the year 2262 is a mistake that would spoil every clock that it reaches.
 const TIMESTAMP_MAX: Timestamp = Timestamp(u64::MAX / 2);
 
-/// A primary's volatile state. Exists while this replica is primary and has applied all that went before.
+/// A primary's volatile state. Exists while this replica is primary and has applied all entries of earlier ballots.
 #[derive(Clone, Debug)]
 pub(crate) struct Sequencer {
     group: GroupId,
@@ -52,12 +52,12 @@ pub(crate) struct Sequencer {
     clock: Timestamp,
     /// Commands of this group alone that are logged or held, with their bytes.
     singles: HashMap<CommandId, usize, BuildWordHasher>,
-    /// Those of them that wait for a conflicting command, with their timestamps. Not logged.
+    /// Single-group commands that wait for a conflicting command, with their timestamps. Not logged.
     held: BTreeMap<CommandId, BlockedCommand>,
     /// Commands whose clients claim to have seen more of another group than is known here.
     unproven: BTreeMap<CommandId, UnprovenCommand>,
     proof_due: Option<Time>,
-    /// Orders questions and what waits for answers.
+    /// A counter that orders `HowFar` questions and unproven commands.
     serial: u64,
     conflicts: Conflicts,
     multis: ByCommand<MultiCommand>,
@@ -65,22 +65,22 @@ pub(crate) struct Sequencer {
     /// Timestamps that came before their command.
     early: BTreeMap<CommandId, EarlyTimestamps>,
     peers: BTreeMap<GroupId, Peer>,
-    /// Commands that may be able to go on.
+    /// Commands that may be able to advance.
     awake: VecDeque<CommandId>,
-    /// When to ask for what is missing.
+    /// Timers for requesting missing facts.
     timers: BTreeSet<(Time, CommandId)>,
     forgettable: Vec<CommandId>,
-    /// Executed here, which their other destinations have not been told.
+    /// Executed commands not yet reported as `Closed`, by destination.
     closed: BTreeMap<GroupId, Vec<(CommandId, u64)>>,
-    /// When to forget, and to tell what is closed, at the latest.
+    /// The deadline for logging `forgettable` and sending `closed`.
     forget_due: Option<Time>,
-    /// Questions of groups that are through with something unknown here.
+    /// Pending answers to groups that have finished a command which is unknown here.
     closing: VecDeque<PendingClose>,
     #[cfg(feature = "explore")]
     mistake: explore::Mistake,
 }
 
-/// A command of this group alone that waits for one that comes first.
+/// A single-group command that waits for an earlier conflicting command.
 #[derive(Clone, Debug)]
 struct BlockedCommand {
     timestamp: Timestamp,
@@ -88,7 +88,7 @@ struct BlockedCommand {
     since: Time,
 }
 
-/// To be answered once it is sure that this was the primary when it was asked.
+/// An answer that waits for proof that this replica was primary when the question arrived.
 #[derive(Clone, Debug)]
 struct PendingClose {
     /// An entry that was appended after the question.
@@ -117,7 +117,7 @@ impl Load {
     }
 }
 
-/// What the sequencer works with during one call.
+/// The time, and the parts of the core that the sequencer borrows for one call.
 pub(crate) struct CallContext<'a> {
     pub(crate) now: Time,
     pub(crate) log: &'a mut Replicator,
@@ -152,7 +152,7 @@ impl Sequencer {
             held: BTreeMap::new(),
             unproven: BTreeMap::new(),
             proof_due: None,
-            // Later than in any reign before, so that no answer passes for one to a question of this one.
+            // Above the serials of earlier primaries, so that an old answer cannot match a new question.
             serial: cx.now.0,
             conflicts: Conflicts::new(config.group, config.classic),
             multis: ByCommand::new(),
@@ -172,7 +172,7 @@ impl Sequencer {
         sequencer
     }
 
-    /// Another group has other members than was known, or is new.
+    /// Adopts the membership of another group, which has changed or is new.
     pub(crate) fn peer_moved(&mut self, cx: &mut CallContext<'_>, group: GroupId, members: &Membership) {
         if let Some(peer) = self.peers.get_mut(&group) {
             if peer.moved(cx.now, members) {
@@ -188,7 +188,7 @@ impl Sequencer {
         self.inquire_if_claimed(cx, group);
     }
 
-    /// Somebody must find out who belongs to that group.
+    /// Asks the driver to find the members of `group`.
     fn report_unknown_group(cx: &mut CallContext<'_>, group: GroupId) {
         cx.outputs.push_back(Output::Event(Event::UnknownGroup { group }));
     }
@@ -197,7 +197,7 @@ impl Sequencer {
         group == self.group || self.peers.contains_key(&group)
     }
 
-    /// A client asks for a command.
+    /// Handles a client's command.
     pub(crate) fn handle_submit(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
         self.submit(cx, command, Proof::Wanted);
         self.run(cx);
@@ -242,7 +242,8 @@ impl Sequencer {
         }
     }
 
-    /// Nobody waits for a command any more: one that is held would keep its room for as long as what it waits for.
+    /// Drops an unlogged command whose client has stopped waiting; it would otherwise count as load for as long as it
+    /// is blocked.
     pub(crate) fn handle_withdraw(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         if self.held.remove(&id).is_some() {
             self.release_single(id);
@@ -324,7 +325,7 @@ impl Sequencer {
         resend.into_iter().chain(self.forget_due).chain(self.proof_due).min()
     }
 
-    /// This replica is no longer primary: what was held was never logged.
+    /// Declines all unlogged commands when this replica stops being primary.
     pub(crate) fn abandon(self, hint: Option<ReplicaId>, outputs: &mut VecDeque<Output>) {
         for &id in self.held.keys().chain(self.unproven.keys()) {
             outputs.push_back(Output::Declined { id, reason: Decline::NotPrimary { hint } });
@@ -383,7 +384,7 @@ impl Sequencer {
         }
     }
 
-    /// Lets everything go on that can.
+    /// Advances all woken commands as far as possible.
     fn run(&mut self, cx: &mut CallContext<'_>) {
         #[cfg(feature = "explore")]
         self.prepare_waiting(cx);
@@ -399,7 +400,7 @@ impl Sequencer {
         }
     }
 
-    /// The next time of a hybrid clock. Whoever makes the record bounds it; whoever applies it takes it as it is.
+    /// Advances the hybrid clock. The primary bounds the time here; replicas apply it unchecked.
     fn next_timestamp(&mut self, cx: &CallContext<'_>) -> Timestamp {
         let now = cx.log.trusted_time(cx.now).unwrap_or_default();
         self.clock = Timestamp(now.0.min(TIMESTAMP_MAX.0).max(self.clock.0.saturating_add(1)));
@@ -410,7 +411,7 @@ impl Sequencer {
         self.load.commands >= self.limits.in_flight_max || self.load.bytes >= self.limits.in_flight_bytes_max
     }
 
-    /// What a client may not send.
+    /// Rejects a client's command that is misrouted, malformed or ahead of this log.
     fn check_shape(&self, cx: &CallContext<'_>, command: &Command) -> Result<(), Decline> {
         if command.footprint(self.group).is_none() {
             return Err(Decline::WrongGroup);
@@ -418,7 +419,7 @@ impl Sequencer {
         if !is_well_formed(command) || len_bytes(command) > self.limits.command_bytes_max {
             return Err(Decline::Malformed);
         }
-        // Who has seen what is not here has seen a newer primary's log, of which this one has not heard yet.
+        // A client that has seen beyond this log has seen a newer primary, of which this one has not heard yet.
         let last = cx.log.last().index;
         let seen = command.clock.index(self.group).max(command.clock.effects(self.group));
         if seen > last {
@@ -428,8 +429,8 @@ impl Sequencer {
     }
 }
 
-/// False for what neither a client nor another primary may send. Groups that are not known here may be named: others may have
-/// heard of them before.
+/// Checks the rules for commands from both clients and other primaries. Groups that are not known here may be named:
+/// others may have heard of them before.
 fn is_well_formed(command: &Command) -> bool {
     let destinations = &command.destinations;
     len_bytes(command) <= COMMAND_BYTES_MAX
@@ -439,14 +440,14 @@ fn is_well_formed(command: &Command) -> bool {
         && destinations.iter().all(|destination| destination.footprint.is_sorted_by(|a, b| a.0 < b.0))
 }
 
-/// What a command counts for.
+/// A command's size as counted against the limits.
 fn len_bytes(command: &Command) -> usize {
     let keys: usize = command.destinations.iter().map(|destination| destination.footprint.len()).sum();
     command.payload.len() + keys * KEY_BYTES + COMMAND_BYTES
 }
 
-/// A key with its mode, in memory.
+/// Bytes in memory of a key with its mode.
 const KEY_BYTES: usize = 16;
 
-/// A command beside payload and keys, roughly.
+/// Approximate bytes of a command without payload and keys.
 const COMMAND_BYTES: usize = 128;

@@ -1,4 +1,4 @@
-//! One command of several groups on its way through this group.
+//! The stages of a multi-group command on this group's primary.
 
 use std::sync::Arc;
 
@@ -16,34 +16,34 @@ use crate::planted::Planted;
 use crate::record::{Contribution, Record, Refusal, Rejection};
 use crate::time::Time;
 
-/// How many forgettable ids are worth a record of their own at once.
+/// The number of forgettable ids that triggers a `Forget` record at once.
 const FORGET_BATCH: usize = 256;
 
 #[derive(Clone, Debug)]
 pub(super) struct MultiCommand {
     pub(super) binding: u64,
-    /// Gone once settled.
+    /// `None` once settled.
     pub(super) command: Option<Arc<Command>>,
     pub(super) stage: Stage,
-    /// Executes when its `Commit` is applied, as far as is known: false until its `Prepare` is applied, and of what an earlier
-    /// primary has prepared, which conflicting commands then wait for a little longer.
+    /// The command is known to execute at its `Commit`, without contributions. False until its `Prepare` is applied,
+    /// and if an earlier primary prepared it; conflicting commands then wait a little longer.
     pub(super) needs_order_alone: bool,
     /// The largest timestamp known: a lower bound of the final one.
     pub(super) bound: Timestamp,
-    /// What the other destinations have told.
+    /// The facts received from the other destinations.
     pub(super) others: ByGroup<RemoteFacts>,
     since: Time,
     pub(super) resend_due: Time,
-    /// When [`Sequencer::timers`] will look at it: not later than that.
+    /// The time of its entry in [`Sequencer::timers`]; never after `resend_due`.
     timer_at: Option<Time>,
     pub(super) resend_after_ms: u64,
-    /// How long it last waited for a group without room.
+    /// The current back-off after a `Busy` answer.
     pub(super) busy_after_ms: u64,
-    /// What it counts for in the load; zero once settled.
+    /// The bytes that it adds to the load; zero once settled.
     load_bytes: usize,
 }
 
-/// How far a command is. Records are named when they are logged here, committed or not.
+/// A multi-group command's stage. A record counts as logged once it is appended, committed or not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// `Prepare` is logged; not all timestamps are known.
@@ -58,11 +58,11 @@ pub(super) enum Stage {
     Aborting,
     /// `Refuse` is logged.
     Refusing,
-    /// Executed or refused, and applied; others may not be through.
+    /// Executed or refused, and applied; other destinations may not have finished.
     Settled,
 }
 
-/// What another destination has told of its log.
+/// The facts received from one other destination.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RemoteFacts {
     pub(super) timestamp: Option<Timestamp>,
@@ -88,7 +88,7 @@ impl MultiCommand {
         }
     }
 
-    /// True if this command waits for something that `remote`'s group has not told.
+    /// True if the current stage needs a fact that `remote` lacks.
     pub(super) fn lacks(&self, remote: &RemoteFacts) -> bool {
         match self.stage {
             Stage::Preparing => remote.timestamp.is_none(),
@@ -128,7 +128,7 @@ impl MultiCommand {
 }
 
 impl Sequencer {
-    /// Everything that the replicated state knows of and that is not through; asks the other groups about it.
+    /// Restores all prepared and settled commands from the replicated state, and asks the other groups about them.
     pub(super) fn rebuild(&mut self, cx: &mut CallContext<'_>) {
         for (id, prepared) in cx.order.prepared().sorted() {
             self.rebuild_prepared(cx.now, id, prepared);
@@ -157,7 +157,7 @@ impl Sequencer {
         self.insert_multi(now, id, settled.binding, Stage::Settled, settled.groups.iter().copied());
     }
 
-    /// A client's command for several groups.
+    /// Starts a client's multi-group command.
     pub(super) fn begin_multi(&mut self, cx: &mut CallContext<'_>, command: Arc<Command>) {
         let (now, own) = (cx.now, self.group);
         for group in command.groups().filter(|&group| group != own) {
@@ -165,7 +165,7 @@ impl Sequencer {
                 Self::report_unknown_group(cx, group);
                 return cx.decline(command.id, Decline::Unavailable { group });
             };
-            // Nobody has heard of it yet, so nothing is left behind.
+            // No other group knows the command yet, so declining leaves nothing behind.
             if peer.is_silent(now, self.timing.silence_ms) {
                 return cx.decline(command.id, Decline::Unavailable { group });
             }
@@ -248,7 +248,7 @@ impl Sequencer {
         self.awake.push_back(id);
     }
 
-    /// Goes as far as facts and conflicts allow.
+    /// Advances a command as far as facts and conflicts allow.
     pub(super) fn advance_multi(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         #[cfg(feature = "explore")]
         let clock = self.clock;
@@ -256,7 +256,7 @@ impl Sequencer {
         let before = multi.stage;
         if multi.stage == Stage::Preparing && multi.lacks_nothing() {
             multi.stage = Stage::Ordered;
-            // Whatever comes from now on comes after it.
+            // Commands that arrive from now on are ordered after this one.
             self.clock = self.clock.max(multi.bound);
         }
         #[cfg(feature = "explore")]
@@ -290,7 +290,7 @@ impl Sequencer {
         }
     }
 
-    /// Another destination will never prepare it, so it will never be executed anywhere.
+    /// Aborts a command that another destination has refused: it will never execute anywhere.
     pub(super) fn abort(&mut self, cx: &mut CallContext<'_>, id: CommandId, rejection: Rejection) {
         let Some(multi) = self.multis.get_mut(id) else { return };
         if multi.stage == Stage::Preparing {
@@ -300,7 +300,7 @@ impl Sequencer {
         }
     }
 
-    /// What conflicts with it may go on as soon as its `Commit` is logged.
+    /// Marks a command as needing no contributions: conflicting commands may proceed once its `Commit` is logged.
     pub(crate) fn needs_order_alone(&mut self, id: CommandId) {
         let Some(multi) = self.multis.get_mut(id) else { return };
         multi.needs_order_alone = true;
@@ -336,7 +336,7 @@ impl Sequencer {
         let Some(multi) = self.multis.get_mut(id) else { return };
         multi.stage = Stage::Settled;
         multi.command = None;
-        // Others may keep it for a while that they are through, too.
+        // The other destinations may delay their `Closed` to batch it.
         self.rearm(id, cx.now, self.timing.resend_ms + self.timing.forget_ms);
     }
 
@@ -347,7 +347,7 @@ impl Sequencer {
         self.remove_multi(id);
     }
 
-    /// A record of it had no effect. If nothing is known of it, nothing is to be done about it.
+    /// Handles a record that had no effect: drops the command unless the replicated state has it.
     pub(super) fn multi_skipped(&mut self, cx: &mut CallContext<'_>, id: CommandId) {
         if !cx.order.prepared().contains(id) && !cx.order.settled().contains(id) {
             self.conflicts.remove(id, &mut self.awake);
@@ -355,11 +355,11 @@ impl Sequencer {
         }
     }
 
-    /// The client asks again for something that is under way or was refused.
+    /// Handles a client's retry of a command that is in flight or settled.
     pub(super) fn submitted_again(&mut self, cx: &mut CallContext<'_>, id: CommandId, binding: u64) {
         let Some(multi) = self.multis.get(id) else { return };
         if multi.binding != binding {
-            // What is under way may vanish with this primary: then the id is free.
+            // A command in flight may vanish with this primary, which frees its id.
             if let CommandStatus::Refused(reason @ Refusal::IdReused) = cx.order.command_status(id, binding) {
                 cx.outputs.push_back(Output::Declined { id, reason: Decline::Refused(reason) });
             }
@@ -417,7 +417,7 @@ impl Sequencer {
         }
     }
 
-    /// Sets the time when what is missing is asked for.
+    /// Schedules the next request for missing facts.
     pub(super) fn rearm(&mut self, id: CommandId, now: Time, after_ms: u64) {
         let Some(multi) = self.multis.get_mut(id) else { return };
         multi.resend_after_ms = after_ms.max(self.timing.resend_ms);
@@ -425,7 +425,8 @@ impl Sequencer {
         self.schedule_timer(id);
     }
 
-    /// What is put off, as it is at each step, keeps its place among the timers until that has come.
+    /// Ensures that a timer fires by `resend_due`. Every stage postpones that deadline, so an earlier timer is left in
+    /// place.
     fn schedule_timer(&mut self, id: CommandId) {
         let Some(multi) = self.multis.get_mut(id) else { return };
         let due = multi.resend_due;
@@ -438,7 +439,7 @@ impl Sequencer {
         self.timers.insert((due, id));
     }
 
-    /// The timers have come to this one. True if it is due; else they will come back.
+    /// Handles a command's timer. True if a resend is due; otherwise schedules the timer again.
     pub(super) fn is_due(&mut self, id: CommandId, now: Time) -> bool {
         let Some(multi) = self.multis.get_mut(id) else { return false };
         multi.timer_at = None;

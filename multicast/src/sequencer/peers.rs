@@ -1,5 +1,4 @@
-//! The other groups, as far as a primary must know them: where their primary probably is, whether it answers, and how far
-//! their logs are.
+//! A primary's view of the other groups: their presumed primary, whether it answers, and the progress of their logs.
 
 use std::collections::BTreeMap;
 
@@ -11,34 +10,35 @@ use crate::time::Time;
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     members: Membership,
-    /// Probably its primary.
+    /// The group's presumed primary.
     target: ReplicaId,
-    /// Since when that one is asked in vain.
+    /// Since when `target` has left requests unanswered.
     target_since: Time,
     /// Since when the group leaves questions unanswered.
     unanswered_since: Option<Time>,
-    /// When everything was last sent anew because the primary turned out to be another.
+    /// When all requests were last resent because the target changed.
     redirected: Option<Time>,
-    /// Commands with this group that are not through.
+    /// The number of unfinished commands shared with this group.
     pub(super) unfinished: usize,
-    /// Its log is committed up to here at least, as one of its voters said …
+    /// The highest commit index that any of its voters has reported.
     pub(super) reached: LogIndex,
-    /// … and when any of them last said something of the kind.
+    /// The time of the last progress report.
     pub(super) reached_at: Time,
     pub(super) inquiry: Option<Inquiry>,
-    /// When its voters were last asked how far it is: they tell of progress for a while from then on.
+    /// When `HowFar` was last sent. Its voters report progress for a while after that.
     pub(super) inquired_at: Option<Time>,
 }
 
-/// A question to all voters of a group: how far is your log?
+/// An outstanding `HowFar` question to all voters of a group.
 #[derive(Clone, Debug)]
 pub(super) struct Inquiry {
     pub(super) question: u64,
-    /// Where the logs of those end that have answered.
+    /// The last log index of each voter that has answered.
     pub(super) lasts: BTreeMap<ReplicaId, LogIndex>,
 }
 
-/// Nobody may have heard of a group for so long before this primary began, though commands that depend on it were executed.
+/// The silence that a new primary assumes for each group: it may have been unheard this long while commands that depend
+/// on it executed.
 const UNHEARD_NS: u64 = 24 * 3600 * 1_000_000_000;
 
 impl Peer {
@@ -61,7 +61,7 @@ impl Peer {
         self.target
     }
 
-    /// A question goes out. Whoever has left one unanswered for so long may not be the primary: tries the next.
+    /// Returns the replica to send a request to. Tries the next voter if the target has been silent for `patience_ms`.
     pub(super) fn ask(&mut self, now: Time, patience_ms: u64) -> ReplicaId {
         if self.unanswered_since.is_none() {
             self.unanswered_since = Some(now);
@@ -72,10 +72,10 @@ impl Peer {
         self.target
     }
 
-    /// It has other members than was known. True if the questions go to another from now on.
+    /// Adopts a new membership. True if the target changed.
     pub(super) fn moved(&mut self, now: Time, members: &Membership) -> bool {
         self.members = members.clone();
-        // What the old ones have answered says nothing about the new.
+        // The old members' answers say nothing about the new members.
         self.inquiry = None;
         self.inquired_at = None;
         let is_lost = !self.is_among_voters(self.target);
@@ -102,17 +102,16 @@ impl Peer {
         self.members.version
     }
 
-    /// Any two sets of so many of its voters share one.
     pub(super) fn quorum_size(&self) -> usize {
         self.members.quorum_size()
     }
 
-    /// True if a question of so long ago, or none, is all that its voters got.
+    /// True if no `HowFar` was sent within the last `interval_ms`.
     pub(super) fn last_inquired_before(&self, now: Time, interval_ms: u64) -> bool {
         self.inquired_at.is_none_or(|inquired_at| now.ms_since(inquired_at) >= interval_ms)
     }
 
-    /// Its primary spoke. True if what was asked of another should be asked of it at once.
+    /// Records a message from the group's primary. True if the target changed and requests should be resent at once.
     pub(super) fn heard(&mut self, now: Time, from: ReplicaId, pause_ms: u64) -> bool {
         self.unanswered_since = None;
         std::mem::replace(&mut self.target, from) != from && self.may_redirect(now, pause_ms)
@@ -143,7 +142,7 @@ impl Peer {
         self.target_since = now;
     }
 
-    /// One command less. A group of which nothing is wanted owes no answer.
+    /// Counts one command as finished. A group without unfinished commands owes no answer.
     pub(super) fn release(&mut self) {
         self.unfinished -= 1;
         if self.unfinished == 0 {
@@ -160,7 +159,7 @@ impl Peer {
     }
 }
 
-/// Whom to ask first. A group has voters: other memberships are not taken over.
+/// The voter to ask first. There always is one: memberships without voters are rejected.
 fn first_voter(members: &Membership) -> ReplicaId {
     members.voters().next().map_or(ReplicaId(0), |voter| voter.replica)
 }

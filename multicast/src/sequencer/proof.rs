@@ -1,23 +1,23 @@
-//! What clients claim to have seen of other groups.
+//! Verifies the positions in other groups' logs that clients claim to have seen.
 //!
-//! A command's clock becomes part of the replicated dependencies: whoever reads its effect must be able to read its causes.
-//! A claim of more than there is would make all those readers wait for ever, so a primary logs only what is proven: what the
-//! group's own state depends on already, or what a voter of the other group says to be committed there. If a client claims
-//! more, the primary asks all voters of that group. Whoever the client has read from is among them and probably near, so
-//! this takes no longer than a read there.
+//! A command's clock becomes part of the replicated dependencies: a reader of its effect must be able to read its
+//! causes. A claim of more than there is would make all those readers wait for ever, so a primary logs only what is
+//! proven: what the group's own state depends on already, or what a voter of the other group says to be committed
+//! there. If a client claims more, the primary asks all voters of that group. The replica that the client has read from
+//! is among them and probably near, so this takes no longer than a read there.
 //!
-//! Who is asked also tells of progress for a while, unasked (see [`crate::subscribers`]). A client that follows another
-//! group's state hears of it from a replica there, so this primary does, too, at about that time: while clients' claims
-//! move on it renews the question before the voters tell less often, and the claims are proven when they come or with the next
-//! progress. What is told unasked proves, but never clips: it may have been said before the command came.
+//! An asked voter also sends progress reports for a while (see [`crate::subscribers`]), so this primary learns of
+//! progress at about the same time as a client that follows that group. While claims keep advancing, the primary renews
+//! the question before the reports slow down, and claims are proven on arrival or by the next report. An unsolicited
+//! report proves claims but never clips them: it may predate the command.
 //!
-//! What nobody can have seen is clipped: anybody's reading of an index means that a quorum had it on disk, so that of the
-//! voters of any quorum asked afterwards one has it. To clip such a claim loses no cause, and a client that came by it
-//! innocently (from a group that was deceived) is not punished. If no quorum answers, an honest client must not wait for
-//! the other group to come back: the claim is taken unless it is far beyond what that group can have done meanwhile.
+//! Impossible claims are clipped: an index that was read was on a quorum's disks, so any quorum asked afterwards
+//! includes a voter that has it. To clip such a claim loses no cause, and a client that came by it innocently (from a
+//! group that was deceived) is not punished. If no quorum answers, an honest client must not wait for the other group
+//! to come back: the claim is taken unless it is far beyond what that group can have done meanwhile.
 //!
-//! A group that was founded lately clients may know before this primary does. Its members are asked for then, and as long as
-//! nobody tells them it is a group that does not answer.
+//! Clients may know a new group before this primary does. The primary then asks for its members, and treats it as a
+//! group that does not answer until they are known.
 
 use std::sync::Arc;
 
@@ -29,13 +29,13 @@ use crate::message::Message;
 use crate::output::Decline;
 use crate::time::Time;
 
-/// No honest log gets here; one beyond would break arithmetic.
+/// Largest accepted index. Correct logs never reach it; larger ones could overflow.
 pub(super) const INDEX_MAX: LogIndex = LogIndex(u64::MAX / 2);
 
-/// What another group may have logged since it was last heard of, at the most: so much …
+/// Entries by which an unverifiable claim may exceed a group's last known index.
 const UNSEEN_MAX: u64 = 1 << 20;
 
-/// … and so much for every second.
+/// Further entries allowed per second of that group's silence.
 const UNSEEN_PER_SECOND_MAX: u64 = 10_000;
 
 /// Whether a command's clock must be proven.
@@ -49,12 +49,12 @@ pub(super) enum Proof {
 #[derive(Clone, Debug)]
 pub(super) struct UnprovenCommand {
     command: Arc<Command>,
-    /// Answers to later questions may judge it.
+    /// Only answers to questions with a higher serial may clip its clock.
     serial: u64,
     due: Time,
 }
 
-/// What a voter of another group says of its log, see [`Message::Reached`].
+/// The content of a [`Message::Reached`].
 pub(super) struct ProgressReport {
     pub(super) question: u64,
     pub(super) committed: LogIndex,
@@ -70,7 +70,7 @@ impl Sequencer {
         if !is_proven {
             self.hold_unproven(cx, Arc::clone(command));
         }
-        // After the question that the command itself may need: an older one could not judge it.
+        // Renew only after holding the command: a question that predates it could not clip its clock.
         self.renew_subscriptions(cx, command);
         is_proven
     }
@@ -79,7 +79,7 @@ impl Sequencer {
         self.claims(cx, command).next().is_none()
     }
 
-    /// What the command's clock claims beyond what is known. Of its own log this group knows itself.
+    /// The command's claims that exceed the known index of other groups.
     fn claims<'a>(
         &'a self,
         cx: &'a CallContext<'_>,
@@ -114,8 +114,8 @@ impl Sequencer {
         Some(unproven)
     }
 
-    /// Asks in the background for what later commands will claim, while claims of a group move on. One that the group's state
-    /// depends on already is no sign of it: a client carries all that it has ever seen.
+    /// Renews progress subscriptions in the background for groups whose claims are advancing. A claim that the state
+    /// already depends on does not count: a client carries all that it has ever seen.
     fn renew_subscriptions(&mut self, cx: &mut CallContext<'_>, command: &Command) {
         let renew_ms = self.timing.resend_ms.max(self.timing.eager_ms / 2);
         for (group, index) in command.clock.claims() {
@@ -126,7 +126,7 @@ impl Sequencer {
         }
     }
 
-    /// Asks all voters of a group, anew.
+    /// Sends a new `HowFar` to all voters of a group.
     fn inquire(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
         self.serial += 1;
         let question = self.serial;
@@ -138,7 +138,7 @@ impl Sequencer {
         }
     }
 
-    /// Its members are known now: commands may wait for what they say.
+    /// Asks a newly known group for its progress, if an unproven command waits for it.
     pub(super) fn inquire_if_claimed(&mut self, cx: &mut CallContext<'_>, group: GroupId) {
         let claims_some = |unproven: &UnprovenCommand| self.claims(cx, &unproven.command).any(|(of, ..)| of == group);
         if self.unproven.values().any(claims_some) {
@@ -162,8 +162,8 @@ impl Sequencer {
         if version > peer.version() {
             cx.send(from, Message::AskMembers { version: peer.version() });
         }
-        // Under a membership that is not known here another quorum may have decided; but then one of any quorum of this
-        // one has it in its log.
+        // A different quorum may have committed under a newer membership; but then any quorum of the known one includes
+        // a voter whose log has that membership.
         let counts = version <= peer.version() && peer.is_voter(from.1, incarnation);
         let quorum_size = peer.quorum_size();
         let reached = peer.reached;
@@ -183,7 +183,7 @@ impl Sequencer {
         }
     }
 
-    /// Whoever asked before the question cannot have seen more than this of the group.
+    /// Clips to `longest` the claims of commands that arrived before `question`: they cannot have seen more.
     fn clip_claims(&mut self, group: GroupId, question: u64, longest: LogIndex) {
         for unproven in self.unproven.values_mut().filter(|unproven| unproven.serial < question) {
             if unproven.command.clock.claims().any(|(of, index)| of == group && index > longest) {
@@ -192,7 +192,7 @@ impl Sequencer {
         }
     }
 
-    /// Lets those go on that are proven by now, as they came.
+    /// Submits the commands that are now proven, in order of arrival.
     fn release_proven(&mut self, cx: &mut CallContext<'_>) {
         let proven = self.unproven.iter().filter(|(_, unproven)| self.is_proven(cx, &unproven.command));
         let mut proven: Vec<(u64, CommandId)> = proven.map(|(&id, unproven)| (unproven.serial, id)).collect();
@@ -204,13 +204,13 @@ impl Sequencer {
         }
     }
 
-    /// True if something that came after the question waits for this group.
+    /// True if a command that came after the question waits for this group.
     fn waits_for_more(&self, cx: &CallContext<'_>, group: GroupId, question: u64) -> bool {
         let mut later = self.unproven.values().filter(|unproven| unproven.serial > question);
         later.any(|unproven| self.claims(cx, &unproven.command).any(|(of, ..)| of == group))
     }
 
-    /// Asks again, and ends the waiting of those that have waited for long.
+    /// Accepts or declines the commands whose proof has timed out, and repeats the questions for the rest.
     pub(super) fn proof_timeout(&mut self, cx: &mut CallContext<'_>) {
         self.proof_due = None;
         self.release_proven(cx);
@@ -244,7 +244,7 @@ impl Sequencer {
     }
 }
 
-/// How far another group's log is at least.
+/// A lower bound of another group's commit index.
 fn known(cx: &CallContext<'_>, group: GroupId, peer: Option<&Peer>) -> LogIndex {
     peer.map_or(LogIndex::ZERO, |peer| peer.reached).max(cx.order.depends_on().index(group))
 }
