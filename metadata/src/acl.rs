@@ -1,20 +1,20 @@
 //! POSIX access control lists (acl(5)), in the form in which the kernel hands them over as extended attributes.
 //!
-//! The kernel of each mount enforces them. What it leaves to a file system is done here, in the same step as what asks for it: mode bits
-//! and list agree after either is changed, and what is created takes over its directory's default list.
+//! The kernel of each mount enforces them. The file system's duties are done here, atomically with the operation: mode
+//! bits and ACL agree after either changes, and a new inode inherits its directory's default ACL.
 
 use crate::outcome::Errno;
 
-/// The list that says who may use an inode.
+/// The xattr name of an inode's access ACL.
 pub const ACCESS: &[u8] = b"system.posix_acl_access";
-/// The list that a directory gives to what is created in it.
+/// The xattr name of a directory's default ACL, which new children inherit.
 pub const DEFAULT: &[u8] = b"system.posix_acl_default";
 /// Longest value that the kernel reads back: a page.
 pub const BYTES_MAX: usize = 4096;
 
 const VERSION: [u8; 4] = 2_u32.to_le_bytes();
 const ENTRY_BYTES: usize = 8;
-/// Whom an entry is about, in the order in which a list has them.
+/// An entry's subject, in the order in which entries are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Tag {
     Owner,
@@ -41,16 +41,16 @@ struct Entry {
     id: u32,
 }
 
-/// A list that makes sense.
+/// A valid ACL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Acl(Vec<Entry>);
 
-/// What a new inode takes over from its directory.
+/// The mode and ACLs that a new inode inherits from its directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InheritedAcls {
     /// Its permissions.
     pub(crate) mode: u16,
-    /// The lists that it has.
+    /// Its ACLs, as xattr names and values.
     pub(crate) lists: Vec<(&'static [u8], Vec<u8>)>,
 }
 
@@ -82,7 +82,7 @@ impl Acl {
         value
     }
 
-    /// In order, with one entry for each of those that there must be, and a mask if somebody is named.
+    /// True if the entries are sorted, each required one occurs once, and there is a mask if a user or group is named.
     fn is_valid(&self) -> bool {
         let count = |tag| self.0.iter().filter(|entry| entry.tag == tag).count();
         let is_named = count(Tag::User) + count(Tag::Group) > 0;
@@ -100,17 +100,17 @@ impl Acl {
         self.0.iter().find(|entry| entry.tag == tag).map_or(0, |entry| entry.permissions)
     }
 
-    /// The mode's permissions that go with it.
+    /// The permission bits that correspond to this ACL.
     pub(crate) fn mode(&self) -> u16 {
         self.permissions(Tag::Owner) << 6 | self.permissions(self.group_tag()) << 3 | self.permissions(Tag::Other)
     }
 
-    /// True if the mode says all that it does.
+    /// True if the mode bits alone express this ACL.
     pub(crate) fn is_mode(&self) -> bool {
         self.0.len() == 3
     }
 
-    /// The mode has changed: chmod(2).
+    /// Updates the ACL for a chmod(2).
     pub(crate) fn set_mode(&mut self, mode: u16) {
         let group = self.group_tag();
         for entry in &mut self.0 {
@@ -123,7 +123,7 @@ impl Acl {
         }
     }
 
-    /// What an inode takes over that is created with `mode` in a directory of which this is the default list.
+    /// Applies this default ACL to an inode that is created with `mode`.
     pub(crate) fn inherit(&self, mode: u16, is_directory: bool) -> InheritedAcls {
         let mut access = self.clone();
         access.set_mode(self.mode() & mode);
@@ -138,8 +138,8 @@ impl Acl {
     }
 }
 
-/// A list as `setfacl` would write it, for tests: permissions of the owner, of user 1234 if he is named, the owning group, the mask if there
-/// is one, others.
+/// A list as `setfacl` would write it, for tests: permissions of the owner, of user 1234 if named, the owning group,
+/// the mask if there is one, others.
 #[cfg(test)]
 pub(crate) fn list(owner: u16, user: Option<u16>, group: u16, mask: Option<u16>, other: u16) -> Vec<u8> {
     let entry = |tag, permissions| Entry { tag, permissions, id: u32::MAX };

@@ -1,5 +1,5 @@
-//! Answers to reads, straight from a group's rows: bounded work, no state of their own, so that many threads may read one
-//! store at once.
+//! Answers to reads, straight from a group's rows: bounded work, no state of their own, so that many threads may read
+//! one store at once.
 
 use bytes::{Bytes, BytesMut};
 use multicast::ids::{GroupId, SessionId};
@@ -51,14 +51,14 @@ pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result
     match step {
         Ok(answer) => Ok(Ok(answer)),
         Err(EarlyExit::Refused(refusal)) => Ok(Err(refusal.error)),
-        // Reads have no parts.
+        // Reads never complete partially.
         Err(EarlyExit::Unfinished) => Ok(Err(OpError::Errno(Errno::Busy))),
         Err(EarlyExit::Failed(error)) => Err(error),
     }
 }
 
-/// Orphans that a session holds, above `after`, by number; looks at no more than `rows` orphans and says where it stopped if
-/// there are more.
+/// Orphans that a session holds, above `after`, by number; looks at no more than `rows` orphans and says where it
+/// stopped if there are more.
 pub fn orphans_held<S: Store + ?Sized>(
     store: &S,
     session: SessionId,
@@ -78,8 +78,9 @@ pub fn orphans_held<S: Store + ?Sized>(
     Ok((held, last.filter(|_| is_full)))
 }
 
-/// Blobs that nothing in this group refers to, above the number `after`, the longest garbage first; says the last one's number if there
-/// are more. `doubtful`: those that other groups may refer to, which may be in this list for years; else those of this group alone.
+/// Lists blobs that this group no longer references, oldest first, after garbage number `after`; also returns the last
+/// number if there may be more. `doubtful` selects those that other groups may reference, which can stay listed for
+/// years, instead of those of this group alone.
 pub fn garbage_after<S: Store + ?Sized>(
     store: &S,
     doubtful: bool,
@@ -171,13 +172,13 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         }
         let content = match self.whole_inline(&row)? {
             Some(bytes) => Content::Inline(bytes),
-            // What lies behind the end may be on its way out.
+            // Extents beyond the end may be awaiting deferred deletion.
             None => self.pieces(&row, offset, offset.saturating_add(len).min(row.attr.size))?,
         };
         Ok(ReadAnswer::Content { attr: Box::new(row.attr), content })
     }
 
-    /// All bytes of a file that has no others than inline ones.
+    /// The whole content of a small file that is entirely inline.
     fn whole_inline(&self, row: &InodeRow) -> Result<Option<Bytes>, Error> {
         if row.attr.allocated != u64::from(row.inline_bytes) || u64::from(row.inline_bytes) > INLINE_WHOLE_MAX {
             return Ok(None);

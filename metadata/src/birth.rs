@@ -1,9 +1,8 @@
-//! The numbers of inodes that are born in one group at the wish of another.
+//! Inode numbers for cross-group creates ("births"), where the name and the inode live in different groups.
 //!
-//! A creation of which the name lives in one group and the inode in another needs the inode's number in both when it
-//! executes. So the number must follow from state that the creation's footprint protects until then: not from the group's
-//! running counter, but from one of a few counters with a key each, chosen by the name. They count in a space of their own:
-//! the upper half of a group's inode numbers.
+//! Such a creation needs the inode's number in both groups when it executes. So the number must follow from state that
+//! the creation's footprint protects until then: not from the group's running counter, but from one of a few counters
+//! with a key each, chosen by the name. They count in a space of their own: the upper half of a group's inode numbers.
 
 use multicast::ids::GroupId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -19,12 +18,12 @@ const SHARD_BITS: u32 = 6;
 const NUMBER_BITS: u32 = SPACE_BIT - SHARD_BITS;
 const SEED: u64 = 0x6269_7274_6873;
 
-/// One of a group's counters for such births.
+/// One of a group's counters for cross-group creates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BirthShard(pub(crate) u8);
 
 impl BirthShard {
-    /// Whose turn it is for a name.
+    /// The shard that numbers the inode created under this name.
     #[must_use]
     pub fn of_name(parent: InodeId, name: &[u8]) -> Self {
         let hash = xxh3_64_with_seed(name, SEED ^ parent.0);
@@ -32,17 +31,17 @@ impl BirthShard {
     }
 }
 
-/// Such an inode's number, taken apart.
+/// The parts of an inode number from a cross-group create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Birth {
-    /// Whose number.
+    /// The counter that issued the number.
     pub shard: BirthShard,
     /// The number.
     pub number: u64,
 }
 
 impl Birth {
-    /// `None` for an inode that was born at the wish of its own group.
+    /// Splits an inode number; `None` if it is not from a cross-group create.
     #[must_use]
     pub fn of_inode(ino: InodeId) -> Option<Self> {
         if ino.0 >> SPACE_BIT & 1 == 0 {
@@ -60,7 +59,7 @@ impl Birth {
 }
 
 impl<S: StoreMut> Namespace<S> {
-    /// The next number of a shard; it counts as given out once [`Namespace::note_birth`] has been told.
+    /// The next number of a shard; it counts as given out once [`Namespace::note_birth`] has recorded it.
     pub(crate) fn next_birth(&self, shard: BirthShard) -> Result<Birth, Error> {
         Ok(Birth { shard, number: self.last_birth(shard)? + 1 })
     }

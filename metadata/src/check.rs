@@ -1,9 +1,9 @@
-//! What must hold for the rows of all groups together when no update is under way: the tree is a tree, counts are exact,
-//! nothing dangles.
+//! Checks the invariants that hold over all groups' rows when no update is under way: the tree is a tree, counts are
+//! exact, nothing dangles.
 //!
-//! Each group's rows are looked at once, in windows of some inodes, and leave facts behind ([`check_group`]); facts of all
-//! groups are then joined a part at a time ([`Cross`]). So a large namespace need not fit into memory: only its directories
-//! do, and what is kept between the steps may be on a disk ([`Heap`]).
+//! Each group's rows are scanned once, a window of inodes at a time, which yields facts ([`check_group`]); facts of all
+//! groups are then joined a part at a time ([`Cross`]). So a large namespace need not fit into memory: only its
+//! directories do, and the facts may be spilled to disk ([`Heap`]).
 
 mod cross;
 mod group;
@@ -25,18 +25,18 @@ use crate::types::{BlobId, Dirent, FileKind, InodeId};
 /// Rows of one kind that are read together.
 const ROWS_AT_ONCE: usize = 2048;
 
-/// Something that must never be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Violation {
-    /// In which group's rows.
+    /// The group in whose rows it was found.
     pub group: GroupId,
-    /// Of what.
+    /// The affected object.
     pub about: About,
-    /// What.
+    /// A description for the operator.
     pub what: String,
 }
 
-/// What a [`Violation`] is about.
+/// The object that a [`Violation`] concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum About {
     /// The group as a whole.
@@ -53,27 +53,27 @@ impl fmt::Display for Violation {
     }
 }
 
-/// What a look at one group's rows leaves behind.
+/// A fact produced by scanning a group's rows or a bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seen {
-    /// So many more rows were read.
+    /// Progress: this many more rows were read.
     Rows(u64),
     /// The group's own rows contradict each other.
     Wrong {
-        /// Of what.
+        /// The affected object.
         about: About,
-        /// What.
+        /// A description for the operator.
         what: String,
     },
     /// An inode at home here.
     Inode {
-        /// Which.
+        /// The inode number.
         ino: InodeId,
         /// Its kind.
         kind: FileKind,
-        /// Its links, as it says.
+        /// Its recorded link count.
         nlink: u32,
-        /// A directory's parent, as it says.
+        /// A directory's recorded parent.
         parent: Option<InodeId>,
     },
     /// A name in a directory at home here.
@@ -82,7 +82,7 @@ pub enum Seen {
         dir: InodeId,
         /// The name.
         name: Bytes,
-        /// What it stands for.
+        /// The inode that the name refers to.
         node: Dirent,
     },
     /// A piece of a file is in a blob.
@@ -94,37 +94,37 @@ pub enum Seen {
         /// The blob's length.
         len: u32,
     },
-    /// What the group counts of a blob.
+    /// A blob's reference count in this group.
     Blob {
-        /// Which.
+        /// The blob's id.
         blob: BlobId,
-        /// By how many pieces it is referred to.
+        /// The recorded number of extents that reference it.
         references: u64,
-        /// Its number among the garbage, and whether that is the doubtful one.
+        /// Its garbage number, and whether it is in the doubtful list.
         garbage: Option<(u64, bool)>,
     },
     /// A blob among the garbage.
     Garbage {
-        /// Which.
+        /// The blob's id.
         blob: BlobId,
-        /// Its number, and whether that is the doubtful one's.
+        /// Its garbage number, and whether it is in the doubtful list.
         number: (u64, bool),
     },
-    /// Not in a group's rows but in a bucket.
+    /// A blob found in a bucket.
     Stored {
-        /// Which.
+        /// The blob's id.
         blob: BlobId,
         /// Its length there.
         len: u64,
-        /// It is so new that whoever put it there may be about to refer to it.
+        /// The blob is so recent that its writer may be about to reference it.
         is_new: bool,
     },
 }
 
-/// Looks at one group's rows, and says what it sees.
+/// Scans one group's rows and passes each fact to `see`.
 ///
 /// # Errors
-/// If the rows cannot be read, or those of `see`.
+/// If the rows cannot be read, or `see` fails.
 pub fn check_group<S: Store + ?Sized>(
     group: GroupId,
     store: &S,
@@ -133,7 +133,7 @@ pub fn check_group<S: Store + ?Sized>(
     group::check(group, store, ROWS_AT_ONCE, see)
 }
 
-/// Looks at everything, in memory. An empty answer is a clean bill.
+/// Checks all groups in memory, and returns the violations found.
 pub fn check<S: Store>(stores: &BTreeMap<GroupId, S>) -> Result<Vec<Violation>, Error> {
     let mut found = Vec::new();
     let mut cross = Cross::new(MemHeap::default());

@@ -1,5 +1,5 @@
-//! Bytes of operations, outcomes and messages: one version byte (but for messages of a channel, whose hello compares
-//! versions), then postcard. Nothing longer than its limit is looked at, nothing may be left over.
+//! Encoding of operations, outcomes and messages: one version byte, then postcard. Channel messages omit the byte,
+//! because the hello compares versions. Decoding rejects oversized input and trailing bytes.
 
 use bytes::Bytes;
 use multicast::ids::Level;
@@ -21,7 +21,7 @@ pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Longest contribution of one group to a command's verdict.
 pub const CONTRIBUTION_BYTES_MAX: usize = 8 << 20;
 
-/// Most messages and values fit: growing by doubling from nothing is dear.
+/// Initial buffer sizes in bytes. Most messages and values fit, which avoids repeated growth.
 const MESSAGE_ROOM: usize = 512;
 const VALUE_ROOM: usize = 256;
 /// Version of the encoding of operations and messages, its first byte.
@@ -30,51 +30,51 @@ pub const VERSION: u8 = 1;
 pub const OUTCOME_VERSION: u8 = 2;
 /// Version of the encoding of contributions of groups at the first level, its first byte.
 pub const CONTRIBUTION_VERSION: u8 = 2;
-/// The same for groups above: the level, what is beside the contribution, then the contribution.
+/// Version for groups at higher levels, which encode the level, the default ACL, then the contribution.
 pub const LEVELLED_CONTRIBUTION_VERSION: u8 = 3;
 
-/// A command's payload.
+/// Encodes an operation as a command's payload.
 #[must_use]
 pub fn encode_op(op: &FsOp) -> Bytes {
     encode_versioned(op)
 }
 
-/// An operation from a command's payload.
+/// Decodes an operation from a command's payload.
 pub fn decode_op(bytes: &[u8]) -> Result<FsOp, Error> {
     decode_versioned(bytes, OP_BYTES_MAX)
 }
 
-/// The bytes that executing a command gives.
+/// Encodes a command's outcome.
 #[must_use]
 pub fn encode_outcome(outcome: &Outcome) -> Bytes {
     encode_as(OUTCOME_VERSION, outcome)
 }
 
-/// An outcome from the bytes that executing a command gave.
+/// Decodes a command's outcome.
 pub fn decode_outcome(bytes: &[u8]) -> Result<Outcome, Error> {
     decode_as(OUTCOME_VERSION, bytes, OUTCOME_BYTES_MAX)
 }
 
-/// A client's message.
+/// Encodes a client's message.
 #[must_use]
 pub fn encode_to_node(message: &ToNode) -> Bytes {
     let room = Vec::with_capacity(MESSAGE_ROOM);
     Bytes::from(postcard::to_extend(message, room).expect("a message in memory always encodes"))
 }
 
-/// A client's message from its bytes.
+/// Decodes a client's message.
 pub fn decode_to_node(bytes: &[u8]) -> Result<ToNode, Error> {
     decode_plain(bytes, MESSAGE_BYTES_MAX)
 }
 
-/// A node's message to a client.
+/// Encodes a node's message to a client.
 #[must_use]
 pub fn encode_to_client(message: &ToClient) -> Bytes {
     let room = Vec::with_capacity(MESSAGE_ROOM);
     Bytes::from(postcard::to_extend(message, room).expect("a message in memory always encodes"))
 }
 
-/// A node's message to a client from its bytes.
+/// Decodes a node's message to a client.
 pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
     decode_plain(bytes, MESSAGE_BYTES_MAX)
 }

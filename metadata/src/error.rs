@@ -1,4 +1,4 @@
-//! What can go wrong around the namespace: never an answer to a client, always a reason to stop or to drop a message.
+//! Storage and decoding errors: never an answer to a client, always a reason to stop or to drop a message.
 
 /// The environment failed, or bytes are not what they should be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -18,9 +18,9 @@ pub enum Error {
     /// The store belongs to another group.
     #[error("the store belongs to {found}, not to {expected}")]
     OtherGroup {
-        /// Whose it is.
+        /// The group recorded in the store.
         found: multicast::ids::GroupId,
-        /// Whose it should be.
+        /// The group that tried to open it.
         expected: multicast::ids::GroupId,
     },
     /// Bytes of a message cannot be decoded.

@@ -1,15 +1,15 @@
-//! What an update touches in which group, and what a read looks at: keys for ordering, blocking and invalidation.
+//! The keys that an update touches in each group and that a read depends on, for ordering, blocking and invalidation.
 //!
 //! | key | stands for | written by | added to by |
 //! | --- | --- | --- | --- |
-//! | dirent (directory, name) | what a name stands for | whatever makes, drops or changes the name | |
-//! | inode | attributes, content, xattrs; a directory's listing | whatever changes the inode itself | changes of a directory's entries |
+//! | dirent (directory, name) | a name's target | creating, removing or replacing the name | |
+//! | inode | attributes, content, xattrs, listing | changes of the inode itself | changes of a directory's entries |
 //! | home | that the inode exists, and where | removal, moves between groups | |
 //! | parent (directory) | a directory's place in the tree | its removal, renames to another parent, moves | |
 //! | locks | byte-range locks | lock operations | |
 //! | transfer (directory) | how far its entries were copied ahead to another group | steps of its transfer, moves | |
-//! | births (group, shard) | the numbers of inodes that are born here at the wish of another group | such creations | |
-//! | topology | what is common to the cluster's members | its changes | |
+//! | births (group, shard) | a counter of inode numbers | cross-group creates | |
+//! | topology | the cluster's topology document | its changes | |
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub fn key_inode(ino: InodeId) -> Key {
     key(1, ino.0, &[])
 }
 
-/// What a name in a directory stands for.
+/// The target of a name in a directory.
 #[must_use]
 pub fn key_dirent(parent: InodeId, name: &[u8]) -> Key {
     key(2, parent.0, name)
@@ -42,7 +42,7 @@ pub fn key_parent(dir: InodeId) -> Key {
     key(3, dir.0, &[])
 }
 
-/// That an inode exists, and in which group.
+/// An inode's existence and home group.
 #[must_use]
 pub fn key_home(ino: InodeId) -> Key {
     key(4, ino.0, &[])
@@ -54,7 +54,7 @@ pub fn key_locks(ino: InodeId) -> Key {
     key(5, ino.0, &[])
 }
 
-/// Inodes that are being born in a group at the wish of another.
+/// A counter of inode numbers for cross-group creates.
 #[must_use]
 pub fn key_births(group: GroupId, shard: BirthShard) -> Key {
     key(6, u64::from(group.0), &[shard.0])
@@ -66,7 +66,7 @@ pub fn key_transfer(dir: InodeId) -> Key {
     key(7, dir.0, &[])
 }
 
-/// What is common to the cluster's members.
+/// The cluster's topology document.
 #[must_use]
 pub fn key_topology() -> Key {
     key(8, 0, &[])
@@ -86,12 +86,12 @@ struct Footprint(BTreeMap<GroupId, BTreeMap<Key, Mode>>);
 impl Footprint {
     fn touch(&mut self, group: GroupId, key: Key, mode: Mode) {
         let keys = self.0.entry(group).or_default();
-        // Who both reads and adds conflicts with both.
+        // A command that both reads and adds conflicts with both modes.
         let joint = keys.get(&key).map_or(mode, |&before| if before == mode { mode } else { Mode::Write });
         keys.insert(key, joint);
     }
 
-    /// A name comes, goes or changes.
+    /// A name is created, removed or replaced.
     fn entry(&mut self, parent: NodeRef, name: &[u8]) {
         self.touch(parent.home, key_dirent(parent.ino, name), Mode::Write);
         self.touch(parent.home, key_inode(parent.ino), Mode::Add);
@@ -111,8 +111,8 @@ impl Footprint {
         }
     }
 
-    /// An inode gets another name. What is not a directory may move its home to where that name lives. A directory stays,
-    /// and what goes on inside it goes on.
+    /// An inode is renamed. A non-directory may move to the new name's group. A directory keeps its home, and updates
+    /// inside it are not blocked.
     fn renamed(&mut self, node: NodeRef, to_parent: NodeRef, reparents: bool) {
         if node.kind != FileKind::Directory {
             self.whole(node.home, node.ino);
@@ -230,8 +230,8 @@ impl FsOp {
 }
 
 impl ReadOp {
-    /// What this read looks at: an unfinished update that changes one of these keys, and that the reader may know of,
-    /// blocks it; an executed one invalidates its answer.
+    /// The keys that this read depends on: an unfinished update that changes one of these keys, and that the reader may
+    /// know of, blocks it; an executed one invalidates its answer.
     #[must_use]
     pub fn keys(&self) -> Vec<Key> {
         match self {
@@ -249,9 +249,8 @@ impl ReadOp {
         }
     }
 
-    /// What else blocks this read if the answer is that there is no such inode ([`crate::outcome::Errno::StaleHandle`]):
-    /// it may be about to be
-    /// born here, or to move here.
+    /// Further keys that block this read if the answer is that there is no such inode
+    /// ([`crate::outcome::Errno::StaleHandle`]): it may be about to be created here, or to move here.
     #[must_use]
     pub fn keys_if_missing(&self, group: GroupId) -> Vec<Key> {
         match self {

@@ -1,5 +1,5 @@
-//! The keys of the namespace's rows: one byte for the kind, then big-endian fields, so that rows that belong together lie
-//! together and in the order in which they are read.
+//! The keys of the namespace's rows: one byte for the kind, then big-endian fields, so that rows that belong together
+//! lie together and in the order in which they are read.
 //!
 //! | kind | row | fields of the key | value |
 //! | --- | --- | --- | --- |
@@ -20,11 +20,11 @@
 //! | 0f | garbage | sequence | blob that nothing refers to |
 //! | 10 | doubtful garbage | sequence | blob that nothing in this group refers to, but perhaps another group |
 //! | 11 | forward | ino | the group where the inode went |
-//! | 12 | births | shard | the last number of an inode born here at the wish of another group |
+//! | 12 | births | shard | the last inode number issued for a cross-group create |
 //! | 13 | retired | writer, origin | [`Retired`](crate::rows::Retired) |
 //! | 14 | moves | | [`Moves`](crate::rows::Moves) |
-//! | 15 | unfinished | | [`Unfinished`](crate::rows::Unfinished); there if anything goes in steps |
-//! | 16 | grave | ino | [`DeferredDelete`](crate::rows::DeferredDelete) |
+//! | 15 | unfinished | | [`Unfinished`](crate::rows::Unfinished); present while deferred work remains |
+//! | 16 | deferred delete | ino | [`DeferredDelete`](crate::rows::DeferredDelete) |
 //! | 17 | closing session | session | the first inode whose holders were not looked at |
 //! | 18 | departing directory | ino | [`Departing`](crate::rows::Departing) |
 //! | 19 | stale copy | directory, cookie | |
@@ -32,8 +32,8 @@
 //! | 1b | reserved numbers | session | [`Reserved`](crate::rows::Reserved) |
 //! | 1c | topology | | [`Topology`](crate::rows::Topology); in the global group only |
 //!
-//! Extents are keyed by their end: the one that covers an offset is the first that ends behind it, and no backward scan is
-//! needed. Kinds from 40 on are free for whoever shares the store.
+//! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
+//! is needed. Kinds from 40 on are free for other users of the store.
 
 use multicast::ids::SessionId;
 
@@ -75,7 +75,7 @@ pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
 }
 
-/// Of the row with the digest of all others.
+/// The key of the row that holds the digest of all other rows.
 pub fn digest() -> Vec<u8> {
     vec![0x02]
 }
@@ -136,7 +136,7 @@ pub(crate) fn locks(ino: InodeId, flock: bool) -> Vec<u8> {
     key
 }
 
-/// The prefix of what a session has locked.
+/// The prefix of a session's lock index.
 pub(crate) fn locked_by(session: SessionId) -> Vec<u8> {
     let mut key = vec![LOCKED];
     key.extend_from_slice(&session.0.to_be_bytes());
@@ -158,7 +158,7 @@ pub(crate) fn blob(blob: BlobId) -> Vec<u8> {
     key
 }
 
-/// Of all blobs of this one's writer.
+/// The key of the retirement row of this blob's writer.
 pub(crate) fn retired(blob: BlobId) -> Vec<u8> {
     let mut key = numbered(RETIRED, blob.writer);
     key.extend_from_slice(&blob.origin.to_be_bytes());
@@ -187,7 +187,7 @@ pub(crate) fn closing(session: SessionId) -> Vec<u8> {
     numbered(CLOSING, session.0)
 }
 
-/// Of the inode numbers that a session may give away.
+/// The key of a session's reserved inode numbers.
 pub(crate) fn reserved(session: SessionId) -> Vec<u8> {
     numbered(RESERVED, session.0)
 }
@@ -202,7 +202,7 @@ pub(crate) fn stale_copy(dir: InodeId, cookie: u64) -> Vec<u8> {
     key
 }
 
-/// The big-endian number behind the first `at` bytes of a key.
+/// The big-endian number after the first `at` bytes of a key.
 pub(crate) fn number_at(key: &[u8], at: usize) -> Option<u64> {
     let bytes = key.get(at..at + 8)?;
     Some(u64::from_be_bytes(bytes.try_into().ok()?))

@@ -1,4 +1,4 @@
-//! The state machine: what a group's log does to its part of the namespace.
+//! The state machine that applies a group's log to its part of the namespace.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +20,19 @@ use crate::validate::validate;
 use crate::verdict::{self, Contribution, EarlyExit, OpResult, Rank};
 use crate::{codec, keys, rows};
 
-/// Most rows that one entry of the log makes or removes beyond what it says itself; the rest goes in steps.
+/// Most rows that one log entry creates or removes beyond those it names; the rest is deferred to later entries.
 pub const STEP_ROWS_MAX: usize = 2048;
 
-/// What executed updates changed, for those who cache it.
+/// The changes made by executed updates, for cache invalidation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// Keys whose cached answers are void. May repeat.
+    /// Keys whose cached answers are invalid. May repeat.
     pub keys: Vec<Key>,
     /// Inodes that lost their last name and wait for their holders to let go.
     pub orphans: Vec<InodeId>,
 }
 
-/// What each key that was written held before the first time.
+/// The original value of each key that an update has written.
 pub(crate) type Undo = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// One group's part of the namespace, over a store that is [`crate::Overlay`] in a replica.
@@ -46,16 +46,16 @@ pub struct Namespace<S> {
     pub(crate) store: S,
     pub(crate) changes: Changes,
     pub(crate) failure: Option<Error>,
-    /// While an update may still be refused after it has written: what was there before.
+    /// The undo log, present while an update may still be refused after it has written.
     pub(crate) undo: Option<Undo>,
     pub(crate) step_rows: usize,
-    /// What the group's members can all do: whatever an update does otherwise than the first release must ask for it here, or,
-    /// if it may have several destinations, in [`verdict::Agreement`].
+    /// The group's feature level. Behaviour that differs from the first release must be conditional on it or, for
+    /// updates that may have several destinations, on the level in [`verdict::Agreement`].
     pub(crate) level: Level,
 }
 
 impl<S: StoreMut> Namespace<S> {
-    /// Over a store that was initialised by [`genesis`].
+    /// Opens the namespace in a store that was initialised by [`genesis`].
     pub fn open(group: GroupId, store: S) -> Result<Self, Error> {
         let volume = volume(&store)?;
         if volume.group != group {
@@ -65,7 +65,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Namespace { group, volume, store, changes, failure: None, undo: None, step_rows, level })
     }
 
-    /// As if the group were at that level, not at the newest. A log says so with each of its entries.
+    /// Overrides the level, which defaults to the newest. When driven by a log, every entry sets it.
     pub fn set_level(&mut self, level: Level) {
         self.level = level;
     }
@@ -75,15 +75,14 @@ impl<S: StoreMut> Namespace<S> {
         self.step_rows = rows;
     }
 
-    /// What this group has to say to a command of several groups: its part of the verdict, and what the others need to
-    /// know or to take over. Changes nothing. Whether it says yes depends on nothing that the command's footprint does not
-    /// protect.
+    /// Computes this group's contribution to a multi-group command: its part of the verdict, and the data that the
+    /// others need. Changes nothing. Acceptance depends only on state that the command's footprint protects.
     pub fn contribute(&mut self, command: &Command) -> Bytes {
         self.contribute_beside(false, command)
     }
 
-    /// As [`Namespace::contribute`]. `is_contended`: another unfinished command is about to change something that this one
-    /// changes.
+    /// As [`Namespace::contribute`]. `is_contended`: another unfinished command is about to change something that this
+    /// one changes.
     fn contribute_beside(&mut self, is_contended: bool, command: &Command) -> Bytes {
         let contribution = match admit(command).ok().filter(|op| op.level() <= self.level) {
             Some(op) => self.contribution(&op).and_then(|mut part| {
@@ -92,19 +91,20 @@ impl<S: StoreMut> Namespace<S> {
                 }
                 Ok(part)
             }),
-            // Every destination sees that by itself when it executes.
+            // Every destination detects the invalid payload itself when it executes.
             None => Ok(Contribution { level: self.level, ..Contribution::default() }),
         };
         self.record_failure(contribution.map(|contribution| codec::encode_contribution(&contribution)))
     }
 
-    /// Executes a command and gives its encoded [`Outcome`]. `contributions` holds those of all its destinations if there
-    /// are several.
+    /// Executes a command and returns its encoded [`Outcome`]. `contributions` holds those of all its destinations if
+    /// there are several.
     pub fn execute(&mut self, now: TimeNs, command: &Command, contributions: &Contributions) -> Bytes {
         self.execute_beside(now, false, command, contributions)
     }
 
-    /// As [`Namespace::execute`]. `is_contended`: an unfinished command is about to change something that this one changes.
+    /// As [`Namespace::execute`]. `is_contended`: an unfinished command is about to change something that this one
+    /// changes.
     fn execute_beside(
         &mut self,
         now: TimeNs,
@@ -117,15 +117,15 @@ impl<S: StoreMut> Namespace<S> {
         let drained = self.drain();
         self.record_failure(drained);
         let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
-            // All its groups give the same one.
+            // All destinations must return the same outcome.
             true => Ok(outcome),
             false => self.refresh_allocated(outcome, own),
         });
         self.record_failure(outcome.map(|outcome| codec::encode_outcome(&outcome)))
     }
 
-    /// The outcome with the blocks that the steps behind it have left: its client keeps that, and is not told of them. `own`: so
-    /// many of the changes are not those steps'.
+    /// Updates `allocated` in the outcome after the deferred deletes that followed the update: the client caches the
+    /// outcome and gets no invalidation for them. The first `own` changed keys precede those deletes.
     fn refresh_allocated(&self, mut outcome: Outcome, own: usize) -> Result<Outcome, Error> {
         let stepped = &self.changes.keys[own..];
         if stepped.is_empty() {
@@ -157,13 +157,13 @@ impl<S: StoreMut> Namespace<S> {
         self.record_failure(drained);
     }
 
-    /// Nothing happens but that time passes: goes on with what is done in steps.
+    /// Continues deferred work.
     pub fn tick(&mut self) {
         let drained = self.drain();
         self.record_failure(drained);
     }
 
-    /// What was changed since the last call.
+    /// Takes the changes made since the last call.
     pub fn take_changes(&mut self) -> Changes {
         std::mem::take(&mut self.changes)
     }
@@ -174,7 +174,7 @@ impl<S: StoreMut> Namespace<S> {
         self.failure.as_ref()
     }
 
-    /// The store, to look at.
+    /// The underlying store.
     #[must_use]
     pub fn store(&self) -> &S {
         &self.store
@@ -247,7 +247,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(rows)
     }
 
-    /// What becomes of the directories that another group has told of.
+    /// Computes the attributes that another group's directories will have after the update, from its contribution.
     fn remote_directories(&self, now: TimeNs, op: &FsOp, part: &Contribution) -> Vec<Attr> {
         let outline = op.outline();
         let remote = part.facts.directories.iter().filter(|row| row.attr.home != self.group);
@@ -304,7 +304,7 @@ impl<S: StoreMut> Namespace<S> {
                 return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
             }
             FsOp::StageMove { .. } => self.apply_stage(op, &agreement)?,
-            // Those that `run_alone` executes.
+            // `run_alone` executes all other operations.
             _ => None,
         };
         // A contribution that lacks what its group owes can only come from a group that disagrees on the rules.
@@ -322,7 +322,7 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::Rename { .. } => self.check_rename(op, &mut part)?,
             FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
             FsOp::StageMove { .. } => self.check_stage(op, &mut part)?,
-            // Those that `run_alone` executes.
+            // `run_alone` executes all other operations.
             _ => {}
         }
         if !part.refusals.is_empty() {
@@ -379,7 +379,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 }
 
-/// How many inodes and closed sessions have rows that go in later steps.
+/// How many inodes and closed sessions have rows that await deferred deletion.
 pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
     Ok(rows::read(store, &keys::unfinished())?.map_or(0, |unfinished: rows::Unfinished| unfinished.count))
 }
@@ -423,7 +423,7 @@ impl<S: StoreMut> Namespace<S> {
         self.store.put(key, value)
     }
 
-    /// A row of which none has ever had the key: its number was given out just now.
+    /// Writes a row whose key cannot exist yet, because its number was just issued.
     pub(crate) fn put_new(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
         if let Some(undo) = &mut self.undo {
             undo.entry(key.clone()).or_insert(None);
@@ -436,7 +436,7 @@ impl<S: StoreMut> Namespace<S> {
         self.store.delete(key)
     }
 
-    /// Should the update be refused, this comes back.
+    /// Saves the key's value in the undo log.
     fn remember(&mut self, key: &[u8]) -> Result<(), Error> {
         if let Some(undo) = &mut self.undo
             && !undo.contains_key(key)
@@ -460,7 +460,7 @@ impl<S: StoreMut> Namespace<S> {
         self.put(keys::inode(row.attr.ino), rows::encode(row))
     }
 
-    /// The inode that an update names, if it is here and what it was taken for.
+    /// The inode that an update names, if it is here and of the expected kind.
     pub(crate) fn subject(&self, node: NodeRef) -> OpResult<InodeRow> {
         match self.inode(node.ino)? {
             Some(row) if row.attr.kind == node.kind => Ok(row),
@@ -508,17 +508,17 @@ impl<S: StoreMut> Namespace<S> {
         }
         let mut counters = self.counters()?;
         counters.inodes = counters.inodes.saturating_add_signed(inodes);
-        // Space can be promised beyond any bound; wrapping, the total is right again once that is gone.
+        // Preallocation is unbounded. With wrapping, the total is correct again once that space is freed.
         counters.bytes = counters.bytes.wrapping_add_signed(bytes);
         self.put_counters(&counters)
     }
 }
 
-/// An update whose content and footprint agree with its rules.
+/// Decodes and validates a command's operation, and checks its declared footprint.
 fn admit(command: &Command) -> Result<FsOp, Errno> {
     let op = codec::decode_op(&command.payload).map_err(|_| Errno::Malformed)?;
     validate(&op)?;
-    // What it touches beyond what it says would escape ordering.
+    // Undeclared keys would escape ordering.
     if op.destinations() == command.destinations { Ok(op) } else { Err(Errno::Malformed) }
 }
 
@@ -528,12 +528,12 @@ fn received(command: &Command, contributions: &Contributions) -> Option<Vec<Cont
     command.groups().map(decode).collect()
 }
 
-/// Marks a change of anything.
+/// Advances `ctime`.
 pub(crate) fn touch_changed(attr: &mut Attr, now: TimeNs) {
     attr.ctime = attr.ctime.max(now);
 }
 
-/// Marks a change of content.
+/// Advances `mtime` and `ctime`.
 pub(crate) fn touch_modified(row: &mut InodeRow, now: TimeNs) {
     if now >= row.modified {
         row.attr.set_modified(now, false);
@@ -542,7 +542,7 @@ pub(crate) fn touch_modified(row: &mut InodeRow, now: TimeNs) {
     touch_changed(&mut row.attr, now);
 }
 
-/// What a new volume starts with.
+/// The initial settings of a new volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Genesis {
     /// Most bytes of one file that live in the metadata.
@@ -594,7 +594,7 @@ fn root(genesis: &Genesis) -> Attr {
     }
 }
 
-/// What holds for the whole volume.
+/// Reads the volume-wide settings.
 pub fn volume<S: Store + ?Sized>(store: &S) -> Result<Volume, Error> {
     rows::read(store, &keys::volume())?.ok_or(Error::NoVolume)
 }

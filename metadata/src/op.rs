@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
-/// What a new inode is to be.
+/// The kind of a new inode, with its kind-specific data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NewNode {
     /// An empty regular file.
@@ -42,13 +42,13 @@ pub enum NewNode {
 pub enum SetTime {
     /// `UTIME_NOW`: the time at which the update executes.
     Now,
-    /// This one.
+    /// The given time.
     At(TimeNs),
-    /// This one of the next era: 2^64 ns later. See [`crate::types::Attr::accessed_ns`].
+    /// The given time in the next era: 2^64 ns later. See [`crate::types::Attr::accessed_ns`].
     Next(TimeNs),
 }
 
-/// What `setattr` changes; `None` leaves as is.
+/// The attributes that `setattr` changes; `None` leaves one unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAttr {
     /// Permission bits.
@@ -72,46 +72,47 @@ pub struct SetAttr {
 pub enum Change {
     /// These bytes, held in the metadata. All inline bytes of a file together stay within the volume's inline limit: an
     /// update that would exceed it is `Stale` with the file's attributes, and the client sends its bytes as
-    /// [`Change::Blob`]. Blobs and inline ranges live side by side in one file: nobody has to rewrite another's bytes.
+    /// [`Change::Blob`]. Blobs and inline ranges live side by side in one file: no client has to rewrite another's
+    /// bytes.
     Inline {
-        /// Where in the file.
+        /// The offset in the file, in bytes.
         offset: u64,
         /// The bytes.
         bytes: Bytes,
     },
     /// A range of a blob that is in its origin's bucket already.
     Blob {
-        /// Where in the file.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         len: u64,
-        /// Which.
+        /// The blob and the offset in it.
         source: BlobRange,
-        /// The blob was written for this update. Else it is shared from another extent (`copy_file_range`), and must still
-        /// be referenced in this group: if not the outcome is `Stale` and the client copies the bytes.
+        /// The blob was written for this update. Else it is shared from another extent (`copy_file_range`), and must
+        /// still be referenced in this group: if not the outcome is `Stale` and the client copies the bytes.
         fresh: bool,
     },
     /// Punch a hole; never extends the file.
     Hole {
-        /// Where in the file.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         len: u64,
     },
-    /// Make the range zeros that hold space (`FALLOC_FL_ZERO_RANGE`). Does not lengthen the file: `size_min` does, unless
-    /// the caller said `FALLOC_FL_KEEP_SIZE`.
+    /// Make the range zeros that hold space (`FALLOC_FL_ZERO_RANGE`). Does not lengthen the file: `size_min` does,
+    /// unless the caller said `FALLOC_FL_KEEP_SIZE`.
     Zero {
-        /// Where in the file.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         len: u64,
     },
-    /// Preallocate: holes in the range become zeros that hold space. Does not lengthen the file: `size_min` does, unless
-    /// the caller said `FALLOC_FL_KEEP_SIZE`.
+    /// Preallocate: holes in the range become zeros that hold space. Does not lengthen the file: `size_min` does,
+    /// unless the caller said `FALLOC_FL_KEEP_SIZE`.
     Allocate {
-        /// Where in the file.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// How many bytes.
+        /// The length in bytes.
         len: u64,
     },
 }
@@ -134,10 +135,10 @@ pub enum RenameMode {
     NoReplace,
     /// `RENAME_EXCHANGE`.
     Exchange,
-    /// `RENAME_WHITEOUT`: as [`RenameMode::Replace`], and the old name stands for a new character device 0/0 then, by which overlayfs
-    /// knows that something is gone.
+    /// `RENAME_WHITEOUT`: as [`RenameMode::Replace`], and the old name stands for a new character device 0/0 then, by
+    /// which overlayfs knows that something is gone.
     Whiteout {
-        /// Its owner.
+        /// The whiteout's owner.
         uid: u32,
         /// Its owning group.
         gid: u32,
@@ -145,7 +146,7 @@ pub enum RenameMode {
 }
 
 impl RenameMode {
-    /// True if what is there under the new name goes.
+    /// True if an existing target is removed.
     #[must_use]
     pub fn replaces(self) -> bool {
         matches!(self, RenameMode::Replace | RenameMode::Whiteout { .. })
@@ -179,11 +180,11 @@ pub struct LockRange {
     pub end: u64,
 }
 
-/// Beside the permission bits of a new inode: these are as they were asked for, without the umask, because the directory has a default
-/// access control list that decides. If it has none when the update executes, the outcome is `Stale`.
+/// A flag in a new inode's mode: the umask was not applied, because the directory has a default ACL. If it has none
+/// when the update executes, the outcome is `Stale`.
 pub const UNMASKED: u16 = 0o10000;
 
-/// An update. Who asks (the session) is in the command around it.
+/// An update. The enclosing command identifies the session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FsOp {
     /// Creates an inode and its name: open(2) with `O_CREAT`, mkdir(2), symlink(2), mknod(2).
@@ -192,7 +193,7 @@ pub enum FsOp {
         parent: NodeRef,
         /// The new name.
         name: Bytes,
-        /// What to create.
+        /// The kind of inode to create.
         node: NewNode,
         /// Permission bits, umask applied.
         mode: u16,
@@ -218,7 +219,7 @@ pub enum FsOp {
         parent: NodeRef,
         /// The name.
         name: Bytes,
-        /// What the name was seen to stand for.
+        /// The name's target, as the client saw it.
         target: NodeRef,
         /// The client holds the inode open: it is a holder of what becomes an orphan.
         keep_open: bool,
@@ -240,19 +241,19 @@ pub enum FsOp {
         from_parent: NodeRef,
         /// The old name.
         from_name: Bytes,
-        /// What the old name was seen to stand for.
+        /// The old name's target, as the client saw it.
         source: NodeRef,
         /// The new name's directory.
         to_parent: NodeRef,
         /// The new name.
         to_name: Bytes,
-        /// What the new name was seen to stand for, if anything.
+        /// The new name's target, if any, as the client saw it.
         target: Option<NodeRef>,
         /// Flags.
         mode: RenameMode,
         /// If a directory moves to another parent: the chain from `to_parent` (included) up to the root (not included).
-        /// For an exchange of which the target is a directory, also the chain of `from_parent`, up to where it meets the
-        /// first: no directory is named twice. Empty otherwise.
+        /// For an exchange of which the target is a directory, also the chain of `from_parent`, up to where it meets
+        /// the first: no directory is named twice. Empty otherwise.
         ancestors: Vec<Ancestor>,
         /// The client holds the replaced target open.
         keep_open: bool,
@@ -268,12 +269,12 @@ pub enum FsOp {
     Write {
         /// The file.
         node: NodeRef,
-        /// How offsets count.
+        /// The base of the changes' offsets.
         at: WriteAt,
         /// In order; later ones win.
         changes: Vec<Change>,
-        /// The file is at least this long afterwards (with [`WriteAt::End`]: counted from the old end). Zero: the changes
-        /// alone decide.
+        /// The file is at least this long afterwards (with [`WriteAt::End`]: counted from the old end). Zero: the
+        /// changes alone decide.
         size_min: u64,
         /// `mtime` to set; `None` is the time of execution.
         mtime: Option<TimeNs>,
@@ -308,7 +309,7 @@ pub enum FsOp {
         flock: bool,
         /// The range.
         range: LockRange,
-        /// What to hold; `None` unlocks.
+        /// The lock to take; `None` unlocks.
         kind: Option<LockKind>,
         /// The process, for F_GETLK.
         pid: u32,
@@ -317,7 +318,7 @@ pub enum FsOp {
     ReleaseOrphans {
         /// Their home group.
         home: GroupId,
-        /// Which; unknown ones are passed over.
+        /// The orphans to release; unknown ones are skipped.
         inodes: Vec<InodeId>,
     },
     /// Sets a directory's placement: where children that are created from now on will live.
@@ -338,8 +339,8 @@ pub enum FsOp {
         /// Its new home.
         to: GroupId,
     },
-    /// A collector deletes, or has deleted, these blobs: those that nothing in the group refers to are not to be referred
-    /// to any more, and their rows go.
+    /// Retires blobs that a collector is deleting or has deleted. Those without references in this group can no longer
+    /// be referenced, and their rows are removed.
     Collected {
         /// The group.
         home: GroupId,
@@ -357,20 +358,21 @@ pub enum FsOp {
         /// The last cookie that was copied; zero begins.
         after: u64,
     },
-    /// Ends what a transfer of a directory left in one group.
+    /// Cancels a directory's transfer in one group, and discards its leftovers.
     CancelMove {
         /// The group.
         home: GroupId,
         /// The directory.
         dir: InodeId,
     },
-    /// Sets inode numbers of a group aside for this session: for [`FsOp::CreateWritten`]. Of its earlier reservations the last few stay good.
+    /// Reserves inode numbers for this session's [`FsOp::CreateWritten`]. Its last few earlier reservations stay valid.
     ReserveNumbers {
         /// The group.
         home: GroupId,
     },
-    /// A file that its client has opened already, and what was written to it: as [`FsOp::Create`] and then [`FsOp::Write`], in one step.
-    /// It lives where its name does: if the directory's placement is another group, the outcome is `Stale`.
+    /// A file that its client has opened already, and what was written to it: as [`FsOp::Create`] and then
+    /// [`FsOp::Write`], in one step. It lives where its name does: if the directory's placement is another group, the
+    /// outcome is `Stale`.
     CreateWritten {
         /// The directory.
         parent: NodeRef,
@@ -387,10 +389,10 @@ pub enum FsOp {
         /// The content, as in [`FsOp::Write`].
         changes: Vec<Change>,
     },
-    /// A file without a name, held open by this session: open(2) with `O_TMPFILE`. [`FsOp::Link`] may give it one. It lives where the
-    /// directory does, whatever the placement.
+    /// A file without a name, held open by this session: open(2) with `O_TMPFILE`. [`FsOp::Link`] may give it one. It
+    /// lives where the directory does, whatever the placement.
     CreateNameless {
-        /// The directory of which it is as if it were created there.
+        /// The directory from which the file inherits, as if it were created there.
         parent: NodeRef,
         /// As in [`FsOp::Create`].
         mode: u16,
@@ -399,17 +401,18 @@ pub enum FsOp {
         /// Owning group, unless the parent's set-group-id bit says otherwise.
         gid: u32,
     },
-    /// These were read lately. One that was modified since is passed over, so that nobody takes what is new for read.
+    /// Updates the `atime` of recently read files. A file modified since is skipped, so that new content does not
+    /// appear to have been read.
     Accessed {
-        /// Where they live; others are passed over.
+        /// The files' home group; files that live elsewhere are skipped.
         home: GroupId,
-        /// Each with the `mtime` that it had then.
+        /// Each file with the `mtime` that it had when read.
         files: Vec<(InodeId, TimeNs)>,
     },
-    /// What is common to the cluster's members (regions, nodes, groups) is this from now on. The global group keeps it for them; what it
-    /// says is none of the namespace's business.
+    /// Replaces the cluster's topology document (regions, nodes, groups). The global group stores it; it is opaque to
+    /// the namespace.
     SetTopology {
-        /// The version that it follows: if another is there by now, the outcome is `Exists`. The first follows 0.
+        /// The version to replace, 0 if there is none yet. If the current one differs, the outcome is `Exists`.
         after: u64,
         /// The document.
         document: Bytes,
@@ -417,8 +420,8 @@ pub enum FsOp {
 }
 
 impl FsOp {
-    /// The lowest level at which it may be executed. A group below treats it as what it cannot decode, as the programs do that do not
-    /// know it: replicas must not differ.
+    /// The lowest level at which this operation may execute. A group at a lower level treats it as undecodable, as
+    /// older programs do, so that replicas cannot diverge.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
@@ -450,14 +453,14 @@ impl FsOp {
     }
 }
 
-/// What becomes of an entry of a directory.
+/// The change that an update makes to a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryChange {
     /// A new name.
     Insert,
     /// The name stands for something else.
     Replace,
-    /// The name goes.
+    /// The name is removed.
     Remove,
 }
 
@@ -472,9 +475,8 @@ pub enum XattrCondition {
     Replace,
 }
 
-/// What an extent change leaves behind, for callers that need [`Extent`] beside [`Change`].
 impl Change {
-    /// The range of the file that it names.
+    /// The affected range of the file, as offset and length.
     #[must_use]
     pub fn range(&self) -> (u64, u64) {
         match self {

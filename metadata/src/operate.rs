@@ -1,4 +1,4 @@
-//! What operators ask of a cluster: who belongs to its groups, and changes of that.
+//! Operator requests: querying and changing the members of groups.
 
 use multicast::ids::{GroupId, Incarnation, Level, LogIndex, ReplicaId};
 use multicast::membership::{ChangeRefused, ForceRefused, MemberChange, Membership};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The name in the certificate of those who may operate a cluster.
 pub const OPERATOR: &str = "admin";
 
-/// Who belongs to the groups, as far as a node knows.
+/// The groups' memberships and the nodes' addresses, as far as one node knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     /// The groups of which it knows more than the configuration says, or has a replica.
@@ -23,11 +23,11 @@ pub struct GroupMembers {
     pub group: GroupId,
     /// Its members, committed.
     pub members: Membership,
-    /// The node that answers has a replica that may be read, which has applied the log up to there.
+    /// The applied index of the answering node's replica, if it has a readable one.
     pub applied: Option<LogIndex>,
 }
 
-/// Where a node is.
+/// A node's identity and address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeAddress {
     /// Its number: that of its replicas.
@@ -40,53 +40,53 @@ pub struct NodeAddress {
     pub address: String,
 }
 
-/// What an operator wants.
+/// An operator's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// The node shall have a replica of the group. It counts nowhere until the group has taken it in. If there is one, nothing
-    /// happens.
+    /// Creates a replica of the group on this node, unless it has one. The replica does not count until the group adds
+    /// it.
     Host {
         /// The group.
         group: GroupId,
     },
-    /// The node shall have no replica of the group any more: it ends, its data are deleted. Only if it is no member.
+    /// Stops this node's replica and deletes its data. Refused while it is a member.
     Unhost {
         /// The group.
         group: GroupId,
-        /// The group's members as its primary has told them: who was removed has not heard of it by itself, as a rule.
+        /// The membership according to the primary: a removed replica has usually not learned of its removal.
         members: Membership,
     },
-    /// The group's members change. Only its primary does it.
+    /// Changes the group's membership. Must be sent to the primary.
     Change {
         /// The group.
         group: GroupId,
-        /// How.
+        /// The change to make.
         change: MemberChange,
     },
-    /// The node's replica becomes the only voter of its group, without asking anybody: see
+    /// The node's replica becomes the only voter of its group, without consensus: see
     /// [`multicast::Core::force_membership`].
     Force {
         /// The group.
         group: GroupId,
         /// The replica that is meant.
         replica: ReplicaId,
-        /// On which disk.
+        /// The incarnation that the replica must have.
         incarnation: Incarnation,
         /// Members that may follow it.
         keep: Vec<ReplicaId>,
     },
-    /// The node's replica has rows that are not its group's: it gives its state up, and gets a copy of the group's. Only if the
-    /// group goes on without it.
+    /// Discards the diverged state of this node's replica, which then gets a snapshot. Allowed only if the group can
+    /// continue without it.
     Rebuild {
         /// The group.
         group: GroupId,
         /// The replica that is meant.
         replica: ReplicaId,
-        /// On which disk.
+        /// The incarnation that the replica must have.
         incarnation: Incarnation,
     },
-    /// The group's log may hold what this level allows from now on. Only its primary does it, and only if the program of every
-    /// node that hosts a member knows the level.
+    /// The group's log may hold what this level allows from now on. Only its primary does it, and only if the program
+    /// of every node that hosts a member knows the level.
     RaiseLevel {
         /// The group.
         group: GroupId,
@@ -110,14 +110,15 @@ impl Operation {
     }
 }
 
-/// What came of an [`Operation`].
+/// The result of an [`Operation`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operated {
     /// There is a replica, with this incarnation.
     Hosted(Incarnation),
     /// There is no replica.
     Unhosted,
-    /// The change is logged there. It is done when it is committed, and may be undone by another primary until then.
+    /// The change is logged at this index. It is done when it is committed, and may be undone by another primary until
+    /// then.
     Logged(LogIndex),
     /// Nothing was done.
     Refused(Refusal),
@@ -134,13 +135,13 @@ pub enum Refusal {
     UnknownGroup,
     /// The replica is a member of its group.
     StillMember,
-    /// The replica's state is not its group's; it does nothing.
+    /// The replica's state has diverged from its group's, and it serves nothing.
     Quarantined,
     /// The members were not changed.
     Change(ChangeRefused),
     /// The members were not forced.
     Force(ForceRefused),
-    /// Something else; for people.
+    /// Any other failure, with a message for the operator.
     Failed(String),
 }
 

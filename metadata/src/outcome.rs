@@ -1,4 +1,4 @@
-//! What executing an update gave: data, replicated, the same on every replica.
+//! The outcomes of updates: plain data, identical on every replica.
 
 use multicast::ids::{GroupId, SessionId};
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ pub enum Errno {
     FileTooBig,
     /// ENOSPC.
     NoSpace,
-    /// EDQUOT.
+    /// EDQUOT. Never produced, but its position is part of the encoding.
     QuotaExceeded,
     /// ENODATA.
     NoXattr,
@@ -60,20 +60,20 @@ pub enum Errno {
 pub enum OpError {
     /// The answer for the application.
     Errno(Errno),
-    /// EEXIST, with what is there.
+    /// EEXIST, with the existing entry.
     Exists(Dirent),
-    /// The client named a state that is no more. Here are the facts; it asks again under a new sequence.
+    /// The client's view was out of date. It retries with these facts, under a new sequence.
     Stale(Vec<Fact>),
     /// The inode lives elsewhere now.
     Moved {
-        /// Which inode.
+        /// The inode that moved.
         ino: InodeId,
         /// Its home.
         home: GroupId,
     },
     /// A lock is in the way.
     LockHeld {
-        /// Who holds it.
+        /// The session that holds the lock.
         session: SessionId,
         /// The holder's process.
         pid: u32,
@@ -84,16 +84,16 @@ pub enum OpError {
     },
 }
 
-/// Something that the client had wrong.
+/// A correction of the client's outdated view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fact {
-    /// What a name stands for (`None`: nothing).
+    /// A name's current target.
     Name {
         /// The directory.
         parent: InodeId,
         /// The name.
         name: bytes::Bytes,
-        /// What it stands for.
+        /// The target; `None` if the name does not exist.
         dirent: Option<Dirent>,
     },
     /// A directory's parent.
@@ -116,11 +116,11 @@ pub enum Fact {
     Attr(Box<Attr>),
 }
 
-/// What an update did. Every group that took part answers alike, but for [`Done::directories`]. Attributes of inodes that live
-/// elsewhere are those that travelled in the contributions.
+/// The result of a successful update. Every group that took part answers alike, except for [`Done::directories`].
+/// Attributes of inodes that live elsewhere are those that travelled in the contributions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
-    /// Nothing to tell.
+    /// Success without data.
     Nothing,
     /// Created, linked, set, written, moved: the inode as it is now, and for an append the offset where it went.
     Node {
@@ -142,32 +142,32 @@ pub enum Done {
     Renamed {
         /// The moved inode; its `home` may have changed.
         attr: Box<Attr>,
-        /// What was replaced or exchanged, as it is now.
+        /// The inode that was replaced or exchanged, as it is now.
         target: Option<Box<Attr>>,
         /// See [`Done::directories`].
         directories: Vec<Attr>,
     },
     /// Entries were copied ahead.
     Staged {
-        /// Up to this cookie.
+        /// The last cookie copied.
         upto: u64,
-        /// There are no more for now.
+        /// No further entries exist at present.
         end: bool,
     },
     /// Inode numbers were set aside.
     Reserved {
-        /// The first.
+        /// The first reserved number.
         first: InodeId,
-        /// How many.
+        /// The count of consecutive numbers.
         count: u32,
     },
 }
 
 impl Done {
-    /// The directories that the update added to or took from, or gave another place: none if another update was about to
-    /// change one of them too. Those that live in the answering group as they are there as of the reply's index; those that
-    /// live elsewhere as their group will have them once the update has executed there, if nobody else changes them between
-    /// its contribution and then. What the other fields say of a directory that was renamed may be older.
+    /// The directories whose entries or parent the update changed; none if another update was about to change one of
+    /// them too. Those in the answering group are as of the reply's index. Those in other groups are as they will be
+    /// once the update executes there, unless they change after that group's contribution. The other fields may hold
+    /// older attributes of a renamed directory.
     #[must_use]
     pub fn directories(&self) -> &[Attr] {
         match self {
@@ -178,7 +178,7 @@ impl Done {
         }
     }
 
-    /// The inodes that it is about.
+    /// The attributes of the update's subject and target.
     pub(crate) fn inodes_mut(&mut self) -> impl Iterator<Item = &mut Attr> {
         let (attr, target) = match self {
             Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } => (None, None),
@@ -198,7 +198,7 @@ impl Done {
         self
     }
 
-    /// About one inode that is as `attr` says.
+    /// A result that carries only one inode's attributes.
     pub(crate) fn node(attr: Attr) -> Self {
         Done::Node { attr: Box::new(attr), appended_at: None, directories: Vec::new() }
     }

@@ -1,4 +1,5 @@
-//! What an update names, in one place: how groups execute it, what clients cache of it, and what has to be finished before it follow from that.
+//! The names and inodes of each update, defined in one place. They determine how groups execute it, what clients cache
+//! of it, and what must finish before it.
 
 use multicast::ids::GroupId;
 use smallvec::{SmallVec, smallvec};
@@ -6,16 +7,16 @@ use smallvec::{SmallVec, smallvec};
 use crate::op::{EntryChange, FsOp, NewNode, RenameMode};
 use crate::types::{FileKind, NodeRef};
 
-/// See the module. What it touches for ordering is its footprint: [`FsOp::destinations`].
+/// The names and inodes that an update refers to. For the keys that order it, see [`FsOp::destinations`].
 #[derive(Debug, Default)]
 pub struct Outline<'a> {
-    /// The names that it makes, changes or takes away.
+    /// The names that the update creates, replaces or removes.
     pub names: SmallVec<[NamedEntry<'a>; 2]>,
-    /// The inodes that it names beside the names' directories.
+    /// The inodes that it refers to, other than the names' directories.
     pub nodes: SmallVec<[NodeRef; 2]>,
-    /// Those of them that are directories, outlive it and may get another place in the tree.
+    /// The directories among `nodes` that survive the update and may get another parent.
     pub(crate) moved_directories: SmallVec<[NodeRef; 2]>,
-    /// It may have several destinations, which then decide together.
+    /// The update may have several destinations, which then decide together.
     pub(crate) is_joint: bool,
 }
 
@@ -26,7 +27,7 @@ pub struct NamedEntry<'a> {
     pub parent: NodeRef,
     /// The name.
     pub name: &'a [u8],
-    /// What becomes of it.
+    /// The change to the entry.
     pub(crate) change: EntryChange,
     /// How many links its directory gains.
     pub(crate) links: i32,
@@ -39,7 +40,7 @@ impl<'a> NamedEntry<'a> {
 }
 
 impl FsOp {
-    /// What it names.
+    /// The names and inodes that this update refers to.
     #[must_use]
     pub fn outline(&self) -> Outline<'_> {
         let alone = Outline::default();
@@ -125,12 +126,12 @@ impl FsOp {
 }
 
 impl<'a> Outline<'a> {
-    /// The names of a group's directories.
+    /// The names whose directory lives in `group`.
     pub fn names_in(&self, group: GroupId) -> impl Iterator<Item = &NamedEntry<'a>> {
         self.names.iter().filter(move |name| name.parent.home == group)
     }
 
-    /// The directories whose entries or place it changes, and that outlive it.
+    /// The directories whose entries or parent the update changes, and that survive it.
     pub(crate) fn directories(&self) -> impl Iterator<Item = NodeRef> {
         self.names.iter().map(|name| name.parent).chain(self.moved_directories.iter().copied())
     }

@@ -1,6 +1,6 @@
-//! What clients and nodes say to each other, on one framed channel per client and node.
+//! The protocol between clients and nodes, on one framed channel per client and node.
 //!
-//! The order of what a node sends is significant: an [`ToClient::Event`] stands before every reply that depends on it.
+//! The order of a node's messages matters: a [`ToClient::Event`] precedes every reply that depends on it.
 
 use bytes::Bytes;
 use multicast::Elsewhere;
@@ -18,16 +18,16 @@ pub const CLIENT_PROTOCOL_VERSION: u16 = 6;
 /// The net channel kind of this protocol.
 pub const CLIENT_CHANNEL_KIND: u8 = 1;
 
-/// [`Reply::Invalid`] says so of an update that its group takes for done: the client has acknowledged it, or has opened its
-/// session anew since it was sent first.
+/// The text of [`Reply::Invalid`] for an update that its group considers done: the client has acknowledged it, or has
+/// reopened its session since first sending it.
 pub const STALE: &str = "the client has acknowledged this sequence already";
 
-/// From a client.
+/// A message from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ToNode {
     /// Comes back with the reply; unique on this connection.
     pub request: u64,
-    /// What is asked.
+    /// The request itself.
     pub body: Request,
 }
 
@@ -40,7 +40,7 @@ pub enum Request {
         group: GroupId,
         /// The session.
         session: SessionId,
-        /// For people: which mount on which host.
+        /// A human-readable name of the mount and its host.
         label: String,
     },
     /// Ends the session in a group: locks and orphans are released.
@@ -65,73 +65,73 @@ pub enum Request {
     },
     /// Orders and executes a command whose payload is an encoded [`crate::op::FsOp`].
     Update {
-        /// The group whose primary shall see to it; one of the destinations.
+        /// The group whose primary coordinates the command; one of the destinations.
         group: GroupId,
         /// The command.
         command: Command,
     },
-    /// Reads.
+    /// Reads from this node's replica of a group.
     Read {
         /// The group.
         group: GroupId,
-        /// The session, whose interest in what it may cache is noted if it is subscribed here.
+        /// The reading session. If it is subscribed here, it gets invalidations for the keys that it may cache.
         session: SessionId,
-        /// What the client has seen.
+        /// The client's causal clock.
         clock: VectorClock,
         /// Read what the group's primary has executed now, not merely what the client has seen.
         linearizable: bool,
-        /// The question.
+        /// The read to perform.
         op: ReadOp,
     },
     /// The state of this node and its replicas, for `globalfs status`: JSON.
     Status,
-    /// Who belongs to the groups, as far as this node knows.
+    /// The groups' memberships, as far as this node knows them.
     Members,
-    /// An operator's wish.
+    /// An operator's request.
     Operate(Operation),
 }
 
-/// To a client.
+/// A message from a node to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ToClient {
     /// Answers one request.
     Reply {
-        /// Whose.
+        /// The [`ToNode::request`] that is answered.
         request: u64,
-        /// With what.
+        /// The reply itself.
         body: Reply,
     },
     /// A group's log has been applied up to `index` here.
     Event(Event),
-    /// At which levels the groups are that have replicas here: first of all on a connection, and again before each `Alive`. Only
-    /// where the connection's dialect is 2 or higher.
+    /// The levels of the groups that have replicas here. Sent first on a connection, and again before each `Alive`.
+    /// Only where the connection's dialect is 2 or higher.
     Levels(Vec<(GroupId, Level)>),
 }
 
-/// News from a subscribed group.
+/// Progress and invalidations from a subscribed group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The group.
     pub group: GroupId,
     /// Applied up to here.
     pub index: LogIndex,
-    /// What the client must drop from its cache: keys that it has read and that have changed.
+    /// Keys that the client has read and that have changed; it must drop them from its cache.
     pub invalidated: Vec<Key>,
     /// Drop everything of this group (the replica could not keep track).
     pub invalidate_all: bool,
-    /// Inodes that lost their last name: say `ReleaseOrphans` when not open.
+    /// Inodes that lost their last name. The client sends `ReleaseOrphans` once it does not have them open.
     pub orphans: Vec<InodeId>,
     /// As [`Position::settled`].
     pub settled: LogIndex,
-    /// The session's own updates of several groups that have executed here, too, and that another group answers: as of
-    /// `index` this holds, and the stream will tell when it changes.
+    /// The session's own multi-group updates that have executed here and are answered by another group. The results
+    /// hold as of `index`, and the stream will invalidate them when they change.
     pub executed: Vec<Executed>,
-    /// What the state depends on in other groups, if `executed` tells something of it.
+    /// The state's dependencies on other groups, if `executed` exposes that state.
     pub dependencies: VectorClock,
 }
 
 impl Event {
-    /// Nothing but that the log has been applied up to there.
+    /// An event that only reports the applied index.
     #[must_use]
     pub fn quiet(group: GroupId, index: LogIndex) -> Event {
         Event {
@@ -147,23 +147,23 @@ impl Event {
     }
 }
 
-/// What an own update has done in the group whose stream this is.
+/// The result of one of the session's own updates in the group that sends the event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Executed {
     /// The update's sequence in its session.
     pub sequence: u64,
-    /// What it has done.
+    /// The update's result.
     pub done: Done,
 }
 
-/// How far a reply's group had come.
+/// The position of the state that a reply reflects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     /// The log index that the answer reflects: for an update the index at which it executed.
     pub index: LogIndex,
-    /// What that state depends on in other groups.
+    /// That state's dependencies on other groups.
     pub dependencies: VectorClock,
-    /// Whatever the group has prepared up to this index has executed in that state.
+    /// Every command that the group has prepared up to this index has executed in that state.
     pub settled: LogIndex,
 }
 
@@ -176,21 +176,20 @@ pub enum Reply {
     Alive,
     /// To `Update`: executed.
     Updated {
-        /// With this outcome.
+        /// The update's outcome.
         outcome: Outcome,
-        /// Where; if `is_noted`, as of which state the outcome still holds.
+        /// The position at which it executed; if `is_noted`, a position at which the outcome still holds.
         position: Position,
-        /// The session may cache what the outcome says as it may what it reads: the stream on this connection will tell
-        /// when it changes.
+        /// The session may cache the outcome like a read: the stream on this connection will invalidate it.
         is_noted: bool,
-        /// What it means for what is known of its other destinations.
+        /// The update's positions in its other destinations.
         elsewhere: Vec<Elsewhere>,
     },
     /// To `Read`.
     Read {
         /// The answer.
         result: ReadResult,
-        /// From which state.
+        /// The position of the state that was read.
         position: Position,
     },
     /// To `Status`: a JSON document.
@@ -199,7 +198,7 @@ pub enum Reply {
     NotPrimary {
         /// The group.
         group: GroupId,
-        /// Where to go, if known.
+        /// The primary, if known.
         primary: Option<ReplicaId>,
     },
     /// This replica has not yet applied what the client has seen; another may have.
@@ -209,9 +208,9 @@ pub enum Reply {
     },
     /// Not now: a group that takes part cannot be reached, or too much is under way. Nothing was done; ask again.
     Unavailable {
-        /// Which group.
+        /// The unavailable group.
         group: GroupId,
-        /// For people.
+        /// A human-readable reason.
         why: String,
     },
     /// The session is not (or no longer) registered in this group. Nothing was done.

@@ -10,56 +10,56 @@ use crate::op::{LockKind, LockRange};
 use crate::outcome::OpError;
 use crate::types::{Attr, Content, Dirent, InodeId};
 
-/// A question to a replica of the group that holds the inode named first.
+/// A read, sent to a replica of the group that holds the inode in its first field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadOp {
-    /// What a name stands for, with the inode if it lives in this group.
+    /// A name's target, with the inode if it lives in this group.
     Lookup {
         /// The directory.
         parent: InodeId,
         /// The name.
         name: Bytes,
     },
-    /// An inode.
+    /// An inode's attributes.
     GetAttr {
-        /// Which.
+        /// The inode.
         ino: InodeId,
     },
-    /// A stretch of a directory, in the order of its cookies.
+    /// A page of a directory, in the order of its cookies.
     ReadDir {
         /// The directory.
         dir: InodeId,
         /// Entries after this cookie; 0 starts.
         after: u64,
-        /// At most so many.
+        /// Most entries to return.
         limit: u32,
         /// Also the attributes of inodes that live in this group.
         plus: bool,
     },
     /// A symlink's target.
     ReadLink {
-        /// Which.
+        /// The symlink.
         ino: InodeId,
     },
     /// An inode and its content in a range: inline bytes, or extents.
     Content {
-        /// Which.
+        /// The file.
         ino: InodeId,
-        /// From here.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// So many bytes.
+        /// The length in bytes.
         len: u64,
     },
     /// One xattr's value.
     GetXattr {
-        /// Which inode.
+        /// The inode.
         ino: InodeId,
         /// Full name.
         name: Bytes,
     },
     /// All xattrs' names.
     ListXattr {
-        /// Which inode.
+        /// The inode.
         ino: InodeId,
     },
     /// The chain of parents from `dir` as far as it lives in this group.
@@ -69,7 +69,7 @@ pub enum ReadOp {
     },
     /// F_GETLK: a lock that would be in the way.
     TestLock {
-        /// Which inode.
+        /// The inode.
         ino: InodeId,
         /// The owner within the session.
         owner: u64,
@@ -77,26 +77,26 @@ pub enum ReadOp {
         flock: bool,
         /// The range.
         range: LockRange,
-        /// What one would like to hold.
+        /// The kind of lock to test for.
         kind: LockKind,
-        /// The asker.
+        /// The requesting session.
         session: SessionId,
     },
     /// The group's totals for statfs(2).
     Usage,
     /// Blobs that nothing refers to any more, for the collector, oldest first.
     Garbage {
-        /// At most so many.
+        /// Most blobs to return.
         limit: u32,
     },
-    /// Which of these blobs extents here refer to, for the collector; also those that are garbage here already.
+    /// For the collector: finds which of these blobs are referenced in this group, and which are garbage here.
     BlobsInUse {
         /// At most [`BATCH_MAX`](crate::validate::BATCH_MAX).
         blobs: Vec<crate::types::BlobId>,
     },
-    /// What is common to the cluster's members, for the global group. Only from level 2 on.
+    /// The cluster's topology document, from the global group. Requires level 2.
     Topology {
-        /// The version that the asker has; 0: none.
+        /// The version that the client has; 0: none.
         known: u64,
     },
 }
@@ -108,7 +108,7 @@ pub struct ListEntry {
     pub cookie: u64,
     /// The name.
     pub name: Bytes,
-    /// What it stands for.
+    /// The name's target.
     pub dirent: Dirent,
     /// The inode, if asked for and at home here.
     pub attr: Option<Box<Attr>>,
@@ -157,14 +157,14 @@ pub enum ReadAnswer {
     Garbage(Vec<crate::types::BlobId>),
     /// To `BlobsInUse`.
     BlobsInUse {
-        /// Those that something refers to.
+        /// The blobs that extents in this group reference.
         used: Vec<crate::types::BlobId>,
-        /// Those that nothing refers to any more: they are or will be collected from here.
+        /// The blobs that nothing refers to any more: they are or will be collected from here.
         garbage: Vec<crate::types::BlobId>,
-        /// Which files with blobs have departed and arrived.
+        /// Checksums of the files with blobs that have departed and arrived.
         moves: crate::rows::Moves,
     },
-    /// To `Topology`: none if the asker has the latest, or if there is none.
+    /// To `Topology`: none if the client has the latest, or if there is none.
     Topology(Option<crate::rows::Topology>),
 }
 
@@ -172,8 +172,8 @@ pub enum ReadAnswer {
 pub type ReadResult = Result<ReadAnswer, OpError>;
 
 impl ReadAnswer {
-    /// What the answer shows beyond what was asked for: attributes of inodes that came with their names. Each has a key of
-    /// its own, to be noted for invalidation beside [`ReadOp::keys`].
+    /// The keys of the attributes that came attached to names. They need invalidation too, in addition to
+    /// [`ReadOp::keys`].
     #[must_use]
     pub fn attached(&self) -> Vec<Key> {
         match self {
@@ -197,7 +197,7 @@ impl ReadAnswer {
         }
     }
 
-    /// Drops attached attributes of which `hidden` says so: an unfinished update that the reader may know of changes them.
+    /// Drops attached attributes whose key is `hidden`: an unfinished update that the reader may know of changes them.
     pub fn detach(&mut self, hidden: impl Fn(Key) -> bool) {
         let hide = |dirent: &Dirent, attr: &mut Option<Box<Attr>>| {
             if attr.is_some() && hidden(key_inode(dirent.ino)) {

@@ -13,7 +13,7 @@ use crate::types::{Attr, BlobRange, Dirent, FileKind, InodeId, TimeNs};
 /// Version of the encoding of rows, the first byte of each value.
 pub const ROW_VERSION: u8 = 1;
 
-/// What holds for the whole volume; written once, equal in every group.
+/// Volume-wide settings; written once, equal in every group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
     /// The group that this store belongs to.
@@ -38,10 +38,10 @@ pub struct Counters {
 /// An inode, and what only its home needs to know about it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeRow {
-    /// What the world sees.
+    /// The attributes that clients see.
     pub attr: Attr,
-    /// When its mtime was last set, to whatever: updates that only add to a directory may execute in another order than
-    /// their times, and the newest must win.
+    /// When its mtime was last set, whatever the value: updates that only add to a directory may execute in another
+    /// order than their times, and the newest must win.
     pub modified: TimeNs,
     /// A directory's last cookie. Of a file: zero as long as it has never had a name.
     pub cookie_last: u64,
@@ -60,7 +60,7 @@ impl InodeRow {
         self.attr.kind == FileKind::File && self.cookie_last == 0
     }
 
-    /// Without entries, content, xattrs.
+    /// A row without entries, content or xattrs.
     #[must_use]
     pub fn new(attr: Attr) -> Self {
         let modified = attr.mtime;
@@ -71,41 +71,41 @@ impl InodeRow {
 /// Cookies up to this one stand for the start, `.` and `..`.
 pub const COOKIE_RESERVED_MAX: u64 = 2;
 
-/// A name.
+/// A directory entry, keyed by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirentRow {
-    /// What it stands for.
+    /// The name's target.
     pub node: Dirent,
     /// Its place in the listing.
     pub cookie: u64,
 }
 
-/// A name in the order of cookies.
+/// A directory entry, keyed by cookie.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListingRow {
     /// The name.
     pub name: Bytes,
-    /// What it stands for, repeated so that a listing is one scan.
+    /// The name's target, repeated so that a listing is one scan.
     pub node: Dirent,
 }
 
 /// A piece of a file; its end is in its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtentRow {
-    /// How many bytes; never zero.
+    /// The length in bytes; never zero.
     pub len: u64,
-    /// Where they are.
+    /// The location of the bytes.
     pub source: Source,
 }
 
-/// Where a piece's bytes are.
+/// The location of an extent's bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Source {
     /// Preallocated: zeros that hold space.
     Zero,
     /// In a blob.
     Blob(BlobRange),
-    /// Here.
+    /// In the row itself.
     Inline(Bytes),
 }
 
@@ -114,9 +114,9 @@ pub enum Source {
 pub struct LockRow {
     /// First and last byte.
     pub range: LockRange,
-    /// By which session.
+    /// The holding session.
     pub session: SessionId,
-    /// By which owner within it.
+    /// The lock owner within that session.
     pub owner: u64,
     /// Its kind.
     pub kind: LockKind,
@@ -124,111 +124,111 @@ pub struct LockRow {
     pub pid: u32,
 }
 
-/// How often a blob is referred to in this group.
+/// A blob's reference count in this group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRow {
-    /// By how many extents.
+    /// The number of extents that reference the blob.
     pub references: u64,
-    /// It has come from another group, or some of its references have gone to one: others may refer to it as well.
+    /// References have moved in from or out to another group, so other groups may reference the blob too.
     pub beyond: bool,
     /// Its number among the garbage, if nothing refers to it.
     pub garbage: Option<u64>,
 }
 
-/// Up to which of its blobs a writer may not refer to one for the first time any more. Stays when the writer is gone: it
-/// may come back.
+/// A writer's watermark: its blobs up to here can no longer get a first reference. Kept after the writer is gone,
+/// because it may come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retired {
-    /// The last one.
+    /// The sequence of the last retired blob.
     pub sequence: u64,
 }
 
-/// Which files with blobs have changed their home: wrapping sums of a mark of each. The sums over all groups are equal when all
-/// that have departed have arrived.
+/// Checksums of the files with blobs that have changed their home: wrapping sums of one hash per move. The sums over
+/// all groups are equal when all that have departed have arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moves {
-    /// From here.
+    /// The sum over moves out of this group.
     pub departed: u64,
-    /// To here.
+    /// The sum over moves into this group.
     pub arrived: u64,
 }
 
-/// What is left of something that is gone, and goes in steps.
+/// Rows that are logically deleted, and are removed in bounded steps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeferredDelete {
     /// A deleted inode's content and xattrs.
     Inode(Box<InodeRow>),
-    /// A file's content behind this offset, which was cut off.
+    /// A truncated file's content beyond an offset.
     Content {
         /// The offset.
         from: u64,
     },
     /// The entries of a directory that is not here.
     Entries,
-    /// What was noted of a directory's entries for a transfer that has ended.
+    /// The stale-copy rows of a directory transfer that has ended.
     StaleCopies,
 }
 
-/// How much goes in steps.
+/// The amount of deferred work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unfinished {
-    /// Graves and closing sessions.
+    /// The number of deferred deletes and closing sessions.
     pub count: u64,
 }
 
-/// How far a directory's entries were copied ahead of it.
+/// The progress of copying a directory's entries ahead of its move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copied {
-    /// In which transfer.
+    /// The transfer's id.
     pub transfer: u64,
-    /// Up to this cookie.
+    /// The last cookie copied.
     pub upto: u64,
 }
 
 /// A directory whose entries are copied ahead to another group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Departing {
-    /// The group.
+    /// The destination group.
     pub to: GroupId,
-    /// How far.
+    /// The transfer's progress.
     pub copied: Copied,
-    /// How many of them have changed since.
+    /// The number of copied entries that have changed since.
     pub stale: u64,
 }
 
 /// A directory whose entries were copied here ahead of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arriving {
-    /// How far.
+    /// The transfer's progress.
     pub copied: Copied,
 }
 
-/// Inode numbers that a session may still give away, the newest last.
+/// Inode numbers that a session may still assign, the newest last.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserved {
-    /// What each reservation has left.
+    /// The session's reservations.
     pub blocks: Vec<NumberBlock>,
 }
 
-/// What is left of one reservation.
+/// One reservation of consecutive inode numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NumberBlock {
     /// Its first inode.
     pub first: InodeId,
-    /// A bit for each, from the lowest of the first byte on: set if it is left.
+    /// A bitmap of the unused numbers, starting at the lowest bit of the first byte.
     pub left: Bytes,
 }
 
-/// What is common to the cluster's members.
+/// The cluster's topology: its regions, nodes and groups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
     /// Grows by one with each change.
     pub version: u64,
-    /// The document. What it says is the members' business.
+    /// The document, opaque to the namespace.
     pub document: Bytes,
 }
 
-/// Most rows fit, and growing by doubling from nothing costs more than a few bytes too many.
+/// Initial buffer size in bytes. Most rows fit, and repeated growth costs more than a few spare bytes.
 const ROOM: usize = 128;
 
 /// Encodes a row's value.

@@ -13,7 +13,7 @@ use crate::keys;
 
 /// A key and its value.
 pub type Row = (Vec<u8>, Vec<u8>);
-/// What a batch writes: a value to put, or `None` to delete.
+/// A batch's writes by key: a value to put, or `None` to delete.
 pub type WriteSet = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Reading an ordered key-value store. Keys are ordered bytewise.
@@ -25,12 +25,12 @@ pub trait Store {
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>, Error>;
 }
 
-/// Writing one. An error may mean that what was there could not be read first.
+/// A writable [`Store`]. A write may fail because the old value could not be read.
 pub trait StoreMut: Store {
     /// Sets the value of `key`.
     fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error>;
 
-    /// As [`StoreMut::put`], where the caller knows that there is no such row: nobody needs to look.
+    /// As [`StoreMut::put`], where the caller knows that there is no such row: this saves reading the old value.
     fn put_new(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
         self.put(key, value)
     }
@@ -105,26 +105,27 @@ impl StoreMut for MemStore {
 /// A view of a store with changes on top that the store does not have yet. Made for one batch of log entries: what it
 /// wrote goes into the store at once, then it is dropped.
 ///
-/// It keeps the state digest: the wrapping sum of every row's hash, so that it does not depend on the order of writes and
-/// costs no more than what was written. The digest's own row is not part of it.
+/// The overlay maintains the state digest: the wrapping sum of every row's hash, so that it does not depend on the
+/// order of writes and costs no more than what was written. The digest's own row is not part of it.
 #[derive(Debug)]
 pub struct Overlay<'a, B: ?Sized> {
     base: &'a B,
     base_digest: u128,
     cells: RefCell<BTreeMap<Vec<u8>, Cell>>,
-    /// Ranges that scans have found empty, though the base has many rows there: removal in steps always begins at the first.
+    /// Ranges that scans have found empty, though the base has many rows there: removal in steps always begins at the
+    /// first.
     emptied: RefCell<Vec<Range<Vec<u8>>>>,
 }
 
-/// Ranges that are remembered at once: a step scans few kinds of rows.
+/// Most ranges in `emptied`; a step scans few kinds of rows.
 const EMPTIED_MAX: usize = 8;
 
-/// A key that was looked at or written.
+/// The state of a key that was read or written.
 #[derive(Debug)]
 struct Cell {
-    /// What the base holds.
+    /// The value in the base store.
     before: Option<Vec<u8>>,
-    /// What was written last.
+    /// The last write, if any; `Some(None)` is a delete.
     written: Option<Option<Vec<u8>>>,
 }
 
@@ -135,7 +136,7 @@ impl Cell {
 }
 
 impl<'a, B: Store + ?Sized> Overlay<'a, B> {
-    /// Nothing written yet.
+    /// An overlay without changes.
     pub fn new(base: &'a B) -> Result<Self, Error> {
         let base_digest = stored_digest(base)?;
         Ok(Overlay { base, base_digest, cells: RefCell::default(), emptied: RefCell::default() })
@@ -157,7 +158,7 @@ impl<'a, B: Store + ?Sized> Overlay<'a, B> {
         digest
     }
 
-    /// What the base must be given, the digest's row with it. Rows that ended as they were are left out.
+    /// The writes to apply to the base, including the digest row. Unchanged rows are left out.
     #[must_use]
     pub fn into_writes(self) -> WriteSet {
         let digest = self.digest();
@@ -171,7 +172,7 @@ impl<'a, B: Store + ?Sized> Overlay<'a, B> {
         writes
     }
 
-    /// `before` tells what the base holds, if the key was neither looked at nor written.
+    /// Records a write. `before` supplies the base's value if the key was not yet read or written.
     fn write(
         &mut self,
         key: Vec<u8>,
@@ -210,7 +211,7 @@ impl<B: Store + ?Sized> Store for Overlay<'_, B> {
         while rows.len() < limit {
             let wanted = limit - rows.len();
             let page = self.base.scan(prefix, &from, wanted)?;
-            // A full page says nothing about what lies behind it: merge only up to its end, then ask on.
+            // A full page says nothing about later keys: merge only up to its end, then read the next.
             let page_end = if page.len() < wanted { None } else { page.last().map(|(key, _)| key.clone()) };
             let cells = self.cells.borrow();
             let written = cells
@@ -266,7 +267,7 @@ pub struct DigestCheck {
 }
 
 impl DigestCheck {
-    /// One row, in any order. Those of others who share the store do not count.
+    /// Adds a row, in any order. Rows of other users of the store are ignored.
     pub fn add(&mut self, key: &[u8], value: &[u8]) {
         if key == keys::digest() {
             self.stored = value.try_into().ok().map(u128::from_be_bytes);
@@ -275,7 +276,7 @@ impl DigestCheck {
         }
     }
 
-    /// After the last one: true if nothing is missing, and nothing else than what was written.
+    /// True if the rows match the stored digest. Call it after the last row.
     #[must_use]
     pub fn agrees(&self) -> bool {
         self.sum == self.stored.unwrap_or_default()

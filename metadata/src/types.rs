@@ -1,4 +1,4 @@
-//! The namespace's own words: inodes, attributes, dirents, extents.
+//! The namespace's basic types: inodes, attributes, dirents, extents.
 
 use std::fmt;
 
@@ -34,7 +34,7 @@ impl InodeId {
         InodeId(u64::from(group.0) << COUNTER_BITS | counter)
     }
 
-    /// Where it was born: its home unless it has moved since.
+    /// The group that created the inode: its home unless it has moved since.
     #[must_use]
     pub fn birth_group(self) -> GroupId {
         GroupId((self.0 >> COUNTER_BITS) as u16)
@@ -51,7 +51,7 @@ impl fmt::Display for InodeId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TimeNs(pub i64);
 
-/// What an inode is.
+/// An inode's file type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum FileKind {
     /// A regular file.
@@ -70,7 +70,7 @@ pub enum FileKind {
     Socket,
 }
 
-/// An inode as one names it in a request: which one, what it was seen to be, where it was seen to live. A group that knows
+/// A reference to an inode in a request: its number, and its kind and home as the client saw them. A group that knows
 /// better answers [`crate::outcome::OpError::Stale`] or [`crate::outcome::OpError::Moved`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeRef {
@@ -100,20 +100,20 @@ pub struct Attr {
     pub uid: u32,
     /// Owning group.
     pub gid: u32,
-    /// Device number of a device node, as the kernel encodes it. Of everything else: which of its times are of the next era
-    /// ([`Attr::accessed_ns`]), as a rule none.
+    /// Device number of a device node, as the kernel encodes it. For other kinds, flags for the times that are in the
+    /// next era ([`Attr::accessed_ns`]); usually zero.
     pub rdev: u32,
     /// Bytes: a file's length, a symlink's target length; for a directory the number of entries.
     pub size: u64,
     /// Bytes held by inline content, extents and preallocation (holes do not count).
     pub allocated: u64,
-    /// Last access, as `relatime` has it: told by mounts some time after the first read that follows a change.
+    /// Last access, as `relatime` has it: reported by mounts some time after the first read that follows a change.
     pub atime: TimeNs,
     /// Last change of content.
     pub mtime: TimeNs,
     /// Last change of anything.
     pub ctime: TimeNs,
-    /// Birth.
+    /// Creation time.
     pub btime: TimeNs,
     /// The group that holds the inode.
     pub home: GroupId,
@@ -128,19 +128,19 @@ pub struct Attr {
     pub xattrs: u32,
 }
 
-/// In [`Attr::rdev`] of what is no device: the time of access, or of modification, is of the next era.
+/// Flags in [`Attr::rdev`] of a non-device: `atime` or `mtime` is in the next era.
 const ACCESSED_NEXT: u32 = 1;
 const MODIFIED_NEXT: u32 = 2;
 
 impl Attr {
-    /// The time of access, in nanoseconds since 1970. A [`TimeNs`] ends in 2262; local file systems do not, and programs set times beyond. So
-    /// such a time is kept as one of the next era, 2^64 ns later, which ends in 2846.
+    /// The time of access, in nanoseconds since 1970. A [`TimeNs`] ends in 2262; local file systems do not, and
+    /// programs set times beyond. So such a time is kept as one of the next era, 2^64 ns later, which ends in 2846.
     #[must_use]
     pub fn accessed_ns(&self) -> i128 {
         self.in_era(self.atime, ACCESSED_NEXT)
     }
 
-    /// The same of the time of modification.
+    /// Like [`Attr::accessed_ns`], for the modification time.
     #[must_use]
     pub fn modified_ns(&self) -> i128 {
         self.in_era(self.mtime, MODIFIED_NEXT)
@@ -163,7 +163,7 @@ impl Attr {
         self.mtime = self.mark_era(time, is_next, MODIFIED_NEXT);
     }
 
-    /// Devices have no room for the mark: theirs end with this era.
+    /// Sets the era flag and returns the time to store. Devices have no room for the flag, so their times are clamped.
     fn mark_era(&mut self, time: TimeNs, is_next: bool, mark: u32) -> TimeNs {
         if self.is_device() {
             return if is_next { TimeNs(i64::MAX) } else { time };
@@ -172,8 +172,8 @@ impl Attr {
         time
     }
 
-    /// An inode of which only number, kind and home are known: root's, `rwxr-xr-x`, with one link and nothing in it, at time
-    /// zero.
+    /// An inode of which only number, kind and home are known: root's, `rwxr-xr-x`, with one link and nothing in it, at
+    /// time zero.
     #[must_use]
     pub fn blank(node: NodeRef) -> Attr {
         let time = TimeNs::default();
@@ -212,7 +212,7 @@ pub struct BlobId {
 }
 
 impl fmt::Display for BlobId {
-    /// As its object is called in the bucket.
+    /// Formats the blob's object name in the bucket.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:04x}-{:016x}-{:016x}", self.origin, self.writer, self.sequence)
     }
@@ -234,9 +234,9 @@ pub struct BlobRange {
 /// A byte range of a file. Extents of one file never overlap; what none covers is a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
-    /// Where in the file.
+    /// The offset in the file, in bytes.
     pub offset: u64,
-    /// How many bytes.
+    /// The length in bytes.
     pub len: u64,
     /// Its bytes; `None` is preallocated space that reads as zeros.
     pub source: Option<BlobRange>,

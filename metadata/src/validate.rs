@@ -1,4 +1,4 @@
-//! What can be said about an operation without looking at any state, and the limits on its size.
+//! Stateless validation of operations, and the limits on their size.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +22,10 @@ pub const XATTRS_MAX: u32 = 1024;
 /// All xattrs of one inode, names and values, in bytes.
 pub const XATTRS_BYTES_MAX: u32 = 256 << 10;
 
-/// Longest document about what is common to the cluster's members: some thousand nodes.
+/// Longest topology document, in bytes: enough for a few thousand nodes.
 pub const TOPOLOGY_BYTES_MAX: usize = 512 << 10;
 
-/// Refuses what makes no sense whatever the state is.
+/// Refuses operations that are invalid in any state.
 pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
     match op {
         FsOp::Create { parent, name, node, home, .. } => {
@@ -96,14 +96,14 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
 pub(crate) struct Chains<'a> {
     /// From the new name's directory upwards, if the source is a directory that gets another parent.
     pub(crate) source: &'a [Ancestor],
-    /// From the old name's directory upwards, if an exchanged target is a directory that gets another parent: as far as
-    /// the other chain does not go the same way.
+    /// From the old name's directory upwards, if an exchanged target is a directory that gets another parent: up to
+    /// where it meets `source`.
     pub(crate) target: &'a [Ancestor],
-    /// The rest of that way, named by the other chain.
+    /// The rest of the target's chain, which it shares with `source`.
     pub(crate) target_rest: &'a [Ancestor],
 }
 
-/// Takes a rename's ancestors apart. `None` if they are not what the rename has to name, each directory once.
+/// Splits a rename's ancestors into chains. `None` unless they are exactly the required directories, each once.
 pub(crate) fn rename_chains(op: &FsOp) -> Option<Chains<'_>> {
     let FsOp::Rename { from_parent, source, to_parent, target, mode, ancestors, .. } = op else { return None };
     if ancestors.len() > ANCESTORS_MAX {
@@ -122,8 +122,8 @@ pub(crate) fn rename_chains(op: &FsOp) -> Option<Chains<'_>> {
     rest.is_empty().then_some(chains)
 }
 
-/// Splits off the chain from `dir` to the root, or to where `known` goes on to the root: that part of the chain, the part of
-/// `known`, and what is left.
+/// Splits off the chain from `dir` to the root, or to where `known` goes on to the root: that part of the chain, the
+/// part of `known`, and what is left.
 fn chain<'a>(
     dir: InodeId,
     known: &'a [Ancestor],

@@ -1,5 +1,5 @@
-//! What each group contributes to the verdict on a command of several groups, and how the verdict follows: the same
-//! function of the same contributions in every group.
+//! The verdict on a multi-group command. Every destination computes it with the same function from the same
+//! contributions.
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
@@ -10,8 +10,8 @@ use crate::outcome::{Errno, Fact, OpError};
 use crate::rows::{Copied, DirentRow, ExtentRow, InodeRow};
 use crate::types::{Attr, Dirent, InodeId, TimeNs};
 
-/// In what order refusals count: the first in this list decides, whichever group has it. What holds whatever the client
-/// guessed comes before what says that a guess is out of date, and that before what follows from the guesses.
+/// The precedence of refusals: the first in this list wins, whichever group raised it. Refusals that hold whatever the
+/// client guessed come first, then outdated guesses, then refusals that follow from the guesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Rank {
     /// The request makes no sense.
@@ -28,7 +28,7 @@ pub(crate) enum Rank {
     Loop,
     /// A directory where none may be, or the reverse.
     Kind,
-    /// A limit.
+    /// A limit would be exceeded.
     Limit,
     /// A directory has entries.
     NotEmpty,
@@ -36,14 +36,14 @@ pub(crate) enum Rank {
     Gone,
 }
 
-/// Why a group says no.
+/// A group's reason for refusing an update.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Refusal {
     pub(crate) rank: Rank,
     pub(crate) error: OpError,
 }
 
-/// Why a step of an execution ends early.
+/// The reason why an operation ends early.
 #[derive(Debug)]
 pub(crate) enum EarlyExit {
     /// The update is refused.
@@ -75,10 +75,10 @@ impl From<Error> for EarlyExit {
     }
 }
 
-/// The result of a step of an execution.
+/// The result of an operation or of one of its checks.
 pub(crate) type OpResult<T> = Result<T, EarlyExit>;
 
-/// Notes a refusal and goes on: all of them count, in the order of their ranks.
+/// Records a refusal so that checking can continue: the verdict picks among all refusals by rank.
 pub(crate) fn note<T>(refusals: &mut Vec<Refusal>, step: OpResult<T>) -> Result<Option<T>, Error> {
     match step {
         Ok(value) => Ok(Some(value)),
@@ -97,29 +97,30 @@ pub(crate) fn note<T>(refusals: &mut Vec<Refusal>, step: OpResult<T>) -> Result<
 /// One group's part in a verdict.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contribution {
-    /// The group's level. Beside the rest in the encoding.
+    /// The group's level. Encoded separately, see `codec`.
     #[serde(skip)]
     pub(crate) level: Level,
-    /// The list that a directory gives to what is created in it. From the second level on, beside the rest in the encoding.
+    /// The parent directory's default ACL. Encoded separately, from level 2 on.
     #[serde(skip)]
     pub(crate) default_acl: Option<Bytes>,
     pub(crate) refusals: Vec<Refusal>,
     pub(crate) facts: Facts,
 }
 
-/// What a group knows that others need. Each is known by one group only.
+/// The state that other destinations need from a group. Each fact comes from one group only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Facts {
-    /// The number of an inode to be born.
+    /// The number of the inode to be created.
     pub(crate) fresh: Option<InodeId>,
-    /// What new entries take over from their directories.
+    /// The attributes that new entries inherit from their directory.
     pub(crate) parents: Vec<ParentFacts>,
-    /// The directories whose entries change, as they are before it: so that every group can tell what becomes of them. None
-    /// that another unfinished command is about to change, too; and others may change them before this one executes.
+    /// The directories whose entries change, as they are before the command, so that every group can compute their new
+    /// attributes. Omitted if another unfinished command is about to change them; others may still do so before this
+    /// one executes.
     pub(crate) directories: Vec<InodeRow>,
     /// The inodes that the command is about, as they are before it.
     pub(crate) nodes: Vec<Attr>,
-    /// All there is of inodes that may move.
+    /// All rows of the inodes that may move.
     pub(crate) bundle: Vec<InodeBundle>,
     /// Entries of a directory that are copied ahead of it.
     pub(crate) chunk: Option<Chunk>,
@@ -133,11 +134,11 @@ pub(crate) struct Chunk {
     pub(crate) entries: Vec<(Bytes, DirentRow)>,
     /// The last cookie.
     pub(crate) upto: u64,
-    /// There are no more.
+    /// No further entries follow.
     pub(crate) end: bool,
 }
 
-/// What new entries take over from their directory.
+/// The attributes that new entries inherit from their directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ParentFacts {
     pub(crate) ino: InodeId,
@@ -150,15 +151,15 @@ pub(crate) struct ParentFacts {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct InodeBundle {
     pub(crate) row: InodeRow,
-    /// By their ends.
+    /// The extents with their end offsets.
     pub(crate) extents: Vec<(u64, ExtentRow)>,
     pub(crate) target: Option<Bytes>,
     pub(crate) xattrs: Vec<(Bytes, Bytes)>,
-    /// A directory's entries, but for those that were copied ahead.
+    /// A directory's entries, except those that were copied ahead.
     pub(crate) entries: Vec<(Bytes, DirentRow)>,
-    /// How far they were.
+    /// The progress of copying entries ahead.
     pub(crate) copied: Option<Copied>,
-    /// What has become of some of those, by their cookies.
+    /// The current values of copied entries that have changed, by cookie; `None` if removed.
     pub(crate) corrected: Vec<(u64, Option<(Bytes, Dirent)>)>,
 }
 
@@ -186,19 +187,19 @@ impl Facts {
     }
 }
 
-/// What all groups agree on when none refuses.
+/// The merged contributions of all destinations when none refuses.
 #[derive(Debug)]
 pub(crate) struct Agreement {
     pub(crate) time: TimeNs,
-    /// The lowest of the destinations' levels, so the same in all of them: whatever an update does otherwise than the first release
-    /// must ask for it here.
+    /// The lowest of the destinations' levels, so the same in all of them: behaviour that differs from the first
+    /// release must be conditional on it.
     pub(crate) level: Level,
-    /// What a new inode takes over from its directory.
+    /// The default ACL that a new inode inherits.
     pub(crate) default_acl: Option<Bytes>,
     pub(crate) facts: Facts,
 }
 
-/// The verdict.
+/// Computes the verdict: the merged contributions, or the refusal that takes precedence.
 pub(crate) fn join(time: TimeNs, contributions: Vec<Contribution>) -> Result<Agreement, OpError> {
     let level = contributions.iter().map(|contribution| contribution.level).min().unwrap_or_default();
     let mut agreement = Agreement { time, level, default_acl: None, facts: Facts::default() };

@@ -1,7 +1,6 @@
-//! All groups' rows together: names and inodes, parents and children, references and blobs.
+//! Checks across groups: names and inodes, parents and children, references and blobs.
 //!
-//! Facts are sorted into parts by the inode, or the blob, that they are about; what they say of one another is then looked at
-//! part by part.
+//! Facts are partitioned by the inode or blob that they concern, and then joined one part at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,27 +13,27 @@ use super::{About, Seen, Violation};
 use crate::error::Error;
 use crate::types::{BlobId, Dirent, FileKind, InodeId};
 
-/// Into so many parts facts about inodes, and facts about blobs, are sorted.
+/// The number of parts for facts about inodes, and again for facts about blobs.
 pub const PARTS: usize = 64;
-/// More directories one below the other are not followed when a path is looked for.
+/// Most directory levels that are followed to build a path.
 const DEPTH_MAX: usize = 128;
 
-/// Keeps records in parts.
+/// Spill storage for partitioned records.
 pub trait Heap {
     /// Adds to a part, one of `2 * PARTS`.
     ///
     /// # Errors
-    /// If it cannot be kept.
+    /// If the record cannot be stored.
     fn put(&mut self, part: usize, record: &[u8]) -> Result<(), Error>;
 
-    /// All of a part, in the order in which it was put.
+    /// All records of a part, in insertion order.
     ///
     /// # Errors
     /// If it cannot be read.
     fn part(&mut self, part: usize) -> Result<Vec<u8>, Error>;
 }
 
-/// In memory.
+/// A [`Heap`] in memory.
 #[derive(Debug, Default)]
 pub struct MemHeap {
     parts: BTreeMap<usize, Vec<u8>>,
@@ -51,14 +50,14 @@ impl Heap for MemHeap {
     }
 }
 
-/// About an inode.
+/// A spilled fact about an inode.
 #[derive(Serialize, Deserialize)]
 enum InodeRecord {
     At { group: GroupId, ino: InodeId, kind: FileKind, nlink: u32, parent: Option<InodeId> },
     Name { group: GroupId, dir: InodeId, name: Bytes, node: Dirent },
 }
 
-/// About a blob.
+/// A spilled fact about a blob.
 #[derive(Serialize, Deserialize)]
 enum BlobRecord {
     Reference { group: GroupId, blob: BlobId, ino: InodeId, len: u32 },
@@ -76,44 +75,44 @@ struct Directory {
 /// A blob that is in its bucket, and that no group knows of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Orphan {
-    /// Which.
+    /// The blob's id.
     pub blob: BlobId,
     /// Its length.
     pub len: u64,
-    /// Whoever put it there may be about to refer to it.
+    /// The blob is so recent that its writer may be about to reference it.
     pub is_new: bool,
 }
 
-/// Joins what was seen of all groups.
+/// Joins the facts of all groups.
 pub struct Cross<H> {
     heap: H,
     directories: Vec<Directory>,
     listed: BTreeSet<u16>,
-    /// If not all groups were looked at: those that were, from beginning to end.
+    /// The groups that were scanned completely; `None` if all were.
     complete: Option<BTreeSet<GroupId>>,
     orphans: Vec<Orphan>,
 }
 
 impl<H: Heap> Cross<H> {
-    /// Nothing was seen yet.
+    /// An empty join that spills to `heap`.
     pub fn new(heap: H) -> Cross<H> {
         Cross { heap, directories: Vec::new(), listed: BTreeSet::new(), complete: None, orphans: Vec::new() }
     }
 
-    /// Not every group was looked at: what only all of them together tell is left out.
+    /// Declares that only these groups were scanned completely. Checks that need all groups are skipped.
     pub fn lacks_groups(&mut self, complete: impl IntoIterator<Item = GroupId>) {
         self.complete = Some(complete.into_iter().collect());
     }
 
-    /// All blobs of the bucket of this origin are told as [`Seen::Stored`]: what is not, is not there.
+    /// Declares that every blob in the bucket of `origin` is reported as [`Seen::Stored`], so any other is missing.
     pub fn listed(&mut self, origin: u16) {
         self.listed.insert(origin);
     }
 
-    /// Takes what was seen of a group.
+    /// Adds a fact from `group`.
     ///
     /// # Errors
-    /// If it cannot be kept.
+    /// If the record cannot be stored.
     pub fn add(&mut self, group: GroupId, seen: Seen) -> Result<(), Error> {
         match seen {
             Seen::Rows(_) | Seen::Wrong { .. } => Ok(()),
@@ -159,10 +158,10 @@ impl<H: Heap> Cross<H> {
         Ok(records)
     }
 
-    /// Looks at everything. What is wrong is told as it is found.
+    /// Runs the checks, and passes each violation to `found`.
     ///
     /// # Errors
-    /// If what was put aside cannot be read.
+    /// If the spilled facts cannot be read.
     pub fn finish(&mut self, found: &mut dyn FnMut(Violation)) -> Result<(), Error> {
         if self.complete.is_none() {
             for part in 0..PARTS {
@@ -177,12 +176,12 @@ impl<H: Heap> Cross<H> {
         Ok(())
     }
 
-    /// Blobs that no group knows of; empty unless all groups were looked at.
+    /// Blobs that no group knows of; empty unless all groups were scanned.
     pub fn orphans(&self) -> &[Orphan] {
         &self.orphans
     }
 
-    /// Every directory that has a name hangs below the root.
+    /// Checks that every linked directory is reachable from the root.
     fn check_parents(&mut self, found: &mut dyn FnMut(Violation)) {
         self.directories.sort_unstable_by_key(|directory| directory.ino);
         let all = &self.directories;
@@ -191,7 +190,7 @@ impl<H: Heap> Cross<H> {
             let what = "there is no root".to_owned();
             found(Violation { group: GroupId::GLOBAL, about: About::Group, what });
         }
-        // Whether it hangs below the root; not known yet: none.
+        // Whether each directory is reachable from the root; `None` until known.
         let mut hangs: Vec<Option<bool>> = vec![None; all.len()];
         for start in 0..all.len() {
             let (mut way, mut at) = (Vec::new(), Some(start));
@@ -204,7 +203,7 @@ impl<H: Heap> Cross<H> {
                     hangs[here] = Some(true);
                     break true;
                 }
-                // Met again on this way, it is a circle.
+                // Meeting it again on this walk means a cycle.
                 hangs[here] = Some(false);
                 way.push(here);
                 at = all[here].parent.and_then(place);
@@ -222,7 +221,7 @@ impl<H: Heap> Cross<H> {
 
     fn check_blobs(&mut self, facts: &[BlobRecord], found: &mut dyn FnMut(Violation)) {
         let mut blobs: BTreeMap<BlobId, BlobFacts> = BTreeMap::new();
-        // Of the others perhaps the rows have come, and not what they count.
+        // An incomplete scan may have delivered reference counts without the references.
         let is_complete = |group: GroupId| self.complete.as_ref().is_none_or(|complete| complete.contains(&group));
         for fact in facts {
             match *fact {
@@ -253,10 +252,10 @@ impl<H: Heap> Cross<H> {
         }
     }
 
-    /// Where inodes are in the tree: a path for each that has one.
+    /// Finds a path for each wanted inode that has one.
     ///
     /// # Errors
-    /// If what was put aside cannot be read.
+    /// If the spilled facts cannot be read.
     pub fn paths(&mut self, wanted: &BTreeSet<InodeId>) -> Result<BTreeMap<InodeId, String>, Error> {
         let mut names: BTreeMap<InodeId, (InodeId, Bytes)> = BTreeMap::new();
         let mut open: BTreeSet<InodeId> = wanted.clone();
@@ -301,7 +300,7 @@ struct BlobFacts {
     stored: Option<(u64, bool)>,
 }
 
-/// What one group says of a blob.
+/// One group's facts about a blob.
 #[derive(Default)]
 struct Counts {
     /// References found, and by which file.
@@ -332,7 +331,7 @@ impl BlobFacts {
                 let not = if filed.is_empty() { " not" } else { "" };
                 note(format!("blob {blob} has {references} references and is{not} garbage"));
             }
-            // What is doubtful here may well be used elsewhere.
+            // A blob that is doubtful here may be in use in another group.
             let is_garbage = filed.iter().any(|(_, is_doubtful)| !is_doubtful);
             if is_garbage && self.groups.iter().any(|(other, counts)| *other != group && counts.counted > 0) {
                 note(format!("blob {blob} is garbage, but referred to"));
@@ -364,9 +363,9 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
         match fact {
             InodeRecord::Name { group, dir, name, node } => {
                 let mut at = homes.get(&node.ino).into_iter().flatten();
-                let is_there = at.any(
-                    |fact| matches!(fact, InodeRecord::At { group, kind, .. } if *group == node.home && *kind == node.kind),
-                );
+                let is_there = at.any(|fact| {
+                    matches!(fact, InodeRecord::At { group, kind, .. } if *group == node.home && *kind == node.kind)
+                });
                 if !is_there {
                     let name = name.escape_ascii();
                     let what = format!("the name {name} in {dir} stands for {node:?}, which is not there");

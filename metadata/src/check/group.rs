@@ -1,4 +1,4 @@
-//! One group's rows by themselves, some inodes at a time.
+//! Checks within one group's rows, a window of inodes at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use crate::store::{Row, Store, stored_digest};
 use crate::types::{Attr, BlobId, FileKind, InodeId};
 use crate::{keys, validate};
 
-/// What is known of a group beside the rows of inodes.
+/// The decoded rows that belong to no inode.
 #[derive(Default)]
 struct GroupRows {
     sessions: BTreeSet<SessionId>,
@@ -35,7 +35,7 @@ struct Sums {
     locked: BTreeSet<(SessionId, InodeId, bool)>,
 }
 
-/// Looks at all rows of a group, so many of each kind at once.
+/// Scans all rows of a group, reading `rows_at_once` of each kind at a time.
 pub(super) fn check<S: Store + ?Sized>(
     group: GroupId,
     store: &S,
@@ -110,7 +110,7 @@ fn unreadable(key: &[u8], error: Error) -> Result<Seen, Error> {
     }
 }
 
-/// Looks at all rows of some inodes.
+/// Checks all rows of one window of inodes.
 fn check_window(
     group: GroupId,
     rows: &[Row],
@@ -144,7 +144,7 @@ fn check_window(
 }
 
 impl GroupRows {
-    /// A row that belongs to no inode; what is to be told of it.
+    /// Decodes a row that belongs to no inode, and returns the fact that it yields, if any.
     fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<Seen>, Error> {
         let corrupt = || Error::CorruptRow { key: key.to_vec() };
         let number = |at| keys::number_at(key, at).ok_or_else(corrupt);
@@ -182,7 +182,7 @@ impl GroupRows {
     }
 }
 
-/// Rows of some inodes, decoded: all of each.
+/// All rows of a range of inodes, decoded.
 struct Window<'c> {
     group: GroupId,
     common: &'c GroupRows,
@@ -249,7 +249,7 @@ impl<'c> Window<'c> {
         Ok(())
     }
 
-    /// Takes away what goes in steps and nobody sees: rows of inodes that are not here.
+    /// Excludes the invisible rows of absent inodes: those awaiting deferred deletion or copied ahead of a move.
     fn defer_delete(&mut self) {
         let unseen: BTreeSet<InodeId> = self
             .deferred
@@ -421,7 +421,7 @@ impl<'c> Window<'c> {
         }
     }
 
-    /// Rows of inodes that are not here.
+    /// Reports rows whose inode is not in this group.
     fn check_strays(&self, note: &mut impl FnMut(About, String)) {
         let is_deleted = |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_)));
         let of_files = self.extents.keys().filter(|ino| !is_deleted(ino));

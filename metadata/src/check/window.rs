@@ -1,4 +1,4 @@
-//! A group's rows that belong to inodes, some inodes at a time.
+//! Reads a group's per-inode rows in windows of whole inodes.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::keys;
 use crate::store::{Row, Store, row_hash};
 
-/// The kinds whose keys go on with an inode's number.
+/// The kinds whose keys continue with an inode's number.
 pub(super) const OF_INODES: [u8; 13] = [
     keys::INODE,
     keys::DIRENT,
@@ -32,7 +32,7 @@ pub(super) struct Cursor<'s, S: ?Sized> {
     rows_at_once: usize,
 }
 
-/// What was read so far.
+/// Totals over the rows read so far.
 #[derive(Default)]
 pub(super) struct Tally {
     /// The sum of the rows' hashes.
@@ -78,8 +78,8 @@ fn inode_of(key: &[u8]) -> u64 {
     keys::number_at(key, 1).unwrap_or_default()
 }
 
-/// All rows of the next inodes, kind after kind. None at the end. Holds no more than a page of each kind, or the rows of one
-/// inode if these are more.
+/// All rows of the next inodes, kind after kind. None at the end. Holds no more than a page of each kind, or the rows
+/// of one inode if these are more.
 pub(super) fn next_window<S: Store + ?Sized>(
     cursors: &mut [Cursor<'_, S>],
     tally: &mut Tally,

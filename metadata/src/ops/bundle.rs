@@ -19,7 +19,7 @@ pub const MOVE_EXTENTS_MAX: u64 = 1024;
 pub const MOVE_XATTR_BYTES_MAX: u32 = 64 << 10;
 
 impl<S: StoreMut> Namespace<S> {
-    /// Everything about an inode that could move: if it has one name, no locks, and is not too big.
+    /// Collects all rows of an inode for a move. `None` unless it has one name, no locks, and is small enough.
     pub(super) fn bundle(&self, ino: InodeId, to: GroupId) -> Result<Option<InodeBundle>, Error> {
         let row = self.owned_inode(ino)?;
         if !self.is_movable(&row)? {

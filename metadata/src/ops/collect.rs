@@ -1,21 +1,23 @@
-//! The end of blobs: how groups make sure that nothing refers to one, and never will again, before it is deleted.
+//! Garbage collection of blobs: how groups make sure that nothing refers to a blob, and never will again, before it is
+//! deleted.
 //!
-//! A blob that was uploaded may be referred to late: a flush without an answer is repeated, perhaps in the group where the
-//! file went meanwhile. And references travel between groups. So whoever wants to delete blobs that are garbage in a group
+//! A blob that was uploaded may be referred to late: a flush without an answer is repeated, perhaps in the group where
+//! the file went meanwhile. And references travel between groups. So a collector that wants to delete blobs that are
+//! garbage in a group
 //!
-//! 1. has every *other* group log [`Collected`](crate::op::FsOp::Collected): a group without a reference to the blob notes
-//!    its writer and sequence as retired, and refuses fresh references to this and earlier blobs of that writer from then
-//!    on (`BlobGone`: the client uploads again, under a new name). The blob's own group refuses them already, for as long
-//!    as the garbage's row is there;
+//! 1. has every *other* group log [`Collected`](crate::op::FsOp::Collected): a group without a reference to the blob
+//!    notes its writer and sequence as retired, and refuses fresh references to this and earlier blobs of that writer
+//!    from then on (`BlobGone`: the client uploads again, under a new name). The blob's own group refuses them already,
+//!    for as long as the garbage's row is there;
 //! 2. asks every group for [`BlobsInUse`](crate::read::ReadOp::BlobsInUse). A group without references can only get one
 //!    with an inode that moves there;
-//! 3. has every group log something, and asks again. Groups add up a mark of each file that departed and of each that arrived.
-//!    If those that had departed by the second answers are those that had arrived by the first, then nothing was under way in
-//!    between, and what no group referred to is free for ever. (Their numbers would not tell: a file can arrive before its old
-//!    home hears of it, and of an exchange one file has then arrived, and another departed.);
+//! 3. has every group log something, and asks again. Groups add up a mark of each file that departed and of each that
+//!    arrived. If those that had departed by the second answers are those that had arrived by the first, then nothing
+//!    was under way in between, and what no group referred to is free for ever. (Counts would not suffice: a file can
+//!    arrive before its old home hears of it, and of an exchange one file has then arrived, and another departed.);
 //! 4. deletes the free ones, and then has the garbage's group log `Collected`, which drops its rows.
 //!
-//! Whoever stops on the way leaves the garbage's rows in place and begins again.
+//! An interrupted collector leaves the garbage rows in place and starts again.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -29,7 +31,7 @@ use crate::types::{BlobId, InodeId, TimeNs};
 use crate::verdict::OpResult;
 
 impl<S: StoreMut> Namespace<S> {
-    /// Retires those of these blobs that nothing here refers to; their rows go.
+    /// Retires those of these blobs that nothing here refers to, and removes their rows.
     pub(crate) fn collected(&mut self, blobs: &[BlobId]) -> OpResult<Done> {
         for &blob in blobs {
             let key = keys::blob(blob);
@@ -49,7 +51,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::Nothing)
     }
 
-    /// One number per writer, however many blobs: what it says of earlier ones only costs their writer another upload.
+    /// Keeps one watermark per writer. It also retires the writer's earlier blobs, which at worst costs another upload.
     fn retire(&mut self, blob: BlobId) -> Result<(), Error> {
         if self.is_retired(blob)? {
             return Ok(());
@@ -63,14 +65,14 @@ impl<S: StoreMut> Namespace<S> {
         Ok(retired.is_some_and(|retired| blob.sequence <= retired.sequence))
     }
 
-    /// A file with blobs leaves.
+    /// Records the departure of a file with blobs.
     pub(super) fn note_departure(&mut self, ino: InodeId, now: TimeNs) -> Result<(), Error> {
         let moves = moves(&self.store)?;
         let departed = moves.departed.wrapping_add(mark(ino, now));
         self.put(keys::moves(), rows::encode(&Moves { departed, ..moves }))
     }
 
-    /// A file with blobs has come.
+    /// Records the arrival of a file with blobs.
     pub(super) fn note_arrival(&mut self, ino: InodeId, now: TimeNs) -> Result<(), Error> {
         let moves = moves(&self.store)?;
         let arrived = moves.arrived.wrapping_add(mark(ino, now));
@@ -78,12 +80,12 @@ impl<S: StoreMut> Namespace<S> {
     }
 }
 
-/// Stands for one move of a file: the same where it departs and where it arrives.
+/// A hash of one move of a file: the same where it departs and where it arrives.
 fn mark(ino: InodeId, now: TimeNs) -> u64 {
     xxh3_64_with_seed(&now.0.to_le_bytes(), ino.0)
 }
 
-/// Which files with blobs have come and gone.
+/// Reads the checksums of the files with blobs that have arrived and departed.
 pub(crate) fn moves<S: Store + ?Sized>(store: &S) -> Result<Moves, Error> {
     Ok(rows::read(store, &keys::moves())?.unwrap_or_default())
 }

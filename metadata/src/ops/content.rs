@@ -13,7 +13,7 @@ use crate::{keys, rows};
 
 const PAGE: usize = 256;
 
-/// A piece with its place.
+/// An extent with its byte range in the file; `end` is exclusive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
     pub(crate) start: u64,
@@ -22,7 +22,7 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
-    /// The part of it within a range that it overlaps.
+    /// The part of this piece inside a range, which must overlap it.
     fn cut(&self, start: u64, end: u64) -> Piece {
         let start = start.max(self.start);
         let end = end.min(self.end);
@@ -44,7 +44,7 @@ impl Piece {
     }
 }
 
-/// The pieces that end behind `offset`, in order, at most `limit`.
+/// The pieces that end after `offset`, in order, at most `limit`.
 pub(crate) fn pieces_from<S: Store + ?Sized>(
     store: &S,
     ino: InodeId,
@@ -56,9 +56,9 @@ pub(crate) fn pieces_from<S: Store + ?Sized>(
     rows.into_iter().map(|(key, value)| piece_of(key, &value)).collect()
 }
 
-/// As [`pieces_from`], for a file whose row is at hand. Most files have one piece, which ends where they end: one look finds it, and
-/// a search costs a store many times that. The inode counts all its pieces, those that are cut off and not gone yet, too: so one
-/// that is found there is the only one.
+/// Like [`pieces_from`], given the inode row. Most files have one piece that ends at the file's size, and a point
+/// lookup is much cheaper than a scan. `row.extents` includes truncated pieces that await deletion, so a piece found
+/// this way is the only one.
 pub(crate) fn pieces_of<S: Store + ?Sized>(
     store: &S,
     row: &InodeRow,
@@ -107,7 +107,8 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         self.clear_some(start, end, usize::MAX).map(drop)
     }
 
-    /// As [`FileEdit::clear`], from the range's start on, but takes at most `limit` pieces. How many: if fewer, then all.
+    /// Like [`FileEdit::clear`], but removes at most the first `limit` pieces. Returns their number; fewer than `limit`
+    /// means that the range is clear.
     pub(crate) fn clear_some(&mut self, start: u64, end: u64, limit: usize) -> Result<usize, Error> {
         let mut from = start;
         let mut taken = 0;
@@ -137,7 +138,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         Ok(taken)
     }
 
-    /// Puts one piece in the place of what a range held.
+    /// Replaces a range with one piece.
     pub(crate) fn replace(&mut self, start: u64, len: u64, source: Source) -> Result<(), Error> {
         self.clear(start, start + len)?;
         self.add(Piece { start, end: start + len, source })
@@ -157,7 +158,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         Ok(())
     }
 
-    /// Fills what is between `pieces`, which are all that a range holds.
+    /// Fills the gaps between `pieces`, which must be all pieces in the range.
     fn fill_between(&mut self, start: u64, end: u64, pieces: Vec<Piece>) -> Result<(), Error> {
         let mut from = start;
         for piece in pieces {
@@ -172,7 +173,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         Ok(())
     }
 
-    /// Writes bytes that are held here, joined with inline neighbours.
+    /// Writes inline bytes, merged with inline neighbours.
     pub(crate) fn write_inline(&mut self, start: u64, bytes: &Bytes) -> Result<(), Error> {
         if bytes.is_empty() {
             return Ok(());
@@ -220,7 +221,7 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         }
     }
 
-    /// Settles what the changes did beyond the file.
+    /// Updates the blobs' reference counts and the group's totals.
     pub(crate) fn finish(self) -> Result<InodeRow, Error> {
         for (blob, change) in &self.references {
             self.namespace.add_references(*blob, *change, false)?;
@@ -262,7 +263,7 @@ impl<S: StoreMut> Namespace<S> {
     pub(super) fn add_references(&mut self, blob: BlobId, change: i64, beyond: bool) -> Result<(), Error> {
         let key = keys::blob(blob);
         let found: Option<BlobRow> = self.read(&key)?;
-        // One that came and went within one update was never written down: it is garbage all the same.
+        // A blob that was added and removed within one update has no row yet, but is garbage all the same.
         if change == 0 && found.is_some() {
             return Ok(());
         }

@@ -39,7 +39,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// A file that its client has opened already, with its content.
+    /// Creates a file that its client has opened already, with its content.
     pub(crate) fn create_written(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> OpResult<Done> {
         let FsOp::CreateWritten { parent, name, ino, mode, changes, .. } = op else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
@@ -60,12 +60,12 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::node(row.attr))
     }
 
-    /// A file without a name: as an orphan of which this session is the only holder.
+    /// Creates a file without a name, as an orphan that only this session holds.
     pub(crate) fn create_nameless(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> OpResult<Done> {
         let FsOp::CreateNameless { parent, mode, .. } = op else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
-        // Nobody would ever let go of it.
+        // An unknown session would never release the orphan.
         if self.store.get(&keys::session(session))?.is_none() {
             return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
         }
@@ -89,7 +89,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::node(row.attr))
     }
 
-    /// By which overlayfs knows that what had the name is gone: a device 0/0.
+    /// Creates a character device 0/0, which overlayfs reads as a deleted name.
     pub(super) fn create_whiteout(&mut self, now: TimeNs, uid: u32, gid: u32) -> Result<NodeRef, Error> {
         let node = NodeRef {
             ino: InodeId::new(self.group, self.counters()?.inode_last + 1),
@@ -103,7 +103,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(node)
     }
 
-    /// Also gives the directory's default access control list, if the new inode takes it over.
+    /// Checks that the entry can be created. Also returns the directory's default ACL, if the new inode inherits it.
     fn check_new_entry(
         &self,
         parent: NodeRef,
@@ -132,7 +132,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(self.store.get(&keys::xattr(dir.ino, acl::DEFAULT))?.map(Bytes::from))
     }
 
-    /// Writes what a new inode has taken over, and counts it in its row.
+    /// Writes a new inode's inherited ACLs, and counts their bytes in its row.
     fn put_acls(&mut self, mut row: InodeRow, lists: AclXattrs) -> Result<InodeRow, Error> {
         for (name, list) in lists {
             row.xattr_bytes += stored_bytes(name, &list);
@@ -176,8 +176,8 @@ impl<S: StoreMut> Namespace<S> {
 }
 
 impl FsOp {
-    /// The file that a [`FsOp::CreateWritten`] makes, before anything is written to it, in a directory that is as `parent` says. `None` for
-    /// other updates.
+    /// The file that a [`FsOp::CreateWritten`] makes, before anything is written to it, in a directory that is as
+    /// `parent` says. `None` for other updates.
     #[must_use]
     pub fn newborn(&self, parent: &Attr, now: TimeNs) -> Option<Attr> {
         let FsOp::CreateWritten { ino, .. } = self else { return None };
@@ -186,10 +186,10 @@ impl FsOp {
     }
 }
 
-/// Access control lists, by their names.
+/// ACLs as xattr names and values.
 type AclXattrs = Vec<(&'static [u8], Vec<u8>)>;
 
-/// What a new inode takes over from its directory's default list: the same in every group.
+/// Applies the directory's default ACL to a new inode. The result is the same in every group.
 fn inherit_acls(attr: &mut Attr, list: Option<&Bytes>) -> AclXattrs {
     let Some(Ok(list)) = list.map(|list| Acl::decode(list)) else { return AclXattrs::new() };
     let InheritedAcls { mode, lists } = list.inherit(attr.mode, attr.kind == FileKind::Directory);

@@ -1,9 +1,9 @@
-//! What goes in steps, so that no entry of the log takes long: the content of deleted and cut files, the entries of
-//! directories that have moved away, what closed sessions held.
+//! Deferred deletes, done in bounded steps so that no log entry takes long: the content of deleted and truncated files,
+//! the entries of directories that have moved away, and the locks and orphans of closed sessions.
 //!
-//! Whatever executes drains some more rows at its end, and so do ticks, which a primary logs while something is left. Until they
-//! are drained, nobody sees them: rows of an inode count only while it is here, content only up to where it was cut, and sessions
-//! only while they are open.
+//! Every command drains some more rows at its end, and so do ticks, which a primary logs while something is left. Until
+//! they are drained, the rows are invisible: rows of an inode count only while it is here, content only up to where it
+//! was truncated, and sessions only while they are open.
 
 use multicast::ids::SessionId;
 
@@ -17,19 +17,19 @@ use crate::store::StoreMut;
 use crate::types::InodeId;
 use crate::verdict::{EarlyExit, OpResult};
 
-/// Rows of an inode that go with the last session that held it; it may be one of many.
+/// Most rows deleted at once for each orphan of a closed session, which may have held many.
 const AT_ONCE: usize = 2;
 
 impl<S: StoreMut> Namespace<S> {
     pub(super) fn deferred(&self, ino: InodeId) -> Result<Option<DeferredDelete>, Error> {
-        // One row that every update looks at tells of all: as a rule there are no graves.
+        // Usually nothing is deferred, which one row shows that every update reads anyway.
         if self.store.get(&keys::unfinished())?.is_none() {
             return Ok(None);
         }
         self.read(&keys::of_inode(keys::DEFERRED_DELETE, ino))
     }
 
-    /// Leaves rows of an inode to later steps.
+    /// Schedules rows of an inode for deferred deletion.
     pub(super) fn defer_delete(&mut self, ino: InodeId, deferred: &DeferredDelete) -> Result<(), Error> {
         let key = keys::of_inode(keys::DEFERRED_DELETE, ino);
         if self.store.get(&key)?.is_none() {
@@ -38,7 +38,7 @@ impl<S: StoreMut> Namespace<S> {
         self.put(key, rows::encode(deferred))
     }
 
-    /// Nothing of an inode is left to later steps.
+    /// Ends an inode's deferred delete, if it has one.
     pub(super) fn end_deferred(&mut self, ino: InodeId) -> Result<(), Error> {
         let key = keys::of_inode(keys::DEFERRED_DELETE, ino);
         if self.store.get(&key)?.is_some() {
@@ -48,7 +48,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// What was cut off a file must be gone before the file reaches there again.
+    /// Truncated content must be deleted before the file grows into that range again.
     pub(super) fn check_cut(&self, row: &InodeRow, end: u64) -> OpResult<()> {
         match self.deferred(row.attr.ino)? {
             Some(DeferredDelete::Content { from }) if end >= from => Err(EarlyExit::again()),
@@ -63,7 +63,7 @@ impl<S: StoreMut> Namespace<S> {
         if unfinished.count == 0 { self.remove(&key) } else { self.put(key, rows::encode(&unfinished)) }
     }
 
-    /// Does a bounded part of what was left.
+    /// Does one bounded step of the deferred work.
     pub(crate) fn drain(&mut self) -> Result<(), Error> {
         if self.store.get(&keys::unfinished())?.is_none() {
             return Ok(());
@@ -86,7 +86,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// Removes some rows of one inode; how many.
+    /// Removes up to `limit` rows of one inode, and returns their number.
     fn drain_deferred(&mut self, ino: InodeId, deferred: DeferredDelete, limit: usize) -> Result<usize, Error> {
         match deferred {
             DeferredDelete::Inode(row) => {
@@ -105,7 +105,7 @@ impl<S: StoreMut> Namespace<S> {
                 let row = self.owned_inode(ino)?;
                 let (row, removed) = self.drain_content(row, from, limit)?;
                 self.put_inode(&row)?;
-                // It has fewer blocks now.
+                // The file's allocated size has changed.
                 self.changes.keys.push(key_inode(ino));
                 if removed < limit {
                     self.end_deferred(ino)?;
@@ -147,13 +147,13 @@ impl<S: StoreMut> Namespace<S> {
         Ok(page.len())
     }
 
-    /// A session holds nothing any more; what it held is let go in steps.
+    /// Schedules the deferred release of a closed session's locks and orphans.
     pub(super) fn begin_closing(&mut self, session: SessionId) -> Result<(), Error> {
         self.count_unfinished(1)?;
         self.put(keys::closing(session), rows::encode(&InodeId(0)))
     }
 
-    /// Lets go of all that a session holds which is opened again.
+    /// Completes the deferred release at once, for a session that is being reopened.
     pub(crate) fn finish_closing(&mut self, session: SessionId) -> Result<(), Error> {
         while let Some(from) = self.read::<InodeId>(&keys::closing(session))? {
             self.drain_session(session, from, usize::MAX)?;
@@ -161,7 +161,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// Lets go of some locks and orphans of a closed session: how many rows were looked at.
+    /// Releases some locks and orphans of a closed session, and returns the number of rows visited.
     fn drain_session(&mut self, session: SessionId, from: InodeId, limit: usize) -> Result<usize, Error> {
         let prefix = keys::locked_by(session);
         let locked = self.store.scan(&prefix, &prefix, limit)?;

@@ -17,7 +17,7 @@ impl<S: StoreMut> Namespace<S> {
         self.read(&keys::dirent(parent, name))
     }
 
-    /// The name must stand for what it was taken for.
+    /// Checks that the name refers to `expected`.
     pub(super) fn check_name(&self, parent: InodeId, name: &[u8], expected: NodeRef) -> OpResult<()> {
         match self.dirent(parent, name)? {
             None => Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound)),
@@ -34,7 +34,7 @@ impl<S: StoreMut> Namespace<S> {
         }
     }
 
-    /// A new name at the end of the listing. `links` is what the directory gains in links.
+    /// Appends a name to the listing. `links` is added to the directory's link count.
     pub(super) fn insert_entry(
         &mut self,
         parent: InodeId,
@@ -51,7 +51,7 @@ impl<S: StoreMut> Namespace<S> {
         self.put(keys::dirent(parent, name), rows::encode(&row))
     }
 
-    /// The name stands for something else now and keeps its place: it was there all the time.
+    /// Changes a name's target. It keeps its cookie, because the name never ceased to exist.
     pub(super) fn replace_entry(
         &mut self,
         parent: InodeId,
@@ -66,7 +66,8 @@ impl<S: StoreMut> Namespace<S> {
         self.repoint_entry(parent, name, node)
     }
 
-    /// As [`Namespace::replace_entry`], unseen by the directory: what the name stands for has only moved.
+    /// Like [`Namespace::replace_entry`], but leaves the directory's attributes alone: the target has only changed its
+    /// home.
     pub(super) fn repoint_entry(&mut self, parent: InodeId, name: &[u8], node: Dirent) -> Result<(), Error> {
         let key = keys::dirent(parent, name);
         let row: DirentRow = self.read(&key)?.ok_or(Error::CorruptRow { key })?;
@@ -96,7 +97,7 @@ fn listing_row(name: &[u8], row: DirentRow) -> Vec<u8> {
 }
 
 impl EntryChange {
-    /// What it does to the directory, which gains `links`.
+    /// Applies the change to the directory's row, and adds `links` to its link count.
     pub(crate) fn make(self, dir: &mut InodeRow, links: i32, now: TimeNs) {
         match self {
             EntryChange::Insert => {

@@ -58,7 +58,7 @@ impl<S: StoreMut> Namespace<S> {
             let mut row = self.owned_inode(node.ino)?;
             row.attr = keep_allocated(&row.attr, &attr);
             if row.is_nameless() {
-                // It is one like others now, and nobody's alone.
+                // The file has a name now, and is no longer an orphan.
                 row.cookie_last = COOKIE_RESERVED_MAX;
                 self.remove(&keys::of_inode(keys::ORPHAN, node.ino))?;
             }
@@ -116,7 +116,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// What a name that goes stands for: if it is a directory, it must be empty.
+    /// Checks the target of a name that is being removed. A directory must be empty.
     pub(super) fn check_removable(&self, target: NodeRef) -> OpResult<Attr> {
         let row = self.subject(target)?;
         if row.attr.kind == FileKind::Directory && row.attr.size > 0 {
@@ -149,7 +149,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Some(Done::Removed { attr: Box::new(attr), directories: Vec::new() }))
     }
 
-    /// Writes an inode that has just lost a name, and lets go of it if that was the last.
+    /// Writes an inode that has just lost a name, and orphans it if that was the last.
     pub(super) fn put_unlinked(
         &mut self,
         attr: &Attr,
@@ -165,12 +165,13 @@ impl<S: StoreMut> Namespace<S> {
     }
 }
 
-/// An inode as the verdict makes it of what it was then; steps may have gone on with the content of a cut file since.
+/// The verdict's attributes with the current `allocated`, which deferred deletes may have lowered since the
+/// contribution.
 fn keep_allocated(now: &Attr, verdict: &Attr) -> Attr {
     Attr { allocated: now.allocated, ..verdict.clone() }
 }
 
-/// An inode that loses a name. A directory has only one.
+/// Updates the attributes of an inode that loses a name. A directory has only one.
 pub(super) fn unlinked(attr: &mut Attr, now: TimeNs) {
     attr.nlink = if attr.kind == FileKind::Directory { 0 } else { attr.nlink.saturating_sub(1) };
     touch_changed(attr, now);

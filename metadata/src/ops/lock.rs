@@ -24,7 +24,7 @@ impl<S: StoreMut> Namespace<S> {
         let key = keys::locks(node.ino, *flock);
         let mut held: Vec<LockRow> = self.read(&key)?.unwrap_or_default();
         if let Some(kind) = *kind {
-            // Nobody would ever end the locks of a session that is not known here.
+            // The locks of an unknown session would never be released.
             if self.store.get(&keys::session(session))?.is_none() {
                 return Err(EarlyExit::errno(Rank::Limit, Errno::NoLocks));
             }

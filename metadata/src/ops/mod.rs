@@ -1,5 +1,5 @@
-//! What each family of operations does, one file each. Those that may have several destinations come in two halves: a
-//! check in each group before the verdict, and each group's own part after it.
+//! The operations, one file per family. Those that may have several destinations come in two halves: a check in each
+//! group before the verdict, and each group's own part after it.
 
 mod bundle;
 mod collect;

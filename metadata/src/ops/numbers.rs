@@ -1,7 +1,7 @@
-//! Inode numbers that clients give to files before anybody else knows of these.
+//! Reserved inode numbers, which clients assign to files before the group knows of them.
 //!
-//! Numbers are never used twice, whatever a client says: the group notes which ones each session has left. What a session does not
-//! use is lost when it ends.
+//! Numbers are never used twice, whatever a client says: the group notes which ones each session has left. Unused
+//! numbers are lost when the session ends.
 
 use std::mem;
 
@@ -17,13 +17,13 @@ use crate::{keys, rows};
 
 /// Numbers in one reservation.
 const NUMBERS: u32 = 512;
-/// Reservations of which a session has something left, at most: it asks for the next one before it has used up the last, and files may stay
-/// open for a while before they are made.
+/// Most partly used reservations per session. A client requests the next one early, and files may stay open for a while
+/// before they are created.
 const BLOCKS_MAX: usize = 8;
 
 impl<S: StoreMut> Namespace<S> {
     pub(crate) fn reserve_numbers(&mut self, session: SessionId) -> OpResult<Done> {
-        // Nobody would ever take them back from a session that is not known here.
+        // The reservations of an unknown session would never be removed.
         if self.store.get(&keys::session(session))?.is_none() {
             return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
         }
@@ -43,7 +43,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::Reserved { first, count: NUMBERS })
     }
 
-    /// Gives a number away, if the session has it: none of its rows has ever been there.
+    /// Consumes one of the session's reserved numbers. On success, no row has ever existed for it.
     pub(super) fn use_number(&mut self, session: SessionId, ino: InodeId) -> OpResult<()> {
         let key = keys::reserved(session);
         let mut reserved: Reserved = self.read(&key)?.unwrap_or_default();
@@ -54,14 +54,14 @@ impl<S: StoreMut> Namespace<S> {
     }
 }
 
-/// True if it was left.
+/// Marks `ino` as used. True if it was available in this block.
 fn take(block: &mut NumberBlock, ino: InodeId) -> bool {
     let Some(offset) = ino.0.checked_sub(block.first.0) else { return false };
     let (at, bit) = (offset / 8, 1 << (offset % 8));
     let Some(at) = usize::try_from(at).ok().filter(|at| block.left.get(*at).is_some_and(|byte| byte & bit != 0)) else {
         return false;
     };
-    // Nobody else has these bytes, so they are not copied.
+    // The buffer is not shared, so this does not copy.
     let mut left = Vec::from(mem::take(&mut block.left));
     left[at] &= !bit;
     block.left = left.into();

@@ -1,4 +1,4 @@
-//! Inodes without a name that someone may still hold open; sessions; the end of inodes.
+//! Orphans (inodes without a name that a session may hold open), session cleanup, and inode deletion.
 
 use multicast::ids::SessionId;
 
@@ -14,7 +14,8 @@ use crate::verdict::OpResult;
 use crate::{keys, rows};
 
 impl<S: StoreMut> Namespace<S> {
-    /// An inode has lost its last name: every session may hold it open, the one that took the name only if it says so.
+    /// Orphans an inode that has lost its last name. Every session counts as a holder, except that the unlinking one
+    /// does only if it says so.
     pub(super) fn orphan(&mut self, row: InodeRow, session: SessionId, holder: Option<SessionId>) -> Result<(), Error> {
         let mut holders = self.sessions()?;
         holders.retain(|known| *known != session || holder == Some(session));
@@ -49,7 +50,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// Removes an inode that has no name and no holder; if it has more rows than may go at once, they go in steps.
+    /// Removes an inode that has no name and no holder; if it has more than `at_once` rows, their deletion is deferred.
     fn delete_inode(&mut self, row: InodeRow, at_once: usize) -> Result<(), Error> {
         let ino = row.attr.ino;
         for flock in [false, true] {

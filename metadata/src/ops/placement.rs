@@ -1,4 +1,4 @@
-//! Where directories' children live, and moving inodes there.
+//! Directory placement, and moves of inodes between groups.
 
 use multicast::ids::GroupId;
 
@@ -47,7 +47,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         match self.bundle(node.ino, to)? {
             Some(bundle) => part.facts.bundle.push(bundle),
-            // It has other names or locks, or is too big to move at once.
+            // The inode has other names or locks, or is too big to move at once.
             None => {
                 note(&mut part.refusals, Err::<(), _>(EarlyExit::stale(Fact::Attr(Box::new(row.attr)))))?;
             }
@@ -65,7 +65,7 @@ impl<S: StoreMut> Namespace<S> {
     ) -> Result<Outcome, Error> {
         let Some(bundle) = agreement.facts.bundle(node.ino) else { return Ok(Err(OpError::Errno(Errno::Malformed))) };
         if !is_copied_alike(bundle, agreement.facts.ahead) {
-            // Of two transfers, or of one that was given up in one of the groups.
+            // The groups are in different transfers, or one of them has cancelled it.
             return Ok(Err(OpError::Errno(Errno::Busy)));
         }
         let mut attr = bundle.row.attr.clone();

@@ -13,7 +13,7 @@ use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::validate::rename_chains;
 use crate::verdict::{Agreement, Contribution, EarlyExit, Facts, OpResult, ParentFacts, Rank, Refusal, note};
 
-/// A rename, taken out of its operation.
+/// The fields of an [`FsOp::Rename`].
 #[derive(Clone, Copy)]
 struct Rename<'a> {
     from_parent: NodeRef,
@@ -38,7 +38,7 @@ impl<'a> Rename<'a> {
             source: *source,
             to_parent: *to_parent,
             to_name,
-            // What the name was taken for does not matter if it must be free.
+            // The expected target is irrelevant if the name must be free.
             target: target.filter(|_| *mode != RenameMode::NoReplace),
             mode: *mode,
             keep_open: *keep_open,
@@ -87,8 +87,8 @@ fn is_directory(node: NodeRef) -> bool {
     node.kind == FileKind::Directory
 }
 
-/// Where an inode that is not a directory lives under its new name: with its new directory's other children, if it can
-/// move at once; else it stays.
+/// The home of a renamed non-directory: its new directory's group, if that is the placement and the inode can move in
+/// one step; otherwise its old home.
 fn new_home(node: NodeRef, parent: NodeRef, facts: &Facts) -> GroupId {
     let wanted = facts.parent(parent.ino).is_some_and(|facts| facts.placement == parent.home);
     let can = facts.bundle(node.ino).is_some();
@@ -144,8 +144,8 @@ impl<S: StoreMut> Namespace<S> {
         }
     }
 
-    /// The part of the chain above a directory's new place that lives here must be as it was taken for, and the directory
-    /// itself not in it. `rest` is the part of the chain that is looked at as part of another.
+    /// Checks that the local ancestors of a directory's new parent are as the client saw them, and that the chain does
+    /// not contain the directory itself. `rest` is the part that is verified with the other chain.
     fn check_chain(
         &self,
         chain: &[Ancestor],
@@ -319,9 +319,9 @@ impl<S: StoreMut> Namespace<S> {
         if node.home != self.group {
             return Ok(());
         }
-        // A directory's entries may have changed since the verdict: only what a rename changes is written. Nor does one that leaves
-        // it in its parent say where it is: it has locked the name there, but not the directory's place here, and another one that
-        // comes after it may have given it another place already.
+        // A directory's entries may have changed since the verdict, so write only the fields that a rename changes. A
+        // rename within one parent must not write `parent`: it has locked the name but not the parent key, so a later
+        // rename may already have moved the directory.
         let mut row = self.owned_inode(node.ino)?;
         if reparents || agreement.level < Level(2) {
             row.attr.parent = attr.parent;

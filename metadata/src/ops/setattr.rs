@@ -47,7 +47,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::node(row.attr))
     }
 
-    /// What was read has a new time of access, unless it has changed since.
+    /// Updates the `atime` of the files that have not been modified since they were read.
     pub(crate) fn accessed(&mut self, now: TimeNs, files: &[(InodeId, TimeNs)]) -> OpResult<Done> {
         for (ino, modified) in files {
             if let Some(mut row) = self.inode(*ino)?.filter(|row| row.attr.mtime == *modified) {
@@ -65,7 +65,7 @@ impl<S: StoreMut> Namespace<S> {
             self.check_cut(&row, size)?;
         }
         let mut edit = FileEdit::new(self, row);
-        // Not only what is cut off: also what was preallocated behind the end.
+        // This also frees space that was preallocated beyond the end.
         let taken = edit.clear_some(size, u64::MAX, limit)?;
         let mut row = edit.finish()?;
         if taken == limit {
@@ -88,7 +88,7 @@ fn chosen(time: SetTime, now: TimeNs) -> (TimeNs, bool) {
     }
 }
 
-/// Content belongs to regular files.
+/// Refuses anything but a regular file.
 pub(super) fn require_file(row: &InodeRow) -> OpResult<()> {
     match row.attr.kind {
         FileKind::File => Ok(()),
@@ -99,8 +99,8 @@ pub(super) fn require_file(row: &InodeRow) -> OpResult<()> {
     }
 }
 
-/// Clears what would give a changed file, or anything else with a new owner, the rights of its owner; the bits of directories
-/// mean something else, and so does the set-group-id bit without group execution.
+/// Clears the set-user-id and set-group-id bits after a change of content or owner. They stay where they mean something
+/// else: on directories, and set-group-id without group execute.
 pub(super) fn kill_privileges(attr: &mut Attr) {
     if attr.kind == FileKind::Directory {
         return;

@@ -1,4 +1,4 @@
-//! What is common to the cluster's members: one document, which the global group keeps for them.
+//! The cluster's topology: one document, stored in the global group.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::store::StoreMut;
 use crate::verdict::{EarlyExit, OpResult, Rank};
 
 impl<S: StoreMut> Namespace<S> {
-    /// Of two who change the same version one is refused, and looks again.
+    /// Compare-and-swap on the version: of two concurrent changes one is refused, and its client reads again.
     pub(crate) fn set_topology(&mut self, after: u64, document: &Bytes) -> OpResult<Done> {
         let present: Option<Topology> = self.read(&keys::topology())?;
         let next = after.checked_add(1).filter(|_| present.map_or(0, |present| present.version) == after);

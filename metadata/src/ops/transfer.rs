@@ -2,16 +2,16 @@
 //!
 //! Their entries are copied ahead in steps, while the directory stays where it is and its updates go on:
 //!
-//! 1. [`StageMove`](crate::op::FsOp::StageMove) copies some entries, in the order of their cookies, to the group where the
-//!    directory is to live. Nobody sees them there: the inode is not there.
-//! 2. What changes meanwhile is either behind the last copied cookie, as all new entries are, or was copied: then the old
-//!    home notes its cookie as stale.
-//! 3. [`MoveInode`](crate::op::FsOp::MoveInode) moves the inode with the entries behind the last copied cookie, and those
-//!    that were noted. If these are too many still, it is refused, and more is copied ahead.
+//! 1. [`StageMove`](crate::op::FsOp::StageMove) copies some entries, in the order of their cookies, to the group where
+//!    the directory is to live. They are invisible there until the inode arrives.
+//! 2. New entries come after the last copied cookie. When a copied entry changes, the old home notes its cookie as
+//!    stale.
+//! 3. [`MoveInode`](crate::op::FsOp::MoveInode) moves the inode with the entries after the last copied cookie, and
+//!    those that were noted. If these are too many still, it is refused, and more is copied ahead.
 //! 4. The old home drops its entries in steps.
 //!
-//! A transfer that nobody goes on with ends when the directory is removed, when too much of its copy becomes stale, or when
-//! somebody says so ([`CancelMove`](crate::op::FsOp::CancelMove)): whoever begins another one and finds it in the way.
+//! An abandoned transfer ends when the directory is removed, when too much of its copy becomes stale, or by a
+//! [`CancelMove`](crate::op::FsOp::CancelMove) from a client that wants to start another.
 
 use multicast::ids::GroupId;
 
@@ -28,7 +28,7 @@ use crate::verdict::{Agreement, Chunk, Contribution, EarlyExit, InodeBundle, OpR
 /// Most bytes of names in one step.
 pub(super) const STEP_BYTES_MAX: usize = 256 << 10;
 
-/// A step of a transfer, taken out of its operation.
+/// The fields of an [`FsOp::StageMove`].
 #[derive(Clone, Copy)]
 struct Stage {
     dir: NodeRef,
@@ -82,7 +82,7 @@ impl<S: StoreMut> Namespace<S> {
         let arriving: Option<Arriving> = self.read(&keys::of_inode(keys::ARRIVING, stage.dir.ino))?;
         match arriving {
             None if stage.after != 0 => Err(EarlyExit::errno(Rank::Limit, Errno::Busy)),
-            // Its entries from an earlier stay are not all gone.
+            // Entries from when the directory last lived here still await deletion.
             None if self.deferred(stage.dir.ino)?.is_some() => Err(EarlyExit::again()),
             None => Ok(()),
             Some(found) if found.copied == stage.copied() => Ok(()),
@@ -90,7 +90,7 @@ impl<S: StoreMut> Namespace<S> {
         }
     }
 
-    /// The entries behind a cookie: as many as one step takes.
+    /// The entries after a cookie: as many as one step takes.
     fn chunk(&self, ino: InodeId, after: u64) -> Result<Chunk, Error> {
         let prefix = keys::of_inode(keys::LISTING, ino);
         let page = self.store.scan(&prefix, &keys::listing(ino, after.saturating_add(1)), self.step_rows)?;
@@ -168,7 +168,8 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// What a directory has to take with it beyond what was copied ahead. `None` if that is too much.
+    /// Adds the entries that were not copied ahead, or have changed since, to the bundle. `None` if they exceed one
+    /// step.
     pub(super) fn load_entries(&self, bundle: &mut InodeBundle, to: GroupId) -> Result<Option<()>, Error> {
         let ino = bundle.row.attr.ino;
         let departing: Option<Departing> = self.read(&keys::of_inode(keys::DEPARTING, ino))?;
@@ -193,7 +194,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok((bytes <= STEP_BYTES_MAX).then_some(()))
     }
 
-    /// What was copied here ahead of a directory, if it is still of use.
+    /// The progress of a directory's transfer into this group, if one is active.
     pub(super) fn arrived_ahead(&self, ino: InodeId) -> OpResult<Option<Copied>> {
         let arriving: Option<Arriving> = self.read(&keys::of_inode(keys::ARRIVING, ino))?;
         if arriving.is_none() && self.deferred(ino)?.is_some() {
@@ -202,7 +203,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(arriving.map(|arriving| arriving.copied))
     }
 
-    /// Makes what was copied ahead what it should be, and adds the rest.
+    /// Corrects the entries that were copied ahead, and adds the rest.
     pub(super) fn unload_entries(&mut self, bundle: &InodeBundle) -> Result<(), Error> {
         let ino = bundle.row.attr.ino;
         for (cookie, now) in &bundle.corrected {

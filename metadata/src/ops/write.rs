@@ -11,7 +11,7 @@ use crate::store::StoreMut;
 use crate::types::{BlobId, FILE_BYTES_MAX, TimeNs};
 use crate::verdict::{EarlyExit, OpResult, Rank};
 
-/// Steps' worth of pieces that one write may replace.
+/// Most pieces that one write may replace, in multiples of `step_rows`.
 const WRITE_STEPS: usize = 8;
 
 impl<S: StoreMut> Namespace<S> {
@@ -40,8 +40,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::Node { attr: Box::new(row.attr), appended_at, directories: Vec::new() })
     }
 
-    /// Changes what a file holds, of which the offsets count from `base` on, and makes it at least so long. Its row is the caller's to
-    /// write.
+    /// Applies `changes` and `size_min`, both relative to `base`. The caller must write the returned row.
     pub(super) fn put_content(
         &mut self,
         now: TimeNs,
@@ -54,7 +53,7 @@ impl<S: StoreMut> Namespace<S> {
         for change in changes {
             size = size.max(self.check_change(base, change)?);
         }
-        // Each is joined to those beside it, so that many small ones would cost the square of their bytes.
+        // Check early: inline changes are merged with their neighbours, so many small ones would take quadratic time.
         let inline: u64 = changes.iter().filter(|change| is_inline(change)).map(|change| change.range().1).sum();
         if inline > u64::from(self.volume.inline_bytes_max) {
             return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
@@ -68,7 +67,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         let mut row = edit.finish()?;
         if row.inline_bytes > self.volume.inline_bytes_max {
-            // Bytes that were cut off count until they are gone.
+            // Truncated bytes count until their deferred delete is done.
             if self.deferred(row.attr.ino)?.is_some() {
                 return Err(EarlyExit::again());
             }
@@ -83,10 +82,12 @@ impl<S: StoreMut> Namespace<S> {
         Ok(row)
     }
 
-    /// Clears what the changes replace if that might be much; if it is too much, only a part.
+    /// In a file with many pieces, clears the ranges to be replaced first. If that exceeds the limit, clears a part and
+    /// has the client retry.
     ///
-    /// Nothing of that with bytes that are to be held here: whether they fit shows at the end, and a write that is refused must
-    /// have changed nothing. They replace no more pieces than they have bytes; changes beside them must replace few.
+    /// Clears nothing if the write has inline bytes: whether they fit is known only at the end, and a refused write
+    /// must change nothing. Inline changes replace at most one piece per byte; the other changes of such a write must
+    /// replace few.
     fn make_room(&mut self, mut row: InodeRow, base: u64, changes: &[Change]) -> OpResult<InodeRow> {
         let limit = self.step_rows.saturating_mul(WRITE_STEPS);
         if row.extents < limit as u64 {
@@ -120,7 +121,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(row)
     }
 
-    /// How long the file must be for a change, which must be possible.
+    /// Validates a change, and returns the file size that it requires.
     fn check_change(&self, base: u64, change: &Change) -> OpResult<u64> {
         let (offset, len) = change.range();
         let end = end_of(base, offset.saturating_add(len))?;

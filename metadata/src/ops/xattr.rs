@@ -18,7 +18,7 @@ use crate::verdict::{EarlyExit, OpResult, Rank};
 /// From this level on access control lists and modes agree.
 pub(super) const ACL_LEVEL: Level = Level(2);
 
-/// Where the kernel keeps what a program may do.
+/// The xattr that holds a file's capabilities.
 const CAPABILITIES: &[u8] = b"security.capability";
 
 impl<S: StoreMut> Namespace<S> {
@@ -68,7 +68,8 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::node(row.attr))
     }
 
-    /// An inode gets an access control list: its mode follows. False if that says it all, and there is no list to keep.
+    /// Validates a new ACL and updates the mode to match. False if the mode expresses it fully, so that it need not be
+    /// stored.
     fn apply_acl(&self, row: &mut InodeRow, name: &[u8], value: &[u8]) -> OpResult<bool> {
         let refused = |errno| EarlyExit::errno(Rank::Kind, errno);
         if value.len() > acl::BYTES_MAX {
@@ -85,7 +86,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(!list.is_mode())
     }
 
-    /// Without complaint if there is none.
+    /// Removes an ACL. Succeeds if there is none.
     fn remove_acl(&mut self, now: TimeNs, mut row: InodeRow, name: &[u8]) -> OpResult<Done> {
         let key = keys::xattr(row.attr.ino, name);
         if let Some(before) = self.store.get(&key)? {
@@ -98,7 +99,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(Done::node(row.attr))
     }
 
-    /// An inode's permissions have changed: its access control list follows.
+    /// Updates the access ACL after a change of mode.
     pub(super) fn follow_mode(&mut self, attr: &Attr) -> Result<(), Error> {
         let key = keys::xattr(attr.ino, acl::ACCESS);
         if self.level >= ACL_LEVEL
@@ -111,7 +112,8 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    /// A file that is written, cut or given away loses its capabilities, whoever does it (capabilities(7)). The row is to be put after that.
+    /// Removes a file's capabilities, as any user's write, truncate or chown does (capabilities(7)). The caller must
+    /// write the row.
     pub(super) fn drop_capabilities(&mut self, row: &mut InodeRow) -> Result<(), Error> {
         let key = keys::xattr(row.attr.ino, CAPABILITIES);
         if row.attr.xattrs > 0
@@ -129,7 +131,7 @@ fn is_acl(name: &[u8]) -> bool {
     name == acl::ACCESS || name == acl::DEFAULT
 }
 
-/// What an xattr counts for. Both lengths are bounded far below 32 bits.
+/// An xattr's size as counted against the limit. Both lengths are bounded far below 32 bits.
 pub(crate) fn stored_bytes(name: &[u8], value: &[u8]) -> u32 {
     u32::try_from(name.len() + value.len()).unwrap_or(u32::MAX)
 }
