@@ -15,7 +15,7 @@ use multicast::ids::{GroupId, Level, ReplicaId, VectorClock};
 use crate::config::{ClientConfig, Past};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
-use crate::fs::{Created, Fs, NewEntry, Write};
+use crate::fs::{CreateOutcome, Fs, NewEntry, Write};
 use crate::session::Engine;
 use crate::volume::Volume;
 
@@ -96,8 +96,8 @@ impl Client {
         let (parent, name) = self.parent_of(path).await?;
         let entry = NewEntry { node: NewNode::Directory { placement }, mode, umask: 0, uid: 0, gid: 0 };
         match self.fs.create(parent, &name, &entry).await? {
-            Created::New(attr) => Ok(attr),
-            Created::Taken(_) => Err(Errno::EEXIST.into()),
+            CreateOutcome::New(attr) => Ok(attr),
+            CreateOutcome::Taken(_) => Err(Errno::EEXIST.into()),
         }
     }
 
@@ -112,9 +112,9 @@ impl Client {
         let (parent, name) = self.parent_of(path).await?;
         let entry = NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
         let (node, is_new) = match self.fs.create(parent, &name, &entry).await? {
-            Created::New(attr) => (node_of(&attr), true),
-            Created::Taken(dirent) if dirent.kind == FileKind::File => (dirent, false),
-            Created::Taken(_) => return Err(Errno::EISDIR.into()),
+            CreateOutcome::New(attr) => (node_of(&attr), true),
+            CreateOutcome::Taken(dirent) if dirent.kind == FileKind::File => (dirent, false),
+            CreateOutcome::Taken(_) => return Err(Errno::EISDIR.into()),
         };
         self.fs.table.open(node.ino, node.kind, node.home);
         let written = self.replace_content(node, content, is_new).await;

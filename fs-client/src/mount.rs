@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::config::{MountConfig, MountOptions};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
-use crate::fuse::{self, REQUEST_BYTES_MAX, Served, Target};
+use crate::fuse::{self, FuseSession, REQUEST_BYTES_MAX, Target};
 
 const DEVICE: &str = "/dev/fuse";
 /// The type that `mount` shows.
@@ -26,14 +26,14 @@ const LET_GO_PATIENCE: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Mount {
     client: Client,
-    filesystem: Mounted,
+    filesystem: KernelMount,
 }
 
 /// The kernel's side of a mount.
 #[derive(Debug)]
-pub(crate) struct Mounted {
+pub(crate) struct KernelMount {
     mountpoint: PathBuf,
-    served: Served,
+    served: FuseSession,
     /// Mounted by the setuid helper, which must also undo it.
     by_helper: bool,
 }
@@ -49,7 +49,7 @@ impl Mount {
     ) -> Result<Mount> {
         check_mountpoint(mountpoint)?;
         let client = Client::connect(config.client, endpoint, Some(store))?;
-        let filesystem = Mounted::start(client.fs().clone(), &config.options, mountpoint).await?;
+        let filesystem = KernelMount::start(client.fs().clone(), &config.options, mountpoint).await?;
         Ok(Mount { client, filesystem })
     }
 
@@ -81,9 +81,9 @@ impl Mount {
     }
 }
 
-impl Mounted {
+impl KernelMount {
     /// Mounts and serves a file system.
-    pub async fn start(fs: Arc<Fs>, options: &MountOptions, mountpoint: &Path) -> Result<Mounted> {
+    pub async fn start(fs: Arc<Fs>, options: &MountOptions, mountpoint: &Path) -> Result<KernelMount> {
         let mountpoint = mountpoint.canonicalize().map_err(Error::kernel("finding the mount point"))?;
         let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
         let watched = fs.clone();
@@ -102,7 +102,7 @@ impl Mounted {
         let (served, by_helper) = served.await.map_err(|_| Error::Closing)??;
         fuse::notify_of_changes(&watched, served.notifier.clone(), served.pages.clone())
             .map_err(Error::kernel("starting the thread that notifies the kernel"))?;
-        Ok(Mounted { mountpoint, served, by_helper })
+        Ok(KernelMount { mountpoint, served, by_helper })
     }
 
     /// Waits until the kernel has let go.
@@ -131,7 +131,7 @@ impl Mounted {
 
     /// How often the kernel has asked that.
     #[cfg(test)]
-    pub fn asked(&self, asked: fuse::Asked) -> u64 {
+    pub fn asked(&self, asked: fuse::RequestKind) -> u64 {
         self.served.counts.get(asked)
     }
 
@@ -144,7 +144,7 @@ impl Mounted {
     }
 }
 
-impl Drop for Mounted {
+impl Drop for KernelMount {
     fn drop(&mut self) {
         self.detach();
     }

@@ -16,15 +16,15 @@ const ENDING: [i32; 5] = [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTE
 
 /// Returns once the thread has been told to end. Never for thread 0, which is not known here.
 pub async fn interrupted(thread: u32) {
-    told_to_end(thread, pending_signals).await;
+    wait_for_ending_signal(thread, pending_signals).await;
 }
 
 /// The same, but only if it will end: it does not handle the signal.
 pub async fn killed(thread: u32) {
-    told_to_end(thread, fatal_signals).await;
+    wait_for_ending_signal(thread, fatal_signals).await;
 }
 
-async fn told_to_end(thread: u32, signals: fn(u32) -> u64) {
+async fn wait_for_ending_signal(thread: u32, signals: fn(u32) -> u64) {
     let mut pause = LOOK_FIRST;
     loop {
         tokio::time::sleep(pause).await;

@@ -70,7 +70,7 @@ pub struct Table {
 
 /// What the last close leaves to do.
 #[derive(Clone, Debug, Default)]
-pub struct Closed {
+pub struct CloseOutcome {
     /// The home of an orphan that nobody here holds any more.
     pub orphan_of: Option<GroupId>,
     /// It stood for this one, which is held no longer either.
@@ -206,12 +206,12 @@ impl Table {
     }
 
     /// A handle is closed, and what was written through it is flushed or given up.
-    pub fn close(&self, ino: InodeId) -> Closed {
+    pub fn close(&self, ino: InodeId) -> CloseOutcome {
         let mut shard = self.shard(ino);
-        let Some(entry) = shard.get_mut(&ino.0) else { return Closed::default() };
+        let Some(entry) = shard.get_mut(&ino.0) else { return CloseOutcome::default() };
         entry.opens = entry.opens.saturating_sub(1);
         if entry.opens > 0 {
-            return Closed::default();
+            return CloseOutcome::default();
         }
         let orphan_of = std::mem::take(&mut entry.orphan).then_some(entry.home);
         let stood_for = entry.stands_for.take();
@@ -222,7 +222,7 @@ impl Table {
         if entry.is_unused() {
             shard.remove(&ino.0);
         }
-        Closed { orphan_of, stood_for }
+        CloseOutcome { orphan_of, stood_for }
     }
 
     /// True if there are open handles.

@@ -22,7 +22,7 @@ const DAY_NS: i128 = 24 * 3600 * 1_000_000_000;
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(super) struct Accessed {
+pub(super) struct AccessTimes {
     /// With the time of modification that they had then.
     files: Mutex<BTreeMap<GroupId, BTreeMap<InodeId, TimeNs>>>,
     first: Notify,
@@ -59,7 +59,7 @@ impl Fs {
 }
 
 /// Tells the groups.
-pub(super) fn spawn_teller(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
+pub(super) fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
     if !fs.keeps_access_times {
         return;
     }

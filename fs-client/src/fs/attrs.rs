@@ -40,10 +40,11 @@ impl Fs {
     /// The attributes as the metadata have them and as a writer on this mount sees them, if they are at hand.
     pub fn seen_attr_cached(&self, ino: InodeId) -> Option<(Arc<Attr>, Attr)> {
         let file = self.table.file(ino);
-        let turn = file.as_ref().map(|file| file.turn());
+        let version = file.as_ref().map(|file| file.version());
         let attr = self.cached_attr(ino)?;
         let mut shown = (*attr).clone();
-        let is_steady = file.is_none_or(|file| turn.flatten().is_some_and(|turn| file.show_since(turn, &mut shown)));
+        let is_steady =
+            file.is_none_or(|file| version.flatten().is_some_and(|version| file.show_since(version, &mut shown)));
         is_steady.then_some((attr, shown))
     }
 
@@ -52,7 +53,7 @@ impl Fs {
     pub async fn seen_attr(self: &Arc<Self>, node: NodeRef) -> FsResult<(Arc<Attr>, Attr)> {
         for _ in 0..LOOKS_MAX {
             let Some(file) = self.table.file(node.ino) else { break };
-            let Some(turn) = file.turn() else {
+            let Some(version) = file.version() else {
                 // Its end is waited for, but not for as long as a region is cut off.
                 if tokio::time::timeout(FLUSH_PATIENCE, file.work.lock()).await.is_err() {
                     break;
@@ -61,7 +62,7 @@ impl Fs {
             };
             let attr = self.attr(node).await?;
             let mut shown = (*attr).clone();
-            if file.show_since(turn, &mut shown) {
+            if file.show_since(version, &mut shown) {
                 return Ok((attr, shown));
             }
         }
@@ -76,13 +77,13 @@ impl Fs {
         let Some(file) = self.table.file(ino).filter(|file| file.is_dirty()) else { return };
         let known = self.volume.cache().attr_hint(self.table.home(ino), ino).map_or(0, |attr| attr.size);
         let fits = |end: u64| end <= u64::from(self.limits.inline_bytes_max);
-        let is_short = self.with_dirty(&file, |dirty| {
+        let is_short = self.with_state(&file, |dirty| {
             let is_waiting = dirty.flushing.is_none() && dirty.appending.is_none() && dirty.current.blobs().is_empty();
             is_waiting && fits(dirty.end().max(known + dirty.appends.len() as u64))
         });
         if is_short || !self.is_bucket_failing() {
             // A stat tells nothing of failed writes; fsync and close do, also of those that it found.
-            let _ = self.bring_home(&file).await;
+            let _ = self.write_back(&file).await;
         }
     }
 
@@ -105,10 +106,10 @@ impl Fs {
                 return task.await.unwrap_or(Err(Errno::EIO));
             }
             Some(file) => {
-                let brought = self.bring_home(&file).await;
+                let flushed = self.write_back(&file).await;
                 // What was dropped is told by fsync, and no longer in the way.
                 if file.is_dirty() {
-                    brought?;
+                    flushed?;
                 }
             }
             None => {}
@@ -120,7 +121,7 @@ impl Fs {
     async fn empty(&self, node: NodeRef, set: &SetAttr, file: &OpenFile) -> FsResult<Attr> {
         let _work = file.work.lock().await;
         // One that executes later would bring back what it wrote.
-        self.settle_earlier(file).await?;
+        self.resolve_in_doubt(file).await?;
         let aside = self.set_aside(file);
         let result = self.send_attr(node, set).await;
         if let Some(aside) = aside {
@@ -200,7 +201,7 @@ impl Fs {
     /// setxattr(2).
     pub async fn set_xattr(&self, node: NodeRef, name: Bytes, value: Bytes, condition: XattrCondition) -> FsResult<()> {
         check_xattr(&name)?;
-        self.check_list(node, &name)?;
+        self.check_acl(node, &name)?;
         if value.len() > XATTR_BYTES_MAX {
             return Err(Errno::E2BIG);
         }

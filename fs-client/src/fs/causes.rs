@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 
 use super::Fs;
 use super::attrs::FLUSH_PATIENCE;
-use super::drafts::{Draft, Drafts, Open};
+use super::drafts::{Draft, Drafts, DraftsByName};
 use super::file::OpenFile;
 use crate::waiting::awaited;
 
@@ -61,7 +61,7 @@ impl Draft {
     }
 
     /// What led to it is known with it, so that no one ever knows of a draft and not of what it may follow from.
-    fn tell_everybody(&self, open: &Open) {
+    fn mark_known_to_everybody(&self, open: &DraftsByName) {
         for (_, draft) in open.values().filter(|(_, draft)| draft.led_to(self)) {
             draft.known_to.store(ANYBODY, Ordering::Relaxed);
         }
@@ -78,14 +78,14 @@ impl Draft {
 impl Drafts {
     /// A thread looks at an inode or, if it `writes`, lets whoever reads that learn of all that it knows.
     fn note(&self, ino: InodeId, thread: Thread, writes: bool) {
-        if !self.may_be() {
+        if !self.are_enabled() {
             return;
         }
         let open = self.open.lock();
         for (file, draft) in open.values().filter(|(_, draft)| !draft.is_known_to_everybody()) {
-            let is_his = thread != ANYBODY && draft.is_known_to(thread);
-            if (file.ino == ino && !is_his) || (file.ino != ino && writes && draft.is_known_to(thread)) {
-                draft.tell_everybody(&open);
+            let is_author = thread != ANYBODY && draft.is_known_to(thread);
+            if (file.ino == ino && !is_author) || (file.ino != ino && writes && draft.is_known_to(thread)) {
+                draft.mark_known_to_everybody(&open);
             }
         }
     }
@@ -121,8 +121,8 @@ impl Fs {
     }
 
     /// In the order in which they were opened: each may follow from those before it. Nobody waits for as long as a region is cut off.
-    async fn publish_those(&self, is_meant: impl Fn(&Draft) -> bool) {
-        let files = self.drafts.that(is_meant);
+    async fn publish_those(&self, is_selected: impl Fn(&Draft) -> bool) {
+        let files = self.drafts.matching(is_selected);
         if let Some(fs) = self.this.upgrade().filter(|_| !files.is_empty()) {
             let _ = tokio::time::timeout(FLUSH_PATIENCE, fs.spawn_publish(files)).await;
         }

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 /// See the module. As many as files whose locks are being given back or asked for.
 #[derive(Debug, Default)]
-pub struct Closings {
+pub struct LockReleases {
     files: Mutex<BTreeMap<InodeId, File>>,
     ended: Notify,
 }
@@ -20,7 +20,7 @@ pub struct Closings {
 #[derive(Debug, Default)]
 struct File {
     /// Handles whose locks are on their way back.
-    going: usize,
+    in_progress: usize,
     /// How many have been through since somebody watches.
     ended: u64,
     watchers: usize,
@@ -28,23 +28,23 @@ struct File {
 
 /// A handle's locks are on their way back until this is dropped.
 #[derive(Debug)]
-pub struct Closing(Watch);
+pub struct ReleaseGuard(Watch);
 
 /// Somebody who asks for a lock of the file.
 #[derive(Debug)]
 pub struct Watch {
-    all: Arc<Closings>,
+    all: Arc<LockReleases>,
     ino: InodeId,
     /// What had ended when he asked.
     seen: u64,
 }
 
-impl Closings {
+impl LockReleases {
     /// A handle is closed.
-    pub fn begin(self: &Arc<Self>, ino: InodeId) -> Closing {
+    pub fn begin(self: &Arc<Self>, ino: InodeId) -> ReleaseGuard {
         let watch = self.watch(ino);
-        watch.with(|file| file.going += 1);
-        Closing(watch)
+        watch.with(|file| file.in_progress += 1);
+        ReleaseGuard(watch)
     }
 
     /// Watches the file.
@@ -63,14 +63,14 @@ impl Watch {
 
     /// True if the answer may have been true only until now: a lock is on its way back, or was since [`Watch::look`].
     pub fn is_outdated(&self) -> bool {
-        self.with(|file| file.going > 0 || file.ended != self.seen)
+        self.with(|file| file.in_progress > 0 || file.ended != self.seen)
     }
 
     /// Waits until nothing is on its way back any more.
     pub async fn settled(&self) {
         loop {
             let ended = self.all.ended.notified();
-            if self.with(|file| file.going == 0) {
+            if self.with(|file| file.in_progress == 0) {
                 return;
             }
             ended.await;
@@ -82,10 +82,10 @@ impl Watch {
     }
 }
 
-impl Drop for Closing {
+impl Drop for ReleaseGuard {
     fn drop(&mut self) {
         self.0.with(|file| {
-            file.going -= 1;
+            file.in_progress -= 1;
             file.ended += 1;
         });
         self.0.all.ended.notify_waiters();

@@ -29,7 +29,7 @@ pub struct Directory {
 
 /// One entry for the caller.
 #[derive(Clone, Debug)]
-pub struct Listed {
+pub struct DirEntry {
     /// Where to go on behind it.
     pub offset: u64,
     /// Its inode.
@@ -53,7 +53,7 @@ impl Directory {
 impl Fs {
     /// Entries behind `offset`, at least one unless there are no more. With `plus`, attributes; the caller may use some
     /// of the entries and come back for the rest.
-    pub async fn read_dir(self: &Arc<Self>, dir: &Directory, offset: u64, plus: bool) -> FsResult<Vec<Listed>> {
+    pub async fn read_dir(self: &Arc<Self>, dir: &Directory, offset: u64, plus: bool) -> FsResult<Vec<DirEntry>> {
         let node = self.table.directory(dir.ino);
         if offset == 0 {
             self.settle_drafts_in(dir.ino).await;
@@ -62,7 +62,7 @@ impl Fs {
         if offset < DOT_DOT {
             let attr = self.attr(node).await?;
             let dots = [(DOT, dir.ino, &b"."[..]), (DOT_DOT, attr.parent.unwrap_or(dir.ino), b"..")];
-            listed.extend(dots.into_iter().filter(|(at, ..)| *at > offset).map(|(offset, ino, name)| Listed {
+            listed.extend(dots.into_iter().filter(|(at, ..)| *at > offset).map(|(offset, ino, name)| DirEntry {
                 offset,
                 ino,
                 kind: FileKind::Directory,
@@ -91,7 +91,7 @@ impl Fs {
                     // Removed since the page was read.
                     continue;
                 }
-                listed.push(Listed {
+                listed.push(DirEntry {
                     offset: entry.cookie,
                     ino: entry.dirent.ino,
                     kind: entry.dirent.kind,
@@ -193,7 +193,7 @@ impl Fs {
     }
 }
 
-impl Listed {
+impl DirEntry {
     /// Stands for the attributes of `.` and `..`.
     #[must_use]
     pub fn placeholder(&self) -> Attr {

@@ -6,7 +6,7 @@
 //! that has the name.
 //!
 //! A draft ends when the file is flushed, when somebody here asks about what only the metadata know, before anything that may follow from it
-//! (see [`super::causes`]), or after [`KEPT`].
+//! (see [`super::causes`]), or after [`DRAFT_AGE_MAX`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -28,16 +28,16 @@ use super::facts::Facts;
 use super::file::OpenFile;
 use super::flush::Failure;
 use super::names::gone;
-use super::{Created, Fs, FsResult, NewEntry};
+use super::{CreateOutcome, Fs, FsResult, NewEntry};
 use crate::config::Creation;
 use crate::errno::Errno;
 
 /// So long others may not know of a file that stays open.
-const KEPT: Duration = Duration::from_millis(50);
+const DRAFT_AGE_MAX: Duration = Duration::from_millis(50);
 /// Further numbers are asked for when there are no more than these: a few hundred files are made in the time that takes.
 const NUMBERS_LOW: u64 = 256;
-/// Who looks after drafts does so until there was none for so many looks, half of [`KEPT`] apart.
-const IDLE_LOOKS: u32 = 20;
+/// Who looks after drafts does so until there was none for so many looks, half of [`DRAFT_AGE_MAX`] apart.
+const IDLE_POLLS: u32 = 20;
 /// Set-id bits go when others write, which only the metadata can do in one step.
 const SET_ID: u16 = 0o6000;
 
@@ -61,23 +61,23 @@ pub struct Draft {
 }
 
 /// By directory and name: as many as files are open.
-pub(super) type Open = HashMap<(InodeId, Bytes), (Arc<OpenFile>, Arc<Draft>)>;
+pub(super) type DraftsByName = HashMap<(InodeId, Bytes), (Arc<OpenFile>, Arc<Draft>)>;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Drafts {
     creation: Creation,
-    pub(super) open: Mutex<Open>,
+    pub(super) open: Mutex<DraftsByName>,
     next: AtomicU64,
-    numbers: Mutex<BTreeMap<GroupId, Numbers>>,
+    numbers: Mutex<BTreeMap<GroupId, ReservedInodes>>,
     /// Somebody looks after those that stay open.
-    is_minded: AtomicBool,
+    is_keeper_awake: AtomicBool,
     first: Notify,
 }
 
 /// Inode numbers of a group that this mount may give away.
 #[derive(Debug, Default)]
-struct Numbers {
+struct ReservedInodes {
     left: Vec<Range<u64>>,
     is_asking: bool,
 }
@@ -109,22 +109,22 @@ impl Drafts {
             open: Mutex::default(),
             next: AtomicU64::new(0),
             numbers: Mutex::default(),
-            is_minded: AtomicBool::new(false),
+            is_keeper_awake: AtomicBool::new(false),
             first: Notify::new(),
         }
     }
 
     /// False if this mount never has any, and need not look.
-    pub(super) fn may_be(&self) -> bool {
+    pub(super) fn are_enabled(&self) -> bool {
         self.creation == Creation::Deferred
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.may_be() || self.open.lock().is_empty()
+        !self.are_enabled() || self.open.lock().is_empty()
     }
 
     fn find(&self, parent: InodeId, name: &[u8]) -> Option<Arc<Draft>> {
-        if !self.may_be() {
+        if !self.are_enabled() {
             return None;
         }
         let open = self.open.lock();
@@ -132,18 +132,18 @@ impl Drafts {
     }
 
     /// In the order in which they were opened.
-    pub(super) fn that(&self, is_meant: impl Fn(&Draft) -> bool) -> Vec<Arc<OpenFile>> {
-        if !self.may_be() {
+    pub(super) fn matching(&self, is_selected: impl Fn(&Draft) -> bool) -> Vec<Arc<OpenFile>> {
+        if !self.are_enabled() {
             return Vec::new();
         }
         let open = self.open.lock();
-        let mut meant: Vec<_> = open.values().filter(|(_, draft)| is_meant(draft)).collect();
+        let mut meant: Vec<_> = open.values().filter(|(_, draft)| is_selected(draft)).collect();
         meant.sort_unstable_by_key(|(_, draft)| draft.number);
         meant.into_iter().map(|(file, _)| file.clone()).collect()
     }
 }
 
-impl Numbers {
+impl ReservedInodes {
     fn take(&mut self) -> Option<InodeId> {
         let range = self.left.first_mut()?;
         let ino = range.next();
@@ -181,7 +181,7 @@ impl Fs {
         let lives_there = placement == parent.home && above.placement == parent.home;
         let is_removed = above.nlink == 0;
         // What the file may be used for is decided by the group then.
-        if above.xattrs > 0 && self.has_default_list_cached(parent) != Some(false) {
+        if above.xattrs > 0 && self.has_default_acl_cached(parent) != Some(false) {
             return None;
         }
         if is_removed
@@ -211,9 +211,9 @@ impl Fs {
         self.table.open(ino, FileKind::File, parent.home);
         let file = self.table.file(ino)?;
         file.is_new.store(true, Ordering::Relaxed);
-        self.with_dirty(&file, |dirty| dirty.draft = Some(draft.clone()));
+        self.with_state(&file, |dirty| dirty.draft = Some(draft.clone()));
         self.drafts.open.lock().insert((parent.ino, name.clone()), (file, draft));
-        if !self.drafts.is_minded.swap(true, Ordering::AcqRel) {
+        if !self.drafts.is_keeper_awake.swap(true, Ordering::AcqRel) {
             self.drafts.first.notify_one();
         }
         Some(attr)
@@ -263,7 +263,7 @@ impl Fs {
         if let Some(file) = self.table.file(ino)
             && (file.draft().is_some() || self.table.stands_for(ino).is_some())
         {
-            self.bring_home(&file).await?;
+            self.write_back(&file).await?;
         }
         Ok(self.node(ino))
     }
@@ -292,10 +292,10 @@ impl Fs {
 
     /// For fsync(2) of a directory: its new files are there. Every other change was durable before it was acknowledged.
     pub async fn sync_dir(self: &Arc<Self>, dir: InodeId) -> FsResult<()> {
-        let files = self.drafts.that(|draft| draft.parent.ino == dir);
-        let going: Vec<_> = files.iter().map(|file| (file, self.spawn_flush(file))).collect();
+        let files = self.drafts.matching(|draft| draft.parent.ino == dir);
+        let flushes: Vec<_> = files.iter().map(|file| (file, self.spawn_flush(file))).collect();
         let mut result = Ok(());
-        for (file, flush) in going {
+        for (file, flush) in flushes {
             let flushed = flush.await.unwrap_or(Err(Errno::EIO));
             if file.draft().is_some() {
                 result = result.and(flushed);
@@ -310,12 +310,12 @@ impl Fs {
     }
 
     /// How that went is for those to know who have them open; and nobody else waits for as long as a region is cut off.
-    async fn settle_drafts(&self, is_meant: impl Fn(&Draft) -> bool) {
-        let files = self.drafts.that(is_meant);
+    async fn settle_drafts(&self, is_selected: impl Fn(&Draft) -> bool) {
+        let files = self.drafts.matching(is_selected);
         let Some(fs) = self.this.upgrade().filter(|_| !files.is_empty()) else { return };
-        let going: Vec<_> = files.iter().map(|file| fs.spawn_flush(file)).collect();
+        let flushes: Vec<_> = files.iter().map(|file| fs.spawn_flush(file)).collect();
         let all = async {
-            for flush in going {
+            for flush in flushes {
                 let _ = flush.await;
             }
         };
@@ -324,7 +324,7 @@ impl Fs {
 
     /// The metadata have the file, or never will.
     pub(super) fn end_draft(&self, file: &OpenFile) {
-        if let Some(draft) = self.with_dirty(file, |dirty| dirty.draft.take()) {
+        if let Some(draft) = self.with_state(file, |dirty| dirty.draft.take()) {
             let key = (draft.parent.ino, draft.name.clone());
             let mut open = self.drafts.open.lock();
             // The name may be another draft's by now.
@@ -362,11 +362,11 @@ impl Fs {
             },
         };
         placed.map_err(|errno| match errno {
-            Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::EIO => Failure::KernelView(errno),
+            Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::EIO => Failure::Retry(errno),
             errno => {
                 let errno = gone(errno);
                 self.end_draft(file);
-                self.with_dirty(file, |dirty| dirty.refused = Some(errno));
+                self.with_state(file, |dirty| dirty.refused = Some(errno));
                 Failure::Dropped(errno)
             }
         })
@@ -375,11 +375,11 @@ impl Fs {
     /// Creates the file as others are created, under a number that nobody here knows yet.
     async fn create_elsewhere(&self, file: &OpenFile, draft: &Draft) -> FsResult<()> {
         match self.create_now(draft.parent, &draft.name, &draft.entry).await? {
-            (Created::New(attr), _) => {
+            (CreateOutcome::New(attr), _) => {
                 self.stand_for(file, NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home });
                 Ok(())
             }
-            (Created::Taken(there), _) => self.write_there(file, draft, there).await,
+            (CreateOutcome::Taken(there), _) => self.write_there(file, draft, there).await,
         }
     }
 
@@ -435,13 +435,14 @@ pub(super) fn spawn_keeper(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                 () = drafts.first.notified() => {}
                 _ = ended.changed() => return,
             }
-            let mut looks_left = IDLE_LOOKS;
-            while looks_left > 0 {
-                tokio::time::sleep(KEPT / 2).await;
+            let mut polls_left = IDLE_POLLS;
+            while polls_left > 0 {
+                tokio::time::sleep(DRAFT_AGE_MAX / 2).await;
                 let Some(fs) = weak.upgrade() else { return };
-                let is_due =
-                    |draft: &Draft| draft.since.elapsed() >= KEPT && !draft.is_due.swap(true, Ordering::Relaxed);
-                for file in drafts.that(is_due) {
+                let is_due = |draft: &Draft| {
+                    draft.since.elapsed() >= DRAFT_AGE_MAX && !draft.is_due.swap(true, Ordering::Relaxed)
+                };
+                for file in drafts.matching(is_due) {
                     let fs = fs.clone();
                     tokio::spawn(async move {
                         fs.publish_causes(&file).await;
@@ -452,11 +453,11 @@ pub(super) fn spawn_keeper(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                         }
                     });
                 }
-                looks_left = if drafts.is_empty() { looks_left - 1 } else { IDLE_LOOKS };
+                polls_left = if drafts.is_empty() { polls_left - 1 } else { IDLE_POLLS };
             }
-            drafts.is_minded.swap(false, Ordering::AcqRel);
+            drafts.is_keeper_awake.swap(false, Ordering::AcqRel);
             // One may have come in between.
-            if !drafts.is_empty() && !drafts.is_minded.swap(true, Ordering::AcqRel) {
+            if !drafts.is_empty() && !drafts.is_keeper_awake.swap(true, Ordering::AcqRel) {
                 drafts.first.notify_one();
             }
         }

@@ -134,7 +134,7 @@ fn questions_that_only_the_metadata_can_answer_bring_a_draft_home() {
         fs.set_xattr(node, name("user.x"), name("y"), metadata::op::XattrCondition::Any).await.unwrap();
         assert_eq!(fs.xattr(node, name("user.x")).await.unwrap(), "y");
         let taken = fs.create(ROOT, &name("marked"), &entry()).await.unwrap();
-        assert!(matches!(taken, Created::Taken(there) if there.ino == node.ino));
+        assert!(matches!(taken, CreateOutcome::Taken(there) if there.ino == node.ino));
     });
 }
 
@@ -145,7 +145,7 @@ fn what_is_written_goes_into_the_file_that_has_the_name_by_now() {
         let other = mount.cluster.fs(mount.folder.path()).await;
         let (draft, file) = mount.open("f");
         mount.write(&file, 0, b"mine").await;
-        let Created::New(theirs) = other.create(ROOT, &"f".into(), &entry()).await.unwrap() else { panic!() };
+        let CreateOutcome::New(theirs) = other.create(ROOT, &"f".into(), &entry()).await.unwrap() else { panic!() };
         other.table.open(theirs.ino, theirs.kind, theirs.home);
         let open = other.table.file(theirs.ino).unwrap();
         let write = Write { offset: 0, bytes: b"theirs, and longer", append: false, kill_privileges: false };
@@ -164,7 +164,7 @@ fn what_is_written_goes_into_the_file_that_has_the_name_by_now() {
         let log = mount.fs.table.file(attr.ino).unwrap();
         let line = |bytes| Write { offset: 0, bytes, append: true, kill_privileges: false };
         mount.fs.write_settled(&log, line(b"mine")).await.unwrap();
-        let Created::New(theirs) = other.create(ROOT, &"log".into(), &entry()).await.unwrap() else { panic!() };
+        let CreateOutcome::New(theirs) = other.create(ROOT, &"log".into(), &entry()).await.unwrap() else { panic!() };
         other.table.open(theirs.ino, theirs.kind, theirs.home);
         let open = other.table.file(theirs.ino).unwrap();
         other.write_settled(&open, line(b"theirs ")).await.unwrap();
@@ -251,7 +251,7 @@ fn file_that_stays_open_is_seen_by_others_soon() {
 async fn make(fs: &Arc<Fs>, thread: Thread, name: &'static str) {
     let directory = NewEntry { node: NewNode::Directory { placement: None }, ..entry() };
     let made = asked_by(thread, fs.create(ROOT, &name.into(), &directory)).await.unwrap();
-    assert!(matches!(made, Created::New(_)));
+    assert!(matches!(made, CreateOutcome::New(_)));
 }
 
 #[test]
@@ -396,7 +396,9 @@ fn nothing_is_opened_in_a_directory_that_is_known_to_be_removed() {
         let mount = deferred().await;
         let (fs, name) = (&mount.fs, Bytes::from("d"));
         let entry_of_dir = NewEntry { node: NewNode::Directory { placement: None }, ..entry() };
-        let Created::New(attr) = fs.create(ROOT, &name, &entry_of_dir).await.unwrap() else { panic!("it is new") };
+        let CreateOutcome::New(attr) = fs.create(ROOT, &name, &entry_of_dir).await.unwrap() else {
+            panic!("it is new")
+        };
         let dir = node(&attr);
         fs.table.open(dir.ino, dir.kind, dir.home);
         mount.cluster.fs(mount.folder.path()).await.remove(ROOT, &name, true).await.unwrap();

@@ -67,7 +67,7 @@ pub struct Dirty {
 
 /// When attributes were asked for: what was written may be in the metadata since.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn(u64);
+pub struct Version(u64);
 
 /// That written data are lost, until the last handle is closed: each handle that was there is told once, as fsync(2) says.
 #[derive(Debug)]
@@ -80,17 +80,17 @@ pub struct Lost {
 
 /// Who is to be told what became of written data.
 #[derive(Clone, Debug)]
-pub struct Teller {
+pub struct ErrorRecipient {
     /// The handle: numbers grow.
     pub handle: u64,
     /// No handle that is opened from now on has a smaller number.
     pub next: Arc<AtomicU64>,
 }
 
-impl Teller {
+impl ErrorRecipient {
     /// The mount itself, which has no handle: whoever has one is told all the same.
-    pub fn mount() -> Teller {
-        Teller { handle: 0, next: Arc::new(AtomicU64::new(u64::MAX)) }
+    pub fn mount() -> ErrorRecipient {
+        ErrorRecipient { handle: 0, next: Arc::new(AtomicU64::new(u64::MAX)) }
     }
 }
 
@@ -101,7 +101,7 @@ impl Lost {
     }
 
     /// Why, if the handle is to be told and was not.
-    pub fn tell(&mut self, to: &Teller) -> Option<Errno> {
+    pub fn tell(&mut self, to: &ErrorRecipient) -> Option<Errno> {
         if to.handle >= self.next || self.told.contains(&to.handle) {
             return None;
         }
@@ -130,7 +130,7 @@ pub struct Unsettled {
 
 /// What a read must lay over the metadata's content.
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct ReadOverlay {
     /// Parts in the order in which they win.
     pub parts: Vec<Overlay>,
     /// The file reaches at least here.
@@ -139,7 +139,7 @@ pub struct Seen {
     pub has_appends: bool,
 }
 
-impl Seen {
+impl ReadOverlay {
     /// Lays appends over `from..to` as if they were executed now, at the end of the file.
     pub fn append(&mut self, end: u64, appended: &Bytes, (from, to): (u64, u64)) {
         self.end = self.end.max(end + appended.len() as u64);
@@ -212,14 +212,14 @@ impl OpenFile {
     }
 
     /// What a read of `from..to` must lay over.
-    pub fn seen(&self, from: u64, to: u64) -> Seen {
+    pub fn overlay(&self, from: u64, to: u64) -> ReadOverlay {
         let state = self.state.lock();
         if !state.is_dirty() {
-            return Seen::default();
+            return ReadOverlay::default();
         }
         let mut parts = state.flushing.as_ref().map(|flushing| flushing.overlay(from, to)).unwrap_or_default();
         parts.extend(state.current.overlay(from, to));
-        Seen { parts, end: state.end(), has_appends: !state.appends.is_empty() || state.appending.is_some() }
+        ReadOverlay { parts, end: state.end(), has_appends: !state.appends.is_empty() || state.appending.is_some() }
     }
 
     /// What is to be appended. None if the metadata may have some of it.
@@ -231,10 +231,10 @@ impl OpenFile {
 
     /// To be asked for before the attributes that [`OpenFile::show_since`] is given. None while the answer to an append is awaited: nobody
     /// can tell whether the metadata have it. (Nor can anybody of one that had no answer, until it is asked for again.)
-    pub fn turn(&self) -> Option<Turn> {
+    pub fn version(&self) -> Option<Version> {
         let state = self.state.lock();
         let is_awaited = state.appending.is_some() && state.is_sent && self.work.try_lock().is_err();
-        (!is_awaited).then_some(Turn(state.turns))
+        (!is_awaited).then_some(Version(state.turns))
     }
 
     /// The attributes as a writer on this mount sees them.
@@ -243,9 +243,9 @@ impl OpenFile {
     }
 
     /// The same; false if something went out or was brought home since: what is here and the attributes are of two moments then.
-    pub fn show_since(&self, turn: Turn, attr: &mut Attr) -> bool {
+    pub fn show_since(&self, version: Version, attr: &mut Attr) -> bool {
         let state = self.state.lock();
-        let is_same = state.turns == turn.0;
+        let is_same = state.turns == version.0;
         if is_same {
             state.show(attr);
         }

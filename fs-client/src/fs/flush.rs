@@ -25,8 +25,8 @@ use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
 use tokio::task::JoinHandle;
 
 use super::facts::Facts;
-use super::file::{Dirty, Lost, OpenFile, Teller, Unsettled};
-use super::{Blobs, Fs, FsResult, blob_id, blob_range, told};
+use super::file::{Dirty, ErrorRecipient, Lost, OpenFile, Unsettled};
+use super::{Blobs, Fs, FsResult, blob_id, blob_range, log_errno};
 use crate::buffer::{Data, LOOSE, Segment, WriteBuffer};
 use crate::errno::Errno;
 use crate::error::Error;
@@ -34,7 +34,7 @@ use crate::volume::Update;
 use crate::waiting::note_progress;
 
 /// A segment of this length is a blob of its own; shorter ones share.
-const ALONE_FROM: usize = 1 << 20;
+const OWN_BLOB_BYTES_MIN: usize = 1 << 20;
 
 /// A new file whose content takes longer to upload is there for others before it: one update more, which files that go out quickly need not pay
 /// for. Shorter than [`super::attrs::FLUSH_PATIENCE`], as who wants the name waits so long.
@@ -43,11 +43,11 @@ const NAME_FIRST: Duration = Duration::from_millis(500);
 /// Why a flush failed.
 pub(super) enum Failure {
     /// It may pass: the data stay.
-    KernelView(Errno),
+    Retry(Errno),
     /// It will not: the data are dropped.
     Dropped(Errno),
     /// What the last command named is there or not: it will be asked for again. What comes behind it stays.
-    Unsettled(Errno, Arc<Update>),
+    InDoubt(Errno, Arc<Update>),
 }
 
 /// What was taken from a file's writers.
@@ -67,7 +67,7 @@ struct Delivery {
 }
 
 /// What became of one command.
-enum Committed {
+enum CommitOutcome {
     Done,
     /// The bytes do not fit inline.
     NotInline,
@@ -78,30 +78,30 @@ enum Committed {
 impl Fs {
     /// Brings everything that was written to a file into the metadata, durably. Tells failures, also earlier ones that
     /// nobody has been told of. For fsync and close by somebody who has the file for himself; others use [`Fs::flush_for`] or
-    /// [`Fs::bring_home`].
+    /// [`Fs::write_back`].
     pub async fn flush(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<()> {
-        let brought = self.bring_home(file).await;
-        let lost = self.with_dirty(file, |dirty| dirty.lost.take());
-        lost.map_or(brought, |lost| Err(lost.errno()))
+        let flushed = self.write_back(file).await;
+        let lost = self.with_state(file, |dirty| dirty.lost.take());
+        lost.map_or(flushed, |lost| Err(lost.errno()))
     }
 
     /// The same for one of several handles: each is told of what was lost.
-    pub async fn flush_for(self: &Arc<Self>, file: &Arc<OpenFile>, teller: Teller) -> FsResult<()> {
-        let brought = self.bring_home(file).await;
-        let lost = self.with_dirty(file, |dirty| dirty.lost.as_mut().and_then(|lost| lost.tell(&teller)));
-        lost.map_or(brought, Err)
+    pub async fn flush_for(self: &Arc<Self>, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
+        let flushed = self.write_back(file).await;
+        let lost = self.with_state(file, |dirty| dirty.lost.as_mut().and_then(|lost| lost.tell(&recipient)));
+        lost.map_or(flushed, Err)
     }
 
     /// Brings what was written until now into the metadata. What is lost on the way stays to be told by [`Fs::flush`].
-    pub async fn bring_home(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<()> {
+    pub async fn write_back(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<()> {
         if !file.is_unsaved() {
             return Ok(());
         }
-        let brought = self.spawn_flush(file).await.unwrap_or(Err(Errno::EIO));
-        if brought.is_ok() {
+        let flushed = self.spawn_flush(file).await.unwrap_or(Err(Errno::EIO));
+        if flushed.is_ok() {
             note_progress();
         }
-        brought
+        flushed
     }
 
     /// One that was cancelled half-way would leave the data neither here nor there.
@@ -111,23 +111,23 @@ impl Fs {
     }
 
     /// A flush that nobody waits for.
-    pub(super) async fn flush_unasked(self: &Arc<Self>, file: &Arc<OpenFile>) {
+    pub(super) async fn flush_in_background(self: &Arc<Self>, file: &Arc<OpenFile>) {
         if self.flush_now(file).await.is_err() {
             // KernelView: tried again later.
-            self.with_dirty(file, |dirty| dirty.since = dirty.is_dirty().then(Instant::now));
+            self.with_state(file, |dirty| dirty.since = dirty.is_dirty().then(Instant::now));
         }
     }
 
     /// True if what was written has waited for `after`.
     pub(super) fn is_due(&self, file: &OpenFile, after: Duration) -> bool {
-        self.with_dirty(file, |dirty| {
+        self.with_state(file, |dirty| {
             !dirty.is_flushing() && dirty.is_dirty() && dirty.since.is_some_and(|since| since.elapsed() >= after)
         })
     }
 
     /// Looks at or changes what was written. Blobs that are overwritten on the way, perhaps before they were in a bucket,
     /// give their room back.
-    pub(super) fn with_dirty<T>(&self, file: &OpenFile, change: impl FnOnce(&mut Dirty) -> T) -> T {
+    pub(super) fn with_state<T>(&self, file: &OpenFile, change: impl FnOnce(&mut Dirty) -> T) -> T {
         let (result, overwritten) = file.with(&self.dirty_bytes, |dirty| {
             let result = change(dirty);
             (result, dirty.current.take_overwritten())
@@ -138,14 +138,14 @@ impl Fs {
 
     /// The last handle of a file is closed. What could not be brought home is lost; its room is not.
     pub(super) fn close_file(&self, file: &OpenFile) {
-        let blobs = self.with_dirty(file, Dirty::close);
+        let blobs = self.with_state(file, Dirty::close);
         self.abandon(blobs);
     }
 
     /// Takes what was written away from the writers: readers see it still. To be given back under the same `work`, and
-    /// after [`Fs::settle_earlier`].
+    /// after [`Fs::resolve_in_doubt`].
     pub(super) fn set_aside(&self, file: &OpenFile) -> Option<Aside> {
-        self.with_dirty(file, |dirty| {
+        self.with_state(file, |dirty| {
             dirty.turns += 1;
             dirty.since = None;
             let kill_privileges = std::mem::take(&mut dirty.kill_privileges);
@@ -170,7 +170,7 @@ impl Fs {
         if forget {
             self.abandon(blobs_of(&delivery.segments));
         }
-        let result = if forget { Ok(()) } else { Err(Failure::KernelView(Errno::EIO)) };
+        let result = if forget { Ok(()) } else { Err(Failure::Retry(Errno::EIO)) };
         let _ = self.conclude(file, delivery, result);
     }
 
@@ -187,7 +187,7 @@ impl Fs {
     async fn flush_now(&self, file: &Arc<OpenFile>) -> FsResult<()> {
         self.publish_causes(file).await;
         let _work = file.work.lock().await;
-        self.settle_earlier(file).await?;
+        self.resolve_in_doubt(file).await?;
         // Appends and other writes are never there together, so this is all.
         let mut delivery = match self.set_aside(file) {
             Some(aside) => Delivery::of(aside),
@@ -203,7 +203,7 @@ impl Fs {
     /// Brings a file into the metadata that they do not have, without what was written to it. What fails is tried again.
     pub(super) async fn publish(&self, file: &OpenFile) {
         let _work = file.work.lock().await;
-        if self.settle_earlier(file).await.is_ok() && file.draft().is_some() {
+        if self.resolve_in_doubt(file).await.is_ok() && file.draft().is_some() {
             let mut delivery = Delivery::nothing();
             let result = self.deliver(file, &mut delivery).await;
             let _ = self.conclude(file, delivery, result);
@@ -218,8 +218,8 @@ impl Fs {
 
     /// Finds out what became of an earlier command that was not answered. Called under `work`, before anything else goes
     /// out. Fails only if nobody answers again.
-    pub(super) async fn settle_earlier(&self, file: &OpenFile) -> FsResult<()> {
-        let earlier = self.with_dirty(file, |dirty| {
+    pub(super) async fn resolve_in_doubt(&self, file: &OpenFile) -> FsResult<()> {
+        let earlier = self.with_state(file, |dirty| {
             let segments = match (&dirty.appending, &dirty.flushing) {
                 (Some(appends), _) => vec![appended(appends.clone())],
                 (None, Some(flushing)) => flushing.segments().cloned().collect(),
@@ -235,18 +235,18 @@ impl Fs {
                 Ok(())
             }
             // It goes out again, and is dealt with then.
-            Ok(Err(_)) if file.draft().is_some() => Err(Failure::KernelView(Errno::EIO)),
+            Ok(Err(_)) if file.draft().is_some() => Err(Failure::Retry(Errno::EIO)),
             Ok(Err(error @ (OpError::Stale(_) | OpError::Moved { .. }))) => {
                 // Nothing was done: it goes out again with the rest.
                 let learned = Facts::new(self.timeouts.deadline).learn(&self.table, error).await;
-                Err(Failure::KernelView(learned.err().unwrap_or(Errno::EIO)))
+                Err(Failure::Retry(learned.err().unwrap_or(Errno::EIO)))
             }
             Ok(Err(error)) => Err(Failure::Dropped(Errno::from(&error))),
             Err(error) => Err(failure(&error, update, *at)),
         };
         let unanswered = match &result {
-            Err(Failure::Unsettled(errno, _)) => Err(*errno),
-            Ok(()) | Err(Failure::KernelView(_) | Failure::Dropped(_)) => Ok(()),
+            Err(Failure::InDoubt(errno, _)) => Err(*errno),
+            Ok(()) | Err(Failure::Retry(_) | Failure::Dropped(_)) => Ok(()),
         };
         let delivery = Delivery { sent: segments.len(), segments, at: *at, kill_privileges: *kill_privileges };
         let _ = self.conclude(file, delivery, result);
@@ -255,7 +255,7 @@ impl Fs {
 
     /// Lets the writers know how a flush has ended, and gives them back what was not delivered.
     fn conclude(&self, file: &OpenFile, delivery: Delivery, result: Result<(), Failure>) -> FsResult<()> {
-        let (dropped, result) = self.with_dirty(file, |dirty| conclude(dirty, delivery, result));
+        let (dropped, result) = self.with_state(file, |dirty| conclude(dirty, delivery, result));
         self.abandon(dropped);
         result
     }
@@ -267,7 +267,7 @@ impl Fs {
             && let Some(changes) = inline_changes(&delivery.segments)
         {
             delivery.sent = delivery.segments.len();
-            if let Committed::Done = self.commit(file, changes, delivery, &mut facts).await? {
+            if let CommitOutcome::Done = self.commit(file, changes, delivery, &mut facts).await? {
                 return Ok(());
             }
             // Other bytes of the file are inline already: these become a blob.
@@ -277,10 +277,10 @@ impl Fs {
             delivery.sent = delivery.segments.len().min(self.limits.changes_max.max(1));
             let changes = delivery.segments[..delivery.sent].iter().filter_map(blob_change).collect();
             match self.commit(file, changes, delivery, &mut facts).await? {
-                Committed::Done => {}
-                Committed::NotInline => return Err(Failure::KernelView(Errno::EIO)),
-                Committed::BlobGone(gone) => {
-                    self.take_back(delivery, gone).await?;
+                CommitOutcome::Done => {}
+                CommitOutcome::NotInline => return Err(Failure::Retry(Errno::EIO)),
+                CommitOutcome::BlobGone(gone) => {
+                    self.reload_collected(delivery, gone).await?;
                     self.upload(delivery).await?;
                     continue;
                 }
@@ -303,7 +303,7 @@ impl Fs {
                 let update = Arc::new(Update::new(draft.op(Vec::new())));
                 match self.volume.settle(&update).await {
                     Ok(Ok(_)) => self.end_draft(file),
-                    Err(error) if update.is_uncertain() => return Some((told(&error), update)),
+                    Err(error) if update.is_uncertain() => return Some((log_errno(&error), update)),
                     // What is in the way is dealt with when the content is there.
                     Ok(Err(_)) | Err(_) => {}
                 }
@@ -314,7 +314,7 @@ impl Fs {
         match unanswered {
             Some((errno, update)) => {
                 delivery.sent = 0;
-                Err(Failure::Unsettled(errno, update))
+                Err(Failure::InDoubt(errno, update))
             }
             None => uploaded,
         }
@@ -329,12 +329,12 @@ impl Fs {
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await
         };
-        self.note_bucket(uploaded.await).map_err(Failure::KernelView)
+        self.note_bucket(uploaded.await).map_err(Failure::Retry)
     }
 
     /// Remembers whether the bucket takes blobs.
     pub(super) fn note_bucket<T>(&self, result: datastore::Result<T>) -> FsResult<T> {
-        let result = result.map_err(|error| told(&Error::Data(error)));
+        let result = result.map_err(|error| log_errno(&Error::Data(error)));
         self.bucket_errno.store(result.as_ref().err().map_or(0, |errno| errno.0), Ordering::Relaxed);
         result
     }
@@ -352,7 +352,7 @@ impl Fs {
 
     /// Takes bytes back out of blobs that may not be referred to any more, to be uploaded under other names. They are in the
     /// cache, or in the bucket until they are deleted there; if they are nowhere, what was written is lost.
-    async fn take_back(&self, delivery: &mut Delivery, gone: BlobId) -> Result<(), Failure> {
+    async fn reload_collected(&self, delivery: &mut Delivery, gone: BlobId) -> Result<(), Failure> {
         for at in 0..delivery.segments.len() {
             let segment = &delivery.segments[at];
             let Data::Blob(range) = segment.data else { continue };
@@ -362,9 +362,9 @@ impl Fs {
             let bytes = match self.blob_bytes(&range, segment.len).await {
                 Ok(bytes) => bytes,
                 Err(Error::Data(error)) if error.class() == datastore::ErrorClass::Retry => {
-                    return Err(Failure::KernelView(told(&Error::Data(error))));
+                    return Err(Failure::Retry(log_errno(&Error::Data(error))));
                 }
-                Err(error) => return Err(Failure::Dropped(told(&error))),
+                Err(error) => return Err(Failure::Dropped(log_errno(&error))),
             };
             delivery.segments[at].data = Data::Frozen { chunk: LOOSE, start: 0, bytes };
         }
@@ -388,9 +388,9 @@ impl Fs {
         changes: Vec<Change>,
         delivery: &Delivery,
         facts: &mut Facts,
-    ) -> Result<Committed, Failure> {
+    ) -> Result<CommitOutcome, Failure> {
         loop {
-            if let Some(errno) = self.with_dirty(file, |dirty| dirty.refused) {
+            if let Some(errno) = self.with_state(file, |dirty| dirty.refused) {
                 return Err(Failure::Dropped(errno));
             }
             let draft = file.draft();
@@ -406,7 +406,7 @@ impl Fs {
                     kill_privileges: delivery.kill_privileges,
                 },
             }));
-            self.with_dirty(file, |dirty| {
+            self.with_state(file, |dirty| {
                 dirty.turns += 1;
                 dirty.is_sent = true;
             });
@@ -415,21 +415,21 @@ impl Fs {
                     if draft.is_some() {
                         self.end_draft(file);
                     }
-                    return Ok(Committed::Done);
+                    return Ok(CommitOutcome::Done);
                 }
                 Ok(Err(error)) if draft.is_some() || matches!(error, OpError::Stale(_) | OpError::Moved { .. }) => {
-                    self.with_dirty(file, |dirty| dirty.is_sent = false);
+                    self.with_state(file, |dirty| dirty.is_sent = false);
                     match &draft {
                         Some(draft) => self.place_draft(file, draft, error, facts).await?,
-                        None => facts.learn(&self.table, error).await.map_err(Failure::KernelView)?,
+                        None => facts.learn(&self.table, error).await.map_err(Failure::Retry)?,
                     }
                     if std::mem::take(&mut facts.attr_refused)
                         && changes.iter().any(|change| matches!(change, Change::Inline { .. }))
                     {
-                        return Ok(Committed::NotInline);
+                        return Ok(CommitOutcome::NotInline);
                     }
                     if let Some(gone) = facts.blob_gone.take() {
-                        return Ok(Committed::BlobGone(gone));
+                        return Ok(CommitOutcome::BlobGone(gone));
                     }
                 }
                 Ok(Err(error)) => return Err(Failure::Dropped(Errno::from(&error))),
@@ -446,7 +446,7 @@ impl Fs {
         for at in 0..segments.len() {
             let Data::Frozen { bytes, .. } = &segments[at].data else { continue };
             let bytes = bytes.clone();
-            if bytes.len() >= ALONE_FROM {
+            if bytes.len() >= OWN_BLOB_BYTES_MIN {
                 let blob = blobs.uploader.submit(blobs.new_id(writer), bytes).await?;
                 segments[at].data = Data::Blob(blob_range(&blob));
                 continue;
@@ -468,7 +468,7 @@ impl Fs {
         size_min: u64,
         kill_privileges: bool,
     ) -> FsResult<Facts> {
-        self.bring_home(file).await?;
+        self.write_back(file).await?;
         let _work = file.work.lock().await;
         let mut facts = Facts::new(self.timeouts.deadline);
         loop {
@@ -500,12 +500,12 @@ impl Delivery {
 
 /// What an update without an answer means for the data that it named.
 fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
-    let errno = told(error);
+    let errno = log_errno(error);
     match error {
-        _ if update.is_uncertain() => Failure::Unsettled(errno, update.clone()),
+        _ if update.is_uncertain() => Failure::InDoubt(errno, update.clone()),
         // Perhaps executed, and nobody will ever know: a second append might be seen twice.
         Error::SessionLost { .. } | Error::Overtaken { .. } if at == WriteAt::End => Failure::Dropped(errno),
-        _ => Failure::KernelView(errno),
+        _ => Failure::Retry(errno),
     }
 }
 
@@ -513,7 +513,7 @@ fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
 fn conclude(dirty: &mut Dirty, delivery: Delivery, result: Result<(), Failure>) -> (Vec<BlobId>, FsResult<()>) {
     let Delivery { mut segments, at, kill_privileges, sent } = delivery;
     dirty.turns += 1;
-    dirty.is_sent = sent > 0 && matches!(result, Err(Failure::Unsettled(..)));
+    dirty.is_sent = sent > 0 && matches!(result, Err(Failure::InDoubt(..)));
     dirty.unsettled = None;
     dirty.flushing = None;
     let appending = dirty.appending.take();
@@ -521,7 +521,7 @@ fn conclude(dirty: &mut Dirty, delivery: Delivery, result: Result<(), Failure>) 
         Ok(()) => return (Vec::new(), Ok(())),
         Err(failure) => failure,
     };
-    let (Failure::KernelView(errno) | Failure::Dropped(errno) | Failure::Unsettled(errno, _)) = &failure;
+    let (Failure::Retry(errno) | Failure::Dropped(errno) | Failure::InDoubt(errno, _)) = &failure;
     let told = Err(*errno);
     if dirty.is_closed {
         return (blobs_of(&segments), told);
@@ -532,18 +532,18 @@ fn conclude(dirty: &mut Dirty, delivery: Delivery, result: Result<(), Failure>) 
             dirty.lost = Some(Lost::new(errno));
             return (blobs_of(&segments), told);
         }
-        (Failure::KernelView(_), Some(older)) => {
+        (Failure::Retry(_), Some(older)) => {
             dropped = blobs_of(&segments);
             let newer = std::mem::take(&mut dirty.appends);
             dirty.appends = [&older[..], &newer].concat();
             dirty.kill_privileges |= kill_privileges;
         }
-        (Failure::KernelView(_), None) => {
+        (Failure::Retry(_), None) => {
             dirty.current.restore(WriteBuffer::from_segments(segments));
             dirty.kill_privileges |= kill_privileges;
         }
         // A name without content.
-        (Failure::Unsettled(_, update), appending) if sent == 0 => {
+        (Failure::InDoubt(_, update), appending) if sent == 0 => {
             let at = WriteAt::Offsets;
             dirty.unsettled = Some(Arc::new(Unsettled { update, at, kill_privileges: false }));
             dirty.flushing = Some(Arc::default());
@@ -557,7 +557,7 @@ fn conclude(dirty: &mut Dirty, delivery: Delivery, result: Result<(), Failure>) 
                 None => dirty.current.restore(WriteBuffer::from_segments(segments)),
             }
         }
-        (Failure::Unsettled(_, update), appending) => {
+        (Failure::InDoubt(_, update), appending) => {
             dirty.unsettled = Some(Arc::new(Unsettled { update, at, kill_privileges }));
             dirty.appending = appending;
             if at == WriteAt::Offsets {

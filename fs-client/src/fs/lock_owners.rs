@@ -46,18 +46,18 @@ struct Part {
     /// The request's number.
     number: u64,
     /// The owner does not know that it holds this.
-    is_untold: bool,
+    is_unreported: bool,
 }
 
 /// What is to be given back of an owner's locks.
 #[derive(Clone, Copy, Debug)]
-pub enum Which {
+pub enum LockSelector {
     /// What was last asked for by this handle: the open file is closed for good.
     OfHandle(u64),
     /// What was last asked for by requests up to this one: one of the files of a process is closed.
     UpTo(u64),
     /// What it holds by this request and does not know of.
-    Untold(u64),
+    Unreported(u64),
 }
 
 /// A call for an owner.
@@ -113,28 +113,28 @@ impl Call<'_> {
     }
 
     /// The ranges to be given back: one for all, if that is all there is.
-    pub fn ranges(&self, which: Which) -> Vec<LockRange> {
-        let is_meant = |part: &Part| match which {
-            Which::OfHandle(handle) => part.handle == handle,
-            Which::UpTo(last) => part.number <= last,
-            Which::Untold(number) => part.number == number && part.is_untold,
+    pub fn ranges(&self, which: LockSelector) -> Vec<LockRange> {
+        let is_selected = |part: &Part| match which {
+            LockSelector::OfHandle(handle) => part.handle == handle,
+            LockSelector::UpTo(last) => part.number <= last,
+            LockSelector::Unreported(number) => part.number == number && part.is_unreported,
         };
-        self.with(|parts| match parts.iter().filter(|part| is_meant(part)).count() {
+        self.with(|parts| match parts.iter().filter(|part| is_selected(part)).count() {
             0 => Vec::new(),
             all if all == parts.len() => vec![WHOLE],
-            _ => parts.iter().filter(|part| is_meant(part)).map(|part| part.range).collect(),
+            _ => parts.iter().filter(|part| is_selected(part)).map(|part| part.range).collect(),
         })
     }
 
     /// In its turn: the range is locked, or may be.
     pub fn note_locked(&self, range: LockRange, handle: u64, number: u64) {
-        self.with(|parts| lock(parts, Part { range, handle, number, is_untold: true }));
+        self.with(|parts| lock(parts, Part { range, handle, number, is_unreported: true }));
     }
 
     /// The owner is told that it has what this request was about.
-    pub fn note_told(&self, number: u64) {
+    pub fn note_reported(&self, number: u64) {
         self.with(|parts| {
-            parts.iter_mut().filter(|part| part.number == number).for_each(|part| part.is_untold = false);
+            parts.iter_mut().filter(|part| part.number == number).for_each(|part| part.is_unreported = false);
         });
     }
 
@@ -192,7 +192,7 @@ fn lock(parts: &mut Vec<Part>, new: Part) {
         if let Some(free) = next.filter(|free| *free < start) {
             parts.push(Part { range: LockRange { start: free, end: start - 1 }, ..new });
         }
-        parts.push(Part { range: old.range, is_untold: old.is_untold, ..new });
+        parts.push(Part { range: old.range, is_unreported: old.is_unreported, ..new });
         next = end.checked_add(1);
     }
     if let Some(free) = next.filter(|free| *free <= new.range.end) {
@@ -227,21 +227,24 @@ mod tests {
         let held = LockOwners::default();
         let call = held.begin(KEY);
         call.note_locked(range(0, 9), 1, 1);
-        call.note_told(1);
+        call.note_reported(1);
         call.note_locked(range(5, 19), 2, 2);
-        assert_eq!(call.ranges(Which::OfHandle(1)), [range(0, 4)]);
-        assert_eq!(call.ranges(Which::OfHandle(2)), [range(5, 9), range(10, 19)]);
-        assert_eq!(call.ranges(Which::UpTo(1)), [range(0, 4)]);
-        assert_eq!(call.ranges(Which::Untold(2)), [range(10, 19)], "the rest was its owner's before");
-        assert_eq!(call.ranges(Which::UpTo(2)), [WHOLE]);
+        assert_eq!(call.ranges(LockSelector::OfHandle(1)), [range(0, 4)]);
+        assert_eq!(call.ranges(LockSelector::OfHandle(2)), [range(5, 9), range(10, 19)]);
+        assert_eq!(call.ranges(LockSelector::UpTo(1)), [range(0, 4)]);
+        assert_eq!(call.ranges(LockSelector::Unreported(2)), [range(10, 19)], "the rest was its owner's before");
+        assert_eq!(call.ranges(LockSelector::UpTo(2)), [WHOLE]);
         call.note_unlocked(range(0, 9));
         assert!(!call.holds(range(0, 9)) && call.holds(range(0, 10)));
-        assert_eq!(call.ranges(Which::Untold(2)), [WHOLE], "all that is left");
+        assert_eq!(call.ranges(LockSelector::Unreported(2)), [WHOLE], "all that is left");
         // Whoever asks again, and is not told either, has not learned of the first.
         call.note_locked(range(10, 19), 2, 3);
-        assert_eq!((call.ranges(Which::Untold(2)), call.ranges(Which::Untold(3))), (vec![], vec![WHOLE]));
-        call.note_told(3);
-        assert!(call.ranges(Which::Untold(3)).is_empty());
+        assert_eq!(
+            (call.ranges(LockSelector::Unreported(2)), call.ranges(LockSelector::Unreported(3))),
+            (vec![], vec![WHOLE])
+        );
+        call.note_reported(3);
+        assert!(call.ranges(LockSelector::Unreported(3)).is_empty());
         call.note_unlocked(WHOLE);
         drop(call);
         assert!(!held.contains(KEY) && held.owners(KEY.0, 2).is_empty());
@@ -266,11 +269,11 @@ mod tests {
                 let range = range(a.min(b), a.max(b));
                 let touched = &mut bytes[range.start as usize..=range.end as usize];
                 if locks {
-                    lock(&mut parts, Part { range, handle: 1, number, is_untold: true });
-                    let is_untold = |byte: &Option<(u64, bool)>| !is_told && byte.is_none_or(|(_, untold)| untold);
-                    touched.iter_mut().for_each(|byte| *byte = Some((number, is_untold(byte))));
+                    lock(&mut parts, Part { range, handle: 1, number, is_unreported: true });
+                    let is_unreported = |byte: &Option<(u64, bool)>| !is_told && byte.is_none_or(|(_, untold)| untold);
+                    touched.iter_mut().for_each(|byte| *byte = Some((number, is_unreported(byte))));
                     if is_told {
-                        parts.iter_mut().filter(|part| part.number == number).for_each(|part| part.is_untold = false);
+                        parts.iter_mut().filter(|part| part.number == number).for_each(|part| part.is_unreported = false);
                     }
                 } else {
                     cut(&mut parts, range);
@@ -279,7 +282,7 @@ mod tests {
                 let mut seen = [None; 20];
                 for part in &parts {
                     for at in part.range.start..=part.range.end {
-                        prop_assert!(seen[at as usize].replace((part.number, part.is_untold)).is_none(), "they overlap");
+                        prop_assert!(seen[at as usize].replace((part.number, part.is_unreported)).is_none(), "they overlap");
                     }
                 }
                 prop_assert_eq!(seen, bytes);

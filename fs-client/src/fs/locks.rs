@@ -11,10 +11,10 @@ use multicast::ids::SessionId;
 use tokio::runtime::Handle;
 
 use super::causes::spawn_for_asker;
-use super::closing::Closing;
+use super::closing::ReleaseGuard;
 use super::facts::Facts;
-use super::lock_owners::{Call, WHOLE, Which};
-use super::{Fs, FsResult, told};
+use super::lock_owners::{Call, LockSelector, WHOLE};
+use super::{Fs, FsResult, log_errno};
 use crate::errno::Errno;
 use crate::signals::has_signal;
 use crate::waiting::{self, awaited};
@@ -45,7 +45,7 @@ pub struct LockRequest {
 }
 
 /// A lock that whoever asked for it has not been told of: dropped, it is given back.
-struct Untold {
+struct GrantGuard {
     fs: Arc<Fs>,
     node: NodeRef,
     owner: u64,
@@ -53,38 +53,38 @@ struct Untold {
     number: Option<u64>,
 }
 
-impl Drop for Untold {
+impl Drop for GrantGuard {
     fn drop(&mut self) {
         if let Some(number) = self.number
             && let Ok(runtime) = Handle::try_current()
         {
             let (fs, node, owner) = (self.fs.clone(), self.node, self.owner);
-            runtime.spawn(async move { fs.unlock_surely(node, owner, Which::Untold(number)).await });
+            runtime.spawn(async move { fs.unlock_with_retries(node, owner, LockSelector::Unreported(number)).await });
         }
     }
 }
 
 /// Why a lock was not taken, changed or dropped.
-enum Refused {
+enum LockError {
     /// Another one is in the way.
-    LockOwners {
+    Conflict {
         /// It may have been given up by closing the file: flock(2) always locks the whole of it.
         may_be_closed: bool,
     },
     Errno(Errno),
 }
 
-impl From<Errno> for Refused {
-    fn from(errno: Errno) -> Refused {
-        Refused::Errno(errno)
+impl From<Errno> for LockError {
+    fn from(errno: Errno) -> LockError {
+        LockError::Errno(errno)
     }
 }
 
-impl From<Refused> for Errno {
-    fn from(refused: Refused) -> Errno {
+impl From<LockError> for Errno {
+    fn from(refused: LockError) -> Errno {
         match refused {
-            Refused::LockOwners { .. } => Errno::EAGAIN,
-            Refused::Errno(errno) => errno,
+            LockError::Conflict { .. } => Errno::EAGAIN,
+            LockError::Errno(errno) => errno,
         }
     }
 }
@@ -110,7 +110,7 @@ impl Fs {
         }
         // What was written under a lock must be seen by who takes it next.
         if let Some(file) = self.table.file(node.ino).filter(|file| file.is_dirty()) {
-            self.bring_home(&file).await?;
+            self.write_back(&file).await?;
         }
         let call = self.locks.begin((node.ino, request.owner));
         let _turn = call.turn.lock().await;
@@ -125,31 +125,31 @@ impl Fs {
     pub async fn lock_for(self: &Arc<Self>, node: NodeRef, request: LockRequest, wait: Option<u32>) -> FsResult<()> {
         // Whoever closes the file meanwhile has to know.
         let call = self.locks.begin((node.ino, request.owner));
-        let mut closings = self.closings.watch(node.ino);
+        let mut lock_releases = self.lock_releases.watch(node.ino);
         let (mut pause, mut since) = (POLL_MIN, waiting::since());
         let mut refused_since = None;
         loop {
             let released = self.locks.released.notified();
-            closings.look();
+            lock_releases.look();
             let fs = self.clone();
             // Half of it would be worse than nothing.
             let taking = spawn_for_asker(since, async move {
                 let number = fs.take_lock(node, request).await?;
-                let untold = Untold { fs: fs.clone(), node, owner: request.owner, number: Some(number) };
+                let grant = GrantGuard { fs: fs.clone(), node, owner: request.owner, number: Some(number) };
                 // Nobody else would give it back.
-                if fs.table.is_open(node.ino) { Ok(untold) } else { Err(Refused::Errno(Errno::EBADF)) }
+                if fs.table.is_open(node.ino) { Ok(grant) } else { Err(LockError::Errno(Errno::EBADF)) }
             });
-            let may_be_closed = match taking.await.unwrap_or(Err(Refused::Errno(Errno::EIO))) {
-                Ok(mut untold) => {
-                    untold.number.take().into_iter().for_each(|number| call.note_told(number));
+            let may_be_closed = match taking.await.unwrap_or(Err(LockError::Errno(Errno::EIO))) {
+                Ok(mut grant) => {
+                    grant.number.take().into_iter().for_each(|number| call.note_reported(number));
                     return Ok(());
                 }
-                Err(Refused::LockOwners { may_be_closed }) => may_be_closed,
-                Err(Refused::Errno(errno)) => return Err(errno),
+                Err(LockError::Conflict { may_be_closed }) => may_be_closed,
+                Err(LockError::Errno(errno)) => return Err(errno),
             };
             let elapsed = refused_since.get_or_insert_with(Instant::now).elapsed();
-            if closings.is_outdated() && elapsed < RETURN_PATIENCE {
-                let _ = tokio::time::timeout(POLL_MAX, closings.settled()).await;
+            if lock_releases.is_outdated() && elapsed < RETURN_PATIENCE {
+                let _ = tokio::time::timeout(POLL_MAX, lock_releases.settled()).await;
             } else if wait.is_none() && !(may_be_closed && elapsed < CLOSING_PATIENCE + self.volume.distance()) {
                 return Err(Errno::EAGAIN);
             } else {
@@ -166,7 +166,7 @@ impl Fs {
     }
 
     /// Tells the request's number.
-    async fn take_lock(self: &Arc<Self>, node: NodeRef, request: LockRequest) -> Result<u64, Refused> {
+    async fn take_lock(self: &Arc<Self>, node: NodeRef, request: LockRequest) -> Result<u64, LockError> {
         let number = self.locks.next();
         let call = self.locks.begin((node.ino, request.owner));
         let _turn = call.turn.lock().await;
@@ -180,7 +180,7 @@ impl Fs {
         node: NodeRef,
         request: LockRequest,
         number: u64,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), LockError> {
         let mut facts = Facts::new(self.timeouts.deadline);
         loop {
             let op = FsOp::Lock {
@@ -200,13 +200,13 @@ impl Fs {
                 None if matches!(answer, Ok(Ok(_))) => call.note_unlocked(request.range),
                 _ => {}
             }
-            match answer.map_err(|error| told(&error))? {
+            match answer.map_err(|error| log_errno(&error))? {
                 Ok(_) => return Ok(()),
                 Err(OpError::LockHeld { range, .. }) => {
-                    return Err(Refused::LockOwners { may_be_closed: range == WHOLE });
+                    return Err(LockError::Conflict { may_be_closed: range == WHOLE });
                 }
                 Err(OpError::Errno(metadata::outcome::Errno::Locked)) => {
-                    return Err(Refused::LockOwners { may_be_closed: false });
+                    return Err(LockError::Conflict { may_be_closed: false });
                 }
                 Err(error) => facts.learn(&self.table, error).await?,
             }
@@ -245,10 +245,10 @@ impl Fs {
     /// Drops all locks of an owner, as close(2) does with those of fcntl(2); later, if no quorum answers. Those that it has asked for since
     /// the one with the number `last` stay: closing may take long, and who was interrupted in it goes on.
     pub async fn unlock_all(self: &Arc<Self>, node: NodeRef, owner: u64, last: u64) -> FsResult<()> {
-        let dropped = self.unlock_some(node, owner, Which::UpTo(last)).await;
-        if dropped.is_err_and(is_passing) {
+        let dropped = self.unlock_some(node, owner, LockSelector::UpTo(last)).await;
+        if dropped.is_err_and(is_transient) {
             let fs = self.clone();
-            tokio::spawn(async move { fs.unlock_surely(node, owner, Which::UpTo(last)).await });
+            tokio::spawn(async move { fs.unlock_with_retries(node, owner, LockSelector::UpTo(last)).await });
         }
         dropped
     }
@@ -260,25 +260,25 @@ impl Fs {
     }
 
     /// Whoever asks for locks of the file from now on knows that some are on their way back, until what this returns is dropped.
-    pub fn begin_closing(&self, ino: InodeId) -> Closing {
-        self.closings.begin(ino)
+    pub fn begin_lock_release(&self, ino: InodeId) -> ReleaseGuard {
+        self.lock_releases.begin(ino)
     }
 
     /// Drops the locks that an open file holds by itself, once it is closed for good, as flock(2) says.
     pub async fn unlock_closed(self: &Arc<Self>, node: NodeRef, owner: u64, handle: u64) {
-        self.unlock_surely(node, owner, Which::OfHandle(handle)).await;
+        self.unlock_with_retries(node, owner, LockSelector::OfHandle(handle)).await;
     }
 
     /// Nobody else would do it as long as this mount lives: so for as long as no quorum answers, it is tried again.
-    async fn unlock_surely(self: &Arc<Self>, node: NodeRef, owner: u64, which: Which) {
+    async fn unlock_with_retries(self: &Arc<Self>, node: NodeRef, owner: u64, which: LockSelector) {
         // Each try has its full time.
-        while awaited(Instant::now(), self.unlock_some(node, owner, which)).await.is_err_and(is_passing) {
+        while awaited(Instant::now(), self.unlock_some(node, owner, which)).await.is_err_and(is_transient) {
             tokio::time::sleep(GIVE_BACK_PAUSE).await;
         }
     }
 
     /// Whoever closes a file has flushed it, or was told that it cannot be: others need not wait for the lock until it can.
-    async fn unlock_some(&self, node: NodeRef, owner: u64, which: Which) -> FsResult<()> {
+    async fn unlock_some(&self, node: NodeRef, owner: u64, which: LockSelector) -> FsResult<()> {
         let call = self.locks.begin((node.ino, owner));
         let _turn = call.turn.lock().await;
         for range in call.ranges(which) {
@@ -290,7 +290,7 @@ impl Fs {
 }
 
 /// Nobody answers at present.
-fn is_passing(errno: Errno) -> bool {
+fn is_transient(errno: Errno) -> bool {
     matches!(errno, Errno::ETIMEDOUT | Errno::EHOSTUNREACH)
 }
 
@@ -307,7 +307,7 @@ mod tests {
 
     use super::*;
     use crate::fs::lock_owners::WHOLE;
-    use crate::fs::{Created, NewEntry};
+    use crate::fs::{CreateOutcome, NewEntry};
     use crate::testing::{Fate, MemCluster};
 
     const OWNER: u64 = 7;
@@ -336,7 +336,7 @@ mod tests {
             let (one, other) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
             let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
             let entry = NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
-            let Created::New(attr) = one.create(root, &Bytes::from_static(b"f"), &entry).await.unwrap() else {
+            let CreateOutcome::New(attr) = one.create(root, &Bytes::from_static(b"f"), &entry).await.unwrap() else {
                 panic!("an empty tree has the name")
             };
             let file = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };

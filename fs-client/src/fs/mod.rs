@@ -3,6 +3,7 @@
 pub mod file;
 
 mod accessed;
+mod acls;
 mod attrs;
 mod causes;
 mod closing;
@@ -12,7 +13,6 @@ mod facts;
 mod flush;
 mod kernel_view;
 mod listing;
-mod lists;
 mod lock_owners;
 mod locks;
 mod nameless;
@@ -48,8 +48,8 @@ use facts::Facts;
 pub use causes::{Thread, asked_by};
 pub use dirs::Directory;
 pub use locks::LockRequest;
-pub use names::{Created, NewEntry};
-pub use write::{Write, Written};
+pub use names::{CreateOutcome, NewEntry};
+pub use write::{Write, WriteOutcome};
 
 /// Result of an operation, for an application.
 pub type FsResult<T> = std::result::Result<T, Errno>;
@@ -62,10 +62,10 @@ const LOOK_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Before a release without an answer is asked for again.
 const ORPHAN_AGAIN: Duration = Duration::from_secs(1);
 /// Open files that others change are looked at so often at most.
-const FOLLOW_PAUSE: Duration = Duration::from_millis(200);
+const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 /// Orphans are given up in batches: so long others may join.
 const ORPHAN_PAUSE: Duration = Duration::from_millis(50);
-/// Bound of [`Unlinked`].
+/// Bound of [`UnlinkedInodes`].
 const UNLINKED_MAX: usize = 8192;
 /// Orphans in one command.
 const ORPHANS_MAX: usize = 1024;
@@ -87,18 +87,18 @@ pub struct Fs {
     /// Why the bucket did not take the last blobs; zero if it did.
     bucket_errno: AtomicI32,
     locks: lock_owners::LockOwners,
-    closings: Arc<closing::Closings>,
+    lock_releases: Arc<closing::LockReleases>,
     attr_flights: single_flight::SingleFlight,
-    unlinked: Mutex<Unlinked>,
+    unlinked: Mutex<UnlinkedInodes>,
     removals: removals::Removals,
     /// Groups that are still asked to register the session, though nobody waits for it any more.
     unregistered: Arc<Mutex<BTreeSet<GroupId>>>,
     /// Open files that others have changed: perhaps they have moved.
-    followed: Arc<Followed>,
+    changed_files: Arc<ChangedFiles>,
     drafts: Arc<drafts::Drafts>,
     walks: newest::Walks,
     keeps_access_times: bool,
-    accessed: Arc<accessed::Accessed>,
+    accessed: Arc<accessed::AccessTimes>,
     /// For work that goes on when whoever asked for it is gone.
     this: Weak<Fs>,
     /// Totals of groups, as last heard.
@@ -108,11 +108,11 @@ pub struct Fs {
 }
 
 /// Who has answered a question.
-enum Told<T> {
+enum Answer<T> {
     /// What was kept, once it might.
-    Known(T),
+    Cache(T),
     /// A replica.
-    Asked(ReadAnswer),
+    Replica(ReadAnswer),
 }
 
 /// Where file data go to and come from.
@@ -120,7 +120,7 @@ struct Blobs {
     store: BlobStore,
     uploader: Uploader,
     next: AtomicU64,
-    missed: read::Missed,
+    missed: read::FailedFetches,
 }
 
 impl std::fmt::Debug for Fs {
@@ -139,7 +139,7 @@ impl Fs {
                 submit_deadline: config.timeouts.deadline,
                 ..UploaderConfig::default()
             };
-            let (next, missed) = (AtomicU64::new(1), read::Missed::default());
+            let (next, missed) = (AtomicU64::new(1), read::FailedFetches::default());
             Blobs { uploader: Uploader::new(store.clone(), uploader), store, next, missed }
         });
         let (alive, ended) = watch::channel(());
@@ -154,12 +154,12 @@ impl Fs {
             dirty_bytes: AtomicUsize::new(0),
             bucket_errno: AtomicI32::new(0),
             locks: lock_owners::LockOwners::default(),
-            closings: Arc::default(),
+            lock_releases: Arc::default(),
             attr_flights: single_flight::SingleFlight::default(),
             unlinked: Mutex::default(),
             removals: removals::Removals::default(),
             unregistered: Arc::default(),
-            followed: Arc::default(),
+            changed_files: Arc::default(),
             drafts: Arc::new(drafts::Drafts::new(config.creation)),
             walks: newest::Walks::default(),
             keeps_access_times: config.access_times,
@@ -171,8 +171,8 @@ impl Fs {
         spawn_orphan_keeper(&fs, ended.clone());
         spawn_flusher(&fs);
         drafts::spawn_keeper(&fs, ended.clone());
-        accessed::spawn_teller(&fs, ended.clone());
-        spawn_follower(&fs, ended);
+        accessed::spawn_reporter(&fs, ended.clone());
+        spawn_refresher(&fs, ended);
         fs
     }
 
@@ -196,7 +196,7 @@ impl Fs {
             // What others have asked may have been answered before this was asked.
             return self.ask_attr(node).await;
         }
-        self.attr_flights.fly(self, node).await
+        self.attr_flights.get_attr(self, node).await
     }
 
     /// True if every question must be asked, and none may share an answer.
@@ -214,7 +214,7 @@ impl Fs {
         if !self.is_linearizable() && self.volume.cache().attr(node.home, node.ino).is_none() {
             let fs = self.clone();
             tokio::spawn(async move {
-                let _ = fs.attr_flights.fly(&fs, node).await;
+                let _ = fs.attr_flights.get_attr(&fs, node).await;
             });
         }
     }
@@ -222,23 +222,23 @@ impl Fs {
     async fn ask_attr(&self, node: NodeRef) -> FsResult<Arc<Attr>> {
         let known = || self.volume.cache().attr(node.home, node.ino);
         match self.ask_unless(node, ReadOp::GetAttr { ino: node.ino }, known).await? {
-            Told::Known(attr) => Ok(attr),
-            Told::Asked(ReadAnswer::Attr(attr)) => Ok(Arc::from(attr)),
-            Told::Asked(_) => Err(Errno::EIO),
+            Answer::Cache(attr) => Ok(attr),
+            Answer::Replica(ReadAnswer::Attr(attr)) => Ok(Arc::from(attr)),
+            Answer::Replica(_) => Err(Errno::EIO),
         }
     }
 
     /// Asks, unless what is kept may answer before the answer comes, perhaps from far away. A stream is behind what was seen for a
     /// moment only, and tells what an own update has done in a group that has not answered it.
-    async fn ask_unless<T>(&self, node: NodeRef, op: ReadOp, known: impl Fn() -> Option<T>) -> FsResult<Told<T>> {
+    async fn ask_unless<T>(&self, node: NodeRef, op: ReadOp, known: impl Fn() -> Option<T>) -> FsResult<Answer<T>> {
         let mut asking = std::pin::pin!(self.ask(node, op));
         let mut pause = LOOK_PAUSE_MIN;
         loop {
             if let Ok(answer) = tokio::time::timeout(pause, &mut asking).await {
-                return answer.map(Told::Asked);
+                return answer.map(Answer::Replica);
             }
             if let Some(known) = known() {
-                return Ok(Told::Known(known));
+                return Ok(Answer::Cache(known));
             }
             pause = (pause + LOOK_PAUSE_MIN).min(LOOK_PAUSE_MAX);
         }
@@ -251,7 +251,7 @@ impl Fs {
         }
         let mut home = node.home;
         for _ in 0..MOVES_MAX {
-            match self.volume.read(home, op.clone()).await.map_err(|error| told(&error))? {
+            match self.volume.read(home, op.clone()).await.map_err(|error| log_errno(&error))? {
                 Ok(answer) => return Ok(answer),
                 Err(OpError::Moved { ino, home: now }) if ino == node.ino => {
                     self.table.moved(ino, now);
@@ -266,7 +266,7 @@ impl Fs {
     /// Executes an update; `Ok(None)` if it must be asked again with what was learned.
     async fn update(&self, op: FsOp, facts: &mut Facts) -> FsResult<Option<Done>> {
         self.settle_drafts_before(&op).await;
-        match self.volume.update(op).await.map_err(|error| told(&error))? {
+        match self.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(done) => Ok(Some(done)),
             Err(error) => {
                 facts.learn(&self.table, error).await?;
@@ -301,8 +301,8 @@ impl Fs {
     }
 
     /// The open files that others have changed.
-    pub(crate) fn followed(&self) -> &Arc<Followed> {
-        &self.followed
+    pub(crate) fn changed_files(&self) -> &Arc<ChangedFiles> {
+        &self.changed_files
     }
 
     /// Says that orphans are not held here any more; later, if nobody answers.
@@ -356,9 +356,9 @@ impl Fs {
             if file.needs_flush() {
                 let fs = self.clone();
                 flushing.spawn(async move {
-                    let brought = fs.bring_home(&file).await;
-                    let tell = |lost: &mut file::Lost| lost.tell(&file::Teller::mount());
-                    fs.with_dirty(&file, |dirty| dirty.lost.as_mut().and_then(tell)).map_or(brought, Err)
+                    let flushed = fs.write_back(&file).await;
+                    let tell = |lost: &mut file::Lost| lost.tell(&file::ErrorRecipient::mount());
+                    fs.with_state(&file, |dirty| dirty.lost.as_mut().and_then(tell)).map_or(flushed, Err)
                 });
             }
         }
@@ -391,7 +391,7 @@ impl Fs {
 }
 
 /// What an application is told of an error; the log is told more.
-pub(crate) fn told(error: &Error) -> Errno {
+pub(crate) fn log_errno(error: &Error) -> Errno {
     let errno = Errno::from(error);
     match error {
         Error::Posix(_) => {}
@@ -405,12 +405,12 @@ pub(crate) fn told(error: &Error) -> Errno {
 /// Inodes that this client has unlinked without having them open: it holds none of them, and need not say so. The oldest
 /// give way; for them it says so once more than needed.
 #[derive(Debug, Default)]
-struct Unlinked {
+struct UnlinkedInodes {
     inodes: HashSet<InodeId>,
     order: VecDeque<InodeId>,
 }
 
-impl Unlinked {
+impl UnlinkedInodes {
     fn insert(&mut self, ino: InodeId) {
         if self.inodes.insert(ino) {
             self.order.push_back(ino);
@@ -429,16 +429,16 @@ impl Unlinked {
 
 /// Open files that others have changed, to be looked at.
 #[derive(Default)]
-pub(crate) struct Followed {
+pub(crate) struct ChangedFiles {
     inodes: Mutex<BTreeSet<InodeId>>,
     news: Notify,
-    looked: OnceLock<LookListener>,
+    listener: OnceLock<RefreshListener>,
 }
 
 /// Hears what has become of open files that others have changed.
-pub(crate) type LookListener = Box<dyn Fn(&Attr) + Send + Sync>;
+pub(crate) type RefreshListener = Box<dyn Fn(&Attr) + Send + Sync>;
 
-impl Followed {
+impl ChangedFiles {
     /// Others have changed an open file. Should it live elsewhere now, this session will be registered there, so that the file is kept
     /// for it.
     pub(crate) fn note(&self, ino: InodeId) {
@@ -447,25 +447,25 @@ impl Followed {
     }
 
     /// Names who wants to hear of it.
-    pub(crate) fn on_look(&self, listener: LookListener) {
-        if self.looked.set(listener).is_err() {
+    pub(crate) fn on_refresh(&self, listener: RefreshListener) {
+        if self.listener.set(listener).is_err() {
             tracing::error!("somebody hears of changed files already");
         }
     }
 }
 
-fn spawn_follower(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
-    let (weak, followed) = (Arc::downgrade(fs), fs.followed.clone());
+fn spawn_refresher(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
+    let (weak, changed_files) = (Arc::downgrade(fs), fs.changed_files.clone());
     tokio::spawn(async move {
         loop {
             tokio::select! {
-                () = followed.news.notified() => {}
+                () = changed_files.news.notified() => {}
                 _ = ended.changed() => return,
             }
             // A file that is written all the time is asked about now and then.
-            tokio::time::sleep(FOLLOW_PAUSE).await;
+            tokio::time::sleep(REFRESH_PAUSE).await;
             let Some(fs) = weak.upgrade() else { return };
-            let changed = std::mem::take(&mut *followed.inodes.lock());
+            let changed = std::mem::take(&mut *changed_files.inodes.lock());
             let mut following = tokio::task::JoinSet::new();
             for ino in changed.into_iter().filter(|ino| fs.table.is_open(*ino)) {
                 let fs = fs.clone();
@@ -473,8 +473,8 @@ fn spawn_follower(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                     // Tells where it lives now. Files of groups that do not answer do not hold up others for longer than a deadline.
                     let found = tokio::time::timeout(fs.deadline, fs.attr(fs.node(ino))).await;
                     let Ok(Ok(attr)) = found else { return };
-                    if let Some(tell) = fs.followed.looked.get() {
-                        tell(&attr);
+                    if let Some(listener) = fs.changed_files.listener.get() {
+                        listener(&attr);
                     }
                     let home = fs.table.home(ino);
                     if !fs.volume.is_session_open(home) {
@@ -529,7 +529,7 @@ fn spawn_flusher(fs: &Arc<Fs>) {
             for file in fs.table.files() {
                 if fs.is_due(&file, after) {
                     let fs = fs.clone();
-                    tokio::spawn(async move { fs.flush_unasked(&file).await });
+                    tokio::spawn(async move { fs.flush_in_background(&file).await });
                 }
             }
         }

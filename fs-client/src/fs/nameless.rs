@@ -64,7 +64,7 @@ impl Fs {
     /// Before a file gets a name: what was written to one that has none is there with it.
     pub async fn complete_nameless(self: &Arc<Self>, ino: InodeId) -> FsResult<()> {
         match self.table.file(ino).filter(|file| file.is_dirty() && self.table.is_orphan(ino)) {
-            Some(file) => self.bring_home(&file).await,
+            Some(file) => self.write_back(&file).await,
             None => Ok(()),
         }
     }

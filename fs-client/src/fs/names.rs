@@ -12,7 +12,7 @@ use multicast::Level;
 use multicast::ids::GroupId;
 
 use super::facts::Facts;
-use super::{Fs, FsResult, Told, told};
+use super::{Answer, Fs, FsResult, log_errno};
 use crate::errno::Errno;
 
 /// Deepest chain of directories that is followed; deeper ones are a loop.
@@ -49,7 +49,7 @@ impl NewEntry {
 
 /// What [`Fs::create`] found.
 #[derive(Debug)]
-pub enum Created {
+pub enum CreateOutcome {
     /// It is new.
     New(Attr),
     /// The name was taken.
@@ -117,18 +117,18 @@ impl Fs {
         }
         let known = || cache.dirent(parent.home, parent.ino, name);
         match self.ask_unless(parent, ReadOp::Lookup { parent: parent.ino, name: name.clone() }, known).await? {
-            Told::Known(dirent) => Ok(dirent.map(|dirent| (dirent, cache.attr(dirent.home, dirent.ino)))),
-            Told::Asked(ReadAnswer::Lookup(None)) => {
+            Answer::Cache(dirent) => Ok(dirent.map(|dirent| (dirent, cache.attr(dirent.home, dirent.ino)))),
+            Answer::Replica(ReadAnswer::Lookup(None)) => {
                 self.learn_names(parent);
                 Ok(None)
             }
-            Told::Asked(ReadAnswer::Lookup(Some((dirent, attr)))) => Ok(Some((dirent, attr.map(Arc::from)))),
-            Told::Asked(_) => Err(Errno::EIO),
+            Answer::Replica(ReadAnswer::Lookup(Some((dirent, attr)))) => Ok(Some((dirent, attr.map(Arc::from)))),
+            Answer::Replica(_) => Err(Errno::EIO),
         }
     }
 
     /// Makes a new inode with a name.
-    pub async fn create(self: &Arc<Self>, parent: NodeRef, name: &Bytes, entry: &NewEntry) -> FsResult<Created> {
+    pub async fn create(self: &Arc<Self>, parent: NodeRef, name: &Bytes, entry: &NewEntry) -> FsResult<CreateOutcome> {
         check_name(name)?;
         if let NewNode::Symlink { target } = &entry.node
             && target.len() > SYMLINK_BYTES_MAX
@@ -137,7 +137,7 @@ impl Fs {
         }
         self.settle_drafts_named(parent.ino, name).await;
         let (created, parent) = self.create_now(parent, name, entry).await?;
-        if matches!(created, Created::New(_)) {
+        if matches!(created, CreateOutcome::New(_)) {
             self.expect_attr(parent);
         }
         Ok(created)
@@ -149,7 +149,7 @@ impl Fs {
         parent: NodeRef,
         name: &Bytes,
         entry: &NewEntry,
-    ) -> FsResult<(Created, NodeRef)> {
+    ) -> FsResult<(CreateOutcome, NodeRef)> {
         let mut facts = self.facts();
         loop {
             let parent = facts.at_home(parent);
@@ -170,10 +170,10 @@ impl Fs {
                 gid: entry.gid,
                 home,
             };
-            match self.volume.update(op).await.map_err(|error| told(&error))? {
-                Ok(Done::Node { attr, .. }) => return Ok((Created::New(*attr), parent)),
+            match self.volume.update(op).await.map_err(|error| log_errno(&error))? {
+                Ok(Done::Node { attr, .. }) => return Ok((CreateOutcome::New(*attr), parent)),
                 Ok(_) => return Err(Errno::EIO),
-                Err(OpError::Exists(dirent)) => return Ok((Created::Taken(dirent), parent)),
+                Err(OpError::Exists(dirent)) => return Ok((CreateOutcome::Taken(dirent), parent)),
                 Err(error) => facts.learn(&self.table, error).await.map_err(gone)?,
             }
         }
@@ -222,7 +222,7 @@ impl Fs {
             match self.update(op, &mut facts).await.map_err(gone)? {
                 Some(Done::Removed { attr, .. }) => {
                     self.expect_attr(facts.at_home(whose));
-                    self.mind_orphan(&attr, keep_open);
+                    self.track_orphan(&attr, keep_open);
                     return Ok(());
                 }
                 Some(_) => return Ok(()),
@@ -275,7 +275,7 @@ impl Fs {
                     self.table.moved(attr.ino, attr.home);
                     if let Some(target) = target {
                         self.table.moved(target.ino, target.home);
-                        self.mind_orphan(&target, keep_open);
+                        self.track_orphan(&target, keep_open);
                     }
                     return Ok(());
                 }
@@ -357,7 +357,7 @@ impl Fs {
         Ok(chain)
     }
 
-    fn mind_orphan(&self, attr: &Attr, keep_open: bool) {
+    fn track_orphan(&self, attr: &Attr, keep_open: bool) {
         if attr.nlink > 0 {
             return;
         }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::causes::{Thread, asker};
 use super::facts::Facts;
-use super::{Fs, FsResult, MOVES_MAX, told};
+use super::{Fs, FsResult, MOVES_MAX, log_errno};
 use crate::config::Consistency;
 use crate::errno::Errno;
 
@@ -33,21 +33,21 @@ pub(super) struct Walks(Mutex<HashMap<Thread, Walk>>);
 
 #[derive(Debug, Default)]
 struct Walk {
-    steps: VecDeque<Step>,
+    steps: VecDeque<PathComponent>,
     /// It was told to look again.
-    again: Option<Again>,
+    again: Option<Retry>,
 }
 
 /// A name, and what the kernel was told that it stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Step {
+struct PathComponent {
     parent: InodeId,
     name: Bytes,
     found: Dirent,
 }
 
 #[derive(Debug)]
-struct Again {
+struct Retry {
     /// The last name that it had looked up.
     name: Bytes,
     /// It has done so again: to open that is still the same open(2), and was asked for before.
@@ -55,7 +55,7 @@ struct Again {
 }
 
 impl Walks {
-    fn note(&self, thread: Thread, step: Step) {
+    fn note(&self, thread: Thread, step: PathComponent) {
         let mut walks = self.0.lock();
         if walks.len() >= THREADS_MAX && !walks.contains_key(&thread) {
             walks.clear();
@@ -74,7 +74,7 @@ impl Walks {
     }
 
     /// The thread opens something: how it has come there. `None` if it was told to look again, and has done so.
-    fn end(&self, thread: Thread, ino: InodeId) -> Option<Vec<Step>> {
+    fn end(&self, thread: Thread, ino: InodeId) -> Option<Vec<PathComponent>> {
         let Some(walk) = self.0.lock().remove(&thread) else { return Some(Vec::new()) };
         let is_last = walk.steps.back().is_some_and(|step| step.found.ino == ino);
         if is_last && walk.again.is_some_and(|again| again.is_found) {
@@ -94,7 +94,7 @@ impl Walks {
     }
 
     fn look_again(&self, thread: Thread, name: Bytes) {
-        let walk = Walk { steps: VecDeque::new(), again: Some(Again { name, is_found: false }) };
+        let walk = Walk { steps: VecDeque::new(), again: Some(Retry { name, is_found: false }) };
         self.0.lock().insert(thread, walk);
     }
 
@@ -115,7 +115,7 @@ impl Fs {
         if self.asks_at_open() {
             let found = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
             // A name shares its frame's memory with others.
-            self.walks.note(thread, Step { parent, name: Bytes::copy_from_slice(name), found });
+            self.walks.note(thread, PathComponent { parent, name: Bytes::copy_from_slice(name), found });
         }
     }
 
@@ -145,7 +145,7 @@ impl Fs {
     }
 
     /// Asks where the inode lives, and where its name does if that is apart: in which groups.
-    async fn ask_for_newest(&self, node: NodeRef, name: Option<&Step>) -> FsResult<Vec<GroupId>> {
+    async fn ask_for_newest(&self, node: NodeRef, name: Option<&PathComponent>) -> FsResult<Vec<GroupId>> {
         let apart = name.filter(|_| node.kind != FileKind::Directory).and_then(|step| {
             let dir = self.table.directory(step.parent);
             (dir.home != node.home).then_some((dir, step))
@@ -161,7 +161,7 @@ impl Fs {
     }
 
     /// True if all these names that live in one of the groups stand for what they stood for.
-    async fn are_still_there(self: &Arc<Self>, way: &[Step], groups: &[GroupId]) -> FsResult<bool> {
+    async fn are_still_there(self: &Arc<Self>, way: &[PathComponent], groups: &[GroupId]) -> FsResult<bool> {
         let facts = Facts::new(self.timeouts.deadline);
         for step in way {
             let dir = self.table.directory(step.parent);
@@ -195,7 +195,7 @@ impl Fs {
     async fn ask_newest(&self, node: NodeRef, op: ReadOp) -> FsResult<ReadAnswer> {
         let mut home = node.home;
         for _ in 0..MOVES_MAX {
-            match self.volume.read_newest(home, op.clone()).await.map_err(|error| told(&error))? {
+            match self.volume.read_newest(home, op.clone()).await.map_err(|error| log_errno(&error))? {
                 Ok(answer) => return Ok(answer),
                 Err(OpError::Moved { ino, home: now }) if ino == node.ino => {
                     self.table.moved(ino, now);
@@ -217,7 +217,7 @@ impl Fs {
             asking.spawn(async move { volume.read_newest(group, ReadOp::Usage).await.map(|_| ()) });
         }
         while let Some(asked) = asking.join_next().await {
-            let asked = asked.map_err(|_| Errno::EIO).and_then(|asked| asked.map_err(|error| told(&error)));
+            let asked = asked.map_err(|_| Errno::EIO).and_then(|asked| asked.map_err(|error| log_errno(&error)));
             result = result.and(asked);
         }
         result
@@ -229,9 +229,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn step(parent: u64, name: &'static str, ino: u64, kind: FileKind) -> Step {
+    fn step(parent: u64, name: &'static str, ino: u64, kind: FileKind) -> PathComponent {
         let found = NodeRef { ino: InodeId(ino), kind, home: GroupId(1) };
-        Step { parent: InodeId(parent), name: name.into(), found }
+        PathComponent { parent: InodeId(parent), name: name.into(), found }
     }
 
     #[test]

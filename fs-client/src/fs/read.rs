@@ -12,8 +12,8 @@ use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
 
 use super::attrs::FLUSH_PATIENCE;
-use super::file::{OpenFile, Seen};
-use super::{Fs, FsResult, blob_ref, told};
+use super::file::{OpenFile, ReadOverlay};
+use super::{Fs, FsResult, blob_ref, log_errno};
 use crate::buffer::Overlay;
 use crate::errno::Errno;
 use crate::error::Error;
@@ -26,7 +26,7 @@ const NEAR_BYTES: u64 = 2 << 20;
 /// A map that cannot be read because the file has changed is asked for anew so often.
 const MAPS_MAX: u32 = 4;
 /// Whoever asks buckets gives up at the deadline by himself, and then knows what was in the way.
-const LAST_WORD: Duration = Duration::from_millis(500);
+const DEADLINE_GRACE: Duration = Duration::from_millis(500);
 /// A blob that was waited for in vain is not waited for again for so long.
 const MISSED_FOR: Duration = Duration::from_secs(1);
 
@@ -38,16 +38,16 @@ impl Fs {
             file.kernel_view.note_read();
         }
         let to = offset.saturating_add(u64::from(size));
-        let seen = file.as_ref().map(|file| file.seen(offset, to)).unwrap_or_default();
+        let overlay = file.as_ref().map(|file| file.overlay(offset, to)).unwrap_or_default();
         let map = self.volume.cache().map(node.home, node.ino)?;
-        if !map.covers(offset, to) || (seen.has_appends && to > map.attr.size) {
+        if !map.covers(offset, to) || (overlay.has_appends && to > map.attr.size) {
             return None;
         }
-        let end = to.min(map.attr.size.max(seen.end));
+        let end = to.min(map.attr.size.max(overlay.end));
         if offset >= end {
             return Some(Bytes::new());
         }
-        let bytes = self.assemble_cached(&map, &seen, offset, end)?;
+        let bytes = self.assemble_cached(&map, &overlay, offset, end)?;
         if let Some(file) = &file {
             self.read_ahead(file, &map, offset, end);
         }
@@ -60,34 +60,34 @@ impl Fs {
         let to = offset.saturating_add(u64::from(size));
         let (mut refused, began) = (Errno::EIO, Instant::now());
         for fresh in 0..MAPS_MAX {
-            let mut seen = file.as_ref().map(|file| file.seen(offset, to)).unwrap_or_default();
+            let mut overlay = file.as_ref().map(|file| file.overlay(offset, to)).unwrap_or_default();
             let mut map = self.map(node, offset, to, fresh > 0).await?;
-            if seen.has_appends
+            if overlay.has_appends
                 && to > map.attr.size
                 && let Some(file) = &file
             {
                 // Only then is known where they are. If they cannot be brought home, they are shown where they would be.
                 let waiting = self.appends_left(file).await?;
-                seen = file.seen(offset, to);
+                overlay = file.overlay(offset, to);
                 map = self.map(node, offset, to, fresh > 0).await?;
                 if !waiting.is_empty() {
                     if !file.waiting_appends().is_some_and(|now| now.starts_with(&waiting)) {
                         continue;
                     }
-                    seen.append(map.attr.size, &waiting, (offset, to));
+                    overlay.append(map.attr.size, &waiting, (offset, to));
                 }
             }
-            let end = to.min(map.attr.size.max(seen.end));
+            let end = to.min(map.attr.size.max(overlay.end));
             if offset >= end {
                 return Ok(Bytes::new());
             }
             // A far answer may be cut short of what was asked for.
             let end = if map.covers(offset, end) { end } else { end.min(map.known_to()) };
-            seen.parts = seen.parts.into_iter().filter_map(|part| part.before(end)).collect();
+            overlay.parts = overlay.parts.into_iter().filter_map(|part| part.before(end)).collect();
             if let Some(file) = &file {
                 self.read_ahead(file, &map, offset, end);
             }
-            match self.assemble(&map, &seen, offset, end).await {
+            match self.assemble(&map, &overlay, offset, end).await {
                 Ok(bytes) if end < to && end < map.attr.size => return self.read_on(node, bytes, end, to).await,
                 Ok(bytes) => return Ok(bytes),
                 // Whoever asks a bucket gives up some time before the deadline, if no further try would end within it.
@@ -104,16 +104,16 @@ impl Fs {
         let flush = async {
             // Else each reader that gives up would leave a flush behind.
             drop(file.work.lock().await);
-            self.bring_home(file).await
+            self.write_back(file).await
         };
-        let brought = tokio::time::timeout(FLUSH_PATIENCE, flush).await;
-        match (brought, file.waiting_appends()) {
+        let flushed = tokio::time::timeout(FLUSH_PATIENCE, flush).await;
+        match (flushed, file.waiting_appends()) {
             (Ok(Ok(())), _) => Ok(Bytes::new()),
             // An upload may take as long as the bucket likes.
             (Ok(Err(_)) | Err(_), Some(waiting)) => Ok(waiting),
             // Of what was sent only the answer tells whether it is there.
             (Ok(Err(errno)), None) => Err(errno),
-            (Err(_), None) => self.bring_home(file).await.map(|()| Bytes::new()),
+            (Err(_), None) => self.write_back(file).await.map(|()| Bytes::new()),
         }
     }
 
@@ -153,8 +153,8 @@ impl Fs {
         }
     }
 
-    async fn assemble(&self, map: &FileMap, seen: &Seen, from: u64, to: u64) -> FsResult<Bytes> {
-        if let Some(whole) = only_piece(map, seen, from, to) {
+    async fn assemble(&self, map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> FsResult<Bytes> {
+        if let Some(whole) = only_piece(map, overlay, from, to) {
             return match whole.source {
                 Source::Inline(bytes) => Ok(bytes),
                 Source::Blob(range) => self.blob(&range, whole.len).await,
@@ -169,7 +169,7 @@ impl Fs {
                 Source::Zeros => {}
             }
         }
-        for part in &seen.parts {
+        for part in &overlay.parts {
             match part {
                 Overlay::Bytes(offset, bytes) => put(&mut buffer, from, *offset, bytes),
                 Overlay::Blob(offset, len, range) => put(&mut buffer, from, *offset, &self.blob(range, *len).await?),
@@ -178,8 +178,8 @@ impl Fs {
         Ok(buffer.into())
     }
 
-    fn assemble_cached(&self, map: &FileMap, seen: &Seen, from: u64, to: u64) -> Option<Bytes> {
-        if let Some(whole) = only_piece(map, seen, from, to) {
+    fn assemble_cached(&self, map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> Option<Bytes> {
+        if let Some(whole) = only_piece(map, overlay, from, to) {
             return match whole.source {
                 Source::Inline(bytes) => Some(bytes),
                 Source::Blob(range) => self.blob_at_hand(&range, whole.len),
@@ -197,7 +197,7 @@ impl Fs {
                 Source::Zeros => {}
             }
         }
-        for part in &seen.parts {
+        for part in &overlay.parts {
             match part {
                 Overlay::Bytes(offset, bytes) => put(&mut buffer, from, *offset, bytes),
                 Overlay::Blob(offset, len, range) => {
@@ -211,7 +211,7 @@ impl Fs {
 
     /// `len` bytes of a blob from where the range begins.
     pub(super) async fn blob(&self, range: &BlobRange, len: u64) -> FsResult<Bytes> {
-        self.blob_bytes(range, len).await.map_err(|error| told(&error))
+        self.blob_bytes(range, len).await.map_err(|error| log_errno(&error))
     }
 
     /// The same, with what is in the way.
@@ -226,7 +226,7 @@ impl Fs {
         let (since, blob) = (waiting::since(), blob_ref(range));
         // Pieces lie within their blobs.
         let getting = blobs.store.get(&blob, range.start..range.start + len as u32);
-        let until = since + self.timeouts.deadline.saturating_add(LAST_WORD);
+        let until = since + self.timeouts.deadline.saturating_add(DEADLINE_GRACE);
         let error = match tokio::time::timeout_at(until.into(), getting).await {
             Ok(Ok(bytes)) => {
                 waiting::note_progress();
@@ -292,9 +292,9 @@ impl Fs {
 /// Blobs that readers have just waited for in vain. The kernel asks ahead of a reader, and what it did not get it asks for again when he
 /// comes to it: within one read(2).
 #[derive(Debug, Default)]
-pub(super) struct Missed(Mutex<BTreeMap<BlobId, (Instant, Error)>>);
+pub(super) struct FailedFetches(Mutex<BTreeMap<BlobId, (Instant, Error)>>);
 
-impl Missed {
+impl FailedFetches {
     fn lately(&self, blob: BlobId) -> Option<Error> {
         let missed = self.0.lock();
         missed.get(&blob).filter(|(when, _)| when.elapsed() < MISSED_FOR).map(|(_, error)| error.clone())
@@ -308,8 +308,8 @@ impl Missed {
 }
 
 /// The piece that answers all of `from..to` alone, if one does.
-fn only_piece(map: &FileMap, seen: &Seen, from: u64, to: u64) -> Option<Piece> {
-    if !seen.parts.is_empty() || to > map.attr.size {
+fn only_piece(map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> Option<Piece> {
+    if !overlay.parts.is_empty() || to > map.attr.size {
         return None;
     }
     let piece = map.pieces(from, to).next()?;

@@ -11,7 +11,7 @@ use multicast::ids::GroupId;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::fs::{Created, NewEntry, Write};
+use crate::fs::{CreateOutcome, NewEntry, Write};
 use crate::testing::MemCluster;
 
 const BLOB_BYTES: u64 = 4 << 20;
@@ -63,7 +63,7 @@ fn readers_without_a_disk_cache_fetch_every_blob_once() {
         for name in ["one", "two"] {
             let entry = NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
             let created = writer.create(root, &Bytes::from_static(name.as_bytes()), &entry).await.unwrap();
-            let Created::New(attr) = created else { panic!("{name} is taken") };
+            let CreateOutcome::New(attr) = created else { panic!("{name} is taken") };
             writer.table.open(attr.ino, attr.kind, attr.home);
             let file = writer.table.file(attr.ino).unwrap();
             for blob in 0..BLOBS {

@@ -17,11 +17,11 @@ use crate::errno::Errno;
 /// Removals under way; as many as callers at most.
 #[derive(Debug, Default)]
 pub struct Removals {
-    going: Mutex<HashMap<InodeId, Going>>,
+    pending: Mutex<HashMap<InodeId, PendingRemovals>>,
 }
 
 #[derive(Debug)]
-struct Going {
+struct PendingRemovals {
     count: usize,
     /// Closed when the last has ended.
     ended: watch::Sender<()>,
@@ -31,7 +31,7 @@ struct Going {
 
 /// What removals under way mean for who opens the file.
 #[derive(Debug)]
-pub struct UnderRemoval {
+pub struct RemovalWatch {
     ended: watch::Receiver<()>,
     is_kept: Arc<AtomicBool>,
 }
@@ -47,11 +47,11 @@ pub struct Removal {
 
 impl Drop for Removal {
     fn drop(&mut self) {
-        let mut going = self.fs.removals.going.lock();
-        if let Some(entry) = going.get_mut(&self.ino) {
+        let mut pending = self.fs.removals.pending.lock();
+        if let Some(entry) = pending.get_mut(&self.ino) {
             entry.count -= 1;
             if entry.count == 0 {
-                going.remove(&self.ino);
+                pending.remove(&self.ino);
             }
         }
     }
@@ -61,9 +61,10 @@ impl Fs {
     /// A name of the inode is about to be removed.
     pub(super) fn begin_removal(self: &Arc<Self>, ino: InodeId) -> Removal {
         let is_kept = {
-            let mut going = self.removals.going.lock();
-            let new = || Going { count: 0, ended: watch::channel(()).0, is_kept: Arc::new(AtomicBool::new(true)) };
-            let entry = going.entry(ino).or_insert_with(new);
+            let mut pending = self.removals.pending.lock();
+            let new =
+                || PendingRemovals { count: 0, ended: watch::channel(()).0, is_kept: Arc::new(AtomicBool::new(true)) };
+            let entry = pending.entry(ino).or_insert_with(new);
             entry.count += 1;
             entry.is_kept.clone()
         };
@@ -80,14 +81,16 @@ impl Fs {
     }
 
     /// If there is one, [`Fs::settle_open`] has to be called for a file that was just opened.
-    pub fn removal_of(&self, ino: InodeId) -> Option<UnderRemoval> {
-        let going = self.removals.going.lock();
-        going.get(&ino).map(|going| UnderRemoval { ended: going.ended.subscribe(), is_kept: going.is_kept.clone() })
+    pub fn removal_of(&self, ino: InodeId) -> Option<RemovalWatch> {
+        let pending = self.removals.pending.lock();
+        pending
+            .get(&ino)
+            .map(|pending| RemovalWatch { ended: pending.ended.subscribe(), is_kept: pending.is_kept.clone() })
     }
 
     /// A file was opened while it was being removed: says, when that has ended, whether it is there still, and stays. If not,
     /// the handle is closed again.
-    pub async fn settle_open(self: &Arc<Self>, node: NodeRef, mut removal: UnderRemoval) -> FsResult<()> {
+    pub async fn settle_open(self: &Arc<Self>, node: NodeRef, mut removal: RemovalWatch) -> FsResult<()> {
         // Fails when it has ended.
         let _ = removal.ended.changed().await;
         let error = match self.attr(node).await {

@@ -23,29 +23,29 @@ pub struct SingleFlight {
 #[derive(Debug)]
 struct Flight {
     /// What its asker had seen.
-    seen: Seen,
+    seen: Position,
     answer: watch::Receiver<Answer>,
 }
 
 /// What an asker has seen of an inode's home: the answer may be given to whoever has seen no more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct Position {
     index: LogIndex,
     /// Effects, elsewhere, of what was prepared there up to here. The log may not tell of them yet.
     effects: LogIndex,
 }
 
-impl Seen {
-    fn covers(self, other: Seen) -> bool {
+impl Position {
+    fn covers(self, other: Position) -> bool {
         self.index >= other.index && self.effects >= other.effects
     }
 }
 
 impl SingleFlight {
     /// Asks, or waits for the answer to the same question.
-    pub async fn fly(&self, fs: &Fs, node: NodeRef) -> FsResult<Arc<Attr>> {
+    pub async fn get_attr(&self, fs: &Fs, node: NodeRef) -> FsResult<Arc<Attr>> {
         let cache = fs.volume.cache();
-        let seen = Seen { index: cache.seen(node.home), effects: cache.effects(node.home) };
+        let seen = Position { index: cache.seen(node.home), effects: cache.effects(node.home) };
         let (sender, receiver) = watch::channel(None);
         let joined = {
             let mut flying = self.flying.lock();
@@ -67,22 +67,22 @@ impl SingleFlight {
                 Err(_) => Err(Errno::ETIMEDOUT),
             };
         }
-        let landing = Landing { flights: self, ino: node.ino, seen };
+        let guard = FlightGuard { flights: self, ino: node.ino, seen };
         let answer = fs.ask_attr(node).await;
-        drop(landing);
+        drop(guard);
         sender.send_replace(Some(answer.clone()));
         answer
     }
 }
 
 /// Takes a flight off the board, also when its asker is cancelled.
-struct Landing<'a> {
+struct FlightGuard<'a> {
     flights: &'a SingleFlight,
     ino: InodeId,
-    seen: Seen,
+    seen: Position,
 }
 
-impl Drop for Landing<'_> {
+impl Drop for FlightGuard<'_> {
     fn drop(&mut self) {
         let mut flying = self.flights.flying.lock();
         // A newer question may have taken its place.
@@ -110,13 +110,13 @@ mod tests {
         let fs = Fs::start(client.clone(), &cluster.config(), None);
         let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
         let (_asker, answer) = watch::channel(None);
-        let seen = Seen { index: LogIndex(9), effects: LogIndex(0) };
+        let seen = Position { index: LogIndex(9), effects: LogIndex(0) };
         fs.attr_flights.flying.lock().insert(root.ino, Flight { seen, answer });
-        let fly = || tokio::time::timeout(Duration::from_millis(300), fs.attr_flights.fly(&fs, root));
-        assert!(fly().await.is_err(), "shares the question");
+        let get_attr = || tokio::time::timeout(Duration::from_millis(300), fs.attr_flights.get_attr(&fs, root));
+        assert!(get_attr().await.is_err(), "shares the question");
         let mut clock = VectorClock::new();
         clock.advance_effects(root.home, LogIndex(3), multicast::ids::SessionId(1));
         client.depend(&clock);
-        assert!(fly().await.unwrap().is_ok(), "asks its own");
+        assert!(get_attr().await.unwrap().is_ok(), "asks its own");
     }
 }

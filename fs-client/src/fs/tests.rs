@@ -9,8 +9,8 @@ use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::{GroupId, LogIndex, VectorClock};
 use proptest::prelude::*;
 
-use super::file::{OpenFile, Teller};
-use super::{Created, Fs, NewEntry, Write};
+use super::file::{ErrorRecipient, OpenFile};
+use super::{CreateOutcome, Fs, NewEntry, Write};
 use crate::config::Consistency;
 use crate::errno::Errno;
 use crate::testing::{Fate, MemCluster};
@@ -28,8 +28,8 @@ fn bytes(name: &str) -> Bytes {
 async fn make(fs: &Arc<Fs>, parent: NodeRef, name: &str, new: NewNode) -> Attr {
     let entry = NewEntry { node: new, mode: 0o755, umask: 0, uid: 0, gid: 0 };
     match fs.create(parent, &bytes(name), &entry).await.unwrap() {
-        Created::New(attr) => attr,
-        Created::Taken(dirent) => panic!("{name} is taken by {dirent:?}"),
+        CreateOutcome::New(attr) => attr,
+        CreateOutcome::Taken(dirent) => panic!("{name} is taken by {dirent:?}"),
     }
 }
 
@@ -735,7 +735,7 @@ fn dropped_data_are_told_by_the_next_fsync_whoever_found_out() {
             write(&fs, &file, 0, b"content").await;
             match round {
                 0 => drop(fs.stat(node).await),
-                1 => fs.flush_unasked(&file).await,
+                1 => fs.flush_in_background(&file).await,
                 _ => drop(fs.set_attr(node, size(1)).await),
             }
             assert!(!file.is_dirty());
@@ -759,21 +759,25 @@ fn write_that_fails_has_taken_nothing() {
         // A flush hangs: what is taken meanwhile is bounded.
         let work = file.work.lock().await;
         for _ in 0..4 {
-            assert_ne!(fs.write(&file, write(true, 0)), Ok(super::Written::FlushFirst));
+            assert_ne!(fs.write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
         }
-        assert_eq!(fs.write(&file, write(true, 0)), Ok(super::Written::FlushFirst));
+        assert_eq!(fs.write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
         assert_eq!(held(&file), 4 << 20);
         drop(work);
         let _ = fs.flush(&file).await;
         let (_, other) = make_file(&fs, ROOT, "other").await;
         let _work = other.work.lock().await;
         let mut taken = 0_u64;
-        while fs.write(&other, write(false, (taken * 2) << 20)).unwrap() != super::Written::FlushFirst {
+        while fs.write(&other, write(false, (taken * 2) << 20)).unwrap() != super::WriteOutcome::FlushFirst {
             taken += 1;
         }
         assert_eq!(held(&other) as u64, taken << 20);
         assert!(held(&other) <= (fs.limits.dirty_bytes_max / 2) + part.len());
-        assert_ne!(fs.write(&file, write(false, 0)), Ok(super::Written::FlushFirst), "another file writes through");
+        assert_ne!(
+            fs.write(&file, write(false, 0)),
+            Ok(super::WriteOutcome::FlushFirst),
+            "another file writes through"
+        );
     });
 }
 
@@ -939,12 +943,12 @@ fn each_handle_is_told_once_that_data_were_lost() {
         let (_, file) = make_file(&fs, ROOT, "f").await;
         append(&fs, &file, b"lost").await;
         cluster.doom([Fate::AnswerLost, Fate::SessionLost]);
-        fs.flush_unasked(&file).await;
+        fs.flush_in_background(&file).await;
         assert!(file.is_dirty(), "nobody knows yet");
-        fs.flush_unasked(&file).await;
+        fs.flush_in_background(&file).await;
         assert!(!file.is_dirty() && file.needs_flush());
         let next = Arc::new(AtomicU64::new(4));
-        let close = async |handle| fs.flush_for(&file, Teller { handle, next: next.clone() }).await;
+        let close = async |handle| fs.flush_for(&file, ErrorRecipient { handle, next: next.clone() }).await;
         assert_eq!(close(2).await, Err(Errno::EIO));
         assert_eq!(close(2).await, Ok(()));
         assert_eq!(close(1).await, Err(Errno::EIO), "that somebody else knows is no help");
@@ -1329,7 +1333,7 @@ fn size_counts_appends_that_are_being_flushed_once() {
         let fs = cluster.fs(folder.path()).await;
         let (node, file) = make_file(&fs, ROOT, "f").await;
         append(&fs, &file, b"first").await;
-        let before = file.turn().unwrap();
+        let before = file.version().unwrap();
         // Uploads take long, and say nothing about the metadata.
         let work = file.work.lock().await;
         let aside = fs.set_aside(&file).unwrap();

@@ -32,7 +32,7 @@ pub struct Write<'a> {
 
 /// What is left to do before a write may be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Written {
+pub enum WriteOutcome {
     /// Nothing.
     Done,
     /// [`Fs::settle`]: make room.
@@ -43,12 +43,12 @@ pub enum Written {
 
 impl Fs {
     /// Takes over a write. Never waits.
-    pub fn write(&self, file: &OpenFile, write: Write<'_>) -> FsResult<Written> {
+    pub fn write(&self, file: &OpenFile, write: Write<'_>) -> FsResult<WriteOutcome> {
         let end = write.offset.checked_add(write.bytes.len() as u64).ok_or(Errno::EFBIG)?;
         if !write.append && end > FILE_BYTES_MAX || write.append && write.bytes.len() > APPENDS_MAX {
             return Err(Errno::EFBIG);
         }
-        let written = self.with_dirty(file, |dirty| {
+        let written = self.with_state(file, |dirty| {
             if dirty.is_closed {
                 // Whoever copies here was interrupted and is gone: nobody would ever flush it.
                 return Err(Errno::EBADF);
@@ -66,36 +66,40 @@ impl Fs {
             // A bucket without room says so at once: what cannot go there is not taken either, until it goes.
             let is_long = dirty.memory_bytes() > self.limits.inline_bytes_max as usize;
             if mixes || too_long || no_room || (is_long && self.is_bucket_full()) {
-                return Ok(Written::FlushFirst);
+                return Ok(WriteOutcome::FlushFirst);
             }
             dirty.kill_privileges |= write.kill_privileges;
             dirty.since.get_or_insert_with(Instant::now);
             if write.append {
                 dirty.appends.extend_from_slice(write.bytes);
-                Ok(if dirty.appends.len() >= APPEND_BYTES_MAX { Written::Settle } else { Written::Done })
+                Ok(if dirty.appends.len() >= APPEND_BYTES_MAX { WriteOutcome::Settle } else { WriteOutcome::Done })
             } else {
                 dirty.current.write(write.offset, write.bytes);
                 let many = dirty.current.count() > self.limits.changes_max;
-                Ok(if dirty.current.has_full() || many { Written::Settle } else { Written::Done })
+                Ok(if dirty.current.has_full() || many { WriteOutcome::Settle } else { WriteOutcome::Done })
             }
         })?;
-        Ok(if self.is_full() && written == Written::Done { Written::Settle } else { written })
+        Ok(if self.is_full() && written == WriteOutcome::Done { WriteOutcome::Settle } else { written })
     }
 
     /// Writes and does what is left to do. Fails only if nothing was taken: what was taken and cannot be flushed is told by
     /// fsync, as an application that repeats a failed write must not write twice.
     pub async fn write_settled(self: &Arc<Self>, file: &Arc<OpenFile>, write: Write<'_>) -> FsResult<()> {
-        if self.write_once_possible(file, write).await? == Written::Settle {
+        if self.write_once_possible(file, write).await? == WriteOutcome::Settle {
             self.settle(file).await;
         }
         Ok(())
     }
 
     /// Waits until the write is taken, and tells what is left to do. Nothing is taken if this is dropped before.
-    pub async fn write_once_possible(self: &Arc<Self>, file: &Arc<OpenFile>, write: Write<'_>) -> FsResult<Written> {
+    pub async fn write_once_possible(
+        self: &Arc<Self>,
+        file: &Arc<OpenFile>,
+        write: Write<'_>,
+    ) -> FsResult<WriteOutcome> {
         loop {
             let taken = self.write(file, write)?;
-            if taken != Written::FlushFirst {
+            if taken != WriteOutcome::FlushFirst {
                 return Ok(taken);
             }
             if self.is_full() {
@@ -105,10 +109,10 @@ impl Fs {
                 }
                 // Nobody has anything to flush but what is on its way.
             }
-            let brought = self.bring_home(file).await;
+            let flushed = self.write_back(file).await;
             // What was dropped is told by fsync, and no longer in the way.
             if file.is_dirty() {
-                brought?;
+                flushed?;
             }
         }
     }
@@ -117,10 +121,10 @@ impl Fs {
     /// wait here. What fails stays to be flushed.
     pub async fn settle(self: &Arc<Self>, file: &Arc<OpenFile>) {
         let uploaded = self.upload_full(file).await;
-        let (appends, many) = self.with_dirty(file, |dirty| {
+        let (appends, many) = self.with_state(file, |dirty| {
             (dirty.appends.len() >= APPEND_BYTES_MAX, dirty.current.count() > self.limits.changes_max)
         });
-        if uploaded.is_ok() && (appends || many) && self.bring_home(file).await.is_err() {
+        if uploaded.is_ok() && (appends || many) && self.write_back(file).await.is_err() {
             return;
         }
         let _ = self.make_room(file).await;
@@ -133,17 +137,17 @@ impl Fs {
     /// Flushes until the mount's buffer has room, or this file has nothing in it.
     async fn make_room(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<()> {
         while self.is_full() {
-            let bytes = |file: &Arc<OpenFile>| self.with_dirty(file, |dirty| dirty.memory_bytes());
+            let bytes = |file: &Arc<OpenFile>| self.with_state(file, |dirty| dirty.memory_bytes());
             let Some(largest) = self.table.files().into_iter().max_by_key(bytes) else { return Ok(()) };
             if bytes(&largest) == 0 {
                 return Ok(());
             }
             // Another file's failure is told to those who use that file.
-            let flushed = self.bring_home(&largest).await;
+            let flushed = self.write_back(&largest).await;
             if Arc::ptr_eq(&largest, file) {
                 flushed?;
             } else if flushed.is_err() {
-                return self.bring_home(file).await;
+                return self.write_back(file).await;
             }
         }
         Ok(())
@@ -153,12 +157,12 @@ impl Fs {
         let Some(blobs) = &self.blobs else { return Ok(()) };
         let _work = file.work.lock().await;
         loop {
-            let Some((chunk, bytes)) = self.with_dirty(file, |dirty| dirty.current.freeze_full()) else {
+            let Some((chunk, bytes)) = self.with_state(file, |dirty| dirty.current.freeze_full()) else {
                 return Ok(());
             };
             let id = blobs.new_id(self.volume.session().0);
             let submitted = blobs.uploader.submit(id, bytes).await;
-            let is_wanted = self.with_dirty(file, |dirty| match &submitted {
+            let is_wanted = self.with_state(file, |dirty| match &submitted {
                 Ok(blob) => dirty.current.become_blob(chunk, blob_range(blob)),
                 Err(_) => {
                     dirty.current.thaw(chunk);

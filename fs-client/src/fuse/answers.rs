@@ -10,13 +10,13 @@ use metadata::types::{Attr, Dirent, FileKind};
 use tracing::Instrument as _;
 
 use super::convert::{file_attr, name as to_name, nothing};
-use super::counts::Asked;
+use super::counts::RequestKind;
 use super::directory_aliases::DirectoryAliases;
 use super::interrupts::signalled;
 use super::kernel_cache::KernelCaches;
 use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
-use crate::fs::{Created, Fs, FsResult, NewEntry, Thread, asked_by};
+use crate::fs::{CreateOutcome, Fs, FsResult, NewEntry, Thread, asked_by};
 use crate::signals::interrupted;
 
 /// What is not lent is asked for each time.
@@ -60,13 +60,13 @@ impl FuseFilesystem {
         asker: &Request,
         work: impl Future<Output = FsResult<T>> + Send + 'static,
     ) -> impl Future<Output = FsResult<T>> + Send + 'static {
-        let (thread, unseen) = (asker.pid(), self.interrupts.watch(asker));
+        let (thread, interrupt) = (asker.pid(), self.interrupts.watch(asker));
         async move {
             tokio::select! {
                 biased;
                 result = asked_by(thread, work) => result,
                 () = interrupted(thread) => Err(Errno::EINTR),
-                () = signalled(unseen.as_ref()) => Err(Errno::EINTR),
+                () = signalled(interrupt.as_ref()) => Err(Errno::EINTR),
             }
         }
     }
@@ -94,37 +94,37 @@ impl FuseFilesystem {
 
     /// An operation that creates an inode and shows it to the kernel.
     pub(super) fn make(&self, asker: &Request, parent: INodeNo, name: &OsStr, entry: NewEntry, reply: ReplyEntry) {
-        let _span = self.begin(Asked::Make, asker, parent);
+        let _span = self.begin(RequestKind::Make, asker, parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
-        let shown = self.shown(asker, parent, &name);
+        let replier = self.entry_replier(asker, parent, &name);
         let work = async move {
             match fs.create(fs.table.directory(dir), &name, &entry).await? {
-                Created::New(attr) => Ok(attr),
-                Created::Taken(_) => Err(Errno::EEXIST),
+                CreateOutcome::New(attr) => Ok(attr),
+                CreateOutcome::Taken(_) => Err(Errno::EEXIST),
             }
         };
         self.answer_to(asker, work, move |made| match made {
-            Ok(attr) => shown.give_new(&attr, reply),
+            Ok(attr) => replier.reply_new(&attr, reply),
             Err(error) => reply.error(errno(error)),
         });
     }
 
     pub(super) fn remove(&self, asker: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
-        let _span = self.begin(Asked::Remove, asker, parent);
+        let _span = self.begin(RequestKind::Remove, asker, parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let work = async move { fs.remove(fs.table.directory(dir), &name, directory).await };
-        self.answer_to(asker, work, move |removed| give_empty(removed, reply));
+        self.answer_to(asker, work, move |removed| reply_empty(removed, reply));
     }
 
     /// Tells an inode's attributes, and how long the kernel may keep them.
-    pub(super) fn tell_attr(
+    pub(super) fn get_attr(
         &self,
         req: &Request,
         number: INodeNo,
         fh: Option<FileHandle>,
         give: impl FnOnce(Result<(Duration, FileAttr), Errno>) + Send + 'static,
     ) {
-        let _span = self.begin(Asked::GetAttr, req, number);
+        let _span = self.begin(RequestKind::GetAttr, req, number);
         let ino = self.ino(number);
         self.fs.note_look(ino, req.pid());
         // With a handle the kernel wants to know whether its pages are good; without, stat(2) asks: that must be exact.
@@ -155,14 +155,14 @@ impl FuseFilesystem {
         });
     }
 
-    pub(super) fn shown(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> Shown {
+    pub(super) fn entry_replier(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> EntryReplier {
         let (fs, aliases, caches) = (self.fs.clone(), self.aliases.clone(), self.caches.clone());
-        Shown { fs, aliases, caches, asker: asker.pid(), parent, name: name.clone() }
+        EntryReplier { fs, aliases, caches, asker: asker.pid(), parent, name: name.clone() }
     }
 }
 
 /// A name of which the kernel is told what it stands for.
-pub(super) struct Shown {
+pub(super) struct EntryReplier {
     pub(super) fs: Arc<Fs>,
     pub(super) aliases: Arc<DirectoryAliases>,
     caches: Arc<KernelCaches>,
@@ -172,22 +172,22 @@ pub(super) struct Shown {
     pub(super) name: Bytes,
 }
 
-impl Shown {
+impl EntryReplier {
     /// What was just made. The kernel takes this for the newest, whatever it is told meanwhile, so nothing is lent.
-    pub(super) fn give_new(&self, attr: &Attr, reply: ReplyEntry) {
+    pub(super) fn reply_new(&self, attr: &Attr, reply: ReplyEntry) {
         self.fs.table.remember(attr);
         reply.entry(&NO_TTL, &self.attr(attr), GENERATION);
     }
 
     /// What was found. `from_cache`: it was at hand.
-    pub(super) fn give(&self, found: FsResult<Arc<Attr>>, from_cache: bool, reply: ReplyEntry) {
+    pub(super) fn reply_found(&self, found: FsResult<Arc<Attr>>, from_cache: bool, reply: ReplyEntry) {
         match found {
             Ok(attr) => {
                 self.fs.note_look(attr.ino, self.asker);
                 self.fs.note_name(self.asker, self.aliases.inode(self.parent.0), &self.name, &attr);
-                let was_told = self.fs.table.remember(&attr);
+                let was_known = self.fs.table.remember(&attr);
                 let shown = self.attr(&attr);
-                let is_known = was_told && shown.ino.0 == attr.ino.0;
+                let is_known = was_known && shown.ino.0 == attr.ino.0;
                 let attr_ttl = attr_ttl(&self.fs, &self.caches, shown.ino, &attr, &shown, is_known);
                 let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
                 reply.entry_with_ttls(&attr_ttl, &self.name_ttl(Some(there)), &shown, GENERATION);
@@ -240,21 +240,21 @@ pub(super) fn attr_ttl(
     }
 }
 
-pub(super) fn give_data(result: FsResult<Bytes>, reply: ReplyData) {
+pub(super) fn reply_data(result: FsResult<Bytes>, reply: ReplyData) {
     match result {
         Ok(bytes) => reply.data(&bytes),
         Err(error) => reply.error(errno(error)),
     }
 }
 
-pub(super) fn give_empty(result: FsResult<()>, reply: ReplyEmpty) {
+pub(super) fn reply_empty(result: FsResult<()>, reply: ReplyEmpty) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(errno(error)),
     }
 }
 
-pub(super) fn give_xattr(result: FsResult<Bytes>, size: u32, reply: ReplyXattr) {
+pub(super) fn reply_xattr(result: FsResult<Bytes>, size: u32, reply: ReplyXattr) {
     match result {
         Ok(value) if size == 0 => reply.size(u32::try_from(value.len()).unwrap_or(u32::MAX)),
         Ok(value) if value.len() > size as usize => reply.error(errno(Errno::ERANGE)),

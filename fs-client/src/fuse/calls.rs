@@ -18,15 +18,16 @@ use fuser::{
 use metadata::op::{LockRange, NewNode, RenameMode, SetAttr, XattrCondition};
 use metadata::types::{FileKind, InodeId, NAME_BYTES_MAX, NodeRef};
 
-use super::answers::{GENERATION, NO_TTL, give_data, give_empty, give_xattr};
+use super::answers::{GENERATION, NO_TTL, reply_data, reply_empty, reply_xattr};
 use super::convert::{
     file_attr, file_type, lock_kind, lock_number, name as to_name, new_entry, new_node, permissions, set_time,
 };
-use super::counts::Asked;
+use super::counts::RequestKind;
 use super::opening::{
-    Caller, OpenHandle, Opening, create_or_open, kept_by_kernel, may_be_draft, note_closed, note_opened, with_pages,
+    Caller, OpenGuard, OpenHandle, caching_flags, create_or_open, may_be_draft, note_closed, note_opened,
+    with_keep_cache,
 };
-use super::writing::Writing;
+use super::writing::WriteRequest;
 use super::{FuseFilesystem, REQUEST_BYTES_MAX, SYNC_ATTRIBUTE, configure, errno};
 use crate::errno::Errno;
 use crate::fs::{Fs, LockRequest, asked_by};
@@ -49,24 +50,24 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _span = self.begin(Asked::Lookup, req, parent);
+        let _span = self.begin(RequestKind::Lookup, req, parent);
         if matches!(name.as_bytes(), b"." | b"..") {
             return self.find_by_handle(req, parent, name.as_bytes() == b"..", reply);
         }
         let (dir, name) = (self.ino(parent), to_name(name));
-        let shown = self.shown(req, parent, &name);
+        let replier = self.entry_replier(req, parent, &name);
         if let Some(found) = self.fs.lookup_cached(dir, &name)
             && self.is_settled()
         {
-            return shown.give(found, true, reply);
+            return replier.reply_found(found, true, reply);
         }
         let fs = self.fs.clone();
         let work = async move { fs.lookup(fs.table.directory(dir), &name).await };
-        self.answer_to(req, work, move |found| shown.give(found, false, reply));
+        self.answer_to(req, work, move |found| replier.reply_found(found, false, reply));
     }
 
     fn forget(&self, req: &Request, ino: INodeNo, nlookup: u64) {
-        let _span = self.begin(Asked::Forget, req, ino);
+        let _span = self.begin(RequestKind::Forget, req, ino);
         if ino.0 != InodeId::ROOT.0 {
             let ino = self.aliases.forget(ino.0, nlookup);
             if let Some(home) = self.fs.table.forget(ino, nlookup) {
@@ -76,7 +77,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn getattr(&self, req: &Request, number: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
-        self.tell_attr(req, number, fh, move |told| match told {
+        self.get_attr(req, number, fh, move |result| match result {
             Ok((ttl, shown)) => reply.attr(&ttl, &shown),
             Err(error) => reply.error(errno(error)),
         });
@@ -91,7 +92,7 @@ impl Filesystem for FuseFilesystem {
         _mask: StatxMask,
         reply: ReplyStatx,
     ) {
-        self.tell_attr(req, number, fh, move |told| match told {
+        self.get_attr(req, number, fh, move |result| match result {
             Ok((ttl, shown)) => {
                 // Nobody knows when the root was made.
                 let btime = Some(shown.crtime).filter(|born| *born != SystemTime::UNIX_EPOCH);
@@ -120,7 +121,7 @@ impl Filesystem for FuseFilesystem {
         drops_privileges: bool,
         reply: ReplyAttr,
     ) {
-        let _span = self.begin(Asked::SetAttr, req, ino);
+        let _span = self.begin(RequestKind::SetAttr, req, ino);
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
         // Set-id bits go when an owner changes, and when someone unprivileged changes the content. Newer kernels say so.
         let owner = node.kind != FileKind::Directory && (uid.is_some() || gid.is_some());
@@ -147,10 +148,10 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
-        let _span = self.begin(Asked::Other, req, ino);
+        let _span = self.begin(RequestKind::Other, req, ino);
         let node = self.fs.node(InodeId(ino.0));
         let fs = self.fs.clone();
-        self.answer_to(req, async move { fs.read_link(node).await }, move |target| give_data(target, reply));
+        self.answer_to(req, async move { fs.read_link(node).await }, move |target| reply_data(target, reply));
     }
 
     fn mknod(
@@ -219,7 +220,7 @@ impl Filesystem for FuseFilesystem {
         owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let _span = self.begin(Asked::Rename, req, parent);
+        let _span = self.begin(RequestKind::Rename, req, parent);
         let mode = if flags.is_empty() {
             RenameMode::Replace
         } else if flags == RenameFlags::RENAME_NOREPLACE {
@@ -241,32 +242,32 @@ impl Filesystem for FuseFilesystem {
             aliases.renamed((parent.0, &name), (newparent.0, &newname), mode == RenameMode::Exchange);
             Ok(())
         };
-        self.answer_to(req, work, move |renamed| give_empty(renamed, reply));
+        self.answer_to(req, work, move |renamed| reply_empty(renamed, reply));
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let _span = self.begin(Asked::Link, req, ino);
+        let _span = self.begin(RequestKind::Link, req, ino);
         let (fs, dir, name) = (self.fs.clone(), self.ino(newparent), to_name(newname));
-        let shown = self.shown(req, newparent, &name);
+        let replier = self.entry_replier(req, newparent, &name);
         let work = async move {
             fs.complete_nameless(InodeId(ino.0)).await?;
             let node = fs.settled_node(InodeId(ino.0)).await?;
             fs.link(node, fs.table.directory(dir), &name).await
         };
         self.answer_to(req, work, move |linked| match linked {
-            Ok(attr) => shown.give_new(&attr, reply),
+            Ok(attr) => replier.reply_new(&attr, reply),
             Err(error) => reply.error(errno(error)),
         });
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _drops_privileges: bool, reply: ReplyOpen) {
-        let _span = self.begin(Asked::Open, req, ino);
+        let _span = self.begin(RequestKind::Open, req, ino);
         // Opened and closed by the kernel's number, whatever file that stands for.
         let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
         self.fs.note_look(node.ino, req.pid());
-        let kept = kept_by_kernel(flags.0, &self.fs);
-        let handle = self.next_handle(flags.0).kept(kept);
-        let opening = Opening::begin(&self.fs, node, handle);
+        let caching = caching_flags(flags.0, &self.fs);
+        let handle = self.next_handle(flags.0).with_caching(caching);
+        let opening = OpenGuard::begin(&self.fs, node, handle);
         let removal = self.fs.removal_of(node.ino);
         if removal.is_none() && self.fs.is_gone(node.ino) {
             // The kernel looks its name up again.
@@ -275,7 +276,7 @@ impl Filesystem for FuseFilesystem {
         let asks = self.fs.asks_at_open();
         if self.fs.volume.is_session_open(node.home) && removal.is_none() && !asks && opening.is_settled() {
             opening.end();
-            return reply.opened(handle, with_pages(kept, &self.fs, node.ino));
+            return reply.opened(handle, with_keep_cache(caching, &self.fs, node.ino));
         }
         let fs = self.fs.clone();
         let work = async move {
@@ -288,13 +289,13 @@ impl Filesystem for FuseFilesystem {
                 None => Ok(()),
             };
             // What has been seen by now decides.
-            let kept = with_pages(kept, &fs, node.ino);
+            let caching = with_keep_cache(caching, &fs, node.ino);
             opening.settle().await;
             opening.end();
-            opened.map(|()| kept)
+            opened.map(|()| caching)
         };
         self.answer_to(req, work, move |opened| match opened {
-            Ok(kept) => reply.opened(handle, kept),
+            Ok(caching) => reply.opened(handle, caching),
             Err(error) => reply.error(errno(error)),
         });
     }
@@ -311,12 +312,12 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let _span = self.begin(Asked::Create, req, parent);
+        let _span = self.begin(RequestKind::Create, req, parent);
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let entry = new_entry(NewNode::File, mode, umask, owner);
         let caller = Caller::of(req).dropping(drops_privileges);
-        let kept = kept_by_kernel(flags, &self.fs);
-        let handle = self.next_handle(flags).kept(kept);
+        let caching = caching_flags(flags, &self.fs);
+        let handle = self.next_handle(flags).with_caching(caching);
         // The number of a draft may need a task, and this is the kernel's thread.
         let context = self.runtime.enter();
         if may_be_draft(flags)
@@ -324,13 +325,13 @@ impl Filesystem for FuseFilesystem {
         {
             self.fs.table.remember(&attr);
             note_opened(&self.fs, attr.ino, handle);
-            return reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, kept);
+            return reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
         }
         drop(context);
         let work = async move {
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
             let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
-            let opening = Opening::begin(&fs, node, handle);
+            let opening = OpenGuard::begin(&fs, node, handle);
             if is_new && let Some(file) = fs.table.file(attr.ino) {
                 file.is_new.store(true, Ordering::Relaxed);
             }
@@ -347,7 +348,7 @@ impl Filesystem for FuseFilesystem {
             Ok::<_, Errno>(file_attr(&fs.show(&attr)))
         };
         self.answer_to(req, work, move |shown| match shown {
-            Ok(shown) => reply.created(&NO_TTL, &shown, GENERATION, handle, kept),
+            Ok(shown) => reply.created(&NO_TTL, &shown, GENERATION, handle, caching),
             Err(error) => reply.error(errno(error)),
         });
     }
@@ -363,7 +364,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let _span = self.begin(Asked::Create, req, parent);
+        let _span = self.begin(RequestKind::Create, req, parent);
         self.create_nameless(req, parent, new_entry(NewNode::File, mode, umask, owner), flags, reply);
     }
 
@@ -378,7 +379,7 @@ impl Filesystem for FuseFilesystem {
         _lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _span = self.begin(Asked::Read, req, ino);
+        let _span = self.begin(RequestKind::Read, req, ino);
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
         self.fs.note_look(ino, req.pid());
         self.fs.note_read(node.ino);
@@ -394,7 +395,7 @@ impl Filesystem for FuseFilesystem {
         }
         let fs = self.fs.clone();
         let work = async move { fs.read(fs.settled_node(ino).await?, offset, size).await };
-        self.answer_to_reader(req, work, move |bytes| give_data(bytes, reply));
+        self.answer_to_reader(req, work, move |bytes| reply_data(bytes, reply));
     }
 
     fn write(
@@ -409,7 +410,7 @@ impl Filesystem for FuseFilesystem {
         _lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let _span = self.begin(Asked::Write, req, ino);
+        let _span = self.begin(RequestKind::Write, req, ino);
         let file = match self.file(ino) {
             Ok(file) => file,
             Err(error) => return reply.error(errno(error)),
@@ -423,7 +424,7 @@ impl Filesystem for FuseFilesystem {
         let is_direct = OpenHandle::is_direct(fh) && !mapped;
         // Somebody may have read a page since the kernel has dropped those that are written.
         let outdated = (is_direct && file.kernel_view.is_being_read()).then(|| self.pages.clone());
-        let writing = Writing {
+        let writing = WriteRequest {
             fs: self.fs.clone(),
             file,
             offset,
@@ -434,28 +435,28 @@ impl Filesystem for FuseFilesystem {
             is_synchronous: (self.is_synchronous || flags.0 & libc::O_DSYNC != 0) && !mapped || other.is_some(),
             other,
             thread: req.pid(),
-            unseen: self.interrupts.watch(req),
-            teller: self.teller(fh),
+            interrupt: self.interrupts.watch(req),
+            recipient: self.recipient(fh),
         };
-        self.give_written(writing, data, outdated, reply);
+        self.write_and_reply(writing, data, outdated, reply);
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
-        let _span = self.begin(Asked::Flush, req, ino);
-        let (ino, teller) = (InodeId(ino.0), self.teller(fh));
+        let _span = self.begin(RequestKind::Flush, req, ino);
+        let (ino, recipient) = (InodeId(ino.0), self.recipient(fh));
         let file = self.fs.table.file(ino).filter(|file| file.needs_flush());
         let locks = self.fs.holds_locks(self.fs.node(ino).ino, lock_owner.0);
         if file.is_none() && !locks {
             return reply.ok();
         }
         let (fs, last) = (self.fs.clone(), self.fs.last_lock());
-        let done = move |flushed| give_empty(flushed, reply);
+        let done = move |flushed| reply_empty(flushed, reply);
         let flush = async move |fs: &Arc<Fs>| match file {
-            Some(file) if OpenHandle::may_write(fh) => fs.flush_for(&file, teller).await,
+            Some(file) if OpenHandle::may_write(fh) => fs.flush_for(&file, recipient).await,
             // What a reader has seen must be there when he is done: others may hear of it from him. But how that went is for the
             // writers to know.
             Some(file) => {
-                let _ = fs.bring_home(&file).await;
+                let _ = fs.write_back(&file).await;
                 Ok(())
             }
             None => Ok(()),
@@ -481,7 +482,7 @@ impl Filesystem for FuseFilesystem {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let _span = self.begin(Asked::Release, req, ino);
+        let _span = self.begin(RequestKind::Release, req, ino);
         let ino = InodeId(ino.0);
         note_closed(&self.fs, ino, fh);
         let file = self.fs.table.file(ino).filter(|file| file.is_unsaved());
@@ -498,10 +499,10 @@ impl Filesystem for FuseFilesystem {
         }
         // Nobody waits for the answer, but the kernel lets only so many of these be under way at once, and reads ahead by none beyond them.
         let (fs, pages, closing) =
-            (self.fs.clone(), self.pages.clone(), (!owners.is_empty()).then(|| self.fs.begin_closing(locked)));
+            (self.fs.clone(), self.pages.clone(), (!owners.is_empty()).then(|| self.fs.begin_lock_release(locked)));
         self.runtime.spawn(asked_by(req.pid(), async move {
             if let Some(file) = file
-                && let Err(error) = fs.bring_home(&file).await
+                && let Err(error) = fs.write_back(&file).await
             {
                 tracing::error!(%ino, %error, "written data could not be brought home after the last close");
             }
@@ -516,18 +517,18 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let _span = self.begin(Asked::Fsync, req, ino);
+        let _span = self.begin(RequestKind::Fsync, req, ino);
         let Some(file) = self.fs.table.file(InodeId(ino.0)).filter(|file| file.needs_flush()) else {
             return reply.ok();
         };
-        let (fs, teller) = (self.fs.clone(), self.teller(fh));
-        self.answer_to(req, async move { fs.flush_for(&file, teller).await }, move |flushed| {
-            give_empty(flushed, reply)
+        let (fs, recipient) = (self.fs.clone(), self.recipient(fh));
+        self.answer_to(req, async move { fs.flush_for(&file, recipient).await }, move |flushed| {
+            reply_empty(flushed, reply)
         });
     }
 
     fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        let _span = self.begin(Asked::OpenDir, req, ino);
+        let _span = self.begin(RequestKind::OpenDir, req, ino);
         let node = self.fs.table.directory(self.ino(ino));
         if self.fs.asks_at_open() {
             return self.open_newest_dir(req, node, reply);
@@ -538,7 +539,7 @@ impl Filesystem for FuseFilesystem {
 
     fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
-        let _span = self.begin(Asked::ReadDir, req, ino);
+        let _span = self.begin(RequestKind::ReadDir, req, ino);
         let fs = self.fs.clone();
         self.answer_to(req, async move { fs.read_dir(&dir, offset, false).await }, move |listed| match listed {
             Ok(entries) => {
@@ -556,7 +557,7 @@ impl Filesystem for FuseFilesystem {
 
     fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectoryPlus) {
         let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
-        let _span = self.begin(Asked::ReadDir, req, ino);
+        let _span = self.begin(RequestKind::ReadDir, req, ino);
         let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
         let asker = fs.clone();
         self.answer_to(req, async move { asker.read_dir(&dir, offset, true).await }, move |listed| {
@@ -597,11 +598,11 @@ impl Filesystem for FuseFilesystem {
             return reply.ok();
         }
         let (fs, dir) = (self.fs.clone(), self.ino(ino));
-        self.answer_to(req, async move { fs.sync_dir(dir).await }, move |synced| give_empty(synced, reply));
+        self.answer_to(req, async move { fs.sync_dir(dir).await }, move |synced| reply_empty(synced, reply));
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let _span = self.begin(Asked::Other, req, ino);
+        let _span = self.begin(RequestKind::Other, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         self.answer_to(req, async move { fs.usage(fs.node(ino)).await }, move |usage| {
             let (inodes, bytes) = match usage {
@@ -626,7 +627,7 @@ impl Filesystem for FuseFilesystem {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let _span = self.begin(Asked::Xattr, req, ino);
+        let _span = self.begin(RequestKind::Xattr, req, ino);
         let condition = match flags {
             libc::XATTR_CREATE => XattrCondition::Create,
             libc::XATTR_REPLACE => XattrCondition::Replace,
@@ -634,11 +635,11 @@ impl Filesystem for FuseFilesystem {
         };
         let (fs, ino, name, value) = (self.fs.clone(), self.ino(ino), to_name(name), Bytes::copy_from_slice(value));
         let work = async move { fs.set_xattr(fs.settled_node(ino).await?, name, value, condition).await };
-        self.answer_to(req, work, move |set| give_empty(set, reply));
+        self.answer_to(req, work, move |set| reply_empty(set, reply));
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let _span = self.begin(Asked::Xattr, req, ino);
+        let _span = self.begin(RequestKind::Xattr, req, ino);
         let ino = self.ino(ino);
         if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {
             return self.catch_up(req, size, reply);
@@ -646,25 +647,25 @@ impl Filesystem for FuseFilesystem {
         if let Some(result) = self.fs.xattr_cached(ino, name.as_bytes())
             && self.is_settled()
         {
-            return give_xattr(result, size, reply);
+            return reply_xattr(result, size, reply);
         }
         let (fs, name) = (self.fs.clone(), to_name(name));
         let work = async move { fs.xattr(fs.node(ino), name).await };
-        self.answer_to(req, work, move |value| give_xattr(value, size, reply));
+        self.answer_to(req, work, move |value| reply_xattr(value, size, reply));
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let _span = self.begin(Asked::Xattr, req, ino);
+        let _span = self.begin(RequestKind::Xattr, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         let work = async move { fs.xattr_names(fs.settled_node(ino).await?).await };
-        self.answer_to(req, work, move |names| give_xattr(names.map(Bytes::from), size, reply));
+        self.answer_to(req, work, move |names| reply_xattr(names.map(Bytes::from), size, reply));
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = self.begin(Asked::Xattr, req, ino);
+        let _span = self.begin(RequestKind::Xattr, req, ino);
         let (fs, ino, name) = (self.fs.clone(), self.ino(ino), to_name(name));
         let work = async move { fs.remove_xattr(fs.settled_node(ino).await?, name).await };
-        self.answer_to(req, work, move |removed| give_empty(removed, reply));
+        self.answer_to(req, work, move |removed| reply_empty(removed, reply));
     }
 
     fn access(&self, _req: &Request, _ino: INodeNo, _mask: AccessFlags, reply: ReplyEmpty) {
@@ -690,7 +691,7 @@ impl Filesystem for FuseFilesystem {
         };
         let range = LockRange { start, end };
         let request = LockRequest { owner: lock_owner.0, handle: fh.0, pid, range, kind };
-        let _span = self.begin(Asked::Lock, req, ino);
+        let _span = self.begin(RequestKind::Lock, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         let asker = fs.clone();
         let work = async move { asker.test_lock(asker.settled_node(ino).await?, request).await };
@@ -724,9 +725,9 @@ impl Filesystem for FuseFilesystem {
         };
         let range = LockRange { start, end };
         let request = LockRequest { owner: lock_owner.0, handle: fh.0, pid, range, kind };
-        let _span = self.begin(Asked::Lock, req, ino);
+        let _span = self.begin(RequestKind::Lock, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
-        let done = move |locked| give_empty(locked, reply);
+        let done = move |locked| reply_empty(locked, reply);
         if kind.is_none() {
             return self.answer_anyway(req, async move { fs.lock(fs.settled_node(ino).await?, request).await }, done);
         }
@@ -749,9 +750,9 @@ impl Filesystem for FuseFilesystem {
             Err(error) => return reply.error(errno(error)),
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
-        let _span = self.begin(Asked::Other, req, ino);
+        let _span = self.begin(RequestKind::Other, req, ino);
         let work = async move { fs.allocate(&file, offset, length, mode, kill).await };
-        self.answer_anyway(req, work, move |allocated| give_empty(allocated, reply));
+        self.answer_anyway(req, work, move |allocated| reply_empty(allocated, reply));
     }
 
     fn lseek(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
@@ -763,7 +764,7 @@ impl Filesystem for FuseFilesystem {
         };
         let Ok(offset) = u64::try_from(offset) else { return reply.error(errno(Errno::ENXIO)) };
         let fs = self.fs.clone();
-        let _span = self.begin(Asked::Other, req, ino);
+        let _span = self.begin(RequestKind::Other, req, ino);
         let work = async move { fs.seek(fs.settled_node(InodeId(ino.0)).await?, offset, hole).await };
         self.answer_to(req, work, move |found| match found {
             Ok(found) => reply.offset(i64::try_from(found).unwrap_or(i64::MAX)),
@@ -789,7 +790,7 @@ impl Filesystem for FuseFilesystem {
             Err(error) => return reply.error(errno(error)),
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
-        let _span = self.begin(Asked::Other, req, ino_out);
+        let _span = self.begin(RequestKind::Other, req, ino_out);
         let work = async move {
             let source = fs.settled_node(InodeId(ino_in.0)).await?;
             fs.copy_range((source, offset_in), (&target, offset_out), len, kill).await

@@ -2,7 +2,7 @@
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug)]
-pub enum Asked {
+pub enum RequestKind {
     Lookup,
     Forget,
     GetAttr,
@@ -30,7 +30,7 @@ const NAMES: [&str; 20] = [
     "flush", "release", "fsync", "opendir", "readdir", "xattr", "lock", "other",
 ];
 
-impl Asked {
+impl RequestKind {
     /// As people read it.
     pub fn name(self) -> &'static str {
         NAMES[self as usize]
@@ -45,8 +45,8 @@ pub fn counts() -> Counts {
     Counts::new(NAMES)
 }
 
-impl From<Asked> for usize {
-    fn from(asked: Asked) -> usize {
-        asked as usize
+impl From<RequestKind> for usize {
+    fn from(kind: RequestKind) -> usize {
+        kind as usize
     }
 }

@@ -12,7 +12,7 @@ use metadata::types::InodeId;
 use parking_lot::Mutex;
 
 /// Further numbers begin here: inodes of group 65535, which cannot exist beside as many others.
-const FURTHER_FIRST: u64 = 0xffff << 48;
+const ALIAS_FIRST: u64 = 0xffff << 48;
 /// The parent's number of a directory that the kernel knows without its place. No inode has it.
 const NOWHERE: u64 = 0;
 /// Further numbers that the kernel has forgotten, but perhaps not an NFS client: the oldest go.
@@ -20,23 +20,23 @@ const PAST_MAX: usize = 1 << 16;
 
 /// See the module. Grows with the directories that the kernel keeps.
 #[derive(Debug, Default)]
-pub struct DirectoryAliases(Mutex<Known>);
+pub struct DirectoryAliases(Mutex<AliasTable>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct AliasTable {
     /// Where the kernel has each directory, by inode.
-    aliases: HashMap<u64, Place>,
+    aliases: HashMap<u64, Location>,
     /// The same by place.
     at: HashMap<(u64, Bytes), u64>,
     /// What was handed out.
     numbers: HashMap<u64, Number>,
-    further: u64,
+    aliases_issued: u64,
     /// Whose the further numbers were that are not in use any more.
     past: BTreeMap<u64, u64>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct Location {
     number: u64,
     /// The parent's number.
     parent: u64,
@@ -52,7 +52,7 @@ struct Number {
 impl DirectoryAliases {
     /// The inode behind a number of the kernel's.
     pub fn inode(&self, number: u64) -> InodeId {
-        if number < FURTHER_FIRST {
+        if number < ALIAS_FIRST {
             return InodeId(number);
         }
         InodeId(self.0.lock().numbers.get(&number).map_or(number, |known| known.ino))
@@ -68,20 +68,20 @@ impl DirectoryAliases {
             Some(place) if place.parent == NOWHERE => place.number,
             None if !known.numbers.contains_key(&ino.0) => ino.0,
             Some(_) | None => {
-                known.further += 1;
-                FURTHER_FIRST + known.further
+                known.aliases_issued += 1;
+                ALIAS_FIRST + known.aliases_issued
             }
         };
         known.leave(ino.0);
         // A name shares its frame's memory with others.
-        known.settle(ino.0, Place { number, parent, name: Bytes::copy_from_slice(name) });
+        known.settle(ino.0, Location { number, parent, name: Bytes::copy_from_slice(name) });
         known.numbers.entry(number).or_insert(Number { ino: ino.0, lookups: 0 }).lookups += 1;
         number
     }
 
     /// The inode behind a number that somebody has kept, also if the kernel has not. `None` if nobody knows any more.
     pub fn kept_inode(&self, number: u64) -> Option<InodeId> {
-        if number < FURTHER_FIRST {
+        if number < ALIAS_FIRST {
             return Some(InodeId(number));
         }
         let known = self.0.lock();
@@ -96,7 +96,7 @@ impl DirectoryAliases {
         let place = known.aliases.get(&ino.0).map(|place| place.number);
         let number = kept.or(place).unwrap_or(ino.0);
         if place.is_none() {
-            known.settle(ino.0, Place { number, parent: NOWHERE, name: Bytes::new() });
+            known.settle(ino.0, Location { number, parent: NOWHERE, name: Bytes::new() });
         }
         known.numbers.entry(number).or_insert(Number { ino: ino.0, lookups: 0 }).lookups += 1;
         number
@@ -119,7 +119,7 @@ impl DirectoryAliases {
         handed.lookups = handed.lookups.saturating_sub(count);
         if handed.lookups == 0 {
             known.numbers.remove(&number);
-            if number >= FURTHER_FIRST {
+            if number >= ALIAS_FIRST {
                 known.past.insert(number, ino);
                 if known.past.len() > PAST_MAX {
                     known.past.pop_first();
@@ -141,13 +141,13 @@ impl DirectoryAliases {
         });
         let back = replaced.filter(|_| exchanged).map(|known| (known, from));
         for ((ino, number), (parent, name)) in moved.map(|known| (known, to)).into_iter().chain(back) {
-            known.settle(ino, Place { number, parent, name: Bytes::copy_from_slice(name) });
+            known.settle(ino, Location { number, parent, name: Bytes::copy_from_slice(name) });
         }
     }
 }
 
-impl Known {
-    fn leave(&mut self, ino: u64) -> Option<Place> {
+impl AliasTable {
+    fn leave(&mut self, ino: u64) -> Option<Location> {
         let place = self.aliases.remove(&ino)?;
         let at = (place.parent, place.name.clone());
         if self.at.get(&at) == Some(&ino) {
@@ -156,7 +156,7 @@ impl Known {
         Some(place)
     }
 
-    fn settle(&mut self, ino: u64, place: Place) {
+    fn settle(&mut self, ino: u64, place: Location) {
         if place.parent != NOWHERE {
             self.at.insert((place.parent, place.name.clone()), ino);
         }
@@ -190,13 +190,13 @@ mod tests {
     fn directory_moved_by_others_gets_a_further_number_and_the_old_one_goes_on() {
         let aliases = DirectoryAliases::default();
         assert_eq!(aliases.show(DIR, 1, &name("a")), DIR.0);
-        let further = aliases.show(DIR, 2, &name("b"));
-        assert_ne!(further, DIR.0);
-        assert_eq!((aliases.inode(further), aliases.inode(DIR.0)), (DIR, DIR));
-        assert_eq!(aliases.show(DIR, 2, &name("b")), further);
+        let aliases_issued = aliases.show(DIR, 2, &name("b"));
+        assert_ne!(aliases_issued, DIR.0);
+        assert_eq!((aliases.inode(aliases_issued), aliases.inode(DIR.0)), (DIR, DIR));
+        assert_eq!(aliases.show(DIR, 2, &name("b")), aliases_issued);
         assert_eq!(aliases.forget(DIR.0, 1), DIR);
-        assert_eq!(aliases.show(DIR, 2, &name("b")), further);
-        assert_eq!(aliases.forget(further, 3), DIR);
+        assert_eq!(aliases.show(DIR, 2, &name("b")), aliases_issued);
+        assert_eq!(aliases.forget(aliases_issued, 3), DIR);
         assert_eq!(aliases.show(DIR, 3, &name("c")), DIR.0, "nothing of it is known any more");
     }
 
@@ -204,10 +204,10 @@ mod tests {
     fn directory_whose_newer_number_is_forgotten_first_does_not_get_the_old_one_elsewhere() {
         let aliases = DirectoryAliases::default();
         aliases.show(DIR, 1, &name("a"));
-        let further = aliases.show(DIR, 2, &name("b"));
-        aliases.forget(further, 1);
+        let aliases_issued = aliases.show(DIR, 2, &name("b"));
+        aliases.forget(aliases_issued, 1);
         let third = aliases.show(DIR, 3, &name("c"));
-        assert!(third != DIR.0 && third != further);
+        assert!(third != DIR.0 && third != aliases_issued);
     }
 
     #[test]
@@ -216,13 +216,13 @@ mod tests {
         assert_eq!(aliases.find(DIR, Some(DIR.0)), DIR.0);
         assert_eq!(aliases.find(OTHER, None), OTHER.0, "the one above it");
         assert_eq!(aliases.show(DIR, OTHER.0, &name("a")), DIR.0);
-        let further = aliases.show(DIR, 2, &name("b"));
-        assert_ne!(further, DIR.0);
-        assert_eq!(aliases.find(DIR, None), further);
-        aliases.forget(further, 2);
-        assert_eq!(aliases.kept_inode(further), Some(DIR), "an NFS client may know it still");
-        assert_eq!(aliases.find(DIR, Some(further)), further);
-        assert_eq!((aliases.inode(further), aliases.kept_inode(further + 1)), (DIR, None));
+        let aliases_issued = aliases.show(DIR, 2, &name("b"));
+        assert_ne!(aliases_issued, DIR.0);
+        assert_eq!(aliases.find(DIR, None), aliases_issued);
+        aliases.forget(aliases_issued, 2);
+        assert_eq!(aliases.kept_inode(aliases_issued), Some(DIR), "an NFS client may know it still");
+        assert_eq!(aliases.find(DIR, Some(aliases_issued)), aliases_issued);
+        assert_eq!((aliases.inode(aliases_issued), aliases.kept_inode(aliases_issued + 1)), (DIR, None));
     }
 
     #[test]
@@ -230,12 +230,12 @@ mod tests {
         let aliases = DirectoryAliases::default();
         assert_eq!(aliases.again(1, &name("a")), None);
         aliases.show(DIR, 1, &name("a"));
-        let further = aliases.show(DIR, 2, &name("b"));
-        assert_eq!(aliases.again(2, &name("b")), Some((DIR, further)));
+        let aliases_issued = aliases.show(DIR, 2, &name("b"));
+        assert_eq!(aliases.again(2, &name("b")), Some((DIR, aliases_issued)));
         assert_eq!(aliases.again(1, &name("a")), None, "it was moved away");
-        assert_eq!(aliases.forget(further, 1), DIR);
-        assert_eq!(aliases.again(2, &name("b")), Some((DIR, further)), "one is left");
-        assert_eq!(aliases.forget(further, 2), DIR);
+        assert_eq!(aliases.forget(aliases_issued, 1), DIR);
+        assert_eq!(aliases.again(2, &name("b")), Some((DIR, aliases_issued)), "one is left");
+        assert_eq!(aliases.forget(aliases_issued, 2), DIR);
         assert_eq!(aliases.again(2, &name("b")), None);
     }
 

@@ -14,7 +14,7 @@ pub(super) struct Interrupts(Mutex<HashMap<RequestId, Arc<Notify>>>);
 
 /// One of them.
 #[derive(Debug)]
-pub(super) struct Unseen {
+pub(super) struct InterruptWatch {
     interrupts: Arc<Interrupts>,
     request: RequestId,
     signalled: Arc<Notify>,
@@ -22,13 +22,13 @@ pub(super) struct Unseen {
 
 impl Interrupts {
     /// None if the caller can be seen. To be called before the request's handler returns.
-    pub(super) fn watch(self: &Arc<Self>, request: &Request) -> Option<Unseen> {
+    pub(super) fn watch(self: &Arc<Self>, request: &Request) -> Option<InterruptWatch> {
         if request.pid() != 0 {
             return None;
         }
         let (request, signalled) = (request.request_id(), Arc::new(Notify::new()));
         self.0.lock().insert(request, signalled.clone());
-        Some(Unseen { interrupts: self.clone(), request, signalled })
+        Some(InterruptWatch { interrupts: self.clone(), request, signalled })
     }
 
     /// Its caller has a signal.
@@ -39,14 +39,14 @@ impl Interrupts {
     }
 }
 
-impl Drop for Unseen {
+impl Drop for InterruptWatch {
     fn drop(&mut self) {
         self.interrupts.0.lock().remove(&self.request);
     }
 }
 
 /// Returns once an unseen caller has a signal, and never for one that can be seen.
-pub(super) async fn signalled(caller: Option<&Unseen>) {
+pub(super) async fn signalled(caller: Option<&InterruptWatch>) {
     match caller {
         Some(caller) => caller.signalled.notified().await,
         None => std::future::pending().await,

@@ -40,7 +40,7 @@ use crate::table::InoHasher;
 /// So long the kernel may keep what it is lent. Nothing depends on it: it lets marks of what nobody asks for any more go.
 const LIFETIME: Duration = Duration::from_secs(60);
 /// A mark outlives what it stands for.
-const MARK_SECONDS: u32 = 2 * LIFETIME.as_secs() as u32;
+const RECORD_SECONDS: u32 = 2 * LIFETIME.as_secs() as u32;
 /// Inodes of one group whose attributes are lent; those of further ones are asked for each time.
 const ATTRS_MAX: usize = 1 << 16;
 /// Keys of names lent of one group; then all go at once, and the kernel asks again for those that it needs.
@@ -49,17 +49,17 @@ const NAMES_MAX: usize = 1 << 15;
 const STREAM_PATIENCE: Duration = Duration::from_millis(5);
 const PAUSE: Duration = Duration::from_millis(1);
 /// A notification that the kernel has not taken for so long is held up by the end of its inode: nobody waits for it.
-const TELL_PATIENCE: Duration = Duration::from_millis(100);
+const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Threads that are held up at once; then the others wait for them.
-const HELD_UP_MAX: usize = 32;
+const STALLED_MAX: usize = 32;
 /// How often marks are looked through, and lost streams are noticed while nobody asks anything.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// What the kernel did not know is told again after these pauses, each ten times the one before.
-const AGAIN_FIRST: Duration = Duration::from_millis(1);
-const AGAIN_LAST: Duration = Duration::from_secs(1);
-const AGAIN_MAX: usize = 1024;
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRIES_MAX: usize = 1024;
 
-type Marks = HashMap<u64, Mark, BuildHasherDefault<InoHasher>>;
+type AttrLeases = HashMap<u64, Lease, BuildHasherDefault<InoHasher>>;
 type Names = HashSet<u64, BuildHasherDefault<InoHasher>>;
 
 /// See the module.
@@ -67,7 +67,7 @@ type Names = HashSet<u64, BuildHasherDefault<InoHasher>>;
 pub struct KernelCaches {
     mode: KernelCache,
     cache: Arc<Cache>,
-    groups: RwLock<BTreeMap<GroupId, Arc<GroupMarks>>>,
+    groups: RwLock<BTreeMap<GroupId, Arc<GroupLeases>>>,
     device: OnceLock<Device>,
     /// The kernel knows [`Device::forget_names`].
     has_epochs: AtomicBool,
@@ -75,33 +75,33 @@ pub struct KernelCaches {
     queue: Mutex<Queue>,
     queued: Condvar,
     /// Who is just telling the kernel without the thread.
-    telling: AtomicUsize,
+    direct_pending: AtomicUsize,
     /// What the thread was given and is not through with.
-    untold: AtomicUsize,
+    queued_pending: AtomicUsize,
     progress: Notify,
     /// Notifications sent, of attributes and of names.
-    told: [AtomicU64; 2],
+    sent: [AtomicU64; 2],
 }
 
 /// What is lent of one group.
 #[derive(Debug, Default)]
-struct GroupMarks {
+struct GroupLeases {
     count: AtomicUsize,
-    book: Mutex<Book>,
+    table: Mutex<LeaseTable>,
 }
 
 #[derive(Debug, Default)]
-struct Book {
+struct LeaseTable {
     /// While this may answer, or more, they hold.
     from: Option<Usable>,
     /// By the key under which the inode changes.
-    attrs: Marks,
+    attrs: AttrLeases,
     /// Keys of names, and of the directories that hold them.
     names: Names,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct Lease {
     /// The kernel's number.
     number: u64,
     /// It has pages: told by the thread.
@@ -112,12 +112,12 @@ struct Mark {
 
 /// What is to be told at once.
 #[derive(Debug)]
-struct Taken {
+struct Invalidation {
     numbers: Vec<u64>,
     names: bool,
 }
 
-impl Taken {
+impl Invalidation {
     fn is_any(&self) -> bool {
         self.names || !self.numbers.is_empty()
     }
@@ -126,19 +126,19 @@ impl Taken {
 #[derive(Debug, Default)]
 struct Queue {
     /// The last that was handed out.
-    turn: u64,
+    sequence: u64,
     waiting: VecDeque<Item>,
     /// Under way, by turn, and since when.
-    going: BTreeMap<u64, Instant>,
-    again: Vec<Again>,
-    held_up: usize,
+    in_flight: BTreeMap<u64, Instant>,
+    retries: Vec<Retry>,
+    stalled: usize,
     closed: bool,
 }
 
 /// A number to be told by the thread.
 #[derive(Clone, Copy, Debug)]
 struct Item {
-    turn: u64,
+    sequence: u64,
     number: u64,
     /// Before the next try, should the kernel not know it.
     pause: Duration,
@@ -146,18 +146,18 @@ struct Item {
 
 impl Queue {
     fn put(&mut self, number: u64, pause: Duration) {
-        self.turn += 1;
-        self.waiting.push_back(Item { turn: self.turn, number, pause });
+        self.sequence += 1;
+        self.waiting.push_back(Item { sequence: self.sequence, number, pause });
     }
 
     /// The first that is not told.
     fn first(&self) -> Option<u64> {
-        self.going.keys().next().copied().into_iter().chain(self.waiting.front().map(|item| item.turn)).min()
+        self.in_flight.keys().next().copied().into_iter().chain(self.waiting.front().map(|item| item.sequence)).min()
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Again {
+struct Retry {
     number: u64,
     due: Instant,
     pause: Duration,
@@ -175,10 +175,10 @@ impl KernelCaches {
             started: Instant::now(),
             queue: Mutex::default(),
             queued: Condvar::new(),
-            telling: AtomicUsize::new(0),
-            untold: AtomicUsize::new(0),
+            direct_pending: AtomicUsize::new(0),
+            queued_pending: AtomicUsize::new(0),
             progress: Notify::new(),
-            told: Default::default(),
+            sent: Default::default(),
         })
     }
 
@@ -208,7 +208,7 @@ impl KernelCaches {
     pub fn stop(&self) {
         self.queue.lock().closed = true;
         self.queued.notify_all();
-        let [attrs, names] = [0, 1].map(|kind: usize| self.told[kind].load(Ordering::Relaxed));
+        let [attrs, names] = [0, 1].map(|kind: usize| self.sent[kind].load(Ordering::Relaxed));
         tracing::info!(attrs, names, "notifications to the kernel");
     }
 
@@ -221,9 +221,9 @@ impl KernelCaches {
         if !is_current() {
             return Duration::ZERO;
         }
-        let (lent, key) = (self.lent(attr.home), key_inode(attr.ino).0);
-        let mark = Mark { number, is_file: attr.kind == FileKind::File, since: self.seconds() };
-        if !lent.mark_attr(usable, key, mark) {
+        let (leases, key) = (self.leases_of(attr.home), key_inode(attr.ino).0);
+        let lease = Lease { number, is_file: attr.kind == FileKind::File, since: self.seconds() };
+        if !leases.lease_attr(usable, key, lease) {
             return Duration::ZERO;
         }
         // Whoever changes it from here on finds the mark.
@@ -237,33 +237,33 @@ impl KernelCaches {
         }
         let Some(usable) = self.cache.usable(home) else { return Duration::ZERO };
         let is_current = || self.cache.noted_dirent(home, parent, name) == Some(dirent);
-        if !is_current() || !self.mark_name(home, usable, parent, name) {
+        if !is_current() || !self.lease_name(home, usable, parent, name) {
             return Duration::ZERO;
         }
         if is_current() && self.cache.usable(home) == Some(usable) { LIFETIME } else { Duration::ZERO }
     }
 
-    fn mark_name(&self, home: GroupId, usable: Usable, parent: InodeId, name: &[u8]) -> bool {
-        let lent = self.lent(home);
-        if lent.book.lock().names.len() + 2 > NAMES_MAX {
-            self.tell_taken(&self.take(Vec::new(), true));
+    fn lease_name(&self, home: GroupId, usable: Usable, parent: InodeId, name: &[u8]) -> bool {
+        let leases = self.leases_of(home);
+        if leases.table.lock().names.len() + 2 > NAMES_MAX {
+            self.finish_invalidation(&self.begin_invalidation(Vec::new(), true));
         }
-        lent.mark_name(usable, key_dirent(parent, name).0, key_home(parent).0)
+        leases.lease_name(usable, key_dirent(parent, name).0, key_home(parent).0)
     }
 
     /// The kernel has forgotten an inode.
     pub fn forget(&self, home: GroupId, ino: InodeId) {
-        if let Some(lent) = self.groups.read().get(&home) {
-            lent.change(|book| book.attrs.remove(&key_inode(ino).0));
+        if let Some(leases) = self.groups.read().get(&home) {
+            leases.change(|table| table.attrs.remove(&key_inode(ino).0));
         }
     }
 
     /// True if all that is lent still holds: an answer that was computed before this was asked may be given.
     pub fn is_settled(&self) -> bool {
         // The books first: who takes marks out of them is telling before that shows.
-        self.groups.read().iter().all(|(group, lent)| lent.holds(self.cache.usable(*group)))
-            && self.telling.load(Ordering::Acquire) == 0
-            && self.untold.load(Ordering::Acquire) == 0
+        self.groups.read().iter().all(|(group, leases)| leases.holds(self.cache.usable(*group)))
+            && self.direct_pending.load(Ordering::Acquire) == 0
+            && self.queued_pending.load(Ordering::Acquire) == 0
     }
 
     /// Waits until that is so, or makes it so.
@@ -273,51 +273,52 @@ impl KernelCaches {
         }
         let now = tokio::time::Instant::now;
         let until = now() + STREAM_PATIENCE;
-        let groups: Vec<_> = self.groups.read().iter().map(|(group, lent)| (*group, lent.clone())).collect();
-        for (group, lent) in groups {
+        let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
+        for (group, leases) in groups {
             loop {
                 let progress = self.progress.notified();
                 let (stream, usable) = (self.cache.stream(group), self.cache.usable(group));
-                if lent.holds(usable) {
+                if leases.holds(usable) {
                     break;
                 }
-                if !lent.waits_for(stream, usable) || now() >= until {
-                    self.take_back_all(&lent);
+                if !leases.waits_for(stream, usable) || now() >= until {
+                    self.revoke_all(&leases);
                     break;
                 }
                 let _ = tokio::time::timeout(PAUSE, progress).await;
             }
         }
-        let given = self.queue.lock().turn;
-        while self.telling.load(Ordering::Acquire) > 0 || self.is_untold(given) {
+        let last = self.queue.lock().sequence;
+        while self.direct_pending.load(Ordering::Acquire) > 0 || self.must_wait_for(last) {
             let progress = self.progress.notified();
-            if self.telling.load(Ordering::Acquire) > 0 || self.is_untold(given) {
+            if self.direct_pending.load(Ordering::Acquire) > 0 || self.must_wait_for(last) {
                 let _ = tokio::time::timeout(PAUSE, progress).await;
             }
         }
     }
 
     /// True if something up to this turn must be waited for. Sees to it that what is held up holds up nothing else.
-    fn is_untold(self: &Arc<Self>, given: u64) -> bool {
+    fn must_wait_for(self: &Arc<Self>, last: u64) -> bool {
         let mut queue = self.queue.lock();
-        if queue.closed || queue.first().is_none_or(|first| first > given) {
+        if queue.closed || queue.first().is_none_or(|first| first > last) {
             return false;
         }
-        let held_up = queue.going.iter().find(|(_, since)| since.elapsed() >= TELL_PATIENCE).map(|(turn, _)| *turn);
-        let Some(turn) = held_up else { return true };
-        if queue.held_up >= HELD_UP_MAX || self.start_thread().is_err() {
+        let stalled =
+            queue.in_flight.iter().find(|(_, since)| since.elapsed() >= STALL_TIMEOUT).map(|(sequence, _)| *sequence);
+        let Some(sequence) = stalled else { return true };
+        if queue.stalled >= STALLED_MAX || self.start_thread().is_err() {
             return false;
         }
         tracing::debug!("the kernel is slow to take a notification");
-        queue.going.remove(&turn);
-        queue.held_up += 1;
-        self.untold.fetch_sub(1, Ordering::AcqRel);
-        queue.first().is_some_and(|first| first <= given)
+        queue.in_flight.remove(&sequence);
+        queue.stalled += 1;
+        self.queued_pending.fetch_sub(1, Ordering::AcqRel);
+        queue.first().is_some_and(|first| first <= last)
     }
 
-    fn lent(&self, group: GroupId) -> Arc<GroupMarks> {
-        if let Some(lent) = self.groups.read().get(&group) {
-            return lent.clone();
+    fn leases_of(&self, group: GroupId) -> Arc<GroupLeases> {
+        if let Some(leases) = self.groups.read().get(&group) {
+            return leases.clone();
         }
         self.groups.write().entry(group).or_default().clone()
     }
@@ -327,88 +328,88 @@ impl KernelCaches {
     }
 
     fn keys_changed(&self, group: GroupId, keys: &[Key]) {
-        let lent = self.groups.read().get(&group).cloned();
-        let Some(lent) = lent else { return };
-        let taken = lent.change(|book| {
-            let marks: Vec<Mark> = keys.iter().filter_map(|key| book.attrs.remove(&key.0)).collect();
-            let names = keys.iter().any(|key| book.names.contains(&key.0));
-            self.take(marks, names)
+        let leases = self.groups.read().get(&group).cloned();
+        let Some(leases) = leases else { return };
+        let invalidation = leases.change(|table| {
+            let revoked: Vec<Lease> = keys.iter().filter_map(|key| table.attrs.remove(&key.0)).collect();
+            let names = keys.iter().any(|key| table.names.contains(&key.0));
+            self.begin_invalidation(revoked, names)
         });
-        self.tell_taken(&taken);
+        self.finish_invalidation(&invalidation);
     }
 
     /// All that is lent of a group is void.
-    fn take_back_all(&self, lent: &GroupMarks) {
-        let taken = lent.change(|book| {
-            book.from = None;
-            let marks = std::mem::take(&mut book.attrs).into_values();
+    fn revoke_all(&self, leases: &GroupLeases) {
+        let invalidation = leases.change(|table| {
+            table.from = None;
+            let revoked = std::mem::take(&mut table.attrs).into_values();
             // Too many to be told here.
-            let marks = marks.map(|mark| Mark { is_file: true, ..mark }).collect();
-            self.take(marks, !book.names.is_empty())
+            let revoked = revoked.map(|lease| Lease { is_file: true, ..lease }).collect();
+            self.begin_invalidation(revoked, !table.names.is_empty())
         });
-        self.tell_taken(&taken);
+        self.finish_invalidation(&invalidation);
     }
 
     /// What is taken out of a book, while it is locked: from the moment on that the book shows it no more, answers wait.
-    fn take(&self, marks: Vec<Mark>, names: bool) -> Taken {
-        let (files, others): (Vec<Mark>, Vec<Mark>) = marks.into_iter().partition(|mark| mark.is_file);
+    fn begin_invalidation(&self, revoked: Vec<Lease>, names: bool) -> Invalidation {
+        let (files, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(|lease| lease.is_file);
         if !files.is_empty() {
             let mut queue = self.queue.lock();
-            files.iter().for_each(|mark| queue.put(mark.number, AGAIN_FIRST));
-            self.untold.fetch_add(files.len(), Ordering::AcqRel);
+            files.iter().for_each(|lease| queue.put(lease.number, RETRY_PAUSE_MIN));
+            self.queued_pending.fetch_add(files.len(), Ordering::AcqRel);
             drop(queue);
             self.queued.notify_one();
         }
-        let taken = Taken { numbers: others.into_iter().map(|mark| mark.number).collect(), names };
-        if taken.is_any() {
-            self.telling.fetch_add(1, Ordering::AcqRel);
+        let invalidation = Invalidation { numbers: others.into_iter().map(|lease| lease.number).collect(), names };
+        if invalidation.is_any() {
+            self.direct_pending.fetch_add(1, Ordering::AcqRel);
         }
-        taken
+        invalidation
     }
 
-    fn tell_taken(&self, taken: &Taken) {
-        if !taken.is_any() {
+    fn finish_invalidation(&self, invalidation: &Invalidation) {
+        if !invalidation.is_any() {
             return;
         }
-        if taken.names {
-            self.take_back_names();
+        if invalidation.names {
+            self.invalidate_names();
         }
-        for &number in &taken.numbers {
-            if !self.tell(number) {
-                self.tell_again(Again { number, due: Instant::now() + AGAIN_FIRST, pause: AGAIN_FIRST });
+        for &number in &invalidation.numbers {
+            if !self.invalidate_attr(number) {
+                self.schedule_retry(Retry { number, due: Instant::now() + RETRY_PAUSE_MIN, pause: RETRY_PAUSE_MIN });
             }
         }
-        self.telling.fetch_sub(1, Ordering::AcqRel);
+        self.direct_pending.fetch_sub(1, Ordering::AcqRel);
         self.progress.notify_waiters();
     }
 
     /// Names of all groups go at once.
-    fn take_back_names(&self) {
+    fn invalidate_names(&self) {
         let groups: Vec<_> = self.groups.read().values().cloned().collect();
-        for lent in groups {
-            lent.change(|book| book.names.clear());
+        for leases in groups {
+            leases.change(|table| table.names.clear());
         }
         let Some(device) = self.device.get() else { return };
-        self.told[1].fetch_add(1, Ordering::Relaxed);
+        self.sent[1].fetch_add(1, Ordering::Relaxed);
         if let Err(error) = device.forget_names() {
             tracing::debug!(%error, "the kernel was not told of changed names");
         }
     }
 
     /// False if the kernel does not know it.
-    fn tell(&self, number: u64) -> bool {
+    fn invalidate_attr(&self, number: u64) -> bool {
         let Some(device) = self.device.get() else { return true };
-        self.told[0].fetch_add(1, Ordering::Relaxed);
+        self.sent[0].fetch_add(1, Ordering::Relaxed);
         device.forget_attributes(number).unwrap_or_else(|error| {
             tracing::debug!(number, %error, "the kernel was not told of a change");
             true
         })
     }
 
-    fn tell_again(&self, again: Again) {
+    fn schedule_retry(&self, retry: Retry) {
         let mut queue = self.queue.lock();
-        if queue.again.len() < AGAIN_MAX {
-            queue.again.push(again);
+        if queue.retries.len() < RETRIES_MAX {
+            queue.retries.push(retry);
         }
         drop(queue);
         self.queued.notify_one();
@@ -418,11 +419,11 @@ impl KernelCaches {
     fn run(&self) {
         let mut swept = Instant::now();
         while let Some(item) = self.next_item(swept) {
-            if let Some(Item { turn, number, pause }) = item {
-                if !self.tell(number) && pause <= AGAIN_LAST {
-                    self.tell_again(Again { number, due: Instant::now() + pause, pause });
+            if let Some(Item { sequence, number, pause }) = item {
+                if !self.invalidate_attr(number) && pause <= RETRY_PAUSE_MAX {
+                    self.schedule_retry(Retry { number, due: Instant::now() + pause, pause });
                 }
-                if !self.has_told(turn) {
+                if !self.finish_item(sequence) {
                     return;
                 }
             }
@@ -437,7 +438,7 @@ impl KernelCaches {
     fn next_item(&self, swept: Instant) -> Option<Option<Item>> {
         let mut queue = self.queue.lock();
         if queue.waiting.is_empty() && !queue.closed {
-            let next = queue.again.iter().map(|again| again.due).min();
+            let next = queue.retries.iter().map(|retry| retry.due).min();
             let until = (swept + SWEEP_INTERVAL).min(next.unwrap_or(swept + SWEEP_INTERVAL));
             self.queued.wait_until(&mut queue, until);
         }
@@ -445,94 +446,94 @@ impl KernelCaches {
             return None;
         }
         let now = Instant::now();
-        let (due, later): (Vec<Again>, Vec<Again>) = queue.again.drain(..).partition(|again| again.due <= now);
-        queue.again = later;
-        self.untold.fetch_add(due.len(), Ordering::AcqRel);
-        due.iter().for_each(|again| queue.put(again.number, again.pause * 10));
+        let (due, later): (Vec<Retry>, Vec<Retry>) = queue.retries.drain(..).partition(|retry| retry.due <= now);
+        queue.retries = later;
+        self.queued_pending.fetch_add(due.len(), Ordering::AcqRel);
+        due.iter().for_each(|retry| queue.put(retry.number, retry.pause * 10));
         let item = queue.waiting.pop_front();
         if let Some(item) = item {
-            queue.going.insert(item.turn, now);
+            queue.in_flight.insert(item.sequence, now);
         }
         Some(item)
     }
 
     /// False if that took so long that another thread is at work now.
-    fn has_told(&self, turn: u64) -> bool {
+    fn finish_item(&self, sequence: u64) -> bool {
         let mut queue = self.queue.lock();
-        let in_time = queue.going.remove(&turn).is_some();
+        let in_time = queue.in_flight.remove(&sequence).is_some();
         if in_time {
-            self.untold.fetch_sub(1, Ordering::AcqRel);
+            self.queued_pending.fetch_sub(1, Ordering::AcqRel);
             drop(queue);
             self.progress.notify_waiters();
         } else {
-            queue.held_up -= 1;
+            queue.stalled -= 1;
         }
         in_time
     }
 
     fn sweep(&self) {
         let now = self.seconds();
-        let groups: Vec<_> = self.groups.read().iter().map(|(group, lent)| (*group, lent.clone())).collect();
-        for (group, lent) in groups {
-            if !lent.holds(self.cache.usable(group)) {
-                self.take_back_all(&lent);
+        let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
+        for (group, leases) in groups {
+            if !leases.holds(self.cache.usable(group)) {
+                self.revoke_all(&leases);
             }
-            lent.change(|book| book.attrs.retain(|_, mark| mark.since.saturating_add(MARK_SECONDS) > now));
+            leases.change(|table| table.attrs.retain(|_, lease| lease.since.saturating_add(RECORD_SECONDS) > now));
         }
     }
 }
 
-impl GroupMarks {
+impl GroupLeases {
     /// Changes the book and keeps the count.
-    fn change<T>(&self, change: impl FnOnce(&mut Book) -> T) -> T {
-        let mut book = self.book.lock();
-        let result = change(&mut book);
-        self.count.store(book.attrs.len() + book.names.len(), Ordering::Release);
+    fn change<T>(&self, change: impl FnOnce(&mut LeaseTable) -> T) -> T {
+        let mut table = self.table.lock();
+        let result = change(&mut table);
+        self.count.store(table.attrs.len() + table.names.len(), Ordering::Release);
         result
     }
 
     /// True if nothing is lent, or it is lent from the stream that may answer now.
     fn holds(&self, usable: Option<Usable>) -> bool {
         self.count.load(Ordering::Acquire) == 0 || {
-            let book = self.book.lock();
-            (book.attrs.is_empty() && book.names.is_empty()) || usable.is_some_and(|usable| book.is_within(usable))
+            let table = self.table.lock();
+            (table.attrs.is_empty() && table.names.is_empty()) || usable.is_some_and(|usable| table.is_within(usable))
         }
     }
 
     /// True if it may hold again in a moment: the stream is the lender's, and may not answer yet. For an effect that was seen
     /// elsewhere nobody waits here: it may come from far away.
     fn waits_for(&self, stream: Option<Epoch>, usable: Option<Usable>) -> bool {
-        stream.is_some() && usable.is_none() && self.book.lock().from.map(|from| from.epoch) == stream
+        stream.is_some() && usable.is_none() && self.table.lock().from.map(|from| from.epoch) == stream
     }
 
-    fn mark_attr(&self, usable: Usable, key: u64, mark: Mark) -> bool {
-        self.change(|book| {
-            let has_room = match book.attrs.get(&key) {
+    fn lease_attr(&self, usable: Usable, key: u64, lease: Lease) -> bool {
+        self.change(|table| {
+            let has_room = match table.attrs.get(&key) {
                 // The kernel may know one inode by two numbers; it is lent under one.
-                Some(known) if known.number != mark.number => return false,
-                known => known.is_some() || book.attrs.len() < ATTRS_MAX,
+                Some(known) if known.number != lease.number => return false,
+                known => known.is_some() || table.attrs.len() < ATTRS_MAX,
             };
-            let may = has_room && book.may_lend(usable);
+            let may = has_room && table.may_grant(usable);
             if may {
-                book.attrs.insert(key, mark);
+                table.attrs.insert(key, lease);
             }
             may
         })
     }
 
-    fn mark_name(&self, usable: Usable, name: u64, home: u64) -> bool {
-        self.change(|book| {
-            let may = book.may_lend(usable);
+    fn lease_name(&self, usable: Usable, name: u64, home: u64) -> bool {
+        self.change(|table| {
+            let may = table.may_grant(usable);
             if may {
-                book.names.extend([name, home]);
+                table.names.extend([name, home]);
             }
             may
         })
     }
 }
 
-impl Book {
-    fn may_lend(&mut self, usable: Usable) -> bool {
+impl LeaseTable {
+    fn may_grant(&mut self, usable: Usable) -> bool {
         if self.attrs.is_empty() && self.names.is_empty() {
             self.from = Some(usable);
         }
@@ -561,9 +562,9 @@ impl Borrower for Listener {
 
     fn group_void(&self, group: GroupId) {
         let Some(caches) = self.0.upgrade() else { return };
-        let lent = caches.groups.read().get(&group).cloned();
-        if let Some(lent) = lent {
-            caches.take_back_all(&lent);
+        let leases = caches.groups.read().get(&group).cloned();
+        if let Some(leases) = leases {
+            caches.revoke_all(&leases);
         }
     }
 

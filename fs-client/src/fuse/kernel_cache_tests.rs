@@ -113,12 +113,12 @@ fn names_that_are_too_many_go_at_once_and_further_ones_are_lent() {
         let root = kernel.root().await;
         assert_eq!(kernel.told(), [0], "whether the kernel takes such a message is tried at the start");
         let usable = kernel.volume.cache().usable(G).unwrap();
-        let mark = |count: usize| kernel.caches.mark_name(G, usable, ROOT.ino, count.to_string().as_bytes());
+        let mark = |count: usize| kernel.caches.lease_name(G, usable, ROOT.ino, count.to_string().as_bytes());
         // One key is the directory's.
         assert!((0..NAMES_MAX - 2).all(mark) && kernel.told().is_empty());
         assert!(mark(NAMES_MAX));
         assert_eq!(kernel.told(), [0]);
-        assert_eq!(kernel.caches.lent(G).book.lock().names.len(), 2, "the name, and its directory");
+        assert_eq!(kernel.caches.leases_of(G).table.lock().names.len(), 2, "the name, and its directory");
         // Inodes have room of their own.
         assert_eq!(kernel.caches.attr_ttl(1, &root, true), LIFETIME);
     });
@@ -182,12 +182,12 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
         while rustix::io::write(&told, &[0; 40]).is_ok() {}
         fcntl_setfl(&told, OFlags::empty()).unwrap();
         for number in [5, 6] {
-            caches.take(vec![Mark { number, is_file: true, since: 0 }], false);
+            caches.begin_invalidation(vec![Lease { number, is_file: true, since: 0 }], false);
         }
         assert!(!caches.is_settled());
         caches.settle().await;
         assert!(caches.is_settled());
-        assert_eq!(caches.queue.lock().held_up, 2, "the second did not wait behind the first");
+        assert_eq!(caches.queue.lock().stalled, 2, "the second did not wait behind the first");
         let mut numbers = Vec::new();
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(5) && numbers.len() < 3 {
@@ -196,12 +196,12 @@ fn file_on_its_way_out_holds_up_neither_answers_for_long_nor_what_others_are_tol
                 let number = u64::from_ne_bytes(message[16..24].try_into().unwrap());
                 numbers.extend((number > 0).then_some(number));
             } else if numbers.len() == 2 {
-                caches.take(vec![Mark { number: 7, is_file: true, since: 0 }], false);
+                caches.begin_invalidation(vec![Lease { number: 7, is_file: true, since: 0 }], false);
                 caches.settle().await;
             }
         }
         numbers.sort_unstable();
-        assert_eq!((numbers, caches.queue.lock().held_up), (vec![5, 6, 7], 0));
+        assert_eq!((numbers, caches.queue.lock().stalled), (vec![5, 6, 7], 0));
         caches.stop();
     });
 }

@@ -35,11 +35,11 @@ use tracing::span::EnteredSpan;
 
 use crate::config::{KernelCache, MountOptions};
 use crate::errno::Errno;
-use crate::fs::file::{OpenFile, Teller};
+use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{Directory, Fs};
 
-pub use counts::Asked;
 use counts::Counts;
+pub use counts::RequestKind;
 use device::Device;
 use directory_aliases::DirectoryAliases;
 use interrupts::Interrupts;
@@ -75,7 +75,7 @@ pub struct FuseFilesystem {
 
 /// A running session with the kernel.
 #[derive(Debug)]
-pub struct Served {
+pub struct FuseSession {
     /// True once the kernel has let go.
     pub ended: tokio::sync::watch::Receiver<bool>,
     /// Tells the kernel of changed files.
@@ -126,9 +126,9 @@ impl FuseFilesystem {
     }
 
     /// The kernel asks for something. What is logged until the answer belongs to this span.
-    fn begin(&self, asked: Asked, request: &Request, ino: INodeNo) -> EnteredSpan {
-        self.counts.add(asked);
-        tracing::debug_span!("fuse", request = request.request_id().0, op = asked.name(), ino = ino.0).entered()
+    fn begin(&self, kind: RequestKind, request: &Request, ino: INodeNo) -> EnteredSpan {
+        self.counts.add(kind);
+        tracing::debug_span!("fuse", request = request.request_id().0, op = kind.name(), ino = ino.0).entered()
     }
 
     fn file(&self, ino: INodeNo) -> Result<Arc<OpenFile>, Errno> {
@@ -141,8 +141,8 @@ impl FuseFilesystem {
     }
 
     /// Who closes or syncs a file.
-    fn teller(&self, handle: FileHandle) -> Teller {
-        Teller { handle: handle.0, next: self.next_handle.clone() }
+    fn recipient(&self, handle: FileHandle) -> ErrorRecipient {
+        ErrorRecipient { handle: handle.0, next: self.next_handle.clone() }
     }
 
     fn open_dir(&self, ino: InodeId) -> u64 {
@@ -214,7 +214,7 @@ pub enum Target {
 }
 
 /// Serves the kernel until it lets go.
-pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOptions) -> std::io::Result<Served> {
+pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOptions) -> std::io::Result<FuseSession> {
     let mut config = fuser::Config::default();
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
@@ -249,7 +249,7 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
         tracing::info!(requests = %counts, "the kernel has let go");
         over.send_replace(true);
     })?;
-    Ok(Served {
+    Ok(FuseSession {
         ended,
         notifier,
         pages,

@@ -6,7 +6,7 @@ use fuser::{INodeNo, ReplyCreate, Request};
 
 use super::answers::{GENERATION, NO_TTL};
 use super::convert::file_attr;
-use super::opening::{kept_by_kernel, note_opened};
+use super::opening::{caching_flags, note_opened};
 use super::{FuseFilesystem, errno};
 use crate::fs::NewEntry;
 
@@ -21,8 +21,8 @@ impl FuseFilesystem {
         reply: ReplyCreate,
     ) {
         let (fs, dir) = (self.fs.clone(), self.fs.table.directory(self.ino(parent)));
-        let kept = kept_by_kernel(flags, &self.fs);
-        let handle = self.next_handle(flags).kept(kept);
+        let caching = caching_flags(flags, &self.fs);
+        let handle = self.next_handle(flags).with_caching(caching);
         // If whoever asks is interrupted, it must be closed again once it is there.
         let work = async move { fs.create_nameless(dir, &entry).await };
         let fs = self.fs.clone();
@@ -34,7 +34,7 @@ impl FuseFilesystem {
                     file.is_new.store(true, Ordering::Relaxed);
                 }
                 note_opened(&fs, attr.ino, handle);
-                reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, kept);
+                reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
             }
             Err(error) => reply.error(errno(error)),
         });

@@ -8,7 +8,7 @@ use fuser::{FileHandle, FopenFlags, ReplyOpen, ReplyXattr, Request};
 use metadata::types::NodeRef;
 use parking_lot::Mutex;
 
-use super::answers::give_xattr;
+use super::answers::reply_xattr;
 use super::{FuseFilesystem, errno};
 use crate::fs::{Directory, Fs};
 
@@ -17,21 +17,21 @@ use crate::fs::{Directory, Fs};
 pub const SYNC_ATTRIBUTE: &str = "system.globalfs.sync";
 
 /// A directory that the kernel does not know to be open yet. If whoever opens it is interrupted, nobody else would close it.
-struct OpeningDir {
+struct OpenDirGuard {
     fs: Arc<Fs>,
     dirs: Arc<Mutex<HashMap<u64, Arc<Directory>>>>,
     node: NodeRef,
     handle: Option<u64>,
 }
 
-impl OpeningDir {
+impl OpenDirGuard {
     /// The kernel is told of it.
     fn end(mut self) {
         self.handle = None;
     }
 }
 
-impl Drop for OpeningDir {
+impl Drop for OpenDirGuard {
     fn drop(&mut self) {
         if let Some(handle) = self.handle {
             self.dirs.lock().remove(&handle);
@@ -45,7 +45,7 @@ impl FuseFilesystem {
     pub(super) fn open_newest_dir(&self, req: &Request, node: NodeRef, reply: ReplyOpen) {
         self.fs.table.open(node.ino, node.kind, node.home);
         let handle = self.open_dir(node.ino);
-        let opening = OpeningDir { fs: self.fs.clone(), dirs: self.dirs.clone(), node, handle: Some(handle) };
+        let opening = OpenDirGuard { fs: self.fs.clone(), dirs: self.dirs.clone(), node, handle: Some(handle) };
         let work = async move {
             opening.fs.see_newest(node).await?;
             opening.end();
@@ -61,6 +61,6 @@ impl FuseFilesystem {
     pub(super) fn catch_up(&self, req: &Request, size: u32, reply: ReplyXattr) {
         let fs = self.fs.clone();
         let work = async move { fs.catch_up().await.map(|()| Bytes::new()) };
-        self.answer_to(req, work, move |done| give_xattr(done, size, reply));
+        self.answer_to(req, work, move |done| reply_xattr(done, size, reply));
     }
 }

@@ -34,16 +34,16 @@ pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) ->
     let run = move || tell(&receiver, &was_full, &weak, &notifier);
     std::thread::Builder::new().name("fuse-notify".into()).spawn(run)?;
     let (weak, grown) = (Arc::downgrade(fs), pages.clone());
-    fs.followed().on_look(Box::new(move |attr| {
+    fs.changed_files().on_refresh(Box::new(move |attr| {
         if let Some(fs) = weak.upgrade() {
             grown.file_grown(&fs, attr);
         }
     }));
-    let (open, followed) = (fs.table.open_keys().clone(), fs.followed().clone());
+    let (open, changed_files) = (fs.table.open_keys().clone(), fs.changed_files().clone());
     fs.volume.cache().on_drop(Box::new(move |dropped| match dropped {
         Dropped::Key(key) => {
             let Some(file) = open.lock().get(&key).cloned() else { return };
-            followed.note(file.ino);
+            changed_files.note(file.ino);
             pages.file_changed(&file);
         }
         Dropped::Group(group) => {
@@ -71,7 +71,7 @@ fn tell(receiver: &Receiver<(Instant, GroupId)>, overflown: &AtomicBool, fs: &We
             false => fs.table.files_at(group),
         };
         for file in files {
-            fs.followed().note(file.ino);
+            fs.changed_files().note(file.ino);
             // What this mount itself is writing is in the kernel's pages already. From the beginning to the end; that the kernel
             // does not know the inode is no failure.
             if !file.is_dirty()

@@ -9,7 +9,7 @@ use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
 use crate::errno::Errno;
 use crate::fs::file::OpenFile;
-use crate::fs::{Created, Fs, FsResult, NewEntry};
+use crate::fs::{CreateOutcome, Fs, FsResult, NewEntry};
 use crate::signals::user_of;
 
 /// Who asks.
@@ -83,7 +83,7 @@ impl OpenHandle {
     }
 
     /// As the kernel is told of it, which treats it so.
-    pub(super) fn kept(self, how: FopenFlags) -> FileHandle {
+    pub(super) fn with_caching(self, how: FopenFlags) -> FileHandle {
         let is_direct = how.contains(FopenFlags::FOPEN_DIRECT_IO);
         FileHandle(self.number | if is_direct { OpenHandle::IS_DIRECT } else { 0 })
     }
@@ -111,7 +111,7 @@ pub(super) fn note_opened(fs: &Fs, ino: InodeId, handle: FileHandle) {
     }
 }
 
-/// The kernel closes a handle that was opened with [`note_opened`] or by an [`Opening`].
+/// The kernel closes a handle that was opened with [`note_opened`] or by an [`OpenGuard`].
 pub(super) fn note_closed(fs: &Fs, ino: InodeId, handle: FileHandle) {
     if let Some(file) = mapped(fs, ino, handle) {
         file.kernel_view.remove_mapper();
@@ -119,20 +119,20 @@ pub(super) fn note_closed(fs: &Fs, ino: InodeId, handle: FileHandle) {
 }
 
 /// A handle that the kernel does not know yet. If whoever opens it is interrupted, nobody else would close it.
-pub(super) struct Opening {
+pub(super) struct OpenGuard {
     fs: Arc<Fs>,
     ino: Option<InodeId>,
     mapped: Option<Arc<OpenFile>>,
 }
 
-impl Opening {
-    pub(super) fn begin(fs: &Arc<Fs>, node: NodeRef, handle: FileHandle) -> Opening {
+impl OpenGuard {
+    pub(super) fn begin(fs: &Arc<Fs>, node: NodeRef, handle: FileHandle) -> OpenGuard {
         fs.table.open(node.ino, FileKind::File, node.home);
         let mapped = mapped(fs, node.ino, handle);
         if let Some(file) = &mapped {
             file.kernel_view.add_mapper();
         }
-        Opening { fs: fs.clone(), ino: Some(node.ino), mapped }
+        OpenGuard { fs: fs.clone(), ino: Some(node.ino), mapped }
     }
 
     /// True if the kernel may be told of it: nothing else writes to the pages that it gives access to.
@@ -153,7 +153,7 @@ impl Opening {
     }
 }
 
-impl Drop for Opening {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
         if let Some(ino) = self.ino {
             if let Some(file) = &self.mapped {
@@ -172,17 +172,17 @@ impl Drop for Opening {
 /// only write go past that cache, and those that append: what `write` is given arrives at once. (One that reads as well and does not
 /// append has the cache: a database asks for its pages more often than others look at them while it writes.) So do all handles of a
 /// linearizable mount: each `read` asks.
-pub(super) fn kept_by_kernel(flags: i32, fs: &Fs) -> FopenFlags {
+pub(super) fn caching_flags(flags: i32, fs: &Fs) -> FopenFlags {
     let only_writes = flags & libc::O_ACCMODE == libc::O_WRONLY;
     let is_past_cache = only_writes || flags & libc::O_APPEND != 0 || fs.is_linearizable();
     if is_past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() }
 }
 
 /// Whether the kernel may keep the pages that it has of a file, which was just opened, or has to read it anew.
-pub(super) fn with_pages(kept: FopenFlags, fs: &Fs, ino: InodeId) -> FopenFlags {
+pub(super) fn with_keep_cache(caching: FopenFlags, fs: &Fs, ino: InodeId) -> FopenFlags {
     let is_certain = fs.table.stands_for(ino).is_none() && fs.table.file(ino).is_some_and(|file| !file.is_unsaved());
     let version = fs.cached_attr(ino).filter(|_| is_certain).map(|attr| attr.data_version);
-    if fs.table.keep_pages(ino, version) { kept | FopenFlags::FOPEN_KEEP_CACHE } else { kept }
+    if fs.table.keep_pages(ino, version) { caching | FopenFlags::FOPEN_KEEP_CACHE } else { caching }
 }
 
 /// May a file that is created with these flags come into being later? Who asks for one that was not there before must be the only one, and who
@@ -201,7 +201,7 @@ pub(super) async fn create_or_open(
     caller: Caller,
 ) -> FsResult<(Attr, bool)> {
     let parent = fs.table.directory(parent);
-    if let Created::New(attr) = fs.create(parent, name, entry).await? {
+    if let CreateOutcome::New(attr) = fs.create(parent, name, entry).await? {
         return Ok((attr, true));
     }
     if flags & libc::O_EXCL != 0 {

@@ -34,14 +34,14 @@ pub struct Pages {
     runtime: Handle,
     notifier: OnceLock<Notifier>,
     /// Files whose pages are being dropped.
-    going: Mutex<BTreeMap<InodeId, Going>>,
+    pending: Mutex<BTreeMap<InodeId, Invalidation>>,
     /// How many.
     count: AtomicUsize,
     ended: Notify,
 }
 
 #[derive(Debug)]
-struct Going {
+struct Invalidation {
     since: Instant,
     /// The file has changed again.
     again: bool,
@@ -50,8 +50,8 @@ struct Going {
 impl Pages {
     /// Tells the kernel nothing before [`Pages::start`].
     pub fn new(runtime: Handle) -> Arc<Pages> {
-        let (going, count) = (Mutex::default(), AtomicUsize::new(0));
-        Arc::new(Pages { runtime, notifier: OnceLock::new(), going, count, ended: Notify::new() })
+        let (pending, count) = (Mutex::default(), AtomicUsize::new(0));
+        Arc::new(Pages { runtime, notifier: OnceLock::new(), pending, count, ended: Notify::new() })
     }
 
     /// From now on the kernel can be told.
@@ -66,14 +66,14 @@ impl Pages {
             return;
         }
         let ino = file.ino;
-        let mut going = self.going.lock();
-        if let Some(going) = going.get_mut(&ino) {
-            going.again = true;
+        let mut pending = self.pending.lock();
+        if let Some(pending) = pending.get_mut(&ino) {
+            pending.again = true;
             return;
         }
-        going.insert(ino, Going { since: Instant::now(), again: false });
-        self.count.store(going.len(), Ordering::Release);
-        drop(going);
+        pending.insert(ino, Invalidation { since: Instant::now(), again: false });
+        self.count.store(pending.len(), Ordering::Release);
+        drop(pending);
         let pages = self.clone();
         self.runtime.spawn_blocking(move || pages.drop_all(ino));
     }
@@ -81,12 +81,12 @@ impl Pages {
     fn drop_all(&self, ino: InodeId) {
         loop {
             self.forget(ino, 0);
-            let mut going = self.going.lock();
-            match going.get_mut(&ino) {
-                Some(file) if file.again => *file = Going { since: Instant::now(), again: false },
+            let mut pending = self.pending.lock();
+            match pending.get_mut(&ino) {
+                Some(file) if file.again => *file = Invalidation { since: Instant::now(), again: false },
                 _ => {
-                    going.remove(&ino);
-                    self.count.store(going.len(), Ordering::Release);
+                    pending.remove(&ino);
+                    self.count.store(pending.len(), Ordering::Release);
                     break;
                 }
             }
@@ -104,7 +104,7 @@ impl Pages {
         let until = Instant::now() + PATIENCE;
         while !self.are_settled() {
             let ended = self.ended.notified();
-            let left = self.going.lock().values().map(|file| PATIENCE.saturating_sub(file.since.elapsed())).max();
+            let left = self.pending.lock().values().map(|file| PATIENCE.saturating_sub(file.since.elapsed())).max();
             let left = left.unwrap_or_default().min(until.saturating_duration_since(Instant::now()));
             if left.is_zero() {
                 return;

@@ -18,17 +18,17 @@ mod cuts;
 mod mapped_ids;
 mod pages;
 
-use super::counts::Asked;
+use super::counts::RequestKind;
 use crate::config::{Consistency, Creation, KernelCache, MountOptions};
 use crate::fs::Fs;
-use crate::mount::Mounted;
+use crate::mount::KernelMount;
 use crate::testing::MemCluster;
 
 /// A mount that is gone when it goes out of scope, also when the test fails.
 struct TestMount {
     path: PathBuf,
     fs: Arc<Fs>,
-    mounted: Option<Mounted>,
+    mounted: Option<KernelMount>,
 }
 
 struct Fixture {
@@ -69,7 +69,7 @@ impl Fixture {
             fs::create_dir(&path).unwrap();
             let (fs, mounted) = fixture.runtime.block_on(async {
                 let fs = fixture.cluster.fs(fixture.folder.path()).await;
-                let mounted = Mounted::start(fs.clone(), &options, &path).await.unwrap();
+                let mounted = KernelMount::start(fs.clone(), &options, &path).await.unwrap();
                 (fs, mounted)
             });
             fixture.mounts.push(TestMount { path, fs, mounted: Some(mounted) });
@@ -81,7 +81,7 @@ impl Fixture {
         self.mounts[mount].path.join(name)
     }
 
-    fn asked(&self, mount: usize, asked: Asked) -> u64 {
+    fn asked(&self, mount: usize, asked: RequestKind) -> u64 {
         self.mounts[mount].mounted.as_ref().unwrap().asked(asked)
     }
 
@@ -514,12 +514,12 @@ fn kernel_asks_for_known_attributes_and_names_only_once() {
             fs::metadata(&file).unwrap();
             assert!(!fixture.path(0, "d/none").exists());
         }
-        let before = [Asked::GetAttr, Asked::Lookup].map(|asked| fixture.asked(0, asked));
+        let before = [RequestKind::GetAttr, RequestKind::Lookup].map(|asked| fixture.asked(0, asked));
         for _ in 0..100 {
             assert_eq!(fs::metadata(&file).unwrap().len(), 1);
             assert!(!fixture.path(0, "d/none").exists());
         }
-        let after = [Asked::GetAttr, Asked::Lookup].map(|asked| fixture.asked(0, asked));
+        let after = [RequestKind::GetAttr, RequestKind::Lookup].map(|asked| fixture.asked(0, asked));
         assert_eq!(after[0] - before[0], 0, "{mode:?}");
         assert_eq!(after[1] - before[1], if mode == KernelCache::Names { 0 } else { 400 }, "{mode:?}");
         fixture.unmount_all();

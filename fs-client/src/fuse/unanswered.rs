@@ -7,11 +7,11 @@
 use fuser::{FileAttr, INodeNo};
 use metadata::types::{Attr, FileKind};
 
-use super::answers::Shown;
+use super::answers::EntryReplier;
 use super::convert::file_attr;
 use crate::errno::Errno;
 
-impl Shown {
+impl EntryReplier {
     /// None if the answer stands, or the kernel does not have the name as far as is known.
     pub(super) fn unanswered(&self, error: Errno) -> Option<FileAttr> {
         if !matches!(error, Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::EIO) {

@@ -11,7 +11,7 @@ use multicast::ids::GroupId;
 use rustix::fs::{FlockOperation, flock};
 
 use super::*;
-use crate::fs::{Created, NewEntry};
+use crate::fs::{CreateOutcome, NewEntry};
 
 /// A directory whose inode lives in another group than its name.
 fn far_directory(fixture: &Fixture, home: GroupId) -> PathBuf {
@@ -20,7 +20,7 @@ fn far_directory(fixture: &Fixture, home: GroupId) -> PathBuf {
     let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
     let fs = &fixture.mounts[0].fs;
     let created = fixture.runtime.block_on(fs.create(root, &Bytes::from_static(b"far"), &entry)).unwrap();
-    assert!(matches!(created, Created::New(_)));
+    assert!(matches!(created, CreateOutcome::New(_)));
     fixture.path(0, "far")
 }
 

@@ -11,9 +11,9 @@ fn opening_a_file_again_reads_it_anew_only_if_it_has_changed() {
     let content = |round: u8| vec![round; 300_000];
     fs::write(&there, content(0)).unwrap();
     let reads = |expected: &[u8]| {
-        let before = fixture.asked(0, Asked::Read);
+        let before = fixture.asked(0, RequestKind::Read);
         assert!(fs::read(&here).unwrap() == expected);
-        fixture.asked(0, Asked::Read) - before
+        fixture.asked(0, RequestKind::Read) - before
     };
     assert!(reads(&content(0)) > 0);
     for round in 1..10 {
