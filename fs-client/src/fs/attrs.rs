@@ -77,10 +77,7 @@ impl Fs {
         let Some(file) = self.table.file(ino).filter(|file| file.is_dirty()) else { return };
         let known = self.volume.cache().attr_hint(self.table.home(ino), ino).map_or(0, |attr| attr.size);
         let fits = |end: u64| end <= u64::from(self.limits.inline_bytes_max);
-        let is_short = self.with_state(&file, |dirty| {
-            let is_waiting = dirty.flushing.is_none() && dirty.appending.is_none() && dirty.current.blobs().is_empty();
-            is_waiting && fits(dirty.end().max(known + dirty.appends.len() as u64))
-        });
+        let is_short = self.with_state(&file, |state| state.is_only_in_memory() && fits(state.size(known)));
         if is_short || !self.is_bucket_failing() {
             // A stat tells nothing of failed writes; fsync and close do, also of those that it found.
             let _ = self.write_back(&file).await;
@@ -122,10 +119,10 @@ impl Fs {
         let _work = file.work.lock().await;
         // One that executes later would bring back what it wrote.
         self.resolve_in_doubt(file).await?;
-        let aside = self.set_aside(file);
+        let delivery = self.begin_flush(file);
         let result = self.send_attr(node, set).await;
-        if let Some(aside) = aside {
-            self.give_back(file, aside, result.is_ok());
+        if let Some(delivery) = delivery {
+            self.cancel_flush(file, delivery, result.is_ok());
         }
         result
     }

@@ -26,8 +26,8 @@ use super::attrs::FLUSH_PATIENCE;
 use super::causes::Thread;
 use super::facts::Facts;
 use super::file::OpenFile;
-use super::flush::Failure;
 use super::names::gone;
+use super::write_state::Failure;
 use super::{CreateOutcome, Fs, FsResult, NewEntry};
 use crate::config::Creation;
 use crate::errno::Errno;
@@ -211,7 +211,7 @@ impl Fs {
         self.table.open(ino, FileKind::File, parent.home);
         let file = self.table.file(ino)?;
         file.is_new.store(true, Ordering::Relaxed);
-        self.with_state(&file, |dirty| dirty.draft = Some(draft.clone()));
+        self.with_state(&file, |state| state.begin_draft(draft.clone()));
         self.drafts.open.lock().insert((parent.ino, name.clone()), (file, draft));
         if !self.drafts.is_keeper_awake.swap(true, Ordering::AcqRel) {
             self.drafts.first.notify_one();
@@ -324,7 +324,7 @@ impl Fs {
 
     /// The metadata have the file, or never will.
     pub(super) fn end_draft(&self, file: &OpenFile) {
-        if let Some(draft) = self.with_state(file, |dirty| dirty.draft.take()) {
+        if let Some(draft) = self.with_state(file, |state| state.end_draft()) {
             let key = (draft.parent.ino, draft.name.clone());
             let mut open = self.drafts.open.lock();
             // The name may be another draft's by now.
@@ -366,7 +366,7 @@ impl Fs {
             errno => {
                 let errno = gone(errno);
                 self.end_draft(file);
-                self.with_state(file, |dirty| dirty.refused = Some(errno));
+                self.with_state(file, |state| state.refuse(errno));
                 Failure::Dropped(errno)
             }
         })

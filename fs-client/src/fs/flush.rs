@@ -1,18 +1,18 @@
-//! Bringing what was written into the metadata: blobs first, then one update that names them.
+//! Flushing: uploads a file's buffered data as blobs, then commits updates that refer to them. This is the I/O around
+//! the transitions of [`super::write_state`].
 //!
-//! A flush that fails for a reason that may pass (no quorum, no bucket) keeps the data: the caller is told, and the next
-//! flush tries again. One that is refused (no space, file too big, file gone) drops the data: fsync or close says so, once.
+//! A transient failure (no quorum, no bucket) keeps the data: the caller gets the error, and the next flush tries
+//! again. A refusal (no space, file too big, file gone) drops the data: fsync or close reports that once.
 //!
-//! An update without an answer may have been executed, and may yet be. It keeps its id: the next flush asks for that very
-//! update, which executes once, before anything else of the file goes out. So neither are appends doubled, nor do writes
-//! come again over what others have written since. Only if its group has forgotten the session, or so much else was asked
-//! of it that it need not remember, can nobody say any more what became of it: then a write at an offset is sent as a new
-//! one (what others have written there meanwhile is lost, as if the write had come later), and appends count as lost.
+//! An update without an answer is *in doubt*: it may have executed, or may yet. The next flush sends it again under the
+//! same id, before anything else of the file, and it executes once. So appends are not doubled, and writes are not
+//! repeated over newer data of other clients. The outcome stays unknown only if the group has forgotten the session, or
+//! has answered so many later updates that it need not remember. Then a write at an offset is sent as a new update (it
+//! overwrites other clients' data as if it had come later), and appends count as lost.
 //!
-//! Small appends that end in blobs are not merged with what lies before them: where an append goes is decided when it
-//! executes, and an update that replaced the file's tail would name the place where the tail was seen. Between the two
-//! another append may have moved it, and there is no way to say "only if the tail is still this". Everything that is
-//! buffered goes into one blob per flush instead.
+//! Small appends that end up in blobs are not merged with the file's tail. An update that replaced the tail would have
+//! to name its offset, another append may move the tail meanwhile, and updates cannot be made conditional on it.
+//! Instead, all buffered appends go into one blob per flush.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,7 +25,8 @@ use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
 use tokio::task::JoinHandle;
 
 use super::facts::Facts;
-use super::file::{Dirty, ErrorRecipient, Lost, OpenFile, Unsettled};
+use super::file::{ErrorRecipient, FileState, OpenFile};
+use super::write_state::{Delivery, Failure};
 use super::{Blobs, Fs, FsResult, blob_id, blob_range, log_errno};
 use crate::buffer::{Data, LOOSE, Segment, WriteBuffer};
 use crate::errno::Errno;
@@ -33,40 +34,14 @@ use crate::error::Error;
 use crate::volume::Update;
 use crate::waiting::note_progress;
 
-/// A segment of this length is a blob of its own; shorter ones share.
+/// A segment of at least this length gets a blob of its own; shorter ones are packed together.
 const OWN_BLOB_BYTES_MIN: usize = 1 << 20;
 
-/// A new file whose content takes longer to upload is there for others before it: one update more, which files that go out quickly need not pay
-/// for. Shorter than [`super::attrs::FLUSH_PATIENCE`], as who wants the name waits so long.
+/// If a draft's upload takes longer than this, the file is first created empty. That costs one more update, which quick
+/// uploads are spared. Shorter than [`super::attrs::FLUSH_PATIENCE`], the time for which operations wait for the name.
 const NAME_FIRST: Duration = Duration::from_millis(500);
 
-/// Why a flush failed.
-pub(super) enum Failure {
-    /// It may pass: the data stay.
-    Retry(Errno),
-    /// It will not: the data are dropped.
-    Dropped(Errno),
-    /// What the last command named is there or not: it will be asked for again. What comes behind it stays.
-    InDoubt(Errno, Arc<Update>),
-}
-
-/// What was taken from a file's writers.
-pub(super) struct Aside {
-    buffer: Arc<WriteBuffer>,
-    at: WriteAt,
-    kill_privileges: bool,
-}
-
-/// What of it is not in the metadata yet.
-struct Delivery {
-    segments: Vec<Segment>,
-    at: WriteAt,
-    kill_privileges: bool,
-    /// How many of the segments the last command names.
-    sent: usize,
-}
-
-/// What became of one command.
+/// The result of one update of a flush.
 enum CommitOutcome {
     Done,
     /// The bytes do not fit inline.
@@ -76,23 +51,22 @@ enum CommitOutcome {
 }
 
 impl Fs {
-    /// Brings everything that was written to a file into the metadata, durably. Tells failures, also earlier ones that
-    /// nobody has been told of. For fsync and close by somebody who has the file for himself; others use [`Fs::flush_for`] or
-    /// [`Fs::write_back`].
+    /// Commits all written data durably, and reports and clears any earlier loss of data. For a caller that is the
+    /// file's only user; others use [`Fs::flush_for`] or [`Fs::write_back`].
     pub async fn flush(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<()> {
         let flushed = self.write_back(file).await;
-        let lost = self.with_state(file, |dirty| dirty.lost.take());
-        lost.map_or(flushed, |lost| Err(lost.errno()))
+        self.with_state(file, FileState::take_loss).map_or(flushed, Err)
     }
 
-    /// The same for one of several handles: each is told of what was lost.
+    /// As [`Fs::flush`], for fsync or close of one of several handles: a loss is reported once to each.
     pub async fn flush_for(self: &Arc<Self>, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
         let flushed = self.write_back(file).await;
-        let lost = self.with_state(file, |dirty| dirty.lost.as_mut().and_then(|lost| lost.tell(&recipient)));
+        let lost =
+            self.with_state(file, |state| state.report_loss(recipient.handle, recipient.next.load(Ordering::Relaxed)));
         lost.map_or(flushed, Err)
     }
 
-    /// Brings what was written until now into the metadata. What is lost on the way stays to be told by [`Fs::flush`].
+    /// Commits the data written so far. A loss of data stays recorded, for fsync or close to report.
     pub async fn write_back(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<()> {
         if !file.is_unsaved() {
             return Ok(());
@@ -104,74 +78,54 @@ impl Fs {
         flushed
     }
 
-    /// One that was cancelled half-way would leave the data neither here nor there.
+    /// Flushes in a task of its own: a flush that was cancelled half-way would neither commit nor restore its batch.
     pub(super) fn spawn_flush(self: &Arc<Self>, file: &Arc<OpenFile>) -> JoinHandle<FsResult<()>> {
         let (fs, file) = (self.clone(), file.clone());
         tokio::spawn(async move { fs.flush_now(&file).await })
     }
 
-    /// A flush that nobody waits for.
+    /// A flush that no caller waits for. Must not be cancelled.
     pub(super) async fn flush_in_background(self: &Arc<Self>, file: &Arc<OpenFile>) {
         if self.flush_now(file).await.is_err() {
-            // KernelView: tried again later.
-            self.with_state(file, |dirty| dirty.since = dirty.is_dirty().then(Instant::now));
+            self.with_state(file, |state| state.postpone(Instant::now()));
         }
     }
 
-    /// True if what was written has waited for `after`.
+    /// True if the file has been dirty for `after`, and no flush is running.
     pub(super) fn is_due(&self, file: &OpenFile, after: Duration) -> bool {
-        self.with_state(file, |dirty| {
-            !dirty.is_flushing() && dirty.is_dirty() && dirty.since.is_some_and(|since| since.elapsed() >= after)
-        })
+        self.with_state(file, |state| state.is_due(after, Instant::now()))
     }
 
-    /// Looks at or changes what was written. Blobs that are overwritten on the way, perhaps before they were in a bucket,
-    /// give their room back.
-    pub(super) fn with_state<T>(&self, file: &OpenFile, change: impl FnOnce(&mut Dirty) -> T) -> T {
-        let (result, overwritten) = file.with(&self.dirty_bytes, |dirty| {
-            let result = change(dirty);
-            (result, dirty.current.take_overwritten())
+    /// Runs `change` on the locked write state. Blobs that it overwrites completely are abandoned, which frees their
+    /// room in the uploader.
+    pub(super) fn with_state<T>(&self, file: &OpenFile, change: impl FnOnce(&mut FileState) -> T) -> T {
+        let (result, overwritten) = file.with(&self.dirty_bytes, |state| {
+            let result = change(state);
+            (result, state.buffered_writes_mut().map(WriteBuffer::take_overwritten).unwrap_or_default())
         });
         self.abandon(overwritten);
         result
     }
 
-    /// The last handle of a file is closed. What could not be brought home is lost; its room is not.
+    /// The last handle of a file is closed: discards the data that could not be flushed, and frees their room.
     pub(super) fn close_file(&self, file: &OpenFile) {
-        let blobs = self.with_state(file, Dirty::close);
+        let blobs = self.with_state(file, FileState::close);
         self.abandon(blobs);
     }
 
-    /// Takes what was written away from the writers: readers see it still. To be given back under the same `work`, and
-    /// after [`Fs::resolve_in_doubt`].
-    pub(super) fn set_aside(&self, file: &OpenFile) -> Option<Aside> {
-        self.with_state(file, |dirty| {
-            dirty.turns += 1;
-            dirty.since = None;
-            let kill_privileges = std::mem::take(&mut dirty.kill_privileges);
-            if !dirty.appends.is_empty() {
-                let appends = Bytes::from(std::mem::take(&mut dirty.appends));
-                dirty.appending = Some(appends.clone());
-                let buffer = Arc::new(WriteBuffer::from_segments([appended(appends)]));
-                return Some(Aside { buffer, at: WriteAt::End, kill_privileges });
-            }
-            if dirty.current.is_empty() {
-                return None;
-            }
-            let buffer = Arc::new(dirty.current.take());
-            dirty.flushing = Some(buffer.clone());
-            Some(Aside { buffer, at: WriteAt::Offsets, kill_privileges })
-        })
+    /// Takes the buffered data as a batch. The caller holds `file.work` from [`Fs::resolve_in_doubt`], which comes
+    /// first, until it has finished or cancelled the flush.
+    pub(super) fn begin_flush(&self, file: &OpenFile) -> Option<Delivery> {
+        self.with_state(file, FileState::begin_flush)
     }
 
-    /// Forgets what was set aside, or puts it back.
-    pub(super) fn give_back(&self, file: &OpenFile, aside: Aside, forget: bool) {
-        let delivery = Delivery::of(aside);
-        if forget {
-            self.abandon(blobs_of(&delivery.segments));
+    /// Ends a flush that has sent nothing: discards its batch, or buffers it again.
+    pub(super) fn cancel_flush(&self, file: &OpenFile, delivery: Delivery, discard: bool) {
+        if discard {
+            self.abandon(delivery.blobs());
         }
-        let result = if forget { Ok(()) } else { Err(Failure::Retry(Errno::EIO)) };
-        let _ = self.conclude(file, delivery, result);
+        let result = if discard { Ok(()) } else { Err(Failure::Retry(Errno::EIO)) };
+        let _ = self.finish_flush(file, delivery, result);
     }
 
     fn abandon(&self, dropped: Vec<BlobId>) {
@@ -183,32 +137,31 @@ impl Fs {
         }
     }
 
-    /// Flushes what is there at its start, and nothing that is written meanwhile: else a busy writer would keep it for ever.
+    /// Flushes only the data that are buffered at the start: otherwise a busy writer would keep the flush running
+    /// forever.
     async fn flush_now(&self, file: &Arc<OpenFile>) -> FsResult<()> {
         self.publish_causes(file).await;
         let _work = file.work.lock().await;
         self.resolve_in_doubt(file).await?;
-        // Appends and other writes are never there together, so this is all.
-        let mut delivery = match self.set_aside(file) {
-            Some(aside) => Delivery::of(aside),
-            None if file.draft().is_some() => Delivery::nothing(),
+        let mut delivery = match self.begin_flush(file) {
+            Some(delivery) => delivery,
+            None if file.draft().is_some() => Delivery::empty(),
             None => return Ok(()),
         };
         let result = self.deliver(file, &mut delivery).await;
         file.is_new.store(false, Ordering::Relaxed);
-        // What was brought home or uploaded on the way stays so, should the flush fail.
-        self.conclude(file, delivery, result)
+        self.finish_flush(file, delivery, result)
     }
 
-    /// Brings a file into the metadata that they do not have, without what was written to it. What fails is tried again.
+    /// Creates a draft's file in the metadata, without its data. After a transient failure it stays a draft.
     pub(super) async fn publish(&self, file: &OpenFile) {
         let _work = file.work.lock().await;
         if self.resolve_in_doubt(file).await.is_ok() && file.draft().is_some() {
-            let mut delivery = Delivery::nothing();
+            let mut delivery = Delivery::empty();
             let result = self.deliver(file, &mut delivery).await;
-            let _ = self.conclude(file, delivery, result);
+            let _ = self.finish_flush(file, delivery, result);
         }
-        // What was written here is older than whatever is written to that file from now on.
+        // The draft became another file: its data must precede later writes to that file.
         if self.table.stands_for(file.ino).is_some()
             && let (Some(fs), Some(file)) = (self.this.upgrade(), self.table.file(file.ino))
         {
@@ -216,51 +169,42 @@ impl Fs {
         }
     }
 
-    /// Finds out what became of an earlier command that was not answered. Called under `work`, before anything else goes
-    /// out. Fails only if nobody answers again.
+    /// Sends the update in doubt again, if there is one. Called under `file.work`, before any other update of the file.
+    /// Fails only if the update stays in doubt.
     pub(super) async fn resolve_in_doubt(&self, file: &OpenFile) -> FsResult<()> {
-        let earlier = self.with_state(file, |dirty| {
-            let segments = match (&dirty.appending, &dirty.flushing) {
-                (Some(appends), _) => vec![appended(appends.clone())],
-                (None, Some(flushing)) => flushing.segments().cloned().collect(),
-                (None, None) => Vec::new(),
-            };
-            Some((dirty.unsettled.clone()?, segments))
-        });
-        let Some((earlier, segments)) = earlier else { return Ok(()) };
-        let Unsettled { update, at, kill_privileges } = &*earlier;
-        let result = match self.volume.settle(update).await {
+        let Some((update, delivery)) = self.with_state(file, |state| state.in_doubt()) else { return Ok(()) };
+        let result = match self.volume.settle(&update).await {
             Ok(Ok(_)) => {
                 self.end_draft(file);
                 Ok(())
             }
-            // It goes out again, and is dealt with then.
+            // The next flush sends the draft again and handles the refusal.
             Ok(Err(_)) if file.draft().is_some() => Err(Failure::Retry(Errno::EIO)),
             Ok(Err(error @ (OpError::Stale(_) | OpError::Moved { .. }))) => {
-                // Nothing was done: it goes out again with the rest.
+                // The update had no effect: its data go out again with the rest.
                 let learned = Facts::new(self.timeouts.deadline).learn(&self.table, error).await;
                 Err(Failure::Retry(learned.err().unwrap_or(Errno::EIO)))
             }
             Ok(Err(error)) => Err(Failure::Dropped(Errno::from(&error))),
-            Err(error) => Err(failure(&error, update, *at)),
+            Err(error) => Err(failure(&error, &update, delivery.at)),
         };
         let unanswered = match &result {
             Err(Failure::InDoubt(errno, _)) => Err(*errno),
             Ok(()) | Err(Failure::Retry(_) | Failure::Dropped(_)) => Ok(()),
         };
-        let delivery = Delivery { sent: segments.len(), segments, at: *at, kill_privileges: *kill_privileges };
-        let _ = self.conclude(file, delivery, result);
+        let _ = self.finish_flush(file, delivery, result);
         unanswered
     }
 
-    /// Lets the writers know how a flush has ended, and gives them back what was not delivered.
-    fn conclude(&self, file: &OpenFile, delivery: Delivery, result: Result<(), Failure>) -> FsResult<()> {
-        let (dropped, result) = self.with_state(file, |dirty| conclude(dirty, delivery, result));
-        self.abandon(dropped);
-        result
+    /// Applies a flush's result to the write state, and returns it as the caller's result.
+    fn finish_flush(&self, file: &OpenFile, delivery: Delivery, result: Result<(), Failure>) -> FsResult<()> {
+        let errno = result.as_ref().err().map(Failure::errno);
+        let unused = self.with_state(file, |state| state.finish_flush(delivery, result, Instant::now()));
+        self.abandon(unused);
+        errno.map_or(Ok(()), Err)
     }
 
-    /// Uploads and commits. What is delivered leaves `delivery`; the rest become references as far as it gets.
+    /// Uploads and commits. `delivery` records the progress, so that a failure does not undo it.
     async fn deliver(&self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         let mut facts = Facts::new(self.timeouts.deadline);
         if self.may_be_inline(file, delivery)
@@ -291,7 +235,7 @@ impl Fs {
         Ok(())
     }
 
-    /// As [`Fs::upload`]. If that takes long, a new file is there for others before its content: whoever wants its name must find it.
+    /// As [`Fs::upload`]. If that takes long, a draft's file is created meanwhile, so that other clients find its name.
     async fn upload_new(&self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         let Some(draft) = file.draft() else { return self.upload(delivery).await };
         let (uploaded, unanswered) = {
@@ -304,7 +248,7 @@ impl Fs {
                 match self.volume.settle(&update).await {
                     Ok(Ok(_)) => self.end_draft(file),
                     Err(error) if update.is_uncertain() => return Some((log_errno(&error), update)),
-                    // What is in the way is dealt with when the content is there.
+                    // The commit after the upload handles the obstacle.
                     Ok(Err(_)) | Err(_) => {}
                 }
                 None
@@ -320,12 +264,12 @@ impl Fs {
         }
     }
 
-    /// Brings all bytes into the bucket.
+    /// Uploads all segments and waits until they are in the bucket.
     async fn upload(&self, delivery: &mut Delivery) -> Result<(), Failure> {
         let Some(blobs) = &self.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
         let uploaded = async {
             self.pack(blobs, &mut delivery.segments).await?;
-            let ids: Vec<_> = blobs_of(&delivery.segments).into_iter().map(blob_id).collect();
+            let ids: Vec<_> = delivery.blobs().into_iter().map(blob_id).collect();
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await
         };
@@ -339,19 +283,19 @@ impl Fs {
         result
     }
 
-    /// True if the bucket has not taken the last blobs.
+    /// True if the latest upload failed.
     pub(super) fn is_bucket_failing(&self) -> bool {
         self.bucket_errno.load(Ordering::Relaxed) != 0
     }
 
-    /// True if that was because it has no room.
+    /// True if the latest upload failed for lack of space.
     pub(super) fn is_bucket_full(&self) -> bool {
         let errno = Errno(self.bucket_errno.load(Ordering::Relaxed));
         matches!(errno, Errno::ENOSPC | Errno::EDQUOT)
     }
 
-    /// Takes bytes back out of blobs that may not be referred to any more, to be uploaded under other names. They are in the
-    /// cache, or in the bucket until they are deleted there; if they are nowhere, what was written is lost.
+    /// Reads segments back from blobs that were garbage-collected, to upload them under new ids. The bytes are in the
+    /// cache, or in the bucket until they are deleted there; otherwise they are lost.
     async fn reload_collected(&self, delivery: &mut Delivery, gone: BlobId) -> Result<(), Failure> {
         for at in 0..delivery.segments.len() {
             let segment = &delivery.segments[at];
@@ -381,7 +325,7 @@ impl Fs {
         }
     }
 
-    /// One command.
+    /// Commits `changes` in one update, following the file if it has moved.
     async fn commit(
         &self,
         file: &OpenFile,
@@ -390,12 +334,12 @@ impl Fs {
         facts: &mut Facts,
     ) -> Result<CommitOutcome, Failure> {
         loop {
-            if let Some(errno) = self.with_state(file, |dirty| dirty.refused) {
+            if let Some(errno) = self.with_state(file, |state| state.refusal()) {
                 return Err(Failure::Dropped(errno));
             }
             let draft = file.draft();
             let update = Arc::new(Update::new(match &draft {
-                // Its end is its beginning.
+                // A new file is empty, so appends start at offset zero, too.
                 Some(draft) => draft.op(changes.clone()),
                 None => FsOp::Write {
                     node: facts.at_home(self.node(file.ino)),
@@ -406,10 +350,7 @@ impl Fs {
                     kill_privileges: delivery.kill_privileges,
                 },
             }));
-            self.with_state(file, |dirty| {
-                dirty.turns += 1;
-                dirty.is_sent = true;
-            });
+            self.with_state(file, FileState::mark_sent);
             match self.volume.settle(&update).await {
                 Ok(Ok(_)) => {
                     if draft.is_some() {
@@ -418,7 +359,7 @@ impl Fs {
                     return Ok(CommitOutcome::Done);
                 }
                 Ok(Err(error)) if draft.is_some() || matches!(error, OpError::Stale(_) | OpError::Moved { .. }) => {
-                    self.with_state(file, |dirty| dirty.is_sent = false);
+                    self.with_state(file, FileState::mark_rejected);
                     match &draft {
                         Some(draft) => self.place_draft(file, draft, error, facts).await?,
                         None => facts.learn(&self.table, error).await.map_err(Failure::Retry)?,
@@ -460,7 +401,7 @@ impl Fs {
         submit_pack(blobs, writer, segments, &mut packed, &mut pack).await
     }
 
-    /// A change that is no write: hole, zeros, preallocation, shared blobs. What was written before goes out first.
+    /// Commits changes other than writes: holes, zeros, preallocation, shared blobs. Flushes earlier writes first.
     pub(super) async fn change(
         self: &Arc<Self>,
         file: &Arc<OpenFile>,
@@ -487,106 +428,15 @@ impl Fs {
     }
 }
 
-impl Delivery {
-    fn nothing() -> Delivery {
-        Delivery { segments: Vec::new(), at: WriteAt::Offsets, kill_privileges: false, sent: 0 }
-    }
-
-    fn of(aside: Aside) -> Delivery {
-        let Aside { buffer, at, kill_privileges } = aside;
-        Delivery { segments: buffer.segments().cloned().collect(), at, kill_privileges, sent: 0 }
-    }
-}
-
-/// What an update without an answer means for the data that it named.
+/// Decides what becomes of the data of an update that got no answer.
 fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
     let errno = log_errno(error);
     match error {
         _ if update.is_uncertain() => Failure::InDoubt(errno, update.clone()),
-        // Perhaps executed, and nobody will ever know: a second append might be seen twice.
+        // The outcome will never be known, and a repeated append might appear twice.
         Error::SessionLost { .. } | Error::Overtaken { .. } if at == WriteAt::End => Failure::Dropped(errno),
         _ => Failure::Retry(errno),
     }
-}
-
-/// Also returns the blobs that nothing refers to any more.
-fn conclude(dirty: &mut Dirty, delivery: Delivery, result: Result<(), Failure>) -> (Vec<BlobId>, FsResult<()>) {
-    let Delivery { mut segments, at, kill_privileges, sent } = delivery;
-    dirty.turns += 1;
-    dirty.is_sent = sent > 0 && matches!(result, Err(Failure::InDoubt(..)));
-    dirty.unsettled = None;
-    dirty.flushing = None;
-    let appending = dirty.appending.take();
-    let failure = match result {
-        Ok(()) => return (Vec::new(), Ok(())),
-        Err(failure) => failure,
-    };
-    let (Failure::Retry(errno) | Failure::Dropped(errno) | Failure::InDoubt(errno, _)) = &failure;
-    let told = Err(*errno);
-    if dirty.is_closed {
-        return (blobs_of(&segments), told);
-    }
-    let mut dropped = Vec::new();
-    match (failure, appending) {
-        (Failure::Dropped(errno), _) => {
-            dirty.lost = Some(Lost::new(errno));
-            return (blobs_of(&segments), told);
-        }
-        (Failure::Retry(_), Some(older)) => {
-            dropped = blobs_of(&segments);
-            let newer = std::mem::take(&mut dirty.appends);
-            dirty.appends = [&older[..], &newer].concat();
-            dirty.kill_privileges |= kill_privileges;
-        }
-        (Failure::Retry(_), None) => {
-            dirty.current.restore(WriteBuffer::from_segments(segments));
-            dirty.kill_privileges |= kill_privileges;
-        }
-        // A name without content.
-        (Failure::InDoubt(_, update), appending) if sent == 0 => {
-            let at = WriteAt::Offsets;
-            dirty.unsettled = Some(Arc::new(Unsettled { update, at, kill_privileges: false }));
-            dirty.flushing = Some(Arc::default());
-            dirty.kill_privileges |= kill_privileges;
-            match appending {
-                Some(older) => {
-                    dropped = blobs_of(&segments);
-                    let newer = std::mem::take(&mut dirty.appends);
-                    dirty.appends = [&older[..], &newer].concat();
-                }
-                None => dirty.current.restore(WriteBuffer::from_segments(segments)),
-            }
-        }
-        (Failure::InDoubt(_, update), appending) => {
-            dirty.unsettled = Some(Arc::new(Unsettled { update, at, kill_privileges }));
-            dirty.appending = appending;
-            if at == WriteAt::Offsets {
-                dirty.current.restore(WriteBuffer::from_segments(segments.drain(sent..)));
-                dirty.flushing = Some(Arc::new(WriteBuffer::from_segments(segments)));
-            }
-        }
-    }
-    dirty.since.get_or_insert_with(Instant::now);
-    (dropped, told)
-}
-
-fn appended(bytes: Bytes) -> Segment {
-    let len = bytes.len() as u64;
-    Segment { offset: 0, len, data: Data::Frozen { chunk: LOOSE, start: 0, bytes } }
-}
-
-/// The blobs that segments refer to, each once.
-fn blobs_of(segments: &[Segment]) -> Vec<BlobId> {
-    let mut blobs: Vec<BlobId> = segments
-        .iter()
-        .filter_map(|segment| match &segment.data {
-            Data::Blob(range) => Some(range.blob),
-            Data::Memory(_) | Data::Frozen { .. } => None,
-        })
-        .collect();
-    blobs.sort_unstable();
-    blobs.dedup();
-    blobs
 }
 
 async fn submit_pack(
@@ -610,7 +460,7 @@ async fn submit_pack(
     Ok(())
 }
 
-/// All as inline bytes, if all of it is in memory.
+/// The segments as inline changes, if all of them are in memory.
 fn inline_changes(segments: &[Segment]) -> Option<Vec<Change>> {
     segments
         .iter()

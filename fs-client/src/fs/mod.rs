@@ -23,6 +23,7 @@ mod read;
 mod removals;
 mod single_flight;
 mod write;
+mod write_state;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
@@ -49,7 +50,8 @@ pub use causes::{Thread, asked_by};
 pub use dirs::Directory;
 pub use locks::LockRequest;
 pub use names::{CreateOutcome, NewEntry};
-pub use write::{Write, WriteOutcome};
+pub use write::WriteOutcome;
+pub use write_state::Write;
 
 /// Result of an operation, for an application.
 pub type FsResult<T> = std::result::Result<T, Errno>;
@@ -355,11 +357,7 @@ impl Fs {
         for file in self.table.files() {
             if file.needs_flush() {
                 let fs = self.clone();
-                flushing.spawn(async move {
-                    let flushed = fs.write_back(&file).await;
-                    let tell = |lost: &mut file::Lost| lost.tell(&file::ErrorRecipient::mount());
-                    fs.with_state(&file, |dirty| dirty.lost.as_mut().and_then(tell)).map_or(flushed, Err)
-                });
+                flushing.spawn(async move { fs.flush_for(&file, file::ErrorRecipient::mount()).await });
             }
         }
         while let Some(flushed) = flushing.join_next().await {

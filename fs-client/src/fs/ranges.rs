@@ -7,8 +7,7 @@ use metadata::op::Change;
 use metadata::types::{FILE_BYTES_MAX, NodeRef};
 
 use super::file::OpenFile;
-use super::write::Write;
-use super::{Fs, FsResult};
+use super::{Fs, FsResult, Write};
 use crate::errno::Errno;
 
 /// Bytes copied by one call when blobs cannot be shared; the caller asks again for the rest.

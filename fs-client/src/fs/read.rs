@@ -12,7 +12,8 @@ use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
 
 use super::attrs::FLUSH_PATIENCE;
-use super::file::{OpenFile, ReadOverlay};
+use super::file::OpenFile;
+use super::write_state::ReadOverlay;
 use super::{Fs, FsResult, blob_ref, log_errno};
 use crate::buffer::Overlay;
 use crate::errno::Errno;

@@ -1336,9 +1336,9 @@ fn size_counts_appends_that_are_being_flushed_once() {
         let before = file.version().unwrap();
         // Uploads take long, and say nothing about the metadata.
         let work = file.work.lock().await;
-        let aside = fs.set_aside(&file).unwrap();
+        let delivery = fs.begin_flush(&file).unwrap();
         assert_eq!(fs.seen_attr(node).await.unwrap().1.size, 5);
-        fs.give_back(&file, aside, false);
+        fs.cancel_flush(&file, delivery, false);
         drop(work);
         // The metadata have it, and the answer is on its way.
         cluster.doom([Fate::AnswerLate]);
