@@ -1,28 +1,27 @@
 //! What the kernel is shown, and how long it may keep that.
 
-use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fuser::{FileAttr, FileHandle, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
+use fuser::{FileAttr, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
 use metadata::types::{Attr, Dirent, FileKind};
 use tracing::Instrument as _;
 
-use super::convert::{file_attr, name as to_name, nothing};
-use super::counts::RequestKind;
+use super::convert::{file_attr, nothing};
 use super::directory_aliases::DirectoryAliases;
 use super::interrupts::signalled;
 use super::kernel_cache::KernelCaches;
 use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
-use crate::fs::{CreateOutcome, Fs, FsResult, NewEntry, Thread, asked_by};
+use crate::fs::{Fs, FsResult, Thread, asked_by};
 use crate::signals::interrupted;
 
 /// What is not lent is asked for each time.
 pub(super) const NO_TTL: Duration = Duration::ZERO;
 /// Inode numbers are never reused.
 pub(super) const GENERATION: Generation = Generation(0);
+
 impl FuseFilesystem {
     /// Does the work elsewhere, and answers when all that the kernel keeps agrees with the result.
     pub(super) fn answer<T: Send + 'static>(
@@ -90,69 +89,6 @@ impl FuseFilesystem {
     ) {
         let work = self.runtime.spawn(asked_by(asker.pid(), work));
         self.answer_to(asker, async move { work.await.unwrap_or(Err(Errno::EIO)) }, give);
-    }
-
-    /// An operation that creates an inode and shows it to the kernel.
-    pub(super) fn make(&self, asker: &Request, parent: INodeNo, name: &OsStr, entry: NewEntry, reply: ReplyEntry) {
-        let _span = self.begin(RequestKind::Make, asker, parent);
-        let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
-        let replier = self.entry_replier(asker, parent, &name);
-        let work = async move {
-            match fs.create(fs.table.directory(dir), &name, &entry).await? {
-                CreateOutcome::New(attr) => Ok(attr),
-                CreateOutcome::Taken(_) => Err(Errno::EEXIST),
-            }
-        };
-        self.answer_to(asker, work, move |made| match made {
-            Ok(attr) => replier.reply_new(&attr, reply),
-            Err(error) => reply.error(errno(error)),
-        });
-    }
-
-    pub(super) fn remove(&self, asker: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
-        let _span = self.begin(RequestKind::Remove, asker, parent);
-        let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
-        let work = async move { fs.remove(fs.table.directory(dir), &name, directory).await };
-        self.answer_to(asker, work, move |removed| reply_empty(removed, reply));
-    }
-
-    /// Tells an inode's attributes, and how long the kernel may keep them.
-    pub(super) fn get_attr(
-        &self,
-        req: &Request,
-        number: INodeNo,
-        fh: Option<FileHandle>,
-        give: impl FnOnce(Result<(Duration, FileAttr), Errno>) + Send + 'static,
-    ) {
-        let _span = self.begin(RequestKind::GetAttr, req, number);
-        let ino = self.ino(number);
-        self.fs.note_look(ino, req.pid());
-        // With a handle the kernel wants to know whether its pages are good; without, stat(2) asks: that must be exact.
-        let exact = fh.is_none() && self.fs.table.file(ino).is_some_and(|file| file.is_dirty());
-        if !exact
-            && let Some((attr, shown)) = self.fs.seen_attr_cached(ino)
-            && self.is_settled()
-        {
-            let shown = file_attr(&shown);
-            return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
-        }
-        let (fs, caches) = (self.fs.clone(), self.caches.clone());
-        let asker = fs.clone();
-        let work = async move {
-            if exact {
-                asker.settle_size(ino).await;
-            }
-            // A draft tells of itself; what it has become need not know yet what was written.
-            let is_other = asker.table.stands_for(ino).is_some();
-            let node = if is_other { asker.settled_node(ino).await? } else { asker.node(ino) };
-            asker.seen_attr(node).await
-        };
-        self.answer_to(req, work, move |seen| {
-            give(seen.map(|(attr, shown)| {
-                let shown = file_attr(&shown);
-                (attr_ttl(&fs, &caches, number, &attr, &shown, true), shown)
-            }));
-        });
     }
 
     pub(super) fn entry_replier(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> EntryReplier {

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use fuser::{FileAttr, FileType, INodeNo, Owner, TimeOrNow};
-use metadata::op::{LockKind, NewNode, SetTime};
+use fuser::{FileAttr, FileType, INodeNo, Owner, RenameFlags, TimeOrNow};
+use metadata::op::{LockKind, NewNode, RenameMode, SetTime, XattrCondition};
 use metadata::types::{Attr, FileKind, TimeNs};
 
 use crate::errno::Errno;
@@ -121,6 +121,25 @@ pub fn permissions(mode: u32) -> u16 {
 
 pub fn name(name: &std::ffi::OsStr) -> Bytes {
     Bytes::copy_from_slice(std::os::unix::ffi::OsStrExt::as_bytes(name))
+}
+
+/// The mode of renameat2(2). `owner` is that of a whiteout.
+pub fn rename_mode(flags: RenameFlags, owner: Option<Owner>) -> Result<RenameMode, Errno> {
+    match owner {
+        _ if flags.is_empty() => Ok(RenameMode::Replace),
+        _ if flags == RenameFlags::RENAME_NOREPLACE => Ok(RenameMode::NoReplace),
+        _ if flags == RenameFlags::RENAME_EXCHANGE => Ok(RenameMode::Exchange),
+        Some(Owner { uid, gid }) if flags == RenameFlags::RENAME_WHITEOUT => Ok(RenameMode::Whiteout { uid, gid }),
+        _ => Err(Errno::EINVAL),
+    }
+}
+
+pub fn xattr_condition(flags: i32) -> XattrCondition {
+    match flags {
+        libc::XATTR_CREATE => XattrCondition::Create,
+        libc::XATTR_REPLACE => XattrCondition::Replace,
+        _ => XattrCondition::Any,
+    }
 }
 
 /// A lock's kind; `None` unlocks.

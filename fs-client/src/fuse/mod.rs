@@ -5,19 +5,25 @@
 //! time of change have changed: the kernel looks before each read, at what it was lent or by asking.
 
 mod answers;
+mod attrs;
 mod calls;
+mod closing;
 mod convert;
 mod counts;
 mod device;
 mod directory_aliases;
+mod dirs;
 mod handles;
 mod interrupts;
 mod kernel_cache;
+mod locks;
 mod nameless;
+mod names;
 mod newest;
 mod notify;
 mod opening;
 mod pages;
+mod reading;
 mod unanswered;
 mod writing;
 

@@ -1,16 +1,110 @@
-//! Who may open what, and how the kernel treats the handle.
+//! open(2) of files: permission checks, handle numbers, and how the kernel caches a handle's data.
 
+use std::ffi::OsStr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use fuser::{FileHandle, FopenFlags, Request};
+use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyCreate, ReplyOpen, Request};
 use metadata::op::SetAttr;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
+use super::answers::{GENERATION, NO_TTL};
+use super::convert::{file_attr, name as to_name};
+use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 use crate::fs::file::OpenFile;
 use crate::fs::{CreateOutcome, Fs, FsResult, NewEntry};
 use crate::signals::user_of;
+
+impl FuseFilesystem {
+    pub(super) fn open_file(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        // Opened and closed by the kernel's number, whatever file that stands for.
+        let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
+        self.fs.note_look(node.ino, req.pid());
+        let caching = caching_flags(flags.0, &self.fs);
+        let handle = self.next_handle(flags.0).with_caching(caching);
+        let opening = OpenGuard::begin(&self.fs, node, handle);
+        let removal = self.fs.removal_of(node.ino);
+        if removal.is_none() && self.fs.is_gone(node.ino) {
+            // The kernel looks its name up again.
+            return reply.error(errno(Errno::ESTALE));
+        }
+        let asks = self.fs.asks_at_open();
+        if self.fs.volume.is_session_open(node.home) && removal.is_none() && !asks && opening.is_settled() {
+            opening.end();
+            return reply.opened(handle, with_keep_cache(caching, &self.fs, node.ino));
+        }
+        let fs = self.fs.clone();
+        let work = async move {
+            if asks {
+                fs.see_newest(node).await?;
+            }
+            fs.ensure_session(node.home).await;
+            let opened = match removal {
+                Some(removal) => fs.settle_open(node, removal).await,
+                None => Ok(()),
+            };
+            // Decided only now, by the newest attributes.
+            let caching = with_keep_cache(caching, &fs, node.ino);
+            opening.settle().await;
+            opening.end();
+            opened.map(|()| caching)
+        };
+        self.answer_to(req, work, move |opened| match opened {
+            Ok(caching) => reply.opened(handle, caching),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    /// open(2) with `O_CREAT`, of a name that the kernel has not found.
+    pub(super) fn create_file(
+        &self,
+        req: &Request,
+        (parent, name): (INodeNo, &OsStr),
+        entry: NewEntry,
+        flags: i32,
+        caller: Caller,
+        reply: ReplyCreate,
+    ) {
+        let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
+        let caching = caching_flags(flags, &self.fs);
+        let handle = self.next_handle(flags).with_caching(caching);
+        // Reserving inode numbers for drafts spawns a task, and this FUSE thread is outside the runtime.
+        let context = self.runtime.enter();
+        if may_be_draft(flags)
+            && let Some(attr) = self.fs.draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
+        {
+            self.fs.table.remember(&attr);
+            note_opened(&self.fs, attr.ino, handle);
+            return reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
+        }
+        drop(context);
+        let work = async move {
+            let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
+            let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
+            let opening = OpenGuard::begin(&fs, node, handle);
+            if is_new && let Some(file) = fs.table.file(attr.ino) {
+                file.is_new.store(true, Ordering::Relaxed);
+            }
+            let settled = match fs.removal_of(attr.ino) {
+                Some(removal) => fs.settle_open(node, removal).await,
+                None if fs.is_gone(attr.ino) => return Err(Errno::ESTALE),
+                None => Ok(()),
+            };
+            opening.settle().await;
+            opening.end();
+            // On ESTALE the kernel repeats the lookup and creates a new file.
+            settled.map_err(|_| Errno::ESTALE)?;
+            fs.table.remember(&attr);
+            Ok::<_, Errno>(file_attr(&fs.show(&attr)))
+        };
+        self.answer_to(req, work, move |shown| match shown {
+            Ok(shown) => reply.created(&NO_TTL, &shown, GENERATION, handle, caching),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+}
 
 /// Who asks.
 #[derive(Clone, Copy)]
@@ -179,7 +273,7 @@ pub(super) fn caching_flags(flags: i32, fs: &Fs) -> FopenFlags {
 }
 
 /// Whether the kernel may keep the pages that it has of a file, which was just opened, or has to read it anew.
-pub(super) fn with_keep_cache(caching: FopenFlags, fs: &Fs, ino: InodeId) -> FopenFlags {
+fn with_keep_cache(caching: FopenFlags, fs: &Fs, ino: InodeId) -> FopenFlags {
     let is_certain = fs.table.stands_for(ino).is_none() && fs.table.file(ino).is_some_and(|file| !file.is_unsaved());
     let version = fs.cached_attr(ino).filter(|_| is_certain).map(|attr| attr.data_version);
     if fs.table.keep_pages(ino, version) { caching | FopenFlags::FOPEN_KEEP_CACHE } else { caching }
@@ -187,12 +281,12 @@ pub(super) fn with_keep_cache(caching: FopenFlags, fs: &Fs, ino: InodeId) -> Fop
 
 /// May a file that is created with these flags come into being later? Who asks for one that was not there before must be the only one, and who
 /// only reads waits for somebody else to write.
-pub(super) fn may_be_draft(flags: i32) -> bool {
+fn may_be_draft(flags: i32) -> bool {
     flags & libc::O_ACCMODE != libc::O_RDONLY && flags & libc::O_EXCL == 0
 }
 
 /// Creates a file (and says so), or opens the one that has appeared since the kernel looked.
-pub(super) async fn create_or_open(
+async fn create_or_open(
     fs: &Arc<Fs>,
     parent: InodeId,
     name: &Bytes,

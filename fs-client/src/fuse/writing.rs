@@ -1,50 +1,84 @@
-//! write(2). As a rule memory takes the bytes at once; what is left to do then goes on in a task.
+//! write(2), fallocate(2) and copy_file_range(2). A write is usually buffered at once; remaining work runs in a task.
 
 use std::sync::Arc;
 
-use fuser::ReplyWrite;
+use fuser::{FileHandle, INodeNo, OpenFlags, ReplyEmpty, ReplyWrite, Request, WriteFlags};
+use metadata::types::InodeId;
 
+use super::answers::reply_empty;
 use super::interrupts::{InterruptWatch, signalled};
-use super::pages::Pages;
+use super::opening::{Caller, OpenHandle};
 use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{Fs, FsResult, Write, WriteOutcome};
 use crate::signals::{interrupted, killed};
 
-/// One request, but for its bytes.
+/// A write request without its data.
 pub(super) struct WriteRequest {
-    pub(super) fs: Arc<Fs>,
-    pub(super) file: Arc<OpenFile>,
-    /// The file that this one stands for: who opens that here must find there what is written.
-    pub(super) other: Option<Arc<OpenFile>>,
-    /// Without meaning for an append.
-    pub(super) offset: u64,
+    fs: Arc<Fs>,
+    file: Arc<OpenFile>,
+    /// The file that this former draft stands for. Its readers on this mount must see the write.
+    other: Option<Arc<OpenFile>>,
+    /// Ignored for an append.
+    offset: u64,
     /// `O_APPEND`.
-    pub(super) append: bool,
+    append: bool,
     /// The writer may not keep set-id bits.
-    pub(super) kill_privileges: bool,
-    /// It has come past the kernel's page cache.
-    pub(super) is_direct: bool,
-    /// It is to be where fsync would bring it.
-    pub(super) is_synchronous: bool,
-    /// Who has asked for it.
-    pub(super) thread: u32,
-    /// The same, if that cannot be seen.
-    pub(super) interrupt: Option<InterruptWatch>,
-    /// Through which handle.
-    pub(super) recipient: ErrorRecipient,
+    kill_privileges: bool,
+    /// The write bypassed the kernel's page cache.
+    is_direct: bool,
+    /// The kernel's pages from `offset` on must be invalidated before the reply.
+    invalidates_pages: bool,
+    /// The data must be committed before the reply.
+    is_synchronous: bool,
+    /// The calling thread.
+    thread: u32,
+    /// Signals of a caller that is not visible from here.
+    interrupt: Option<InterruptWatch>,
+    recipient: ErrorRecipient,
 }
 
 impl FuseFilesystem {
-    /// Writes and answers. `outdated`: pages that are to be dropped afterwards, from there on.
-    pub(super) fn write_and_reply(
+    /// Records that the file is being written, and decides how to handle the write.
+    pub(super) fn begin_write(
         &self,
-        writing: WriteRequest,
-        data: &[u8],
-        outdated: Option<Arc<Pages>>,
-        reply: ReplyWrite,
-    ) {
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+    ) -> FsResult<WriteRequest> {
+        let file = self.file(ino)?;
+        self.fs.note_write(file.ino, req.pid());
+        file.kernel_view.note_write();
+        // Data from a memory mapping go to their offset, whatever the handle's flags are.
+        let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let append = flags.0 & libc::O_APPEND != 0 && !mapped;
+        let other = self.fs.table.stands_for(file.ino).and_then(|ino| self.fs.table.file(ino));
+        let is_direct = OpenHandle::is_direct(fh) && !mapped;
+        // A reader may have fetched a page again since the kernel dropped those that this write covers.
+        let invalidates_pages = is_direct && file.kernel_view.is_being_read();
+        Ok(WriteRequest {
+            fs: self.fs.clone(),
+            file,
+            offset,
+            append,
+            kill_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            is_direct,
+            invalidates_pages,
+            // The kernel sends no FSYNC for writes that bypass its page cache.
+            is_synchronous: (self.is_synchronous || flags.0 & libc::O_DSYNC != 0) && !mapped || other.is_some(),
+            other,
+            thread: req.pid(),
+            interrupt: self.interrupts.watch(req),
+            recipient: self.recipient(fh),
+        })
+    }
+
+    pub(super) fn write_and_reply(&self, writing: WriteRequest, data: &[u8], reply: ReplyWrite) {
+        let outdated = writing.invalidates_pages.then(|| self.pages.clone());
         // Requests are never longer than their buffer.
         let count = data.len() as u32;
         let written = match writing.take_now(data) {
@@ -63,6 +97,39 @@ impl FuseFilesystem {
         };
         self.answer(work, move |written| match written {
             Ok(()) => reply.written(count),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    pub(super) fn allocate(&self, req: &Request, ino: INodeNo, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
+        let file = match self.file(ino) {
+            Ok(file) => file,
+            Err(error) => return reply.error(errno(error)),
+        };
+        let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
+        let work = async move { fs.allocate(&file, offset, length, mode, kill).await };
+        self.answer_anyway(req, work, move |allocated| reply_empty(allocated, reply));
+    }
+
+    pub(super) fn copy_range(
+        &self,
+        req: &Request,
+        (ino_in, offset_in): (INodeNo, u64),
+        (ino_out, offset_out): (INodeNo, u64),
+        len: u64,
+        reply: ReplyWrite,
+    ) {
+        let target = match self.file(ino_out) {
+            Ok(file) => file,
+            Err(error) => return reply.error(errno(error)),
+        };
+        let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
+        let work = async move {
+            let source = fs.settled_node(InodeId(ino_in.0)).await?;
+            fs.copy_range((source, offset_in), (&target, offset_out), len, kill).await
+        };
+        self.answer_anyway(req, work, move |copied| match copied {
+            Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
             Err(error) => reply.error(errno(error)),
         });
     }

@@ -1,0 +1,94 @@
+//! Requests on open directories.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use fuser::{
+    FileAttr, FileHandle, FopenFlags, INodeNo, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, Request,
+};
+use metadata::types::FileKind;
+
+use super::answers::{GENERATION, NO_TTL, reply_empty};
+use super::convert::{file_attr, file_type};
+use super::{FuseFilesystem, errno};
+use crate::errno::Errno;
+
+impl FuseFilesystem {
+    pub(super) fn open_directory(&self, req: &Request, ino: INodeNo, reply: ReplyOpen) {
+        let node = self.fs.table.directory(self.ino(ino));
+        if self.fs.asks_at_open() {
+            return self.open_newest_dir(req, node, reply);
+        }
+        self.fs.table.open(node.ino, FileKind::Directory, node.home);
+        reply.opened(FileHandle(self.open_dir(node.ino)), FopenFlags::empty());
+    }
+
+    pub(super) fn list(&self, req: &Request, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
+        let fs = self.fs.clone();
+        self.answer_to(req, async move { fs.read_dir(&dir, offset, false).await }, move |listed| match listed {
+            Ok(entries) => {
+                for entry in entries {
+                    let name = OsStr::from_bytes(&entry.name);
+                    if reply.add(INodeNo(entry.ino.0), entry.offset, file_type(entry.kind), name) {
+                        break;
+                    }
+                }
+                reply.ok();
+            }
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    /// Each entry that fits into the reply counts as a lookup, except `.` and `..`.
+    pub(super) fn list_with_attrs(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
+        let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
+        let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
+        let asker = fs.clone();
+        self.answer_to(req, async move { asker.read_dir(&dir, offset, true).await }, move |listed| {
+            let entries = match listed {
+                Ok(entries) => entries,
+                Err(error) => return reply.error(errno(error)),
+            };
+            for entry in entries {
+                let name = OsStr::from_bytes(&entry.name);
+                // The kernel uses nothing of `.` and `..` but their numbers.
+                let dot = entry.attr.is_none();
+                let attr = entry.attr.as_deref().cloned().unwrap_or_else(|| entry.placeholder());
+                let counts = !dot && attr.kind == FileKind::Directory;
+                let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
+                let shown = FileAttr { ino: INodeNo(number), ..file_attr(&attr) };
+                if reply.add(shown.ino, entry.offset, name, &NO_TTL, &shown, GENERATION) {
+                    if counts {
+                        aliases.forget(number, 1);
+                    }
+                    break;
+                }
+                if !dot {
+                    fs.table.remember(&attr);
+                }
+            }
+            reply.ok();
+        });
+    }
+
+    pub(super) fn release_directory(&self, ino: INodeNo, fh: FileHandle) {
+        self.dirs.lock().remove(&fh.0);
+        self.fs.close_handle(self.ino(ino));
+    }
+
+    pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
+        if !self.fs.has_drafts() {
+            return reply.ok();
+        }
+        let (fs, dir) = (self.fs.clone(), self.ino(ino));
+        self.answer_to(req, async move { fs.sync_dir(dir).await }, move |synced| reply_empty(synced, reply));
+    }
+}

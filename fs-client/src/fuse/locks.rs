@@ -1,0 +1,36 @@
+//! Lock requests of fcntl(2) and flock(2).
+
+use fuser::{INodeNo, ReplyEmpty, ReplyLock, Request};
+
+use super::answers::reply_empty;
+use super::convert::lock_number;
+use super::{FuseFilesystem, errno};
+use crate::fs::LockRequest;
+
+impl FuseFilesystem {
+    pub(super) fn test_lock(&self, req: &Request, ino: INodeNo, request: LockRequest, reply: ReplyLock) {
+        let (fs, ino) = (self.fs.clone(), self.ino(ino));
+        let asker = fs.clone();
+        let work = async move { asker.test_lock(asker.settled_node(ino).await?, request).await };
+        self.answer_to(req, work, move |found| match found {
+            Ok(None) => reply.locked(request.range.start, request.range.end, libc::F_UNLCK, 0),
+            // A process of another mount means nothing here.
+            Ok(Some(held)) => {
+                let pid = if held.session == fs.volume.session() { held.pid } else { 0 };
+                reply.locked(held.range.start, held.range.end, lock_number(held.kind), pid);
+            }
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    /// With `sleep`, waits for conflicting locks. An unlock completes even if the caller is interrupted.
+    pub(super) fn set_lock(&self, req: &Request, ino: INodeNo, request: LockRequest, sleep: bool, reply: ReplyEmpty) {
+        let (fs, ino) = (self.fs.clone(), self.ino(ino));
+        let done = move |locked| reply_empty(locked, reply);
+        if request.kind.is_none() {
+            return self.answer_anyway(req, async move { fs.lock(fs.settled_node(ino).await?, request).await }, done);
+        }
+        let wait = sleep.then_some(req.pid());
+        self.answer_to(req, async move { fs.lock_for(fs.settled_node(ino).await?, request, wait).await }, done);
+    }
+}
