@@ -24,10 +24,11 @@ use metadata::outcome::OpError;
 use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
 use tokio::task::JoinHandle;
 
+use super::blobs::{Blobs, blob_id, blob_range};
 use super::facts::Facts;
 use super::file::{ErrorRecipient, FileState, OpenFile};
 use super::write_state::{Delivery, Failure};
-use super::{Blobs, Fs, FsResult, blob_id, blob_range, log_errno};
+use super::{Fs, FsResult, log_errno};
 use crate::buffer::{Data, LOOSE, Segment, WriteBuffer};
 use crate::errno::Errno;
 use crate::error::Error;

@@ -11,9 +11,9 @@ use multicast::ids::SessionId;
 use tokio::runtime::Handle;
 
 use super::causes::spawn_for_asker;
-use super::closing::ReleaseGuard;
 use super::facts::Facts;
 use super::lock_owners::{Call, LockSelector, WHOLE};
+use super::lock_releases::ReleaseGuard;
 use super::{Fs, FsResult, log_errno};
 use crate::errno::Errno;
 use crate::signals::has_signal;

@@ -5,19 +5,23 @@ pub mod file;
 mod accessed;
 mod acls;
 mod attrs;
+mod blobs;
 mod causes;
-mod closing;
+mod changed_files;
 mod dirs;
 mod drafts;
 mod facts;
 mod flush;
+mod flusher;
 mod kernel_view;
 mod listing;
 mod lock_owners;
+mod lock_releases;
 mod locks;
 mod nameless;
 mod names;
 mod newest;
+mod orphans;
 mod ranges;
 mod read;
 mod removals;
@@ -25,26 +29,29 @@ mod single_flight;
 mod write;
 mod write_state;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
-use std::sync::atomic::{AtomicI32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicI32, AtomicUsize};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use datastore::{BlobRef, BlobStore, Region, Uploader, UploaderConfig};
+use datastore::BlobStore;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, OpError};
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, BlobId, BlobRange, FileKind, InodeId, NodeRef};
+use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::config::{ClientConfig, Consistency, Limits, Timeouts};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::table::Table;
 use crate::volume::Volume;
+use blobs::Blobs;
+use changed_files::ChangedFiles;
 use facts::Facts;
+use orphans::UnlinkedInodes;
 
 pub use causes::{Thread, asked_by};
 pub use dirs::Directory;
@@ -61,16 +68,6 @@ const MOVES_MAX: u32 = 16;
 /// While an answer is on its way: before it is looked whether what is kept may answer by now; longer each time.
 const LOOK_PAUSE_MIN: Duration = Duration::from_millis(1);
 const LOOK_PAUSE_MAX: Duration = Duration::from_millis(20);
-/// Before a release without an answer is asked for again.
-const ORPHAN_AGAIN: Duration = Duration::from_secs(1);
-/// Open files that others change are looked at so often at most.
-const REFRESH_PAUSE: Duration = Duration::from_millis(200);
-/// Orphans are given up in batches: so long others may join.
-const ORPHAN_PAUSE: Duration = Duration::from_millis(50);
-/// Bound of [`UnlinkedInodes`].
-const UNLINKED_MAX: usize = 8192;
-/// Orphans in one command.
-const ORPHANS_MAX: usize = 1024;
 
 /// One client's file system.
 pub struct Fs {
@@ -89,7 +86,7 @@ pub struct Fs {
     /// Why the bucket did not take the last blobs; zero if it did.
     bucket_errno: AtomicI32,
     locks: lock_owners::LockOwners,
-    lock_releases: Arc<closing::LockReleases>,
+    lock_releases: Arc<lock_releases::LockReleases>,
     attr_flights: single_flight::SingleFlight,
     unlinked: Mutex<UnlinkedInodes>,
     removals: removals::Removals,
@@ -117,14 +114,6 @@ enum Answer<T> {
     Replica(ReadAnswer),
 }
 
-/// Where file data go to and come from.
-struct Blobs {
-    store: BlobStore,
-    uploader: Uploader,
-    next: AtomicU64,
-    missed: read::FailedFetches,
-}
-
 impl std::fmt::Debug for Fs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Fs").field("session", &self.volume.session()).finish_non_exhaustive()
@@ -134,16 +123,7 @@ impl std::fmt::Debug for Fs {
 impl Fs {
     /// A file system over a volume. Must be called inside a tokio runtime.
     pub fn start(volume: Arc<dyn Volume>, config: &ClientConfig, store: Option<BlobStore>) -> Arc<Fs> {
-        let half = config.limits.dirty_bytes_max / 2;
-        let blobs = store.map(|store| {
-            let uploader = UploaderConfig {
-                buffer_bytes_max: half,
-                submit_deadline: config.timeouts.deadline,
-                ..UploaderConfig::default()
-            };
-            let (next, missed) = (AtomicU64::new(1), read::FailedFetches::default());
-            Blobs { uploader: Uploader::new(store.clone(), uploader), store, next, missed }
-        });
+        let blobs = store.map(|store| Blobs::new(store, config));
         let (alive, ended) = watch::channel(());
         let fs = Arc::new_cyclic(|this| Fs {
             volume,
@@ -170,11 +150,11 @@ impl Fs {
             usage: Mutex::default(),
             _alive: alive,
         });
-        spawn_orphan_keeper(&fs, ended.clone());
-        spawn_flusher(&fs);
+        orphans::spawn_releaser(&fs, ended.clone());
+        flusher::spawn(&fs);
         drafts::spawn_keeper(&fs, ended.clone());
         accessed::spawn_reporter(&fs, ended.clone());
-        spawn_refresher(&fs, ended);
+        changed_files::spawn_refresher(&fs, ended);
         fs
     }
 
@@ -307,31 +287,6 @@ impl Fs {
         &self.changed_files
     }
 
-    /// Says that orphans are not held here any more; later, if nobody answers.
-    async fn release_orphans(&self, home: GroupId, inodes: Vec<InodeId>) {
-        for batch in inodes.chunks(ORPHANS_MAX) {
-            let op = FsOp::ReleaseOrphans { home, inodes: batch.to_vec() };
-            // Those of other groups wait for this.
-            match tokio::time::timeout(self.deadline, self.volume.update(op)).await {
-                Ok(Ok(_)) => {}
-                Ok(Err(Error::Closing | Error::SessionLost { .. })) => return,
-                failed => {
-                    tracing::debug!(group = %home, ?failed, "orphans are released later");
-                    let (orphans, batch) = (self.volume.orphans().clone(), batch.to_vec());
-                    tokio::spawn(async move {
-                        tokio::time::sleep(ORPHAN_AGAIN).await;
-                        orphans.put(home, &batch);
-                    });
-                }
-            }
-        }
-    }
-
-    /// Called when the last name of inodes is gone, or the last handle of orphans.
-    pub(crate) fn put_orphan(&self, home: GroupId, ino: InodeId) {
-        self.volume.orphans().put(home, &[ino]);
-    }
-
     /// A handle is closed.
     pub fn close_handle(&self, ino: InodeId) {
         let file = self.table.file(ino);
@@ -398,159 +353,6 @@ pub(crate) fn log_errno(error: &Error) -> Errno {
         _ => tracing::warn!(%error, %errno, "an operation failed"),
     }
     errno
-}
-
-/// Inodes that this client has unlinked without having them open: it holds none of them, and need not say so. The oldest
-/// give way; for them it says so once more than needed.
-#[derive(Debug, Default)]
-struct UnlinkedInodes {
-    inodes: HashSet<InodeId>,
-    order: VecDeque<InodeId>,
-}
-
-impl UnlinkedInodes {
-    fn insert(&mut self, ino: InodeId) {
-        if self.inodes.insert(ino) {
-            self.order.push_back(ino);
-        }
-        if self.order.len() > UNLINKED_MAX
-            && let Some(oldest) = self.order.pop_front()
-        {
-            self.inodes.remove(&oldest);
-        }
-    }
-
-    fn remove(&mut self, ino: InodeId) -> bool {
-        self.inodes.remove(&ino)
-    }
-}
-
-/// Open files that others have changed, to be looked at.
-#[derive(Default)]
-pub(crate) struct ChangedFiles {
-    inodes: Mutex<BTreeSet<InodeId>>,
-    news: Notify,
-    listener: OnceLock<RefreshListener>,
-}
-
-/// Hears what has become of open files that others have changed.
-pub(crate) type RefreshListener = Box<dyn Fn(&Attr) + Send + Sync>;
-
-impl ChangedFiles {
-    /// Others have changed an open file. Should it live elsewhere now, this session will be registered there, so that the file is kept
-    /// for it.
-    pub(crate) fn note(&self, ino: InodeId) {
-        self.inodes.lock().insert(ino);
-        self.news.notify_one();
-    }
-
-    /// Names who wants to hear of it.
-    pub(crate) fn on_refresh(&self, listener: RefreshListener) {
-        if self.listener.set(listener).is_err() {
-            tracing::error!("somebody hears of changed files already");
-        }
-    }
-}
-
-fn spawn_refresher(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
-    let (weak, changed_files) = (Arc::downgrade(fs), fs.changed_files.clone());
-    tokio::spawn(async move {
-        loop {
-            tokio::select! {
-                () = changed_files.news.notified() => {}
-                _ = ended.changed() => return,
-            }
-            // A file that is written all the time is asked about now and then.
-            tokio::time::sleep(REFRESH_PAUSE).await;
-            let Some(fs) = weak.upgrade() else { return };
-            let changed = std::mem::take(&mut *changed_files.inodes.lock());
-            let mut following = tokio::task::JoinSet::new();
-            for ino in changed.into_iter().filter(|ino| fs.table.is_open(*ino)) {
-                let fs = fs.clone();
-                following.spawn(async move {
-                    // Tells where it lives now. Files of groups that do not answer do not hold up others for longer than a deadline.
-                    let found = tokio::time::timeout(fs.deadline, fs.attr(fs.node(ino))).await;
-                    let Ok(Ok(attr)) = found else { return };
-                    if let Some(listener) = fs.changed_files.listener.get() {
-                        listener(&attr);
-                    }
-                    let home = fs.table.home(ino);
-                    if !fs.volume.is_session_open(home) {
-                        fs.ensure_session(home).await;
-                    }
-                });
-            }
-            drop(fs);
-            following.join_all().await;
-        }
-    });
-}
-
-fn spawn_orphan_keeper(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
-    let weak = Arc::downgrade(fs);
-    let orphans = fs.volume.orphans().clone();
-    tokio::spawn(async move {
-        loop {
-            let mut news = tokio::select! {
-                news = orphans.take() => news,
-                _ = ended.changed() => return,
-            };
-            tokio::time::sleep(ORPHAN_PAUSE).await;
-            let Some(fs) = weak.upgrade() else { return };
-            // Groups that do not answer do not hold up others for longer than a deadline.
-            let mut releases = tokio::task::JoinSet::new();
-            for (home, inodes) in &mut news {
-                inodes.sort_unstable();
-                inodes.dedup();
-                inodes.retain(|ino| !fs.table.become_orphan(*ino) && !fs.unlinked.lock().remove(*ino));
-                if !inodes.is_empty() && fs.volume.may_hold(*home) {
-                    let (fs, home, inodes) = (fs.clone(), *home, std::mem::take(inodes));
-                    releases.spawn(async move { fs.release_orphans(home, inodes).await });
-                }
-            }
-            drop(fs);
-            releases.join_all().await;
-        }
-    });
-}
-
-/// Sends out what was written a while ago, so that a writer that never closes does not keep it to itself.
-fn spawn_flusher(fs: &Arc<Fs>) {
-    let weak = Arc::downgrade(fs);
-    let after = fs.timeouts.flush_after;
-    tokio::spawn(async move {
-        let mut ticks = tokio::time::interval((after / 4).max(Duration::from_millis(50)));
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let Some(fs) = weak.upgrade() else { return };
-            for file in fs.table.files() {
-                if fs.is_due(&file, after) {
-                    let fs = fs.clone();
-                    tokio::spawn(async move { fs.flush_in_background(&file).await });
-                }
-            }
-        }
-    });
-}
-
-impl Blobs {
-    fn new_id(&self, writer: u64) -> datastore::BlobId {
-        datastore::BlobId::new(self.store.local(), writer, self.next.fetch_add(1, Ordering::Relaxed))
-    }
-}
-
-pub(crate) fn blob_ref(range: &BlobRange) -> BlobRef {
-    BlobRef { id: blob_id(range.blob), len_bytes: range.blob_len, crc32c: range.crc32c }
-}
-
-pub(crate) fn blob_id(blob: BlobId) -> datastore::BlobId {
-    datastore::BlobId::new(Region(blob.origin), blob.writer, blob.sequence)
-}
-
-pub(crate) fn blob_range(blob: &BlobRef) -> BlobRange {
-    let id = BlobId { origin: blob.id.origin.0, writer: blob.id.writer, sequence: blob.id.sequence };
-    BlobRange { blob: id, blob_len: blob.len_bytes, crc32c: blob.crc32c, start: 0 }
 }
 
 #[cfg(test)]

@@ -12,9 +12,10 @@ use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
 
 use super::attrs::FLUSH_PATIENCE;
+use super::blobs::{blob_id, blob_ref};
 use super::file::OpenFile;
 use super::write_state::ReadOverlay;
-use super::{Fs, FsResult, blob_ref, log_errno};
+use super::{Fs, FsResult, log_errno};
 use crate::buffer::Overlay;
 use crate::errno::Errno;
 use crate::error::Error;
@@ -266,7 +267,7 @@ impl Fs {
         if range.blob.writer != self.volume.session().0 {
             return None;
         }
-        let bytes = self.blobs.as_ref()?.uploader.pending(super::blob_id(range.blob))?;
+        let bytes = self.blobs.as_ref()?.uploader.pending(blob_id(range.blob))?;
         let start = range.start as usize;
         (start + len as usize <= bytes.len()).then(|| bytes.slice(start..start + len as usize))
     }

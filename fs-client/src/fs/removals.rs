@@ -77,7 +77,7 @@ impl Fs {
     /// True if this mount has removed the last name of a file that it did not have open, so that nothing keeps the file: who opens it now
     /// has looked its name up before.
     pub fn is_gone(&self, ino: InodeId) -> bool {
-        self.unlinked.lock().inodes.contains(&ino)
+        self.unlinked.lock().contains(ino)
     }
 
     /// If there is one, [`Fs::settle_open`] has to be called for a file that was just opened.

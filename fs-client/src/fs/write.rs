@@ -6,8 +6,9 @@ use std::time::Instant;
 
 use metadata::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX};
 
+use super::blobs::blob_range;
 use super::file::{FileState, OpenFile};
-use super::{Fs, FsResult, Write, blob_range};
+use super::{Fs, FsResult, Write};
 use crate::buffer::WriteBuffer;
 use crate::errno::Errno;
 

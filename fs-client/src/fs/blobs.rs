@@ -1,0 +1,48 @@
+//! The mount's access to blobs, and conversions between the blob types of `metadata` and `datastore`.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use datastore::{BlobRef, BlobStore, Region, Uploader, UploaderConfig};
+use metadata::types::{BlobId, BlobRange};
+
+use super::read::FailedFetches;
+use crate::config::ClientConfig;
+
+/// Reads and uploads file data.
+pub(super) struct Blobs {
+    pub(super) store: BlobStore,
+    pub(super) uploader: Uploader,
+    /// The sequence number of this session's next blob.
+    pub(super) next: AtomicU64,
+    pub(super) missed: FailedFetches,
+}
+
+impl Blobs {
+    pub(super) fn new(store: BlobStore, config: &ClientConfig) -> Blobs {
+        let uploader = UploaderConfig {
+            // The other half is for the files' write buffers.
+            buffer_bytes_max: config.limits.dirty_bytes_max / 2,
+            submit_deadline: config.timeouts.deadline,
+            ..UploaderConfig::default()
+        };
+        let uploader = Uploader::new(store.clone(), uploader);
+        Blobs { store, uploader, next: AtomicU64::new(1), missed: FailedFetches::default() }
+    }
+
+    pub(super) fn new_id(&self, writer: u64) -> datastore::BlobId {
+        datastore::BlobId::new(self.store.local(), writer, self.next.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+pub(super) fn blob_ref(range: &BlobRange) -> BlobRef {
+    BlobRef { id: blob_id(range.blob), len_bytes: range.blob_len, crc32c: range.crc32c }
+}
+
+pub(super) fn blob_id(blob: BlobId) -> datastore::BlobId {
+    datastore::BlobId::new(Region(blob.origin), blob.writer, blob.sequence)
+}
+
+pub(super) fn blob_range(blob: &BlobRef) -> BlobRange {
+    let id = BlobId { origin: blob.id.origin.0, writer: blob.id.writer, sequence: blob.id.sequence };
+    BlobRange { blob: id, blob_len: blob.len_bytes, crc32c: blob.crc32c, start: 0 }
+}
