@@ -1,8 +1,8 @@
-//! What has been written to one file and is not in the metadata yet. Pure: uploads are someone else's business.
+//! A buffer of one file's uncommitted writes at offsets. Does no I/O.
 //!
-//! Bytes collect in memory; what has grown to a whole blob is frozen, uploaded while the writer goes on, and from then on
-//! held as a reference. A flush takes everything ([`WriteBuffer::take`]); should it fail, [`WriteBuffer::restore`] puts it
-//! back below what was written since.
+//! Bytes collect in memory. A segment that fills a blob is frozen, uploaded while the writer goes on, and then held as
+//! a reference. A flush takes everything ([`WriteBuffer::take`]); if it fails, [`WriteBuffer::restore`] puts the data
+//! back below newer writes.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +20,9 @@ pub enum Data {
     Memory(Vec<u8>),
     /// In memory, on their way to a blob: the chunk's number, and this segment's part of it.
     Frozen {
-        /// Which chunk.
+        /// The chunk's number, or [`LOOSE`].
         chunk: u64,
-        /// Where in the chunk.
+        /// The byte offset in the chunk.
         start: u32,
         /// The bytes.
         bytes: Bytes,
@@ -34,9 +34,9 @@ pub enum Data {
 /// A written range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Where in the file.
+    /// The byte offset in the file.
     pub offset: u64,
-    /// How many bytes.
+    /// The length in bytes.
     pub len: u64,
     /// The bytes.
     pub data: Data,
@@ -65,14 +65,14 @@ impl Segment {
 /// A part of a read that written data answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Overlay {
-    /// These bytes.
+    /// A file offset and the bytes there.
     Bytes(u64, Bytes),
-    /// So many bytes of a blob.
+    /// A file offset, a length, and the blob that has the bytes.
     Blob(u64, u64, BlobRange),
 }
 
 impl Overlay {
-    /// What of it is before `end`.
+    /// The part before file offset `end`.
     #[must_use]
     pub fn before(self, end: u64) -> Option<Overlay> {
         match self {
@@ -88,7 +88,7 @@ impl Overlay {
     }
 }
 
-/// See the module. Segments never overlap and are never longer than a blob.
+/// Written ranges by offset. Segments never overlap and are never longer than a blob.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBuffer {
     segments: BTreeMap<u64, Segment>,
@@ -100,7 +100,7 @@ pub struct WriteBuffer {
     cut: Vec<BlobId>,
 }
 
-/// The chunk of bytes that a flush holds and no upload has been asked for.
+/// The chunk number of bytes that a flush has frozen and not yet submitted for upload.
 pub const LOOSE: u64 = u64::MAX;
 
 impl WriteBuffer {
@@ -128,7 +128,7 @@ impl WriteBuffer {
         self.segments.last_key_value().map_or(0, |(_, segment)| segment.end())
     }
 
-    /// Takes over a write.
+    /// Buffers a write.
     pub fn write(&mut self, offset: u64, mut bytes: &[u8]) {
         let mut offset = offset;
         if self.overwrite(offset, bytes) {
@@ -289,7 +289,7 @@ impl WriteBuffer {
         blobs
     }
 
-    /// What it answers of a read of `from..to`, in order.
+    /// The buffered parts of `from..to`, in order.
     #[must_use]
     pub fn overlay(&self, from: u64, to: u64) -> Vec<Overlay> {
         let mut parts = Vec::new();

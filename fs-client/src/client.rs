@@ -23,7 +23,8 @@ const READ_BYTES: u32 = 4 << 20;
 /// Below it the global group keeps no topology.
 const TOPOLOGY_LEVEL: Level = Level(2);
 
-/// A client of one cluster: sessions, caches, buffers. Acts as user 0. Cheap to clone; [`Client::close`] ends all clones.
+/// A client of one cluster: sessions, caches, buffers. Acts as user 0. Cheap to clone; [`Client::close`] ends all
+/// clones.
 #[derive(Clone, Debug)]
 pub struct Client {
     fs: Arc<Fs>,
@@ -41,7 +42,7 @@ pub struct Placed {
     pub home: GroupId,
 }
 
-/// What [`Client::explain`] finds out about a path: the facts, from which `globalfs explain` tells costs.
+/// The facts about a path from which `globalfs explain` derives costs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Explanation {
     /// The inode, if the path exists.
@@ -170,8 +171,8 @@ impl Client {
         Ok(self.fs.remove(parent, &name, attr.kind == FileKind::Directory).await?)
     }
 
-    /// DirectoryAliases a directory on a group: what is created below it from now on lives there. With `move_content` what is
-    /// there already follows before this returns, the directory itself included; how many inodes were moved.
+    /// Places a directory on a group, which becomes the home of inodes created below it. With `move_content`, also
+    /// moves the directory and its existing content. Returns the number of moved inodes.
     pub async fn set_placement(&self, path: &str, group: GroupId, move_content: bool) -> Result<u64> {
         let (node, attr) = self.walk(path).await?;
         if attr.kind != FileKind::Directory {
@@ -310,7 +311,7 @@ impl Client {
         })
     }
 
-    /// Whether any node has ever answered, be it to refuse. Where UDP does not pass none does.
+    /// True if any node has ever answered, even with a refusal. None does where UDP is blocked.
     #[must_use]
     pub fn has_heard(&self) -> bool {
         self.engine.has_heard()
@@ -321,36 +322,36 @@ impl Client {
         self.engine.node_status(node).await
     }
 
-    /// Asks a node to do what an operator wants; whatever it answers.
+    /// Sends an operator's request to a node and returns its reply unchecked.
     pub async fn operate(&self, node: ReplicaId, operation: Operation) -> Result<Reply> {
         self.engine.operate(node, operation).await
     }
 
-    /// Who belongs to the groups, as far as a node knows.
+    /// The groups' members, as far as a node knows them.
     pub async fn node_directory(&self, node: ReplicaId) -> Result<Directory> {
         self.engine.node_directory(node).await
     }
 
-    /// Executes one update as it is: for what looks after a cluster, such as the collection of blobs.
+    /// Executes a raw update, for maintenance such as the collection of blobs.
     pub async fn update(&self, op: FsOp) -> Result<Outcome> {
         Volume::update(&*self.engine, op).await
     }
 
-    /// Asks one group as it is; causal like every read.
+    /// Makes a raw read in one group; causal like every read.
     pub async fn query(&self, group: GroupId, op: ReadOp) -> Result<ReadResult> {
         Volume::read(&*self.engine, group, op).await
     }
 
-    /// The group's level, as its nodes have told it: what may be asked of it.
+    /// The group's level, as its nodes have reported it.
     pub async fn level(&self, group: GroupId) -> Result<Level> {
         self.engine.open_session(group).await?;
         Ok(self.engine.level(group))
     }
 
-    /// What is common to the cluster's members, if there is a later version than `known`. Only who operates the cluster may change it.
+    /// The cluster's topology, if its version is later than `known`. Only operators may change it.
     pub async fn topology(&self, known: u64) -> Result<Option<Topology>> {
         if self.engine.level(GroupId::GLOBAL) < TOPOLOGY_LEVEL {
-            // It may have been raised since a node has told it, or never have been told.
+            // The known level may be outdated, or not reported yet.
             self.engine.ask_levels();
             let _ = self.query(GroupId::GLOBAL, ReadOp::GetAttr { ino: InodeId::ROOT }).await?;
         }
@@ -363,12 +364,12 @@ impl Client {
         }
     }
 
-    /// These groups are no more.
+    /// Forgets groups that have been removed.
     pub fn forget_groups(&self, groups: &[GroupId]) {
         self.engine.forget_groups(groups);
     }
 
-    /// What this client has seen: hand it to another one to make it see the same.
+    /// This client's vector clock. Pass it to another client's [`Client::await_clock`] to make that see the same.
     #[must_use]
     pub fn clock(&self) -> VectorClock {
         self.engine.clock()
@@ -379,7 +380,7 @@ impl Client {
         self.engine.adopt(clock).await
     }
 
-    /// Brings everything that was written home.
+    /// Commits all written data.
     pub async fn flush(&self) -> Result<()> {
         self.fs.flush_bounded().await
     }

@@ -1,4 +1,4 @@
-//! What a client is told at its start. Parsing files is the caller's business; here the values are checked.
+//! A client's configuration and its validation. The caller parses files and options.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct GroupInfo {
     pub id: GroupId,
     /// Its name.
     pub name: String,
-    /// The nodes that it was founded with, the preferred primary first. They may be none any more.
+    /// The founding voters, the preferred primary first. They may have been replaced since.
     pub voters: Vec<ReplicaId>,
 }
 
@@ -46,7 +46,8 @@ pub struct Limits {
     pub inline_bytes_max: u32,
     /// Changes in one write command; a larger flush is sent in several. Default 512.
     pub changes_max: usize,
-    /// Blobs fetched ahead of a sequential reader, at least: more if the distance asks for it and the store has room. Default 3.
+    /// Minimum of blobs fetched ahead of a sequential reader: more if the bucket is far and the store has room. Default
+    /// 3.
     pub read_ahead_blobs: u32,
 }
 
@@ -71,11 +72,11 @@ pub struct Timeouts {
     pub deadline: Duration,
     /// A request that is not answered for so long is sent again, a read to another replica. Default 8 s.
     pub attempt: Duration,
-    /// Sessions are kept alive so often. Default 10 s.
+    /// The interval between keep-alives of a session. Default 10 s.
     pub keep_alive: Duration,
-    /// Written data go out after so long even if nobody asks. Default 5 s.
+    /// Written data are flushed in the background at this age. Default 5 s.
     pub flush_after: Duration,
-    /// At the end, so long may flushing and closing take. Default 5 s.
+    /// The time allowed for flushing, and for closing the session, at shutdown. Default 5 s.
     pub close: Duration,
 }
 
@@ -91,47 +92,47 @@ impl Default for Timeouts {
     }
 }
 
-/// How new an answer must be.
+/// How fresh an answer must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// It has what this client has seen, and all that led to it; it comes from memory or the nearest replica.
+    /// Answers include all that this client has seen, and its causes. They come from the cache or the nearest replica.
     #[default]
     Causal,
-    /// The same; and whoever opens something sees what was acknowledged in its group before, as on NFS: that is asked of the group's
-    /// primary, once for each open(2), and before a name is said not to exist.
+    /// Causal, and an open sees everything acknowledged in the inode's group before, as on NFS. Costs a request to the
+    /// primary for each open(2), and before a name is reported missing.
     CloseToOpen,
-    /// It has everything that was acknowledged anywhere before the question: asked of the group's primary, which asks its
-    /// quorum. Nothing is answered from memory.
+    /// Answers include everything acknowledged anywhere before the request. They come from the primary, which confirms
+    /// with a quorum, and never from the cache.
     Linearizable,
 }
 
-/// What becomes of operations that need a group that cannot be reached.
+/// The behaviour of operations that need an unreachable group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnCut {
-    /// They wait, until the group is back or the one who asked is interrupted.
+    /// They wait until the group is back or the caller is interrupted.
     Block,
     /// They fail at the deadline, and at once where the group has been silent for that long.
     #[default]
     Error,
 }
 
-/// When a new file that is opened to be written comes into being.
+/// When a new file that is opened for writing is created in the metadata.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Creation {
-    /// Before it is open.
+    /// Before open(2) returns.
     Immediate,
-    /// With its first content: when it is flushed, or a moment later, and before anything that may follow from it. What is in the way then is told
-    /// to who closes it. Files that must not be there before (`O_EXCL`) are created before they are open.
+    /// With its first flush or after a moment, and before any change that may depend on it. close(2) reports a
+    /// conflict. Files opened with `O_EXCL` are created immediately.
     #[default]
     Deferred,
 }
 
-/// As long as anybody can wait.
+/// A deadline that never passes in practice.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// A session that a client has closed, for the next one to go on with. Groups remember only so many sessions that have ended, so
-/// that nothing executes twice when a mount comes back after long: whoever opens one after the other should not fill that memory.
-/// For clients that upload nothing: blobs are named after the session.
+/// A closed session that another client can resume. Groups remember a bounded number of ended sessions, so that nothing
+/// executes twice when a mount returns late; a series of short-lived clients should not use that up. Only for clients
+/// that upload nothing: blobs are named after the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Past {
     pub(crate) session: SessionId,
@@ -148,17 +149,17 @@ pub struct ClientConfig {
     pub nodes: Vec<NodeInfo>,
     /// All groups.
     pub groups: Vec<GroupInfo>,
-    /// For people who look at sessions: which mount on which host.
+    /// Identifies the mount and its host in session listings.
     pub label: String,
     /// Bounds.
     pub limits: Limits,
     /// Times.
     pub timeouts: Timeouts,
-    /// How new answers must be.
+    /// How fresh answers must be.
     pub consistency: Consistency,
-    /// What becomes of operations that need a group that cannot be reached.
+    /// The behaviour of operations that need an unreachable group.
     pub on_cut: OnCut,
-    /// When new files come into being.
+    /// When new files are created in the metadata.
     pub creation: Creation,
     /// Files that are read get a new time of access, as `relatime` has it.
     pub access_times: bool,
@@ -237,15 +238,15 @@ pub struct MountOptions {
     pub exec: bool,
     /// Symbolic links are followed.
     pub symlinks: bool,
-    /// What is written is where `fsync` would bring it when write(2) returns.
+    /// write(2) returns only when its data are durable.
     pub synchronous: bool,
     /// Threads that take requests from the kernel. Default 2.
     pub threads: usize,
-    /// What the kernel may answer by itself.
+    /// The kernel caches that are enabled.
     pub kernel_cache: KernelCache,
 }
 
-/// What the kernel may keep and answer without asking, until it is told that others have changed it.
+/// The data that the kernel may cache until the mount invalidates them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum KernelCache {
     /// File pages only.
@@ -253,8 +254,8 @@ pub enum KernelCache {
     /// Attributes too.
     #[default]
     Attributes,
-    /// Names too (Linux 6.16 or newer). When a name that was looked up changes, here or elsewhere, or very many were, the kernel drops
-    /// *all* names of the mount, and with them whatever is mounted on top of its directories.
+    /// Names too (Linux 6.16 or newer). When a cached name changes, here or elsewhere, or too many are cached, the
+    /// kernel drops *all* names of the mount, and detaches whatever is mounted on its directories.
     Names,
 }
 

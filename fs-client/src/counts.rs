@@ -1,4 +1,4 @@
-//! How often something has happened, by kind: for one line of a log.
+//! Event counters that print as one log field.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,19 +11,19 @@ pub struct Counts<const N: usize> {
 }
 
 impl<const N: usize> Counts<N> {
-    /// Nothing has happened.
+    /// All counters at zero.
     pub fn new(names: [&'static str; N]) -> Counts<N> {
         Counts { names, counts: [const { AtomicU64::new(0) }; N] }
     }
 
-    /// One more of the kind with that number.
+    /// Counts one event of a kind.
     pub fn add(&self, kind: impl Into<usize>) {
         if let Some(count) = self.counts.get(kind.into()) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// So far.
+    /// The count of a kind.
     #[cfg(test)]
     pub fn get(&self, kind: impl Into<usize>) -> u64 {
         self.counts.get(kind.into()).map_or(0, |count| count.load(Ordering::Relaxed))

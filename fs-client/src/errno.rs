@@ -1,4 +1,4 @@
-//! The one table from what can go wrong to what the application is told.
+//! The one mapping from errors to errno values.
 
 use std::fmt;
 
@@ -31,8 +31,8 @@ macro_rules! errnos {
 }
 
 errnos! {
-    E2BIG EACCES EAGAIN EBADF EBUSY EDQUOT EEXIST EFBIG EHOSTUNREACH EINTR EINVAL EIO EISDIR EMLINK ENAMETOOLONG ENODATA ENOENT
-    ENOLCK ENOSPC ENOSYS ENOTDIR ENOTEMPTY ENXIO EOPNOTSUPP EPERM ERANGE EROFS ESTALE ETIMEDOUT
+    E2BIG EACCES EAGAIN EBADF EBUSY EDQUOT EEXIST EFBIG EHOSTUNREACH EINTR EINVAL EIO EISDIR EMLINK ENAMETOOLONG
+    ENODATA ENOENT ENOLCK ENOSPC ENOSYS ENOTDIR ENOTEMPTY ENXIO EOPNOTSUPP EPERM ERANGE EROFS ESTALE ETIMEDOUT
 }
 
 impl From<outcome::Errno> for Errno {
@@ -69,7 +69,7 @@ impl From<&OpError> for Errno {
         match error {
             OpError::Errno(errno) => (*errno).into(),
             OpError::Exists(_) => Errno::EEXIST,
-            // Both are answered by asking again; who gets here has asked too often.
+            // Both are normally retried; here the retries have run out.
             OpError::Stale(_) | OpError::Moved { .. } => Errno::ETIMEDOUT,
             OpError::LockHeld { .. } => Errno::EAGAIN,
         }

@@ -11,7 +11,7 @@ use crate::errno::Errno;
 /// Result of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What went wrong. Cheap to clone: one failed flush is told to all who wait for it.
+/// An error of the client. Cheap to clone, so that one failure can be returned to many waiters.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
     /// The namespace's answer, or what the client itself must answer, for the application.
@@ -22,7 +22,7 @@ pub enum Error {
     Timeout {
         /// The group asked.
         group: GroupId,
-        /// How long was waited.
+        /// The time waited, in milliseconds.
         elapsed_ms: u64,
         /// The last obstacle.
         why: String,
@@ -32,7 +32,7 @@ pub enum Error {
     Unreachable {
         /// The group.
         group: GroupId,
-        /// Since when.
+        /// How long the group has been silent, in milliseconds.
         silent_ms: u64,
     },
     /// The session was forgotten by a group while an update was under way: it may have been executed.
@@ -47,12 +47,12 @@ pub enum Error {
         /// The group.
         group: GroupId,
     },
-    /// A node refused a request as senseless: client and node do not fit together.
+    /// A node refused a request as invalid: client and node are incompatible.
     #[error("node {node} refused a request: {why}")]
     Refused {
-        /// Which.
+        /// The node's name.
         node: String,
-        /// Why.
+        /// The node's reason.
         why: String,
     },
     /// A blob could not be written or read.
@@ -67,15 +67,15 @@ pub enum Error {
     /// The mount point cannot be used.
     #[error("mount point {}: {why}", path.display())]
     MountPoint {
-        /// Which.
+        /// The mount point.
         path: PathBuf,
-        /// Why.
+        /// The reason.
         why: String,
     },
     /// The kernel refused the mount or the unmount.
     #[error("{step}: {source}")]
     Kernel {
-        /// What was tried.
+        /// The step that failed.
         step: &'static str,
         /// The system's error.
         source: Arc<io::Error>,

@@ -1,8 +1,8 @@
 //! The mount: causal cache, routing, write buffering, FUSE.
 //!
 //! * [`Mount`]: a tree behind a mount point. [`Client`]: the same tree by paths, without FUSE.
-//! * `session`: who is asked, in which order, again and again until the deadline; clocks and streams.
-//! * `client_core`: what may be answered without asking, and what a session knows; the simulator drives it, too.
+//! * `session`: routing, retries until the deadline, clocks and invalidation streams.
+//! * `client_core`: the cache and the session's state, without I/O; the simulator drives it, too.
 //! * `fs`: POSIX operations over inodes. `fuse` is the only module that names fuser.
 
 pub mod config;

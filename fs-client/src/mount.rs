@@ -59,7 +59,7 @@ impl Mount {
         &self.client
     }
 
-    /// What does not work on this mount as its user may expect, because of the kernel.
+    /// Limitations of this mount that are due to the kernel, for the user.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
         &self.filesystem.served.warnings
@@ -73,7 +73,7 @@ impl Mount {
 
     /// Flushes, unmounts (lazily if the mount is in use), closes the sessions; ends within the configured time.
     pub async fn unmount(self) -> Result<()> {
-        // While the mount still answers: what is unmounted first flushes under the kernel's eyes.
+        // Flush first, while the mount still serves the kernel.
         let flushed = self.client.flush().await;
         let unmounted = self.filesystem.unmount().await;
         let closed = self.client.close().await;
@@ -129,7 +129,7 @@ impl KernelMount {
         Ok(())
     }
 
-    /// How often the kernel has asked that.
+    /// The number of the kernel's requests of this kind.
     #[cfg(test)]
     pub fn asked(&self, asked: fuse::RequestKind) -> u64 {
         self.served.counts.get(asked)
@@ -139,7 +139,7 @@ impl KernelMount {
         if !*self.served.ended.borrow()
             && let Err(error) = rustix::mount::unmount(&self.mountpoint, UnmountFlags::DETACH)
         {
-            tracing::debug!(%error, "not unmounted");
+            tracing::debug!(%error, "lazy unmount failed");
         }
     }
 }
@@ -152,7 +152,7 @@ impl Drop for KernelMount {
 
 /// Mounts as root; others need the helper.
 fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
-    // It does not know that, and what was forbidden must not be possible.
+    // The helper does not support nosymfollow, and a restriction must not be dropped silently.
     let helper = || match options.symlinks {
         true => Ok(Target::Helper(path.to_owned())),
         false => Err(Error::Config("only root can mount with nosymfollow".into())),
@@ -195,14 +195,14 @@ fn open_device() -> rustix::io::Result<OwnedFd> {
     rustix::fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// Refuses a mount point that does not exist, is not an empty directory, or has something mounted on it. A dead mount of
-/// ours is cleared away first.
+/// Refuses a mount point that does not exist, is not an empty directory, or has something mounted on it. A dead
+/// GlobalFS mount is detached first.
 pub fn check_mountpoint(path: &Path) -> Result<()> {
     let fail = |why: String| Error::MountPoint { path: path.to_owned(), why };
     let failed = |error: std::io::Error| fail(error.to_string());
     let at = locate(path).map_err(failed)?;
     if let Some(mounted) = mounted_at(&at).map_err(failed)? {
-        // Attributes the kernel may still have.
+        // Not stat(2), which the kernel may answer from its cache.
         let is_dead = rustix::fs::statfs(&at).is_err_and(|error| error == rustix::io::Errno::NOTCONN);
         if !(is_dead && mounted.is_ours()) {
             return Err(fail(format!("{} ({}) is mounted there already", mounted.source, mounted.fs_type)));
@@ -249,9 +249,9 @@ impl MountInfo {
     }
 }
 
-/// What is mounted at exactly this path, the topmost one.
+/// The topmost mount at exactly this path.
 fn mounted_at(path: &Path) -> std::io::Result<Option<MountInfo>> {
-    // Others may have mounted something under any bytes.
+    // Paths of other mounts need not be UTF-8.
     Ok(find_mount(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?), path))
 }
 

@@ -1,25 +1,25 @@
-//! Whether somebody who waits for us has been interrupted. The kernel tells that there is a signal (an INTERRUPT request), but not which: many
-//! are no reason to fail. It leaves the signal pending until we answer, and there it can be seen.
+//! Detects that a waiting caller was interrupted. The kernel's INTERRUPT request does not name the signal, and many
+//! signals are no reason to fail. The signal stays pending until the reply, so it can be read from `/proc`.
 
 use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
-/// What is answered sooner is not worth a look; then the looks become rarer.
+/// The delay before the first poll, which quick requests never reach. Later polls are rarer.
 const LOOK_FIRST: Duration = Duration::from_millis(250);
 const LOOK_LAST: Duration = Duration::from_millis(500);
 
-/// Signals by which somebody wants an end. Others (timers, profilers, children) are no reason for a file system to fail;
-/// fatal ones are seen as `SIGKILL`.
+/// Signals that ask for termination. Others (timers, profilers, children) are no reason for a file system to fail;
+/// fatal ones appear as `SIGKILL`.
 const ENDING: [i32; 5] = [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM, libc::SIGKILL];
 
-/// Returns once the thread has been told to end. Never for thread 0, which is not known here.
+/// Returns once the thread has an [`ENDING`] signal. Never returns for thread 0, an invisible caller.
 pub async fn interrupted(thread: u32) {
     wait_for_ending_signal(thread, pending_signals).await;
 }
 
-/// The same, but only if it will end: it does not handle the signal.
+/// As [`interrupted`], but only for a signal that the thread does not handle.
 pub async fn killed(thread: u32) {
     wait_for_ending_signal(thread, fatal_signals).await;
 }
@@ -49,18 +49,18 @@ fn pending_signals(thread: u32) -> u64 {
     masks(thread, |mask| (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:"))
 }
 
-/// Those of them that it neither handles nor ignores.
+/// The pending signals that the thread neither blocks, handles nor ignores.
 fn fatal_signals(thread: u32) -> u64 {
     masks(thread, |mask| (mask("SigPnd:") | mask("ShdPnd:")) & !(mask("SigBlk:") | mask("SigCgt:") | mask("SigIgn:")))
 }
 
-/// By the masks that `proc_pid_status(5)` names.
+/// Evaluates `of` over the signal masks of `proc_pid_status(5)`.
 fn masks(thread: u32, of: impl FnOnce(&dyn Fn(&str) -> u64) -> u64) -> u64 {
     if thread == 0 {
         return 0;
     }
     let Ok(status) = std::fs::read_to_string(format!("/proc/{thread}/status")) else {
-        // It may only be hidden: another user's, or there is no /proc here.
+        // The thread may only be hidden: it is another user's, or there is no /proc.
         let pid = i32::try_from(thread).ok().and_then(Pid::from_raw);
         let is_gone = pid.is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH));
         return if is_gone { u64::MAX } else { 0 };
@@ -71,7 +71,7 @@ fn masks(thread: u32, of: impl FnOnce(&dyn Fn(&str) -> u64) -> u64) -> u64 {
     })
 }
 
-/// As whom a thread uses files, if it can be seen: the last of the four that `proc_pid_status(5)` names.
+/// A visible thread's file system uid: the last of the four in `proc_pid_status(5)`.
 pub fn user_of(thread: u32) -> Option<u32> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;

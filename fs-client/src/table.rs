@@ -1,4 +1,4 @@
-//! The inodes that the kernel knows or that are open: where they live, how often they were handed out, what was written.
+//! The inode table: the home, reference counts and open state of each inode that the kernel knows or that is open.
 
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
@@ -37,43 +37,43 @@ impl std::hash::Hasher for InoHasher {
 
 type Shard = HashMap<u64, Entry, BuildHasherDefault<InoHasher>>;
 
-/// The open files, by the keys under which the metadata tell that they have changed.
+/// The open files, by their keys in invalidations.
 pub type OpenKeys = Mutex<HashMap<Key, Arc<OpenFile>, BuildHasherDefault<InoHasher>>>;
 
 #[derive(Debug)]
 struct Entry {
     home: GroupId,
     kind: FileKind,
-    /// Where a directory's children were last known to be born.
+    /// A directory's last known placement.
     placement: GroupId,
-    /// How often the kernel was told of it, less what it has forgotten.
+    /// The kernel's lookup count.
     lookups: u64,
     /// Open handles.
     opens: u32,
-    /// It has no name any more and is kept for us.
+    /// The inode has no name, and its group keeps it for this session.
     orphan: bool,
     file: Option<Arc<OpenFile>>,
-    /// It was never made, as another file has taken its name before: whoever has it open works with that one.
+    /// For a draft that became another file: the inode to which its handles are redirected.
     stands_for: Option<InodeId>,
-    /// As the kernel was told last.
+    /// The size last sent to the kernel, in bytes.
     size: u64,
-    /// The kernel has no pages of the file from before its content had this version, and nobody has written here since.
+    /// The kernel has no pages older than this data version, and the file has not been written here since.
     pages_of: Option<u64>,
 }
 
-/// See the module. Grows with what the kernel keeps.
+/// The inode table. Grows with the inodes that the kernel caches.
 #[derive(Debug)]
 pub struct Table {
     shards: Box<[Mutex<Shard>]>,
     open_keys: Arc<OpenKeys>,
 }
 
-/// What the last close leaves to do.
+/// The work that remains after the last close.
 #[derive(Clone, Debug, Default)]
 pub struct CloseOutcome {
-    /// The home of an orphan that nobody here holds any more.
+    /// The home of an orphan that must now be released.
     pub orphan_of: Option<GroupId>,
-    /// It stood for this one, which is held no longer either.
+    /// The inode to which the handles were redirected; it must be closed, too.
     pub stood_for: Option<InodeId>,
 }
 
@@ -88,7 +88,7 @@ impl Table {
         self.shards[(ino.0 % SHARDS as u64) as usize].lock()
     }
 
-    /// Where an inode lives, as far as known: where it was born if nothing else is.
+    /// An inode's last known home, or else the group of its birth.
     #[must_use]
     pub fn home(&self, ino: InodeId) -> GroupId {
         self.shard(ino).get(&ino.0).map_or(ino.birth_group(), |entry| entry.home)
@@ -100,13 +100,14 @@ impl Table {
         self.shard(ino).get(&ino.0).map(|entry| entry.kind)
     }
 
-    /// How to name a directory in a request.
+    /// The reference to a directory, for requests.
     #[must_use]
     pub fn directory(&self, ino: InodeId) -> NodeRef {
         NodeRef { ino, kind: FileKind::Directory, home: self.home(ino) }
     }
 
-    /// How to name an inode in a request, or the file that it stands for. Of one that is not known: a file where it was born.
+    /// The reference to an inode, or to the file that it stands for. An unknown inode counts as a file in its birth
+    /// group.
     #[must_use]
     pub fn node(&self, ino: InodeId) -> NodeRef {
         let (home, kind, stands_for) = match self.shard(ino).get(&ino.0) {
@@ -118,8 +119,8 @@ impl Table {
         stands_for.map_or(NodeRef { ino, kind, home }, |other| self.node(other))
     }
 
-    /// Whoever has the inode open works with another file from now on, which is held open as long. False if nobody has: then the other one is
-    /// to be closed again.
+    /// Opens `node` and redirects the handles of `ino` to it. Returns false if there are none: the caller must then
+    /// close `node` again.
     pub fn stand_for(&self, ino: InodeId, node: NodeRef) -> bool {
         self.open(node.ino, node.kind, node.home);
         let mut shard = self.shard(ino);
@@ -127,7 +128,7 @@ impl Table {
         entry.map(|entry| entry.stands_for = Some(node.ino)).is_some()
     }
 
-    /// Which file that is.
+    /// The inode to which the handles of `ino` are redirected.
     #[must_use]
     pub fn stands_for(&self, ino: InodeId) -> Option<InodeId> {
         self.shard(ino).get(&ino.0)?.stands_for
@@ -140,7 +141,7 @@ impl Table {
         }
     }
 
-    /// The kernel is told of an inode once more. True if it was told of it before.
+    /// Counts a lookup. Returns true if the kernel knew the inode already.
     pub fn remember(&self, attr: &Attr) -> bool {
         let mut shard = self.shard(attr.ino);
         let entry = shard.entry(attr.ino.0).or_insert_with(|| Entry::new(attr.kind, attr.home));
@@ -150,20 +151,20 @@ impl Table {
         entry.lookups > 1
     }
 
-    /// The same of an inode that the kernel knows, by what it was told before. False if it does not know it.
+    /// Counts a lookup without new attributes. Returns false if the kernel does not know the inode.
     pub fn remember_again(&self, ino: InodeId) -> bool {
         let mut shard = self.shard(ino);
         let known = shard.get_mut(&ino.0).filter(|entry| entry.lookups > 0);
         known.map(|entry| entry.lookups += 1).is_some()
     }
 
-    /// Where a directory's children were last known to be born: a guess that the namespace corrects.
+    /// A directory's last known placement: a guess that the group corrects.
     #[must_use]
     pub fn placement(&self, dir: InodeId) -> Option<GroupId> {
         self.shard(dir).get(&dir.0).filter(|entry| entry.lookups > 0).map(|entry| entry.placement)
     }
 
-    /// The kernel has dropped `count` of what it was told. Answers the inode's home if that was all.
+    /// The kernel drops `count` lookups. Returns the inode's home if none are left.
     pub fn forget(&self, ino: InodeId, count: u64) -> Option<GroupId> {
         let mut shard = self.shard(ino);
         let entry = shard.get_mut(&ino.0)?;
@@ -188,8 +189,8 @@ impl Table {
         }
     }
 
-    /// A file is opened whose content has this version, if that is known. True if the pages that the kernel has of it are of the same version.
-    /// Otherwise it is to drop them.
+    /// Records a file's data version at an open. True if the kernel's pages are of that version; otherwise it must drop
+    /// them.
     #[must_use]
     pub fn keep_pages(&self, ino: InodeId, version: Option<u64>) -> bool {
         let mut shard = self.shard(ino);
@@ -199,7 +200,7 @@ impl Table {
         !is_written && version.is_some() && before == version
     }
 
-    /// The open files by their keys. Whoever holds its lock must ask nothing else of this table.
+    /// The open files by their keys. Call no other method of the table while holding this lock.
     #[must_use]
     pub fn open_keys(&self) -> &Arc<OpenKeys> {
         &self.open_keys
@@ -242,13 +243,13 @@ impl Table {
         }
     }
 
-    /// True if it has no name, and is kept because it is open here.
+    /// True if the inode has no name, and is kept because it is open here.
     #[must_use]
     pub fn is_orphan(&self, ino: InodeId) -> bool {
         self.shard(ino).get(&ino.0).is_some_and(|entry| entry.orphan)
     }
 
-    /// It has got a name: nobody need say when it is closed.
+    /// The orphan has got a name: its last close need not release it.
     pub fn adopt(&self, ino: InodeId) {
         if let Some(entry) = self.shard(ino).get_mut(&ino.0) {
             entry.orphan = false;

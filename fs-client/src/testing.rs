@@ -1,5 +1,5 @@
-//! A cluster in memory for tests: the real namespace, several groups, any number of clients with real caches; no network,
-//! no log. Commands execute one after the other.
+//! A cluster in memory for tests: the real namespace, several groups, any number of clients with real caches;
+//! no network, no log. Commands execute one after the other.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,4 +1,4 @@
-//! The metadata as the file system logic sees them: updates and reads, and a cache that is kept right beside them.
+//! The file system's interface to the metadata: updates, reads, and a coherent cache.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -26,15 +26,14 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Metadata of one cluster for one session.
 pub trait Volume: Send + Sync + 'static {
-    /// Orders and executes an update, once, before the deadline or not at all as far as the caller can know. The cache and
-    /// the clock know of it before this returns.
+    /// Orders and executes an update at most once. On success, the cache and the clock include it before this returns.
     fn update(&self, op: FsOp) -> BoxFuture<'_, Result<Outcome>> {
         Box::pin(async move { self.settle(&Update::new(op)).await })
     }
 
-    /// As [`Volume::update`]. If it fails, the same update can be asked for again, however late: it is not executed twice.
-    /// [`Error::SessionLost`] and [`Error::Overtaken`] say that what became of it will never be known: from then on it is
-    /// a new one.
+    /// As [`Volume::update`], but after a failure the same update can be passed again, however late, and does not
+    /// execute twice. After [`Error::SessionLost`] or [`Error::Overtaken`] its outcome will never be known, and it
+    /// counts as a new update.
     ///
     /// [`Error::SessionLost`]: crate::Error::SessionLost
     /// [`Error::Overtaken`]: crate::Error::Overtaken
@@ -49,27 +48,26 @@ pub trait Volume: Send + Sync + 'static {
     /// All groups.
     fn groups(&self) -> Vec<GroupId>;
 
-    /// What may be answered without asking.
+    /// The metadata cache.
     fn cache(&self) -> &Arc<Cache>;
 
-    /// Who asks.
+    /// This client's session.
     fn session(&self) -> SessionId;
 
-    /// Where news of orphans arrive.
+    /// The queue of orphans to release.
     fn orphans(&self) -> &Arc<OrphanBox>;
 
     /// Registers the session in `group`, so that files held open there are kept for it. Returns at once when that was
     /// done before.
     fn open_session(&self, group: GroupId) -> BoxFuture<'_, Result<()>>;
 
-    /// True if that was done.
+    /// True if the session is registered in `group`.
     fn is_session_open(&self, group: GroupId) -> bool;
 
-    /// What may be asked of `group`: an update above its level is refused there. Known once its session is open; before that it may be
-    /// said to be lower than it is.
+    /// The group's level; it refuses updates above it. May be too low until the session is open there.
     fn level(&self, group: GroupId) -> Level;
 
-    /// False if updates of `group` fail at once, as nobody has answered there for long.
+    /// False if updates of `group` fail at once, because it has been silent for long.
     fn is_within_reach(&self, group: GroupId) -> bool;
 
     /// How long an answer from the farthest node takes, of those that this client is connected to.
@@ -80,10 +78,10 @@ pub trait Volume: Send + Sync + 'static {
     /// False if nothing of `group` can be held for this session, because it was never registered there.
     fn may_hold(&self, group: GroupId) -> bool;
 
-    /// Asks a node to do what an operator wants.
+    /// Sends an operator's request to a node.
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>>;
 
-    /// Who belongs to the groups, as far as a node knows.
+    /// The groups' members, as far as a node knows them.
     fn node_directory(&self, node: ReplicaId) -> BoxFuture<'_, Result<Directory>>;
 
     /// A node's status document.
@@ -93,8 +91,8 @@ pub trait Volume: Send + Sync + 'static {
     fn close(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Inodes that have lost their last name and wait for this session's word. Grows at most to [`ORPHANS_MAX`]; what is
-/// dropped at the bound is held until the session ends.
+/// Orphans that wait to be released by this session. Those beyond [`ORPHANS_MAX`] are dropped from the queue, and stay
+/// held until the session ends.
 #[derive(Debug, Default)]
 pub struct OrphanBox {
     news: Mutex<BTreeMap<GroupId, Vec<InodeId>>>,
@@ -105,7 +103,7 @@ pub struct OrphanBox {
 pub const ORPHANS_MAX: usize = 1 << 20;
 
 impl OrphanBox {
-    /// Puts news in.
+    /// Queues orphans.
     pub fn put(&self, group: GroupId, inodes: &[InodeId]) {
         if inodes.is_empty() {
             return;
@@ -113,7 +111,7 @@ impl OrphanBox {
         let mut news = self.news.lock();
         let waiting = news.entry(group).or_default();
         if waiting.len() + inodes.len() > ORPHANS_MAX {
-            tracing::warn!(%group, dropped = inodes.len(), "too many orphans at once");
+            tracing::warn!(%group, dropped = inodes.len(), "too many orphans; remount to free their space");
             return;
         }
         waiting.extend_from_slice(inodes);
@@ -121,7 +119,7 @@ impl OrphanBox {
         self.arrived.notify_one();
     }
 
-    /// Takes all news, waiting for some.
+    /// Waits for orphans and takes all of them.
     pub async fn take(&self) -> BTreeMap<GroupId, Vec<InodeId>> {
         loop {
             let news = std::mem::take(&mut *self.news.lock());

@@ -1,5 +1,5 @@
-//! Times of access, as `relatime` has them: a file that is read is noted if it was changed since it was read last, or if that was a day ago.
-//! The groups hear of it a moment later, of many files at once, and nobody waits for that: if it fails, it is forgotten.
+//! Access times, as with `relatime`: a read counts if the file has changed since its last access, or that was a day
+//! ago. They are sent in batches in the background, and dropped on failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,33 +14,33 @@ use tokio::sync::{Notify, watch};
 
 use super::Fs;
 
-/// So long others may join.
+/// How long a batch collects files.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Files in one command, and files of one group that are noted until it goes out; further ones are noted when they are read again.
+/// Files per group and batch. Further ones are recorded when they are read again.
 const FILES_MAX: usize = 1024;
 const DAY_NS: i128 = 24 * 3600 * 1_000_000_000;
 
-/// See the module.
+/// The accesses that wait for the next batch.
 #[derive(Debug, Default)]
 pub(super) struct AccessTimes {
-    /// With the time of modification that they had then.
+    /// Each file with its mtime at the time of the read.
     files: Mutex<BTreeMap<GroupId, BTreeMap<InodeId, TimeNs>>>,
     first: Notify,
 }
 
-/// True if reading it now is worth a new time of access.
+/// True if a read now must update the access time.
 fn is_due(attr: &Attr, now_ns: i128) -> bool {
     let accessed = attr.accessed_ns();
     accessed <= attr.modified_ns() || accessed <= i128::from(attr.ctime.0) || now_ns - accessed >= DAY_NS
 }
 
 impl Fs {
-    /// Something of a file was read here.
+    /// Records a read of a file.
     pub fn note_read(&self, ino: InodeId) {
         if !self.keeps_access_times {
             return;
         }
-        // If nothing is known of it, the next read may tell.
+        // Without cached attributes, leave it to the next read.
         let Some(attr) = self.volume.cache().attr(self.table.home(ino), ino) else { return };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         if attr.kind != FileKind::File || !is_due(&attr, i128::try_from(now.as_nanos()).unwrap_or(i128::MAX)) {
@@ -58,7 +58,7 @@ impl Fs {
     }
 }
 
-/// Tells the groups.
+/// Starts the task that sends the batches.
 pub(super) fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
     if !fs.keeps_access_times {
         return;
@@ -74,16 +74,16 @@ pub(super) fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
             let Some(fs) = weak.upgrade() else { return };
             let files = std::mem::take(&mut *accessed.files.lock());
             for (home, files) in files {
-                // Nobody shall wait for a region that is cut off, nor be registered only for this.
+                // Access times are not worth waiting for a cut region, or registering a session.
                 let is_there = fs.volume.is_session_open(home) && fs.volume.is_within_reach(home);
                 if !is_there || fs.volume.level(home) < Level(2) {
                     continue;
                 }
                 let (fs, op) = (fs.clone(), FsOp::Accessed { home, files: files.into_iter().collect() });
                 tokio::spawn(async move {
-                    let told = tokio::time::timeout(fs.deadline, fs.volume.update(op)).await;
-                    if !matches!(told, Ok(Ok(Ok(_)))) {
-                        tracing::debug!(group = %home, ?told, "times of access are not kept");
+                    let result = tokio::time::timeout(fs.deadline, fs.volume.update(op)).await;
+                    if !matches!(result, Ok(Ok(Ok(_)))) {
+                        tracing::debug!(group = %home, ?result, "updating access times failed");
                     }
                 });
             }

@@ -1,4 +1,5 @@
-//! Access control lists. The kernel enforces them and the groups keep them beside modes; here is known where there are some.
+//! POSIX access control lists. The kernel enforces them and the groups store them; the mount applies the umask where a
+//! directory has no default ACL.
 
 use bytes::Bytes;
 use metadata::acl;
@@ -9,17 +10,17 @@ use multicast::Level;
 use super::{Fs, FsResult, NewEntry};
 use crate::errno::Errno;
 
-/// Groups below keep a list as any other extended attribute, and nothing else follows from it.
+/// Groups below this level would store an ACL as an ordinary extended attribute, without effect.
 const ACL_LEVEL: Level = Level(2);
 
 impl Fs {
-    /// Lists are taken only by groups that heed them.
+    /// Refuses an ACL if the group's level does not support it.
     pub(super) fn check_acl(&self, node: NodeRef, name: &[u8]) -> FsResult<()> {
         let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
         if is_acl && self.volume.level(node.home) < ACL_LEVEL { Err(Errno::EOPNOTSUPP) } else { Ok(()) }
     }
 
-    /// The permission bits by which to ask for a new inode in a directory: with the umask, unless a default list decides.
+    /// The mode to request for a new inode: with the umask applied, unless the directory has a default ACL.
     pub(super) async fn mode_in(&self, dir: NodeRef, entry: &NewEntry) -> FsResult<u16> {
         let is_link = matches!(entry.node, NewNode::Symlink { .. });
         if is_link || entry.masked() == entry.mode || !self.has_default_acl(dir).await? {
@@ -39,7 +40,7 @@ impl Fs {
         }
     }
 
-    /// Whether a directory has a list for what is created in it, if that is known.
+    /// Whether a directory has a default ACL, if the cache knows.
     pub(super) fn has_default_acl_cached(&self, dir: NodeRef) -> Option<bool> {
         if self.volume.level(dir.home) < ACL_LEVEL {
             return Some(false);

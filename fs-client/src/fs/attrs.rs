@@ -17,9 +17,9 @@ use super::{Fs, FsResult};
 use crate::errno::Errno;
 use crate::waiting;
 
-/// A file that is written and flushed without a pause is looked at so often.
+/// Attempts to get consistent attributes of a file that is flushed continuously.
 const LOOKS_MAX: u32 = 16;
-/// How long attributes and reads wait for appends that are on their way.
+/// How long an operation waits for a flush of appends or drafts that it depends on.
 pub(super) const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
 const USAGE_PATIENCE: Duration = Duration::from_secs(2);
 const XATTR_NAME_MAX: usize = 255;
@@ -37,7 +37,7 @@ impl Fs {
         shown
     }
 
-    /// The attributes as the metadata have them and as a writer on this mount sees them, if they are at hand.
+    /// The committed attributes, and the same with this mount's uncommitted writes, if that needs no waiting.
     pub fn seen_attr_cached(&self, ino: InodeId) -> Option<(Arc<Attr>, Attr)> {
         let file = self.table.file(ino);
         let version = file.as_ref().map(|file| file.version());
@@ -48,13 +48,13 @@ impl Fs {
         is_steady.then_some((attr, shown))
     }
 
-    /// The same, asked for if need be. Both are of one moment, though what was written may be brought home meanwhile: a size without that,
-    /// or with it twice, would make the next write overwrite data or leave a hole.
+    /// As [`Fs::seen_attr_cached`], but fetches the attributes if necessary. Retries if a flush interferes: a size that
+    /// misses its data or counts them twice would make the next write overwrite data or leave a hole.
     pub async fn seen_attr(self: &Arc<Self>, node: NodeRef) -> FsResult<(Arc<Attr>, Attr)> {
         for _ in 0..LOOKS_MAX {
             let Some(file) = self.table.file(node.ino) else { break };
             let Some(version) = file.version() else {
-                // Its end is waited for, but not for as long as a region is cut off.
+                // Wait for the flush to end, but not for as long as a region may be cut off.
                 if tokio::time::timeout(FLUSH_PATIENCE, file.work.lock()).await.is_err() {
                     break;
                 }
@@ -71,20 +71,19 @@ impl Fs {
         Ok((attr, shown))
     }
 
-    /// Before attributes for stat(2): what was written goes out, so that size and times are final, unless it needs the bucket and
-    /// that takes nothing at the moment: then waiting is in vain.
+    /// Flushes before stat(2), so that size and times are final. Skipped if the data need a bucket that is failing.
     pub async fn settle_size(self: &Arc<Self>, ino: InodeId) {
         let Some(file) = self.table.file(ino).filter(|file| file.is_dirty()) else { return };
         let known = self.volume.cache().attr_hint(self.table.home(ino), ino).map_or(0, |attr| attr.size);
         let fits = |end: u64| end <= u64::from(self.limits.inline_bytes_max);
         let is_short = self.with_state(&file, |state| state.is_only_in_memory() && fits(state.size(known)));
         if is_short || !self.is_bucket_failing() {
-            // A stat tells nothing of failed writes; fsync and close do, also of those that it found.
+            // stat(2) reports no write errors. fsync and close do, also for this flush.
             let _ = self.write_back(&file).await;
         }
     }
 
-    /// Attributes for stat(2), with what is not home yet all the same.
+    /// Attributes for stat(2), including data that could not be flushed.
     pub async fn stat(self: &Arc<Self>, node: NodeRef) -> FsResult<Attr> {
         self.settle_size(node.ino).await;
         self.seen_attr(node).await.map(|(_, shown)| shown)
@@ -97,14 +96,14 @@ impl Fs {
         }
         match self.table.file(node.ino).filter(|file| file.is_unsaved()) {
             Some(file) if set.size == Some(0) && file.draft().is_none() => {
-                // One that was cancelled half-way would leave the data neither here nor there.
+                // In a task of its own: cancellation would neither discard nor restore the buffered data.
                 let fs = self.clone();
                 let task = spawn_for_asker(waiting::since(), async move { fs.empty(node, &set, &file).await });
                 return task.await.unwrap_or(Err(Errno::EIO));
             }
             Some(file) => {
                 let flushed = self.write_back(&file).await;
-                // What was dropped is told by fsync, and no longer in the way.
+                // Dropped data no longer block this change, and fsync reports them.
                 if file.is_dirty() {
                     flushed?;
                 }
@@ -114,10 +113,10 @@ impl Fs {
         self.send_attr(node, &set).await
     }
 
-    /// Truncates to nothing: what was written and not flushed need not go out, but is forgotten only once that is done.
+    /// Truncates to zero. Buffered data need no flush, but are discarded only once the truncation has succeeded.
     async fn empty(&self, node: NodeRef, set: &SetAttr, file: &OpenFile) -> FsResult<Attr> {
         let _work = file.work.lock().await;
-        // One that executes later would bring back what it wrote.
+        // An update in doubt that executed after the truncation would bring its data back.
         self.resolve_in_doubt(file).await?;
         let delivery = self.begin_flush(file);
         let result = self.send_attr(node, set).await;
@@ -133,7 +132,7 @@ impl Fs {
             let node = facts.at_home(node);
             let mut set = set.clone();
             if self.volume.level(node.home) < Level(2) {
-                // Later than what the group can keep.
+                // Clamp times that are too late for the group's format.
                 for time in [&mut set.atime, &mut set.mtime].into_iter().flatten() {
                     if let SetTime::Next(_) = time {
                         *time = SetTime::At(TimeNs(i64::MAX));
@@ -160,7 +159,7 @@ impl Fs {
         }
     }
 
-    /// An xattr's value, if it may be given without asking.
+    /// An xattr's value, if the cache can answer.
     pub fn xattr_cached(&self, ino: InodeId, name: &[u8]) -> Option<FsResult<Bytes>> {
         let value = self.volume.cache().xattr(self.table.home(ino), ino, name)?;
         Some(value.ok_or(Errno::ENODATA))
@@ -169,7 +168,8 @@ impl Fs {
     /// An xattr's value.
     pub async fn xattr(&self, node: NodeRef, name: Bytes) -> FsResult<Bytes> {
         check_xattr(&name)?;
-        // Most inodes have none, and the kernel asks before the first write to each: its attributes are worth more.
+        // Most inodes have no xattrs, and the kernel asks before the first write to each. The attributes answer that,
+        // and are more useful to cache.
         if self.attr(node).await?.xattrs == 0 {
             return Err(Errno::ENODATA);
         }
@@ -223,8 +223,8 @@ impl Fs {
         }
     }
 
-    /// Inodes and bytes in the group where an inode lives, or as last known: df(1) must not hang on a far region. Only a
-    /// linearizable answer is never an old one.
+    /// Inodes and bytes in an inode's home group. Unless the mount is linearizable, falls back to the last known
+    /// figures: df(1) must not hang on a far region.
     pub async fn usage(&self, node: NodeRef) -> FsResult<(u64, u64)> {
         if self.is_linearizable() {
             return match self.ask(node, ReadOp::Usage).await? {

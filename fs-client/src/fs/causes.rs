@@ -1,8 +1,8 @@
-//! What may follow from new files that nobody else knows of yet.
+//! Causal dependencies on drafts.
 //!
-//! No effect may be seen before its cause. So a draft is brought into the metadata, as yet without content, before anything that may follow
-//! from it: whatever the thread that has opened it changes next, whatever is changed by who has looked at it, and what either writes into other
-//! files. What threads tell each other past this file system nobody can see here; drafts do not last long for that reason.
+//! No effect may be visible before its cause. So a draft is published, without content, before anything that may depend
+//! on it: the next change by its author or by a thread that has seen it, and their writes to other files. Communication
+//! outside the file system is invisible here, which is why drafts are short-lived.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,26 +20,26 @@ use crate::waiting::awaited;
 /// A thread of this machine, by its number.
 pub type Thread = u32;
 
-/// Whoever the kernel does not name, as it works for itself or for threads that have no number here. It may be anybody, and everybody knows
-/// what it does.
+/// The thread id of requests from the kernel itself or from invisible threads. It is assumed to know every draft, and
+/// its drafts to be known to all.
 const ANYBODY: Thread = 0;
 
 tokio::task_local! {
-    /// Who has asked for what a task does. Nobody: what led to it was seen to before.
+    /// The thread that a task works for. Unset in tasks whose dependencies were published before.
     static ASKER: Thread;
 }
 
-/// Does what a thread has asked for just now.
+/// Runs `work` on behalf of `thread`. Its deadline starts now.
 pub fn asked_by<T>(thread: Thread, work: impl Future<Output = T>) -> impl Future<Output = T> {
     ASKER.scope(thread, awaited(Instant::now(), work))
 }
 
-/// Who that is, if anybody.
+/// The thread that this task works for, or [`ANYBODY`].
 pub(super) fn asker() -> Thread {
     ASKER.try_with(|thread| *thread).unwrap_or(ANYBODY)
 }
 
-/// Lets something go on that must not be cancelled half-way, for who has asked for this and waits since `since`.
+/// Spawns work that must not be cancelled half-way, on behalf of the same thread. Its deadline starts at `since`.
 pub(super) fn spawn_for_asker<T: Send + 'static>(
     since: Instant,
     work: impl Future<Output = T> + Send + 'static,
@@ -60,7 +60,7 @@ impl Draft {
         thread == ANYBODY || self.is_known_to_everybody() || self.known_to.load(Ordering::Relaxed) == thread
     }
 
-    /// What led to it is known with it, so that no one ever knows of a draft and not of what it may follow from.
+    /// Includes the draft's own dependencies, so that no thread knows of a draft without them.
     fn mark_known_to_everybody(&self, open: &DraftsByName) {
         for (_, draft) in open.values().filter(|(_, draft)| draft.led_to(self)) {
             draft.known_to.store(ANYBODY, Ordering::Relaxed);
@@ -68,7 +68,7 @@ impl Draft {
         self.known_to.store(ANYBODY, Ordering::Relaxed);
     }
 
-    /// An earlier one of the same thread, as far as that is known.
+    /// True if this is known to be an earlier draft of the same thread.
     fn led_to(&self, later: &Draft) -> bool {
         let author = later.known_to.load(Ordering::Relaxed);
         author != ANYBODY && self.known_to.load(Ordering::Relaxed) == author && self.number < later.number
@@ -76,7 +76,7 @@ impl Draft {
 }
 
 impl Drafts {
-    /// A thread looks at an inode or, if it `writes`, lets whoever reads that learn of all that it knows.
+    /// Records a thread's access to an inode. A write may pass all that the thread knows to the inode's readers.
     fn note(&self, ino: InodeId, thread: Thread, writes: bool) {
         if !self.are_enabled() {
             return;
@@ -92,7 +92,7 @@ impl Drafts {
 }
 
 impl Fs {
-    /// A thread looks at an inode, by its name or by a handle: what it changes next may follow from that.
+    /// A thread has seen an inode, by name or by handle: its next changes may depend on it.
     pub fn note_look(&self, ino: InodeId, thread: Thread) {
         self.drafts.note(ino, thread, false);
     }
@@ -102,14 +102,14 @@ impl Fs {
         self.drafts.note(ino, thread, true);
     }
 
-    /// Before a change: what its asker knows of is there, but for what the change itself sees to.
+    /// Before a change: publishes the drafts that the calling thread knows, except those that the change touches.
     pub(super) async fn publish_known(&self, is_touched: impl Fn(&Draft) -> bool) {
         if let Ok(asker) = ASKER.try_with(|thread| *thread) {
             self.publish_those(|draft| draft.is_known_to(asker) && !is_touched(draft)).await;
         }
     }
 
-    /// Before a file and what was written to it are brought home: what either may follow from is there.
+    /// Before a flush: publishes the drafts on which the file or its data may depend.
     pub(super) async fn publish_causes(&self, file: &OpenFile) {
         if self.drafts.is_empty() {
             return;
@@ -120,7 +120,7 @@ impl Fs {
         self.publish_those(|draft| is_other(draft) && (draft.is_known_to_everybody() || led_to_it(draft))).await;
     }
 
-    /// In the order in which they were opened: each may follow from those before it. Nobody waits for as long as a region is cut off.
+    /// Publishes drafts oldest first, as each may depend on earlier ones. The wait is bounded: a region may be cut off.
     async fn publish_those(&self, is_selected: impl Fn(&Draft) -> bool) {
         let files = self.drafts.matching(is_selected);
         if let Some(fs) = self.this.upgrade().filter(|_| !files.is_empty()) {
@@ -128,7 +128,7 @@ impl Fs {
         }
     }
 
-    /// One that was cancelled half-way would not know what became of it.
+    /// Publishes in a task of its own: cancellation would lose track of an update that was sent.
     fn spawn_publish(self: &Arc<Self>, files: Vec<Arc<OpenFile>>) -> JoinHandle<()> {
         let fs = self.clone();
         tokio::spawn(async move {

@@ -35,7 +35,7 @@ impl ChangedFiles {
     /// Sets the only listener.
     pub(crate) fn on_refresh(&self, listener: RefreshListener) {
         if self.listener.set(listener).is_err() {
-            tracing::error!("somebody hears of changed files already");
+            tracing::error!("ignored a second listener for changed files; please report this bug");
         }
     }
 }

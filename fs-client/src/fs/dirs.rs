@@ -14,7 +14,7 @@ use crate::errno::Errno;
 
 /// Entries asked for at once.
 const PAGE_ENTRIES: u32 = 1024;
-/// More entries with attributes do not fit into one answer to the kernel, unless it is asked with an uncommonly large buffer.
+/// No more entries with attributes fit into one reply, unless the kernel's buffer is unusually large.
 const PLUS_ENTRIES_MAX: usize = 256;
 /// Offsets of `.` and `..`; entries' cookies are larger.
 const DOT: u64 = 1;
@@ -30,7 +30,7 @@ pub struct Directory {
 /// One entry for the caller.
 #[derive(Clone, Debug)]
 pub struct DirEntry {
-    /// Where to go on behind it.
+    /// The offset at which a listing continues after this entry.
     pub offset: u64,
     /// Its inode.
     pub ino: InodeId,
@@ -80,7 +80,7 @@ impl Fs {
                 }
                 let attr = match plus {
                     true if self.table.file(entry.dirent.ino).is_some() => match self.open_attr(entry.dirent).await {
-                        // The caller comes back for the rest, and is told then.
+                        // The caller gets the error when it asks for the rest.
                         Err(_) if !listed.is_empty() => return Ok(listed),
                         attr => attr?,
                     },
@@ -100,7 +100,7 @@ impl Fs {
                 });
             }
             match rest.last() {
-                // All of these are gone, and for the caller nothing would mean the end.
+                // All these entries are gone, and an empty result would mean the end of the directory.
                 Some(last) if listed.is_empty() && !page.end => (after, rewind) = (last.cookie, false),
                 _ => return Ok(listed),
             }
@@ -145,17 +145,16 @@ impl Fs {
         Ok(page)
     }
 
-    /// True if asking for the page with attributes would tell nothing more about the next entries: those at home elsewhere never
-    /// come with it.
+    /// True if fetching the page with attributes would add nothing. A page never has those of inodes in other groups.
     fn are_attrs_known(&self, home: GroupId, entries: &[ListEntry]) -> bool {
         let is_known = |node: &NodeRef| node.home != home || self.volume.cache().attr(home, node.ino).is_some();
         entries.iter().take(PLUS_ENTRIES_MAX).all(|entry| is_known(&entry.dirent))
     }
 
-    /// The attributes of a listed file that is open here, as its writers see them; none if it is gone. The kernel takes over its size,
-    /// and drops what is mapped beyond: an old one will not do.
+    /// The attributes of a listed file that is open here, with its uncommitted writes; `None` if it is gone. They must
+    /// be current: the kernel adopts the size and drops mapped pages beyond it.
     async fn open_attr(self: &Arc<Self>, dirent: NodeRef) -> FsResult<Option<Arc<Attr>>> {
-        // These wait for appends that are on their way, and are then shown with them: not less than that.
+        // The timeout must exceed the time for which `seen_attr` waits for appends.
         match tokio::time::timeout(FLUSH_PATIENCE + self.entry_patience(), self.seen_attr(dirent)).await {
             Ok(Ok((_, shown))) => Ok(Some(Arc::new(shown))),
             Ok(Err(Errno::ENOENT | Errno::ESTALE)) => Ok(None),
@@ -168,8 +167,8 @@ impl Fs {
         std::time::Duration::from_secs(2).min(self.timeouts.deadline)
     }
 
-    /// The attributes of another listed inode. One that lives elsewhere is asked for there, or what was last known is given:
-    /// the kernel keeps none of it, and a listing must not wait for a far region.
+    /// The attributes of a listed inode that is not open here. They may be stale: the kernel does not cache them, and a
+    /// listing must not wait for a far region.
     async fn entry_attr(&self, entry: &ListEntry) -> Option<Arc<Attr>> {
         let dirent = entry.dirent;
         let cache = self.volume.cache();

@@ -1,12 +1,12 @@
-//! New files that somebody has open here and that nobody else knows of yet.
+//! Drafts: new files that are open on this mount and not in the metadata yet.
 //!
-//! With [`Creation::Deferred`] a new file that is opened to be written is there at once for this mount, and comes into being with its first
-//! content: one update, not two, and nobody waits for the first. The kernel asks to create a name only after it has been told that there is
-//! none, so as a rule nothing is in the way. If something is by then, what was written goes where open(2) would have led: into the file
-//! that has the name.
+//! With [`Creation::Deferred`], a new file that is opened for writing exists at once on this mount, and is created in
+//! the metadata together with its first content: one update instead of two, and open(2) does not wait. The kernel
+//! creates a name only after a lookup has missed, so conflicts are rare. If the name is taken by then, the data go
+//! where open(2) would have put them: into the existing file.
 //!
-//! A draft ends when the file is flushed, when somebody here asks about what only the metadata know, before anything that may follow from it
-//! (see [`super::causes`]), or after [`DRAFT_AGE_MAX`].
+//! A draft ends when the file is flushed, when an operation needs it in the metadata, before any change that may
+//! causally depend on it (see [`super::causes`]), or after [`DRAFT_AGE_MAX`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -32,13 +32,13 @@ use super::{CreateOutcome, Fs, FsResult, NewEntry};
 use crate::config::Creation;
 use crate::errno::Errno;
 
-/// So long others may not know of a file that stays open.
+/// A draft that stays open is published at this age.
 const DRAFT_AGE_MAX: Duration = Duration::from_millis(50);
-/// Further numbers are asked for when there are no more than these: a few hundred files are made in the time that takes.
+/// More inode numbers are reserved when this many are left: a reservation takes as long as a few hundred creates.
 const NUMBERS_LOW: u64 = 256;
-/// Who looks after drafts does so until there was none for so many looks, half of [`DRAFT_AGE_MAX`] apart.
+/// The keeper task sleeps after this many polls without a draft. Polls are half of [`DRAFT_AGE_MAX`] apart.
 const IDLE_POLLS: u32 = 20;
-/// Set-id bits go when others write, which only the metadata can do in one step.
+/// Files with set-id bits are never drafts: only the metadata can clear the bits atomically with a write.
 const SET_ID: u16 = 0o6000;
 
 /// A file that the metadata do not have.
@@ -47,30 +47,30 @@ pub struct Draft {
     parent: NodeRef,
     name: Bytes,
     entry: NewEntry,
-    /// A file that has the name by now is to be emptied.
+    /// `O_TRUNC`: if another file has taken the name, it is truncated.
     truncates: bool,
-    /// As the metadata will have it, but for its times.
+    /// The attributes that the file will have, except for the times.
     attr: Arc<Attr>,
     since: Instant,
-    /// How many this mount had before.
+    /// The draft's position in the order of creation on this mount.
     pub(super) number: u64,
-    /// Whose next changes may follow from it: the thread's that has opened it, or everybody's.
+    /// The thread whose next changes may depend on the draft: its author, or zero for all threads.
     pub(super) known_to: AtomicU32,
-    /// It is about to be brought into the metadata, as it stays open.
+    /// The keeper task is publishing the draft.
     is_due: AtomicBool,
 }
 
-/// By directory and name: as many as files are open.
+/// Drafts by directory and name. Bounded by the number of open files.
 pub(super) type DraftsByName = HashMap<(InodeId, Bytes), (Arc<OpenFile>, Arc<Draft>)>;
 
-/// See the module.
+/// The drafts of one mount, and the inode numbers reserved for further ones.
 #[derive(Debug)]
 pub(super) struct Drafts {
     creation: Creation,
     pub(super) open: Mutex<DraftsByName>,
     next: AtomicU64,
     numbers: Mutex<BTreeMap<GroupId, ReservedInodes>>,
-    /// Somebody looks after those that stay open.
+    /// The keeper task is polling; otherwise `first` wakes it.
     is_keeper_awake: AtomicBool,
     first: Notify,
 }
@@ -83,17 +83,18 @@ struct ReservedInodes {
 }
 
 impl Draft {
-    /// What brings it into the metadata.
+    /// The operation that creates the file with this content.
     pub(super) fn op(&self, changes: Vec<Change>) -> FsOp {
         op(self.parent, &self.name, self.attr.ino, &self.entry, changes)
     }
 
-    /// May its author write to a file that has the name by now? Supplementary groups are not known here, so only to his own.
+    /// True if the author may write to the file that has taken the name. Supplementary groups are unknown here, so only
+    /// root and the owner may.
     fn may_write(&self, there: &Attr) -> bool {
         self.entry.uid == 0 || self.entry.uid == there.uid
     }
 
-    /// True if an update concerns its name, or itself, or moves or removes its directory.
+    /// True if an update touches the draft's name or inode, or moves or removes its directory.
     fn is_touched_by(&self, op: &FsOp) -> bool {
         let outline = op.outline();
         let is_node = |node: &NodeRef| node.ino == self.attr.ino || node.ino == self.parent.ino;
@@ -114,7 +115,7 @@ impl Drafts {
         }
     }
 
-    /// False if this mount never has any, and need not look.
+    /// False if this mount never has drafts.
     pub(super) fn are_enabled(&self) -> bool {
         self.creation == Creation::Deferred
     }
@@ -131,7 +132,7 @@ impl Drafts {
         if open.is_empty() { None } else { open.get(&(parent, Bytes::copy_from_slice(name)))?.0.draft() }
     }
 
-    /// In the order in which they were opened.
+    /// The files of the selected drafts, oldest first.
     pub(super) fn matching(&self, is_selected: impl Fn(&Draft) -> bool) -> Vec<Arc<OpenFile>> {
         if !self.are_enabled() {
             return Vec::new();
@@ -159,8 +160,8 @@ impl ReservedInodes {
 }
 
 impl Fs {
-    /// Opens a new file that only this mount knows of, for a thread. `None` if it must be created before it can be opened. Only for who was told
-    /// that there is nothing of that name, and would take what there is.
+    /// Opens a new file as a draft; `None` if it must be created first. Only for a caller whose lookup has missed, and
+    /// that would accept an existing file.
     pub fn draft(
         self: &Arc<Self>,
         author: Thread,
@@ -175,12 +176,12 @@ impl Fs {
             return None;
         }
         let parent = self.table.directory(parent);
-        // However old: what the file takes over from it is decided when it comes into being.
+        // Stale attributes will do: the group decides at creation what the file inherits.
         let above = self.volume.cache().attr_hint(parent.home, parent.ino)?;
         let placement = self.table.placement(parent.ino).unwrap_or(above.placement);
         let lives_there = placement == parent.home && above.placement == parent.home;
         let is_removed = above.nlink == 0;
-        // What the file may be used for is decided by the group then.
+        // With a default ACL, the group decides the file's permissions.
         if above.xattrs > 0 && self.has_default_acl_cached(parent) != Some(false) {
             return None;
         }
@@ -219,7 +220,7 @@ impl Fs {
         Some(attr)
     }
 
-    /// The next number for a file of a group. Asks for more before there are none.
+    /// The next reserved inode number of a group. Reserves more before they run out.
     fn take_number(self: &Arc<Self>, home: GroupId) -> Option<InodeId> {
         let mut numbers = self.drafts.numbers.lock();
         let numbers = numbers.entry(home).or_default();
@@ -236,7 +237,7 @@ impl Fs {
                         numbers.left.push(first.0..first.0.saturating_add(count.into()));
                     }
                     refused => {
-                        tracing::debug!(group = %home, ?refused, "no inode numbers: new files are created before they are opened")
+                        tracing::debug!(group = %home, ?refused, "no inode numbers reserved; creates may wait")
                     }
                 }
             });
@@ -244,12 +245,12 @@ impl Fs {
         ino
     }
 
-    /// The attributes of a file that only this mount knows of, by its name …
+    /// A draft's attributes, by name.
     pub(super) fn drafted(&self, parent: InodeId, name: &[u8]) -> Option<Arc<Attr>> {
         self.drafts.find(parent, name).map(|draft| draft.attr.clone())
     }
 
-    /// … and by its number.
+    /// A draft's attributes, by inode number.
     pub(super) fn drafted_inode(&self, ino: InodeId) -> Option<Arc<Attr>> {
         if self.drafts.is_empty() {
             return None;
@@ -257,8 +258,7 @@ impl Fs {
         self.table.file(ino)?.draft().map(|draft| draft.attr.clone())
     }
 
-    /// How to name an inode that the kernel knows and whose draft may end as another file: when it has ended. What was written to a file under
-    /// another number is brought home as well.
+    /// As [`Fs::node`], but first flushes a draft, which may become another file, or a former draft that has.
     pub async fn settled_node(self: &Arc<Self>, ino: InodeId) -> FsResult<NodeRef> {
         if let Some(file) = self.table.file(ino)
             && (file.draft().is_some() || self.table.stands_for(ino).is_some())
@@ -268,12 +268,12 @@ impl Fs {
         Ok(self.node(ino))
     }
 
-    /// Drafts of which an update would have to know are brought home before it, and those that it may follow from are there.
+    /// Before an update: flushes the drafts that it touches, and publishes those that it may depend on.
     pub(super) async fn settle_drafts_before(&self, op: &FsOp) {
         self.settle_drafts_touched(|draft| draft.is_touched_by(op)).await;
     }
 
-    /// The same before a name is made.
+    /// As [`Fs::settle_drafts_before`], before a name is created.
     pub(super) async fn settle_drafts_named(&self, parent: InodeId, name: &[u8]) {
         self.settle_drafts_touched(|draft| draft.parent.ino == parent && draft.name == name).await;
     }
@@ -285,12 +285,12 @@ impl Fs {
         }
     }
 
-    /// They are brought home before a directory is listed.
+    /// Flushes a directory's drafts before it is listed.
     pub(super) async fn settle_drafts_in(&self, dir: InodeId) {
         self.settle_drafts(|draft| draft.parent.ino == dir).await;
     }
 
-    /// For fsync(2) of a directory: its new files are there. Every other change was durable before it was acknowledged.
+    /// fsync(2) of a directory: commits its drafts. Every other change was durable when it was acknowledged.
     pub async fn sync_dir(self: &Arc<Self>, dir: InodeId) -> FsResult<()> {
         let files = self.drafts.matching(|draft| draft.parent.ino == dir);
         let flushes: Vec<_> = files.iter().map(|file| (file, self.spawn_flush(file))).collect();
@@ -309,7 +309,7 @@ impl Fs {
         !self.drafts.is_empty()
     }
 
-    /// How that went is for those to know who have them open; and nobody else waits for as long as a region is cut off.
+    /// Flushes the selected drafts. Errors go to their own handles. The wait is bounded, as a region may be cut off.
     async fn settle_drafts(&self, is_selected: impl Fn(&Draft) -> bool) {
         let files = self.drafts.matching(is_selected);
         let Some(fs) = self.this.upgrade().filter(|_| !files.is_empty()) else { return };
@@ -322,7 +322,7 @@ impl Fs {
         let _ = tokio::time::timeout(FLUSH_PATIENCE, all).await;
     }
 
-    /// The metadata have the file, or never will.
+    /// Unregisters a draft: its file is in the metadata, or never will be.
     pub(super) fn end_draft(&self, file: &OpenFile) {
         if let Some(draft) = self.with_state(file, |state| state.end_draft()) {
             let key = (draft.parent.ino, draft.name.clone());
@@ -334,8 +334,8 @@ impl Fs {
         }
     }
 
-    /// The metadata have refused a draft. Fails if that is the answer for whoever has it open, or may become it; else the file has a place now,
-    /// or the next try will find one.
+    /// Handles the refusal of a draft's create. After `Ok` the update can be tried again, perhaps on another inode. A
+    /// permanent failure ends the draft.
     pub(super) async fn place_draft(
         &self,
         file: &OpenFile,
@@ -356,7 +356,7 @@ impl Fs {
                 {
                     Ok(())
                 }
-                // A number tells where its inode was born, and that will be another group.
+                // An inode number encodes the group of its birth, which is now another one.
                 Ok(()) => self.create_elsewhere(file, draft).await,
                 Err(errno) => Err(errno),
             },
@@ -372,7 +372,7 @@ impl Fs {
         })
     }
 
-    /// Creates the file as others are created, under a number that nobody here knows yet.
+    /// Creates the file in the ordinary way, under a new inode number for which the draft then stands.
     async fn create_elsewhere(&self, file: &OpenFile, draft: &Draft) -> FsResult<()> {
         match self.create_now(draft.parent, &draft.name, &draft.entry).await? {
             (CreateOutcome::New(attr), _) => {
@@ -383,10 +383,10 @@ impl Fs {
         }
     }
 
-    /// Somebody else has made something of that name: open(2) would have opened it, and what is written belongs there.
+    /// Another client has taken the name. open(2) would have opened that file, so the draft's data belong there.
     async fn write_there(&self, file: &OpenFile, draft: &Draft, there: Dirent) -> FsResult<()> {
         if there.ino == file.ino {
-            // The draft was taken, and the answer lost.
+            // An earlier create of this draft succeeded, and its answer was lost.
             self.end_draft(file);
             return Ok(());
         }
@@ -394,7 +394,7 @@ impl Fs {
             return Err(Errno::EEXIST);
         }
         let attr = match self.attr(there).await {
-            // It is gone again.
+            // The other file is gone again: retry the create.
             Err(Errno::ESTALE | Errno::ENOENT) => return Ok(()),
             attr => attr?,
         };
@@ -409,7 +409,7 @@ impl Fs {
         Ok(())
     }
 
-    /// Whoever has the draft open works with that file from now on.
+    /// Redirects the draft's handles to `node`.
     fn stand_for(&self, file: &OpenFile, node: NodeRef) {
         if !self.table.stand_for(file.ino, node) {
             self.close_handle(node.ino);
@@ -423,7 +423,7 @@ fn op(parent: NodeRef, name: &Bytes, ino: InodeId, entry: &NewEntry, changes: Ve
     FsOp::CreateWritten { parent, name: name.clone(), ino, mode: entry.masked(), uid, gid, changes }
 }
 
-/// Brings drafts into the metadata that stay open.
+/// Starts the keeper task, which publishes drafts that stay open.
 pub(super) fn spawn_keeper(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
     if fs.drafts.creation != Creation::Deferred {
         return;
@@ -448,7 +448,7 @@ pub(super) fn spawn_keeper(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                         fs.publish_causes(&file).await;
                         fs.publish(&file).await;
                         if let Some(draft) = file.draft() {
-                            // Nobody has answered.
+                            // Not published: the next poll tries again.
                             draft.is_due.store(false, Ordering::Relaxed);
                         }
                     });
@@ -456,7 +456,7 @@ pub(super) fn spawn_keeper(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
                 polls_left = if drafts.is_empty() { polls_left - 1 } else { IDLE_POLLS };
             }
             drafts.is_keeper_awake.swap(false, Ordering::AcqRel);
-            // One may have come in between.
+            // A draft may have been opened just before the flag was cleared.
             if !drafts.is_empty() && !drafts.is_keeper_awake.swap(true, Ordering::AcqRel) {
                 drafts.first.notify_one();
             }

@@ -1,4 +1,4 @@
-//! What refused updates have taught one operation, so that its next try names the right things.
+//! Retrying an operation whose update was refused as stale.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,17 +12,17 @@ use crate::errno::Errno;
 use crate::fs::FsResult;
 use crate::table::Table;
 
-/// Tries of one operation at once; then it pauses between them.
+/// Retries without a pause; later ones back off.
 const EAGER_TRIES: u32 = 3;
 
-/// See the module.
+/// The corrections that refusals have given one operation, from which it builds its next try.
 #[derive(Debug)]
 pub struct Facts {
     names: BTreeMap<(InodeId, Bytes), Option<Dirent>>,
     parents: BTreeMap<InodeId, InodeId>,
     placements: BTreeMap<InodeId, GroupId>,
     homes: BTreeMap<InodeId, GroupId>,
-    /// Something about an inode's attributes was in the way: for a write, that the file does not fit inline.
+    /// An inode's attributes caused a refusal. For a write: the data do not fit inline.
     pub attr_refused: bool,
     /// A blob may not be referred to any more, nor may earlier ones of its writer: upload or copy the bytes.
     pub blob_gone: Option<BlobId>,
@@ -45,7 +45,7 @@ impl Facts {
         }
     }
 
-    /// True in the first try: what is cached may be used.
+    /// True until the first refusal.
     pub fn is_first_try(&self) -> bool {
         self.tries == 0
     }
@@ -55,7 +55,7 @@ impl Facts {
         Instant::now() >= self.deadline
     }
 
-    /// Learns from a refusal, or gives the application's answer.
+    /// Records a refusal's corrections and backs off. Fails if the refusal is final or the deadline has passed.
     pub async fn learn(&mut self, table: &Table, error: OpError) -> FsResult<()> {
         match error {
             OpError::Stale(facts) => facts.into_iter().for_each(|fact| self.note(fact)),
@@ -95,22 +95,22 @@ impl Facts {
         }
     }
 
-    /// The inode where it was last heard of.
+    /// The reference with the latest known home.
     pub fn at_home(&self, node: NodeRef) -> NodeRef {
         NodeRef { home: self.homes.get(&node.ino).copied().unwrap_or(node.home), ..node }
     }
 
-    /// What a name stands for, if that was told.
+    /// A name's entry, if a refusal has reported it.
     pub fn name(&self, parent: InodeId, name: &Bytes) -> Option<Option<Dirent>> {
         self.names.get(&(parent, name.clone())).copied()
     }
 
-    /// A directory's parent, if that was told.
+    /// A directory's parent, if a refusal has reported it.
     pub fn parent(&self, dir: InodeId) -> Option<InodeId> {
         self.parents.get(&dir).copied()
     }
 
-    /// A directory's placement, if that was told.
+    /// A directory's placement, if a refusal has reported it.
     pub fn placement(&self, dir: InodeId) -> Option<GroupId> {
         self.placements.get(&dir).copied()
     }

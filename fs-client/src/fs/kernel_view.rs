@@ -1,30 +1,30 @@
-//! What the kernel may have kept of an open file's content, and answers from without asking.
+//! Tracks the pages and the size that the kernel may have cached for an open file.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// Who has read so lately may be reading just now.
+/// A file counts as being read for this long after a read.
 const LATELY: Duration = Duration::from_secs(1);
 
-/// See the module.
+/// A conservative picture of the kernel's cache of one open file.
 #[derive(Debug)]
 pub struct KernelView {
-    /// It may have pages that it has not been told to drop.
+    /// The kernel may have pages that have not been invalidated.
     has_pages: AtomicBool,
-    /// Somebody may wait at what the kernel takes for the end of the file.
+    /// A reader may be waiting at the end of the file as the kernel knows it.
     may_wait: AtomicBool,
-    /// How long the file is for the kernel, at least.
+    /// A lower bound of the size that the kernel knows, in bytes.
     size: AtomicU64,
-    /// It has grown since, and nobody seemed to wait.
+    /// The file has grown beyond `size`, and updating the kernel was put off.
     is_behind: AtomicBool,
-    /// Something was written since the file was opened last.
+    /// The file was written since it was last opened.
     is_written: AtomicBool,
-    /// Handles through which programs may write to memory that they have mapped. Of that the mount hears late: while there are any, the kernel's
-    /// pages may be newer than what is known here, and must not be written to.
+    /// Number of handles that allow writable mappings. While there are any, the kernel's pages may be newer than the
+    /// mount's data, and the mount must not store into them.
     mappers: AtomicU32,
-    /// How many are just writing to them.
+    /// Number of running stores into the kernel's pages.
     storing: AtomicU32,
     stored: Notify,
     since: Instant,
@@ -50,13 +50,14 @@ impl Default for KernelView {
 }
 
 impl KernelView {
-    /// The file is opened once more. True if something was written since the last time: pages may have parts of it that never get further.
+    /// Records an open. True if the file was written since the previous one: pages may hold data that are never
+    /// committed.
     pub fn note_open(&self) -> bool {
         self.note_pages();
         self.is_written.swap(false, Ordering::AcqRel)
     }
 
-    /// Something is about to be read. To be called before it is looked up: whoever changes that afterwards finds the note.
+    /// Records a read. Call it before fetching the data, so that any later change finds the record.
     pub fn note_read(&self) {
         self.note_pages();
         let now = u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -72,7 +73,7 @@ impl KernelView {
         }
     }
 
-    /// Something is written.
+    /// Records a write.
     pub fn note_write(&self) {
         self.is_written.store(true, Ordering::Release);
     }
@@ -82,7 +83,7 @@ impl KernelView {
         self.is_written.load(Ordering::Acquire)
     }
 
-    /// True if somebody reads the file, or has just done so.
+    /// True if the file was read recently.
     pub fn is_being_read(&self) -> bool {
         match self.read_ms.load(Ordering::Relaxed) {
             0 => false,
@@ -90,18 +91,18 @@ impl KernelView {
         }
     }
 
-    /// True if there may be pages; whoever asks has them dropped.
+    /// True if the kernel may have pages, which the caller must then invalidate.
     pub fn take_pages(&self) -> bool {
         self.has_pages.swap(false, Ordering::AcqRel)
     }
 
-    /// The kernel was told of this size.
+    /// Records the size that was sent to the kernel.
     pub fn note_size(&self, size: u64) {
         self.size.store(size, Ordering::Release);
     }
 
-    /// True if the file is longer than the kernel knows, and somebody may wait for that: whoever asks tells the kernel. If nobody does, it is to be
-    /// asked again when something is read: see [`KernelView::is_behind`].
+    /// True if the caller must send `size` to the kernel: the file has grown, and a reader may be waiting. Growth that
+    /// is put off shows in [`KernelView::is_behind`].
     pub fn take_growth(&self, size: u64) -> bool {
         if size <= self.size.load(Ordering::Acquire) {
             self.note_size(size);
@@ -119,7 +120,7 @@ impl KernelView {
         may_wait
     }
 
-    /// True if the kernel was not told how long the file has become, and can be told now.
+    /// True if sending the new size was put off, and is possible now.
     pub fn is_behind(&self) -> bool {
         self.is_behind.load(Ordering::Acquire) && !self.may_be_mapped()
     }
@@ -128,12 +129,13 @@ impl KernelView {
         self.mappers.load(Ordering::SeqCst) > 0
     }
 
-    /// A handle is opened through which a program may write to mapped memory. The program must not have it before [`KernelView::stored`].
+    /// Counts a handle that allows writable mappings. The program must not get it before [`KernelView::stored`]
+    /// returns.
     pub fn add_mapper(&self) {
         self.mappers.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Such a handle is closed. The kernel has handed over before what was written through it.
+    /// Such a handle is closed. The kernel has already written back its pages.
     pub fn remove_mapper(&self) {
         self.mappers.fetch_sub(1, Ordering::SeqCst);
     }
@@ -143,7 +145,7 @@ impl KernelView {
         self.storing.load(Ordering::SeqCst) > 0
     }
 
-    /// Waits until they are not.
+    /// Waits until no store is running.
     pub async fn stored(&self) {
         loop {
             let stored = self.stored.notified();
@@ -154,9 +156,9 @@ impl KernelView {
         }
     }
 
-    /// Calls what writes to the kernel's pages to tell how long the file is. If a program may be writing there, too, that is to be done later.
+    /// Runs `write`, which stores into the kernel's pages to extend the file. Puts that off if the file may be mapped.
     pub fn store(&self, write: impl FnOnce()) {
-        // Whoever opens the file from now on waits.
+        // From here on, an open that allows writable mappings waits.
         self.storing.fetch_add(1, Ordering::SeqCst);
         if self.may_be_mapped() {
             self.note_size(0);

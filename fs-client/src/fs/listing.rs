@@ -9,11 +9,11 @@ use metadata::types::NodeRef;
 
 use super::Fs;
 
-/// It is no use to those who wait longer.
+/// A listing that takes longer is of no use.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Fs {
-    /// A name was looked for in a directory and not found: the next one may be answered here.
+    /// Called after a lookup has missed: may fetch the listing, so that the cache can answer the next miss.
     pub(super) fn learn_names(self: &Arc<Self>, dir: NodeRef) {
         if self.volume.cache().miss(dir.home, dir.ino) {
             let fs = self.clone();

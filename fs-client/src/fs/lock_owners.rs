@@ -1,9 +1,9 @@
-//! Which byte ranges are locked through this mount, by whom and by which request: what must be given back when something is closed.
+//! The byte ranges locked through this mount, by owner and request, so that a close can release them.
 //!
-//! The kernel's name of an owner is made of an address. For flock(2) that is the open file's, and as closing waits for nobody,
-//! the next file that is opened may have the same name while the lock of the one before is still being given back. For the
-//! namespace the two are one. So what is done for one owner of one inode is done one after the other, and a handle that is
-//! closed gives back what it took itself, not what a later one has taken over.
+//! The kernel derives an owner's id from an address; for flock(2), that of the open file. A close does not wait for the
+//! release, so the next opened file may get the same id meanwhile, and the metadata cannot tell the two apart.
+//! Therefore the requests of one owner and inode are serialized, and a closed handle releases only ranges that no later
+//! handle has taken over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,11 +29,11 @@ pub struct LockOwners {
 
 #[derive(Debug, Default)]
 struct Owner {
-    /// What it holds, or may: ordered, and none overlaps another.
+    /// The ranges that the owner holds or may hold; sorted and disjoint.
     parts: Vec<Part>,
-    /// Whose turn it is.
+    /// Serializes the owner's requests.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// Calls that wait for it or have it.
+    /// Number of live [`Call`]s.
     calls: usize,
 }
 
@@ -45,31 +45,31 @@ struct Part {
     handle: u64,
     /// The request's number.
     number: u64,
-    /// The owner does not know that it holds this.
+    /// The grant has not been reported to the owner.
     is_unreported: bool,
 }
 
-/// What is to be given back of an owner's locks.
+/// Selects which of an owner's locks to release.
 #[derive(Clone, Copy, Debug)]
 pub enum LockSelector {
-    /// What was last asked for by this handle: the open file is closed for good.
+    /// Ranges last requested through this handle, which is being released.
     OfHandle(u64),
-    /// What was last asked for by requests up to this one: one of the files of a process is closed.
+    /// Ranges last requested up to this request number: the process closes a descriptor.
     UpTo(u64),
-    /// What it holds by this request and does not know of.
+    /// Ranges of this request whose grant was never reported.
     Unreported(u64),
 }
 
-/// A call for an owner.
+/// A running operation of one owner on one inode.
 pub struct Call<'a> {
     owners_of: &'a LockOwners,
     key: (InodeId, u64),
-    /// To be locked before the namespace is asked, until what it answers is noted.
+    /// Held from before an update is sent until its result is recorded.
     pub turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl LockOwners {
-    /// As long as the call lives, the owner counts as one who may hold something.
+    /// While the call lives, the owner counts as possibly holding locks.
     pub fn begin(&self, key: (InodeId, u64)) -> Call<'_> {
         let mut owners = self.owners.lock();
         let owner = owners.entry(key).or_default();
@@ -82,7 +82,7 @@ impl LockOwners {
         self.asked.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// The last one.
+    /// The latest request's number.
     pub fn last(&self) -> u64 {
         self.asked.load(Ordering::Relaxed)
     }
@@ -92,7 +92,7 @@ impl LockOwners {
         self.owners.lock().contains_key(&key)
     }
 
-    /// Those who hold something by that handle, or may be about to.
+    /// The owners that hold locks through that handle, or may be about to.
     pub fn owners(&self, ino: InodeId, handle: u64) -> Vec<u64> {
         let owners = self.owners.lock();
         let is_by = |owner: &Owner| owner.calls > 0 || owner.parts.iter().any(|part| part.handle == handle);
@@ -112,7 +112,7 @@ impl Call<'_> {
         self.with(|parts| parts.iter().any(|part| part.range.start <= range.end && range.start <= part.range.end))
     }
 
-    /// The ranges to be given back: one for all, if that is all there is.
+    /// The ranges to release: the whole file if all of the owner's locks are selected.
     pub fn ranges(&self, which: LockSelector) -> Vec<LockRange> {
         let is_selected = |part: &Part| match which {
             LockSelector::OfHandle(handle) => part.handle == handle,
@@ -126,19 +126,19 @@ impl Call<'_> {
         })
     }
 
-    /// In its turn: the range is locked, or may be.
+    /// Records that the range is locked, or may be. The caller holds `turn`.
     pub fn note_locked(&self, range: LockRange, handle: u64, number: u64) {
         self.with(|parts| lock(parts, Part { range, handle, number, is_unreported: true }));
     }
 
-    /// The owner is told that it has what this request was about.
+    /// Records that this request's grant is reported to the owner.
     pub fn note_reported(&self, number: u64) {
         self.with(|parts| {
             parts.iter_mut().filter(|part| part.number == number).for_each(|part| part.is_unreported = false);
         });
     }
 
-    /// In its turn: the range is free.
+    /// Records that the range is free. The caller holds `turn`.
     pub fn note_unlocked(&self, range: LockRange) {
         self.with(|parts| drop(cut(parts, range)));
         self.owners_of.released.notify_waiters();
@@ -184,7 +184,7 @@ fn cut(parts: &mut Vec<Part>, range: LockRange) -> Vec<Part> {
     inside
 }
 
-/// `new` takes the place of whatever is there; what the owner knows to hold it goes on knowing.
+/// Replaces the range of `new`. Parts whose grant was reported stay reported.
 fn lock(parts: &mut Vec<Part>, new: Part) {
     let mut next = Some(new.range.start);
     for old in cut(parts, new.range) {
@@ -199,7 +199,7 @@ fn lock(parts: &mut Vec<Part>, new: Part) {
         parts.push(Part { range: LockRange { start: free, end: new.range.end }, ..new });
     }
     parts.sort_unstable_by_key(|part| part.range.start);
-    // So that there are never many more than there are locks.
+    // Merge neighbours, so that there are never many more parts than locks.
     parts.dedup_by(|next, last| {
         let is_one =
             Part { range: last.range, ..*next } == *last && last.range.end.checked_add(1) == Some(next.range.start);
@@ -237,7 +237,7 @@ mod tests {
         call.note_unlocked(range(0, 9));
         assert!(!call.holds(range(0, 9)) && call.holds(range(0, 10)));
         assert_eq!(call.ranges(LockSelector::Unreported(2)), [WHOLE], "all that is left");
-        // Whoever asks again, and is not told either, has not learned of the first.
+        // A second unreported grant does not make the first one reported.
         call.note_locked(range(10, 19), 2, 3);
         assert_eq!(
             (call.ranges(LockSelector::Unreported(2)), call.ranges(LockSelector::Unreported(3))),

@@ -1,7 +1,7 @@
-//! Files that were closed while locks were held by them, until those are given back.
+//! Tracks locks that are being released because their file was closed.
 //!
-//! For who has closed a file its locks are gone, though close(2) does not wait until the metadata know that: the kernel says only
-//! afterwards that a file was closed for good. So whoever is refused a lock here asks again if one of that file has been on its way back.
+//! An application considers its locks gone when close(2) returns, but the kernel reports the last close only
+//! afterwards. So a lock request that meets a conflict is retried if a release for the same file overlapped it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use metadata::types::InodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// See the module. As many as files whose locks are being given back or asked for.
+/// Has an entry for each file whose locks are being released or requested.
 #[derive(Debug, Default)]
 pub struct LockReleases {
     files: Mutex<BTreeMap<InodeId, File>>,
@@ -19,23 +19,23 @@ pub struct LockReleases {
 
 #[derive(Debug, Default)]
 struct File {
-    /// Handles whose locks are on their way back.
+    /// Number of handles whose locks are being released.
     in_progress: usize,
-    /// How many have been through since somebody watches.
+    /// Number of releases that have ended since this entry was created.
     ended: u64,
     watchers: usize,
 }
 
-/// A handle's locks are on their way back until this is dropped.
+/// A handle's locks count as being released until this is dropped.
 #[derive(Debug)]
 pub struct ReleaseGuard(Watch);
 
-/// Somebody who asks for a lock of the file.
+/// Watches a file's releases for one lock request.
 #[derive(Debug)]
 pub struct Watch {
     all: Arc<LockReleases>,
     ino: InodeId,
-    /// What had ended when he asked.
+    /// The file's `ended` at the latest [`Watch::look`].
     seen: u64,
 }
 
@@ -61,12 +61,12 @@ impl Watch {
         self.seen = self.with(|file| file.ended);
     }
 
-    /// True if the answer may have been true only until now: a lock is on its way back, or was since [`Watch::look`].
+    /// True if a conflict may be obsolete: a release is running, or has ended since [`Watch::look`].
     pub fn is_outdated(&self) -> bool {
         self.with(|file| file.in_progress > 0 || file.ended != self.seen)
     }
 
-    /// Waits until nothing is on its way back any more.
+    /// Waits until no release is running.
     pub async fn settled(&self) {
         loop {
             let ended = self.all.ended.notified();

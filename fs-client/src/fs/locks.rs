@@ -1,4 +1,4 @@
-//! Byte-range locks. The namespace holds them; here is who waits, and what this mount must give back.
+//! Byte-range locks. The metadata hold them; the mount waits for conflicting locks and releases its own.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,34 +22,34 @@ use crate::waiting::{self, awaited};
 const POLL_MIN: Duration = Duration::from_millis(10);
 const POLL_MAX: Duration = Duration::from_millis(250);
 const GIVE_BACK_PAUSE: Duration = Duration::from_millis(500);
-/// So long a lock that is on its way back from here is waited for by who does not want to wait for others. What was written under it goes first,
-/// and may take longer.
+/// How long a non-blocking request waits for a lock that this mount is releasing. The release first flushes the data
+/// written under the lock, which may take longer.
 const RETURN_PATIENCE: Duration = Duration::from_secs(5);
-/// So long, and as long as the way from the farthest node, a lock may be in the way that a program has given up by closing
-/// its file: close(2) does not wait until the metadata know of it.
+/// For this long, plus the latency of the farthest node, a conflict may be with the lock of a file that is already
+/// closed: close(2) does not wait for the release.
 const CLOSING_PATIENCE: Duration = Duration::from_millis(250);
 
-/// A wish.
+/// A request to take, change, test or release a lock.
 #[derive(Clone, Copy, Debug)]
 pub struct LockRequest {
     /// The kernel's lock owner.
     pub owner: u64,
-    /// The open file by which it asks.
+    /// The file handle of the request.
     pub handle: u64,
     /// The process that the lock belongs to.
     pub pid: u32,
     /// The range.
     pub range: LockRange,
-    /// What to hold; `None` unlocks.
+    /// The kind of lock; `None` unlocks.
     pub kind: Option<LockKind>,
 }
 
-/// A lock that whoever asked for it has not been told of: dropped, it is given back.
+/// Releases a granted lock when dropped, unless the grant was reported to its owner.
 struct GrantGuard {
     fs: Arc<Fs>,
     node: NodeRef,
     owner: u64,
-    /// The request's number; none once its owner knows.
+    /// The request's number; `None` once the grant is reported.
     number: Option<u64>,
 }
 
@@ -66,9 +66,9 @@ impl Drop for GrantGuard {
 
 /// Why a lock was not taken, changed or dropped.
 enum LockError {
-    /// Another one is in the way.
+    /// Another owner holds a conflicting lock.
     Conflict {
-        /// It may have been given up by closing the file: flock(2) always locks the whole of it.
+        /// The lock covers the whole file, as those of flock(2) do, so its file may already be closed.
         may_be_closed: bool,
     },
     Errno(Errno),
@@ -89,10 +89,10 @@ impl From<LockError> for Errno {
     }
 }
 
-/// What F_GETLK found in the way.
+/// The conflicting lock that `F_GETLK` found.
 #[derive(Clone, Copy, Debug)]
 pub struct TestedLock {
-    /// Whose.
+    /// The session that holds it.
     pub session: SessionId,
     /// Its process.
     pub pid: u32,
@@ -108,7 +108,7 @@ impl Fs {
         if request.kind.is_some() {
             return Ok(self.take_lock(node, request).await.map(|_| ())?);
         }
-        // What was written under a lock must be seen by who takes it next.
+        // The lock's next holder must see the data written under it.
         if let Some(file) = self.table.file(node.ino).filter(|file| file.is_dirty()) {
             self.write_back(&file).await?;
         }
@@ -120,10 +120,10 @@ impl Fs {
         Ok(())
     }
 
-    /// Takes a lock; waits for it until the thread `wait` gets a signal, if there is one. Whoever is not there any more when the lock has
-    /// come, as he was interrupted and this was dropped, does not have it.
+    /// Takes a lock. With `wait`, waits for conflicting locks until that thread gets a signal. If the future is
+    /// dropped, a lock that is granted later is released again.
     pub async fn lock_for(self: &Arc<Self>, node: NodeRef, request: LockRequest, wait: Option<u32>) -> FsResult<()> {
-        // Whoever closes the file meanwhile has to know.
+        // Makes the request visible to a concurrent close.
         let call = self.locks.begin((node.ino, request.owner));
         let mut lock_releases = self.lock_releases.watch(node.ino);
         let (mut pause, mut since) = (POLL_MIN, waiting::since());
@@ -132,11 +132,11 @@ impl Fs {
             let released = self.locks.released.notified();
             lock_releases.look();
             let fs = self.clone();
-            // Half of it would be worse than nothing.
+            // In a task of its own, so that an interrupt cannot lose track of a grant.
             let taking = spawn_for_asker(since, async move {
                 let number = fs.take_lock(node, request).await?;
                 let grant = GrantGuard { fs: fs.clone(), node, owner: request.owner, number: Some(number) };
-                // Nobody else would give it back.
+                // After the last close, only the guard can release the lock.
                 if fs.table.is_open(node.ino) { Ok(grant) } else { Err(LockError::Errno(Errno::EBADF)) }
             });
             let may_be_closed = match taking.await.unwrap_or(Err(LockError::Errno(Errno::EIO))) {
@@ -156,16 +156,16 @@ impl Fs {
                 let _ = tokio::time::timeout(pause, released).await;
                 pause = (pause * 2).min(POLL_MAX);
             }
-            // The group answers: who has the lock may keep it for as long as he likes.
+            // The group is answering, and a lock may be held for any time: restart the deadline.
             since = Instant::now();
-            // Any will do: `alarm(2)` is how programs limit the wait.
+            // Any signal ends the wait: programs limit it with `alarm(2)`.
             if wait.is_some_and(has_signal) {
                 return Err(Errno::EINTR);
             }
         }
     }
 
-    /// Tells the request's number.
+    /// Returns the request's number.
     async fn take_lock(self: &Arc<Self>, node: NodeRef, request: LockRequest) -> Result<u64, LockError> {
         let number = self.locks.next();
         let call = self.locks.begin((node.ino, request.owner));
@@ -173,7 +173,7 @@ impl Fs {
         self.change_lock(&call, node, request, number).await.map(|()| number)
     }
 
-    /// In its owner's turn.
+    /// The caller holds `call.turn`.
     async fn change_lock(
         &self,
         call: &Call<'_>,
@@ -191,11 +191,11 @@ impl Fs {
                 kind: request.kind,
                 pid: request.pid,
             };
-            // Who takes it next may learn of what its owner knows.
+            // The lock's next holder may learn of the drafts that this owner knows.
             self.settle_drafts_before(&op).await;
             let answer = self.volume.update(op).await;
             match request.kind {
-                // A lock that was asked for in vain may be there all the same: then too it must be given back.
+                // A request without an answer may have been granted, so its lock must be released, too.
                 Some(_) if !matches!(answer, Ok(Err(_))) => call.note_locked(request.range, request.handle, number),
                 None if matches!(answer, Ok(Ok(_))) => call.note_unlocked(request.range),
                 _ => {}
@@ -237,13 +237,13 @@ impl Fs {
         self.locks.contains((ino, owner))
     }
 
-    /// The number of the lock that was asked for last, by whomever.
+    /// The number of the latest lock request on this mount.
     pub fn last_lock(&self) -> u64 {
         self.locks.last()
     }
 
-    /// Drops all locks of an owner, as close(2) does with those of fcntl(2); later, if no quorum answers. Those that it has asked for since
-    /// the one with the number `last` stay: closing may take long, and who was interrupted in it goes on.
+    /// Releases an owner's locks, as close(2) does with those of fcntl(2); in the background if no quorum answers.
+    /// Locks from requests after number `last` stay: a process whose close was interrupted may take new ones meanwhile.
     pub async fn unlock_all(self: &Arc<Self>, node: NodeRef, owner: u64, last: u64) -> FsResult<()> {
         let dropped = self.unlock_some(node, owner, LockSelector::UpTo(last)).await;
         if dropped.is_err_and(is_transient) {
@@ -253,13 +253,13 @@ impl Fs {
         dropped
     }
 
-    /// Who has taken locks by a handle that are still held, or may be about to. The kernel does not say whose they are when it closes the
-    /// handle, and for locks of the open file itself (`F_OFD_SETLK`) nothing else asks for their end.
+    /// The owners that hold locks through a handle, or may be about to. The kernel does not name them when it releases
+    /// the handle, and sends no other request to end `F_OFD_SETLK` locks.
     pub fn lock_owners(&self, ino: InodeId, handle: u64) -> Vec<u64> {
         self.locks.owners(ino, handle)
     }
 
-    /// Whoever asks for locks of the file from now on knows that some are on their way back, until what this returns is dropped.
+    /// Marks locks of the file as being released, until the guard is dropped.
     pub fn begin_lock_release(&self, ino: InodeId) -> ReleaseGuard {
         self.lock_releases.begin(ino)
     }
@@ -269,7 +269,7 @@ impl Fs {
         self.unlock_with_retries(node, owner, LockSelector::OfHandle(handle)).await;
     }
 
-    /// Nobody else would do it as long as this mount lives: so for as long as no quorum answers, it is tried again.
+    /// Retries until a quorum answers: nothing else releases these locks while the mount lives.
     async fn unlock_with_retries(self: &Arc<Self>, node: NodeRef, owner: u64, which: LockSelector) {
         // Each try has its full time.
         while awaited(Instant::now(), self.unlock_some(node, owner, which)).await.is_err_and(is_transient) {
@@ -277,7 +277,7 @@ impl Fs {
         }
     }
 
-    /// Whoever closes a file has flushed it, or was told that it cannot be: others need not wait for the lock until it can.
+    /// Does not flush: the close has done so or reported the failure, and other owners should not wait for a retry.
     async fn unlock_some(&self, node: NodeRef, owner: u64, which: LockSelector) -> FsResult<()> {
         let call = self.locks.begin((node.ino, owner));
         let _turn = call.turn.lock().await;
@@ -289,7 +289,7 @@ impl Fs {
     }
 }
 
-/// Nobody answers at present.
+/// True if the error only means that the group is not answering.
 fn is_transient(errno: Errno) -> bool {
     matches!(errno, Errno::ETIMEDOUT | Errno::EHOSTUNREACH)
 }
@@ -358,7 +358,7 @@ mod tests {
         let fixture = Fixture::new().await;
         let Fixture { one, file, .. } = &fixture;
         one.lock(*file, request(OWNER, 1)).await.unwrap();
-        // Another one is opened at the same address and takes the lock, before the kernel says that the first was closed.
+        // Another file is opened at the same address and takes the lock, before the kernel releases the first.
         one.lock(*file, request(OWNER, 2)).await.unwrap();
         one.unlock_closed(*file, OWNER, 1).await;
         assert!(!fixture.is_free().await, "the first one has given back the lock of the second");

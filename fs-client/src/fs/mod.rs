@@ -65,7 +65,7 @@ pub type FsResult<T> = std::result::Result<T, Errno>;
 
 /// How often an inode that keeps moving is followed.
 const MOVES_MAX: u32 = 16;
-/// While an answer is on its way: before it is looked whether what is kept may answer by now; longer each time.
+/// While a read is pending, the cache is checked again at intervals that grow from the first bound to the second.
 const LOOK_PAUSE_MIN: Duration = Duration::from_millis(1);
 const LOOK_PAUSE_MAX: Duration = Duration::from_millis(20);
 
@@ -74,23 +74,23 @@ pub struct Fs {
     pub(crate) volume: Arc<dyn Volume>,
     pub(crate) table: Table,
     pub(crate) limits: Limits,
-    /// As configured, but the deadline is what operations of applications have: perhaps none.
+    /// As configured, except that `deadline` is that of applications' operations, which may be unlimited.
     timeouts: Timeouts,
-    /// What has to end by itself has this one.
+    /// The configured deadline, for work that must end even if applications wait without limit.
     deadline: Duration,
-    /// How new answers must be.
+    /// How fresh answers must be.
     pub(crate) consistency: Consistency,
     blobs: Option<Blobs>,
     /// Bytes in memory, over all files.
     dirty_bytes: AtomicUsize,
-    /// Why the bucket did not take the last blobs; zero if it did.
+    /// The errno of the latest upload; zero if it succeeded.
     bucket_errno: AtomicI32,
     locks: lock_owners::LockOwners,
     lock_releases: Arc<lock_releases::LockReleases>,
     attr_flights: single_flight::SingleFlight,
     unlinked: Mutex<UnlinkedInodes>,
     removals: removals::Removals,
-    /// Groups that are still asked to register the session, though nobody waits for it any more.
+    /// Groups where the session's registration has timed out and continues in the background.
     unregistered: Arc<Mutex<BTreeSet<GroupId>>>,
     /// Open files that others have changed: perhaps they have moved.
     changed_files: Arc<ChangedFiles>,
@@ -98,19 +98,19 @@ pub struct Fs {
     walks: newest::Walks,
     keeps_access_times: bool,
     accessed: Arc<accessed::AccessTimes>,
-    /// For work that goes on when whoever asked for it is gone.
+    /// For tasks that outlive their caller.
     this: Weak<Fs>,
-    /// Totals of groups, as last heard.
+    /// The last known inodes and bytes of each group.
     usage: Mutex<BTreeMap<GroupId, (u64, u64)>>,
-    /// Dropped with this: what works for it ends.
+    /// Dropping this ends the background tasks.
     _alive: watch::Sender<()>,
 }
 
-/// Who has answered a question.
+/// The answer to a read, by its source.
 enum Answer<T> {
-    /// What was kept, once it might.
+    /// The cache became able to answer first.
     Cache(T),
-    /// A replica.
+    /// A replica answered.
     Replica(ReadAnswer),
 }
 
@@ -158,40 +158,40 @@ impl Fs {
         fs
     }
 
-    /// How to name an inode that the kernel knows.
+    /// The reference for requests about an inode that the kernel knows.
     pub fn node(&self, ino: InodeId) -> NodeRef {
         self.table.node(ino)
     }
 
-    /// Attributes as the metadata have them, if they may be given without asking.
+    /// The committed attributes if they are cached, or those of a draft.
     pub fn cached_attr(&self, ino: InodeId) -> Option<Arc<Attr>> {
         self.volume.cache().attr(self.table.home(ino), ino).or_else(|| self.drafted_inode(ino))
     }
 
-    /// Attributes as the metadata have them.
+    /// The committed attributes, or those of a draft.
     pub async fn attr(&self, node: NodeRef) -> FsResult<Arc<Attr>> {
         let cached = self.volume.cache().attr(node.home, node.ino);
         if let Some(attr) = cached.or_else(|| self.drafted_inode(node.ino)) {
             return Ok(attr);
         }
         if self.is_linearizable() {
-            // What others have asked may have been answered before this was asked.
+            // A shared request may have been answered before this call began.
             return self.ask_attr(node).await;
         }
         self.attr_flights.get_attr(self, node).await
     }
 
-    /// True if every question must be asked, and none may share an answer.
+    /// True if every read needs a request of its own.
     pub(crate) fn is_linearizable(&self) -> bool {
         self.consistency == Consistency::Linearizable
     }
 
-    /// After which what must end does.
+    /// The configured deadline, which is always finite.
     pub(crate) fn deadline(&self) -> Duration {
         self.deadline
     }
 
-    /// The kernel will ask for these attributes soon, as it does for a directory's after each change in it.
+    /// Prefetches attributes that the kernel will ask for, as it does for a directory after each change in it.
     fn expect_attr(self: &Arc<Self>, node: NodeRef) {
         if !self.is_linearizable() && self.volume.cache().attr(node.home, node.ino).is_none() {
             let fs = self.clone();
@@ -210,8 +210,8 @@ impl Fs {
         }
     }
 
-    /// Asks, unless what is kept may answer before the answer comes, perhaps from far away. A stream is behind what was seen for a
-    /// moment only, and tells what an own update has done in a group that has not answered it.
+    /// Asks a replica, which may be far away, and polls the cache meanwhile. A stream lags behind the clock only
+    /// briefly, and also brings the effects of this client's updates in groups that did not answer them.
     async fn ask_unless<T>(&self, node: NodeRef, op: ReadOp, known: impl Fn() -> Option<T>) -> FsResult<Answer<T>> {
         let mut asking = std::pin::pin!(self.ask(node, op));
         let mut pause = LOOK_PAUSE_MIN;
@@ -226,7 +226,7 @@ impl Fs {
         }
     }
 
-    /// Asks about an inode where it lives, wherever it moves.
+    /// Reads from an inode's home, following the inode if it moves.
     async fn ask(&self, node: NodeRef, op: ReadOp) -> FsResult<ReadAnswer> {
         if matches!(op, ReadOp::ReadDir { .. }) {
             self.settle_drafts_in(node.ino).await;
@@ -245,7 +245,7 @@ impl Fs {
         Err(Errno::ESTALE)
     }
 
-    /// Executes an update; `Ok(None)` if it must be asked again with what was learned.
+    /// Executes an update. `Ok(None)` means that it was stale, and must be rebuilt from the new `facts`.
     async fn update(&self, op: FsOp, facts: &mut Facts) -> FsResult<Option<Done>> {
         self.settle_drafts_before(&op).await;
         match self.volume.update(op).await.map_err(|error| log_errno(&error))? {
@@ -257,8 +257,8 @@ impl Fs {
         }
     }
 
-    /// Registers the session where an open file must be kept for it; not being able to is no reason to fail. While a group is cut
-    /// off, only the first who opens something there waits.
+    /// Registers the session in a group, so that the group keeps files that are open here. Best effort. While a group
+    /// is cut off, only the first open there waits.
     pub async fn ensure_session(&self, group: GroupId) {
         if self.unregistered.lock().contains(&group) {
             return;
@@ -272,7 +272,7 @@ impl Fs {
             Err(_) if self.unregistered.lock().insert(group) => {
                 let unregistered = self.unregistered.clone();
                 tokio::spawn(async move {
-                    // How it ended, the next who opens something sees.
+                    // The next open finds out whether it succeeded.
                     let _ = asked.await;
                     unregistered.lock().remove(&group);
                 });
@@ -304,8 +304,7 @@ impl Fs {
         }
     }
 
-    /// Flushes everything that was written; the first error is told, all files are tried. Who has a file open is told of what is lost all
-    /// the same.
+    /// Flushes all files and returns the first error. Open handles still get their own reports of lost data.
     pub async fn flush_all(self: &Arc<Self>) -> FsResult<()> {
         let mut result = Ok(());
         let mut flushing = tokio::task::JoinSet::new();
@@ -343,14 +342,14 @@ impl Fs {
     }
 }
 
-/// What an application is told of an error; the log is told more.
+/// Logs an error's details and returns the errno for the application.
 pub(crate) fn log_errno(error: &Error) -> Errno {
     let errno = Errno::from(error);
     match error {
         Error::Posix(_) => {}
-        // As often as somebody asks, while a region is cut off.
-        Error::Unreachable { .. } => tracing::debug!(%error, %errno, "an operation was refused"),
-        _ => tracing::warn!(%error, %errno, "an operation failed"),
+        // Would flood the log while a region is cut off.
+        Error::Unreachable { .. } => tracing::debug!(%error, %errno, "an operation was refused: group unreachable"),
+        _ => tracing::warn!(%error, %errno, "an operation failed; if this persists, check `globalfs status`"),
     }
     errno
 }

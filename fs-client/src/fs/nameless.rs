@@ -1,5 +1,5 @@
-//! Files without a name: open(2) with `O_TMPFILE`. They are orphans from the start, of which this mount is the only holder, until link(2)
-//! gives one a name: then it is there at once, with all that was written to it.
+//! Files without a name: open(2) with `O_TMPFILE`. They start as orphans that only this mount holds. link(2) makes one
+//! visible atomically, with all its data.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::names::gone;
 use super::{Fs, FsResult, NewEntry};
 use crate::errno::Errno;
 
-/// An open handle of a file that has no name. If nobody takes it over, it is closed, and the file is gone.
+/// An open handle of a file without a name. Dropping it closes the handle, which deletes the file.
 pub struct Nameless {
     fs: Arc<Fs>,
     /// The file.
@@ -22,7 +22,7 @@ pub struct Nameless {
 }
 
 impl Nameless {
-    /// Somebody has the handle now.
+    /// Passes the duty to close the handle to the caller.
     pub fn take(mut self) -> Attr {
         self.is_taken = true;
         self.attr.clone()
@@ -38,7 +38,7 @@ impl Drop for Nameless {
 }
 
 impl Fs {
-    /// Creates and opens a file that is in no directory, with what it would take over from this one.
+    /// Creates and opens a file without a name, which inherits from `dir` as if it were created there.
     pub async fn create_nameless(self: &Arc<Self>, dir: NodeRef, entry: &NewEntry) -> FsResult<Nameless> {
         let mut facts = Facts::new(self.timeouts.deadline);
         loop {
@@ -61,7 +61,7 @@ impl Fs {
         }
     }
 
-    /// Before a file gets a name: what was written to one that has none is there with it.
+    /// Flushes a nameless file before link(2), so that it appears with all its data.
     pub async fn complete_nameless(self: &Arc<Self>, ino: InodeId) -> FsResult<()> {
         match self.table.file(ino).filter(|file| file.is_dirty() && self.table.is_orphan(ino)) {
             Some(file) => self.write_back(&file).await,

@@ -17,22 +17,22 @@ use crate::errno::Errno;
 
 /// Deepest chain of directories that is followed; deeper ones are a loop.
 const DEPTH_MAX: usize = 16_384;
-/// A name that is replaced while it is looked up is looked up again so often.
+/// Attempts to look up a name that is replaced during the lookup.
 const LOOKUPS_MAX: u32 = 8;
 
-/// So often a directory that goes on changing is copied ahead of its move.
+/// Rounds of copying a directory that keeps changing ahead of its move.
 const STAGE_ROUNDS_MAX: u32 = 8;
-/// Before a transfer is tried again that another one's remains were in the way of.
+/// Pause before retrying a transfer that the remains of another one have blocked.
 const STAGE_PAUSE: Duration = Duration::from_millis(50);
 
-/// What [`Fs::create`] makes.
+/// The inode that [`Fs::create`] is to make.
 #[derive(Clone, Debug)]
 pub struct NewEntry {
-    /// What.
+    /// The kind of inode.
     pub node: NewNode,
     /// Permission bits, as asked for.
     pub mode: u16,
-    /// Those that it shall not have, unless a default access control list of the directory decides.
+    /// Permission bits to clear, unless the directory has a default ACL.
     pub umask: u16,
     /// Owner.
     pub uid: u32,
@@ -41,16 +41,16 @@ pub struct NewEntry {
 }
 
 impl NewEntry {
-    /// Its permission bits where there is no such list.
+    /// The permission bits in a directory without a default ACL.
     pub fn masked(&self) -> u16 {
         self.mode & !self.umask
     }
 }
 
-/// What [`Fs::create`] found.
+/// The result of [`Fs::create`].
 #[derive(Debug)]
 pub enum CreateOutcome {
-    /// It is new.
+    /// The inode was created.
     New(Attr),
     /// The name was taken.
     Taken(Dirent),
@@ -61,7 +61,7 @@ impl Fs {
         Facts::new(self.timeouts.deadline)
     }
 
-    /// What a name stands for, if that may be answered without asking.
+    /// Looks up a name, if the cache can answer.
     pub fn lookup_cached(&self, parent: InodeId, name: &[u8]) -> Option<FsResult<Arc<Attr>>> {
         if name.len() > NAME_BYTES_MAX {
             return Some(Err(Errno::ENAMETOOLONG));
@@ -76,7 +76,7 @@ impl Fs {
         }
     }
 
-    /// What a name stands for.
+    /// Looks up a name.
     pub async fn lookup(self: &Arc<Self>, parent: NodeRef, name: &Bytes) -> FsResult<Arc<Attr>> {
         check_name(name)?;
         for _ in 0..LOOKUPS_MAX {
@@ -89,7 +89,7 @@ impl Fs {
                 return Ok(attr);
             }
             match self.attr(dirent).await {
-                // It was removed in between: the name tells what is there now.
+                // The inode was removed meanwhile: look the name up again.
                 Err(Errno::ESTALE | Errno::ENOENT) => {}
                 other => return other,
             }
@@ -104,8 +104,8 @@ impl Fs {
         name: &Bytes,
         facts: &Facts,
     ) -> FsResult<Option<(Dirent, Option<Arc<Attr>>)>> {
-        if let Some(told) = facts.name(parent.ino, name) {
-            return Ok(told.map(|dirent| (dirent, None)));
+        if let Some(reported) = facts.name(parent.ino, name) {
+            return Ok(reported.map(|dirent| (dirent, None)));
         }
         if let Some(attr) = self.drafted(parent.ino, name) {
             return Ok(Some((NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }, Some(attr))));
@@ -143,7 +143,7 @@ impl Fs {
         Ok(created)
     }
 
-    /// The same for who knows that no file of that name is open here that the metadata do not have. Also tells where the directory lives.
+    /// As [`Fs::create`], without flushing drafts of that name. Also returns the directory with its current home.
     pub(super) async fn create_now(
         &self,
         parent: NodeRef,
@@ -155,7 +155,7 @@ impl Fs {
             let parent = facts.at_home(parent);
             let home = match (&entry.node, facts.placement(parent.ino)) {
                 (NewNode::Directory { placement: Some(placement) }, _) => *placement,
-                (_, Some(told)) => told,
+                (_, Some(reported)) => reported,
                 (_, None) => match self.table.placement(parent.ino) {
                     Some(guess) => guess,
                     None => self.attr(parent).await.map_err(gone)?.placement,
@@ -314,7 +314,7 @@ impl Fs {
                     return Err(Errno::EINVAL);
                 }
                 if chain.iter().any(|known| known.dir.ino == step.dir.ino) {
-                    // From here on both go the same way. What another look would say of it may be another time's.
+                    // The chains join here. A second reading of the rest might contradict the first.
                     break;
                 }
                 chain.push(step);
@@ -331,9 +331,9 @@ impl Fs {
             if chain.len() > DEPTH_MAX {
                 return Err(Errno::EIO);
             }
-            let told = facts.parent(next.ino);
+            let reported = facts.parent(next.ino);
             let cached = || self.volume.cache().attr(next.home, next.ino)?.parent;
-            if let Some(parent) = told.or_else(cached) {
+            if let Some(parent) = reported.or_else(cached) {
                 chain.push(Ancestor { dir: next, parent });
                 next = facts.at_home(self.table.directory(parent));
                 continue;
@@ -364,7 +364,7 @@ impl Fs {
         if !keep_open {
             self.unlinked.lock().insert(attr.ino);
         } else if !self.table.become_orphan(attr.ino) {
-            // Closed in the meantime: nobody else will say so.
+            // The file was closed meanwhile, so no close will release it.
             self.put_orphan(attr.home, attr.ino);
         }
     }
@@ -419,7 +419,7 @@ impl Fs {
         }
     }
 
-    /// Copies a directory's entries to another group ahead of it, from where that was left; up to which cookie.
+    /// Copies a directory's entries after cookie `after` to another group, ahead of its move. Returns the last cookie.
     async fn copy_ahead(&self, dir: NodeRef, to: GroupId, transfer: u64, mut after: u64) -> FsResult<u64> {
         let mut facts = self.facts();
         let mut is_cleared = false;
@@ -430,19 +430,19 @@ impl Fs {
                 Ok(Some(Done::Staged { upto, .. })) => (after, facts, is_cleared) = (upto, self.facts(), false),
                 Ok(Some(_)) => return Err(Errno::EIO),
                 Ok(None) => {}
-                // What another transfer has left, or this one, if it lost its way.
+                // Remains of another transfer, or of this one if it lost its position.
                 Err(Errno::EBUSY) if !is_cleared => {
                     self.cancel_move(dir, to, &mut facts).await?;
                     (after, is_cleared) = (0, true);
                 }
-                // The old copy goes in steps.
+                // The old copy is deleted in steps.
                 Err(Errno::EBUSY) if !facts.is_late() => tokio::time::sleep(STAGE_PAUSE).await,
                 Err(errno) => return Err(errno),
             }
         }
     }
 
-    /// What has been copied ahead of a directory is dropped.
+    /// Discards the entries that were copied ahead of a directory.
     async fn cancel_move(&self, dir: NodeRef, to: GroupId, facts: &mut Facts) -> FsResult<()> {
         for home in [dir.home, to] {
             self.update(FsOp::CancelMove { home, dir: dir.ino }, facts).await?;
@@ -451,7 +451,7 @@ impl Fs {
     }
 }
 
-/// A directory that is gone has no names.
+/// Turns the `ESTALE` of a removed directory into `ENOENT` for the names in it.
 pub(super) fn gone(errno: Errno) -> Errno {
     if errno == Errno::ESTALE { Errno::ENOENT } else { errno }
 }

@@ -1,10 +1,10 @@
-//! What others did before a file was opened here: close-to-open consistency, and `globalfs sync`.
+//! Close-to-open consistency, and `globalfs sync`.
 //!
-//! A causal mount may trail behind others. With [`Consistency::CloseToOpen`] it finds out when something is opened: the inode's group is
-//! asked as linearizable readers ask, and all that this mount answers afterwards has what was acknowledged there before. But open(2) has
-//! come by names, which the kernel has looked up just before, perhaps in an older state. So they must stand for the same still; if not, the
-//! kernel is told that the inode is stale, and looks all of them up again, once. A name that does not seem to exist is asked for in the same
-//! way before anybody is told so.
+//! A causal mount may lag behind other clients. With [`Consistency::CloseToOpen`], each open makes a linearizable read
+//! in the inode's group, so that later answers include everything acknowledged there before. The kernel may have
+//! resolved the path in an older state, so its names are checked again. If one has changed, the open fails with
+//! `ESTALE`, and the kernel resolves the path once more. A name that seems not to exist is confirmed by a linearizable
+//! read, too.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,23 +22,23 @@ use super::{Fs, FsResult, MOVES_MAX, log_errno};
 use crate::config::Consistency;
 use crate::errno::Errno;
 
-/// Names that are remembered of each thread: of deeper paths the last ones are looked at.
+/// Names remembered per thread. Of a deeper path only the last ones are checked.
 const NAMES_MAX: usize = 64;
-/// Threads that have looked something up and not opened anything since; then all are forgotten, and what they open next is taken as found.
+/// Threads with remembered lookups. At the bound all are forgotten, and the paths of their next opens are not checked.
 const THREADS_MAX: usize = 4096;
 
-/// What each thread has looked up since it last opened something.
+/// Each thread's lookups since its last open.
 #[derive(Debug, Default)]
 pub(super) struct Walks(Mutex<HashMap<Thread, Walk>>);
 
 #[derive(Debug, Default)]
 struct Walk {
     steps: VecDeque<PathComponent>,
-    /// It was told to look again.
+    /// The thread's open got `ESTALE`, and the kernel is resolving the path again.
     again: Option<Retry>,
 }
 
-/// A name, and what the kernel was told that it stands for.
+/// A name and the result of its lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct PathComponent {
     parent: InodeId,
@@ -48,9 +48,9 @@ struct PathComponent {
 
 #[derive(Debug)]
 struct Retry {
-    /// The last name that it had looked up.
+    /// The last name of the path.
     name: Bytes,
-    /// It has done so again: to open that is still the same open(2), and was asked for before.
+    /// The name was looked up again. The next open belongs to the same open(2), and needs no further check.
     is_found: bool,
 }
 
@@ -64,7 +64,7 @@ impl Walks {
         if let Some(again) = walk.again.as_mut().filter(|again| again.name == step.name)
             && std::mem::replace(&mut again.is_found, true)
         {
-            // Twice: that is another call.
+            // A second lookup belongs to another system call.
             walk.again = None;
         }
         if walk.steps.len() == NAMES_MAX {
@@ -73,14 +73,15 @@ impl Walks {
         walk.steps.push_back(step);
     }
 
-    /// The thread opens something: how it has come there. `None` if it was told to look again, and has done so.
+    /// The path by which a thread has reached the inode that it opens, last name first. `None` for a retry after
+    /// `ESTALE`.
     fn end(&self, thread: Thread, ino: InodeId) -> Option<Vec<PathComponent>> {
         let Some(walk) = self.0.lock().remove(&thread) else { return Some(Vec::new()) };
         let is_last = walk.steps.back().is_some_and(|step| step.found.ino == ino);
         if is_last && walk.again.is_some_and(|again| again.is_found) {
             return None;
         }
-        // From the end to the beginning; what is not on the way was looked up for another reason, but for symlinks.
+        // Lookups that are not on the chain of parents are unrelated, except for symlinks.
         let (mut at, mut way) = (ino, Vec::new());
         for step in walk.steps.into_iter().rev() {
             if step.found.ino == at {
@@ -98,29 +99,28 @@ impl Walks {
         self.0.lock().insert(thread, walk);
     }
 
-    /// It has found nothing, and will not open that.
+    /// The thread's lookup has missed, so no open follows.
     fn forget(&self, thread: Thread) {
         self.0.lock().remove(&thread);
     }
 }
 
 impl Fs {
-    /// True if what is opened is to have what was acknowledged before.
+    /// True on a close-to-open mount.
     pub fn asks_at_open(&self) -> bool {
         self.consistency == Consistency::CloseToOpen
     }
 
-    /// A thread is told what a name stands for.
+    /// Records the result of a thread's lookup.
     pub fn note_name(&self, thread: Thread, parent: InodeId, name: &Bytes, attr: &Attr) {
         if self.asks_at_open() {
             let found = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
-            // A name shares its frame's memory with others.
+            // Copied, so that the name does not keep a whole network frame alive.
             self.walks.note(thread, PathComponent { parent, name: Bytes::copy_from_slice(name), found });
         }
     }
 
-    /// Before something is opened: what its group has acknowledged until now is seen here. `ESTALE` if a name on the way stands for
-    /// something else by now: the kernel looks again.
+    /// Before an open: catches up with the inode's group. Fails with `ESTALE` if a name on the path has changed.
     pub async fn see_newest(self: &Arc<Self>, node: NodeRef) -> FsResult<()> {
         let thread = asker();
         let Some(way) = self.walks.end(thread, node.ino) else { return Ok(()) };
@@ -144,7 +144,7 @@ impl Fs {
         }
     }
 
-    /// Asks where the inode lives, and where its name does if that is apart: in which groups.
+    /// Makes a linearizable read in the inode's group, and in its name's if that is another. Returns these groups.
     async fn ask_for_newest(&self, node: NodeRef, name: Option<&PathComponent>) -> FsResult<Vec<GroupId>> {
         let apart = name.filter(|_| node.kind != FileKind::Directory).and_then(|step| {
             let dir = self.table.directory(step.parent);
@@ -160,7 +160,7 @@ impl Fs {
         Ok(vec![self.table.home(node.ino), self.table.home(dir.ino)])
     }
 
-    /// True if all these names that live in one of the groups stand for what they stood for.
+    /// True if the path's names in these groups are unchanged.
     async fn are_still_there(self: &Arc<Self>, way: &[PathComponent], groups: &[GroupId]) -> FsResult<bool> {
         let facts = Facts::new(self.timeouts.deadline);
         for step in way {
@@ -176,7 +176,7 @@ impl Fs {
         Ok(true)
     }
 
-    /// What a name stands for that nothing seemed to stand for.
+    /// Confirms a missed lookup with a linearizable read.
     pub(super) async fn find_newest(
         &self,
         parent: NodeRef,
@@ -207,8 +207,7 @@ impl Fs {
         Err(Errno::ESTALE)
     }
 
-    /// Brings home what was written here, and returns when everything that was acknowledged anywhere before is seen here. All groups are
-    /// asked; the first error is told.
+    /// Flushes all files, and catches up with everything that any group has acknowledged. Returns the first error.
     pub async fn catch_up(self: &Arc<Self>) -> FsResult<()> {
         let mut result = self.flush_all().await;
         let mut asking = tokio::task::JoinSet::new();

@@ -65,7 +65,7 @@ impl Fs {
                 Ok(Ok(_)) => {}
                 Ok(Err(Error::Closing | Error::SessionLost { .. })) => return,
                 failed => {
-                    tracing::debug!(group = %home, ?failed, "orphans are released later");
+                    tracing::debug!(group = %home, ?failed, "releasing orphans failed; will retry");
                     let (orphans, batch) = (self.volume.orphans().clone(), batch.to_vec());
                     tokio::spawn(async move {
                         tokio::time::sleep(ORPHAN_AGAIN).await;

@@ -57,7 +57,7 @@ impl Fs {
             let map = self.map(node, at, to.max(at), false).await?;
             let size = map.attr.size;
             if at >= size {
-                // Walked there over data: the end is a hole. Asked for there: nothing to find.
+                // The end of the file counts as a hole, unless the search starts there.
                 return if at > offset && hole { Ok(size) } else { Err(Errno::ENXIO) };
             }
             let known = map.known_to().min(size);

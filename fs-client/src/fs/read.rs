@@ -23,17 +23,17 @@ use crate::waiting;
 
 /// Content is asked for in stretches of this length at least, so that a sequential reader seldom asks.
 const STRETCH_BYTES: u64 = 1 << 30;
-/// Who goes on so near to where the last read ended reads one thing after the other.
+/// A read that starts within this distance of the previous one's end counts as sequential.
 const NEAR_BYTES: u64 = 2 << 20;
-/// A map that cannot be read because the file has changed is asked for anew so often.
+/// Attempts at one read, each with a fresh map, while the file keeps changing.
 const MAPS_MAX: u32 = 4;
-/// Whoever asks buckets gives up at the deadline by himself, and then knows what was in the way.
+/// Extra time for the blob store, which gives up at the deadline itself, with a more precise error.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
-/// A blob that was waited for in vain is not waited for again for so long.
+/// After a slow fetch has failed, reads of that blob fail at once for this long.
 const MISSED_FOR: Duration = Duration::from_secs(1);
 
 impl Fs {
-    /// Reads, if everything is at hand. Never waits.
+    /// Reads from the caches, if they have everything. Never waits.
     pub fn read_cached(&self, node: NodeRef, offset: u64, size: u32) -> Option<Bytes> {
         let file = self.table.file(node.ino);
         if let Some(file) = &file {
@@ -68,7 +68,7 @@ impl Fs {
                 && to > map.attr.size
                 && let Some(file) = &file
             {
-                // Only then is known where they are. If they cannot be brought home, they are shown where they would be.
+                // Appends get their offset only when committed. If the flush fails, they are shown at the current end.
                 let waiting = self.appends_left(file).await?;
                 overlay = file.overlay(offset, to);
                 map = self.map(node, offset, to, fresh > 0).await?;
@@ -83,7 +83,7 @@ impl Fs {
             if offset >= end {
                 return Ok(Bytes::new());
             }
-            // A far answer may be cut short of what was asked for.
+            // The map may cover less than was asked for.
             let end = if map.covers(offset, end) { end } else { end.min(map.known_to()) };
             overlay.parts = overlay.parts.into_iter().filter_map(|part| part.before(end)).collect();
             if let Some(file) = &file {
@@ -92,7 +92,7 @@ impl Fs {
             match self.assemble(&map, &overlay, offset, end).await {
                 Ok(bytes) if end < to && end < map.attr.size => return self.read_on(node, bytes, end, to).await,
                 Ok(bytes) => return Ok(bytes),
-                // Whoever asks a bucket gives up some time before the deadline, if no further try would end within it.
+                // The store gives up before the deadline if another try would not end in time.
                 Err(errno) if began.elapsed() >= self.deadline / 2 => return Err(errno),
                 // The blob may be gone because others have replaced it: then the map has changed, too.
                 Err(errno) => refused = errno,
@@ -101,19 +101,19 @@ impl Fs {
         Err(refused)
     }
 
-    /// Brings a file's appends home; tells those that are not there and will not be soon.
+    /// Flushes a file's appends. Returns those that are not committed and will not be soon.
     async fn appends_left(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<Bytes> {
         let flush = async {
-            // Else each reader that gives up would leave a flush behind.
+            // Wait here first, or each reader that times out would leave a flush task behind.
             drop(file.work.lock().await);
             self.write_back(file).await
         };
         let flushed = tokio::time::timeout(FLUSH_PATIENCE, flush).await;
         match (flushed, file.waiting_appends()) {
             (Ok(Ok(())), _) => Ok(Bytes::new()),
-            // An upload may take as long as the bucket likes.
+            // The appends are not sent, and their upload may take arbitrarily long.
             (Ok(Err(_)) | Err(_), Some(waiting)) => Ok(waiting),
-            // Of what was sent only the answer tells whether it is there.
+            // The appends were sent: only the answer says whether they are committed.
             (Ok(Err(errno)), None) => Err(errno),
             (Err(_), None) => self.write_back(file).await.map(|()| Bytes::new()),
         }
@@ -138,7 +138,7 @@ impl Fs {
         FileMap::new(*attr, content, offset, len).map(Arc::new).ok_or(Errno::EIO)
     }
 
-    /// The regions in whose buckets a file's content was put, by number. What is inline is in none.
+    /// The regions whose buckets received a file's content, by number. Inline content is in none.
     pub async fn content_regions(&self, node: NodeRef) -> FsResult<BTreeSet<u16>> {
         let (mut at, mut regions) = (0, BTreeSet::new());
         loop {
@@ -216,7 +216,7 @@ impl Fs {
         self.blob_bytes(range, len).await.map_err(|error| log_errno(&error))
     }
 
-    /// The same, with what is in the way.
+    /// As [`Fs::blob`], with the detailed error.
     pub(super) async fn blob_bytes(&self, range: &BlobRange, len: u64) -> Result<Bytes, Error> {
         if let Some(bytes) = self.blob_pending(range, len) {
             return Ok(bytes);
@@ -236,7 +236,7 @@ impl Fs {
             }
             Ok(Err(error)) => error.into(),
             Err(_) => {
-                tracing::warn!(blob = ?range.blob, "a blob is not there before the deadline; it is still being fetched");
+                tracing::warn!(blob = ?range.blob, "a read timed out fetching a blob; check its bucket and the link");
                 Error::Posix(Errno::ETIMEDOUT)
             }
         };
@@ -274,7 +274,7 @@ impl Fs {
 
     /// Fetches the next blobs when a sequential reader enters one.
     fn read_ahead(&self, file: &OpenFile, map: &FileMap, from: u64, to: u64) {
-        // Of what the kernel itself reads ahead one request may overtake another.
+        // The kernel's own read-ahead requests may overtake each other.
         let sequential = file.read_next.swap(to, Ordering::Relaxed).abs_diff(from) <= NEAR_BYTES;
         let Some(blobs) = &self.blobs else { return };
         let enters = map.pieces_behind(from).next().is_some_and(|piece| piece.offset < to);
@@ -291,8 +291,8 @@ impl Fs {
     }
 }
 
-/// Blobs that readers have just waited for in vain. The kernel asks ahead of a reader, and what it did not get it asks for again when he
-/// comes to it: within one read(2).
+/// Blobs whose fetch has just failed after a long wait. The kernel repeats a failed read-ahead when the reader gets
+/// there, so one read(2) would otherwise wait twice.
 #[derive(Debug, Default)]
 pub(super) struct FailedFetches(Mutex<BTreeMap<BlobId, (Instant, Error)>>);
 

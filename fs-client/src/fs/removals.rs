@@ -1,7 +1,7 @@
-//! Files whose last name this mount is removing, and those who open them meanwhile.
+//! The race between removing a file's last name and opening the file on the same mount.
 //!
-//! Whether the mount holds a file open is said when its removal is asked for. Who opens it between then and the answer has
-//! to wait for the answer: the file may be gone, and then was opened too late.
+//! A removal states whether the mount has the file open. An open between that and the answer must wait for the answer:
+//! the file may be gone.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,11 +25,11 @@ struct PendingRemovals {
     count: usize,
     /// Closed when the last has ended.
     ended: watch::Sender<()>,
-    /// All of them have said that the mount has it open: if it loses its last name, it is kept.
+    /// Every removal has stated that the file is open here, so the group keeps it as an orphan.
     is_kept: Arc<AtomicBool>,
 }
 
-/// What removals under way mean for who opens the file.
+/// Lets an open wait for the file's pending removals.
 #[derive(Debug)]
 pub struct RemovalWatch {
     ended: watch::Receiver<()>,
@@ -68,19 +68,19 @@ impl Fs {
             entry.count += 1;
             entry.is_kept.clone()
         };
-        // Afterwards: who opens it from now on sees that it is being removed, and who did so before is seen here.
+        // Checked after registering: a later open sees the removal, and an earlier one is seen here.
         let keep_open = self.table.is_open(ino);
         is_kept.fetch_and(keep_open, Ordering::AcqRel);
         Removal { fs: self.clone(), ino, keep_open }
     }
 
-    /// True if this mount has removed the last name of a file that it did not have open, so that nothing keeps the file: who opens it now
-    /// has looked its name up before.
+    /// True if this mount has removed the file's last name without having it open. An open now comes from an older
+    /// lookup.
     pub fn is_gone(&self, ino: InodeId) -> bool {
         self.unlinked.lock().contains(ino)
     }
 
-    /// If there is one, [`Fs::settle_open`] has to be called for a file that was just opened.
+    /// The file's pending removals. If there are any, an open must call [`Fs::settle_open`].
     pub fn removal_of(&self, ino: InodeId) -> Option<RemovalWatch> {
         let pending = self.removals.pending.lock();
         pending
@@ -88,16 +88,16 @@ impl Fs {
             .map(|pending| RemovalWatch { ended: pending.ended.subscribe(), is_kept: pending.is_kept.clone() })
     }
 
-    /// A file was opened while it was being removed: says, when that has ended, whether it is there still, and stays. If not,
-    /// the handle is closed again.
+    /// Waits for the removals that overlapped an open. If the file is not kept for this mount, closes the handle and
+    /// fails.
     pub async fn settle_open(self: &Arc<Self>, node: NodeRef, mut removal: RemovalWatch) -> FsResult<()> {
-        // Fails when it has ended.
+        // Returns when the sender is dropped, after the last removal.
         let _ = removal.ended.changed().await;
         let error = match self.attr(node).await {
             Err(error @ (Errno::ESTALE | Errno::ENOENT)) => error,
-            // Only for others, and until they let go.
+            // The orphan is kept only for other sessions, until they release it.
             Ok(attr) if attr.nlink == 0 && !removal.is_kept.load(Ordering::Acquire) => Errno::ESTALE,
-            // Whatever else is in the way will be told to who uses the handle.
+            // Other errors are reported when the handle is used.
             Ok(_) | Err(_) => return Ok(()),
         };
         self.close_handle(node.ino);

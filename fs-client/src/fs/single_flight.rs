@@ -1,4 +1,4 @@
-//! Many threads that ask for the same attributes at once share one question.
+//! Concurrent reads of one inode's attributes share a request.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::waiting;
 
 type Answer = Option<FsResult<Arc<Attr>>>;
 
-/// Questions under way; as many as callers at most.
+/// The pending requests; at most one per caller.
 #[derive(Debug, Default)]
 pub struct SingleFlight {
     flying: Mutex<HashMap<InodeId, Flight>>,
@@ -22,16 +22,16 @@ pub struct SingleFlight {
 
 #[derive(Debug)]
 struct Flight {
-    /// What its asker had seen.
+    /// The client's position when the request was made.
     seen: Position,
     answer: watch::Receiver<Answer>,
 }
 
-/// What an asker has seen of an inode's home: the answer may be given to whoever has seen no more.
+/// How much the client has seen of an inode's home. A caller may share a request whose position covers its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Position {
     index: LogIndex,
-    /// Effects, elsewhere, of what was prepared there up to here. The log may not tell of them yet.
+    /// Effects of commands prepared up to this index were seen in other groups. The home's log may not have them yet.
     effects: LogIndex,
 }
 
@@ -42,7 +42,7 @@ impl Position {
 }
 
 impl SingleFlight {
-    /// Asks, or waits for the answer to the same question.
+    /// Sends a request, or waits for a pending one that is recent enough.
     pub async fn get_attr(&self, fs: &Fs, node: NodeRef) -> FsResult<Arc<Attr>> {
         let cache = fs.volume.cache();
         let seen = Position { index: cache.seen(node.home), effects: cache.effects(node.home) };
@@ -75,7 +75,7 @@ impl SingleFlight {
     }
 }
 
-/// Takes a flight off the board, also when its asker is cancelled.
+/// Unregisters a request, even if its caller is cancelled.
 struct FlightGuard<'a> {
     flights: &'a SingleFlight,
     ino: InodeId,

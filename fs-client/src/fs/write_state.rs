@@ -141,7 +141,7 @@ pub enum Failure {
     Retry(Errno),
     /// Permanent: the undelivered data are lost.
     Dropped(Errno),
-    /// This update may have executed or may yet, and must be sent again. Data that it does not carry are buffered again.
+    /// This update may have executed or may yet, and must be sent again. Other data are buffered again.
     InDoubt(Errno, Arc<Update>),
 }
 

@@ -1,4 +1,4 @@
-//! What the kernel is shown, and how long it may keep that.
+//! Replying to the kernel: running a request in a task, interrupts, and the TTLs of replies.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +17,13 @@ use crate::errno::Errno;
 use crate::fs::{Fs, FsResult, Thread, asked_by};
 use crate::signals::interrupted;
 
-/// What is not lent is asked for each time.
+/// No lease: the kernel asks again each time.
 pub(super) const NO_TTL: Duration = Duration::ZERO;
 /// Inode numbers are never reused.
 pub(super) const GENERATION: Generation = Generation(0);
 
 impl FuseFilesystem {
-    /// Does the work elsewhere, and answers when all that the kernel keeps agrees with the result.
+    /// Runs `work` in a task, and calls `give` once the kernel holds no lease that contradicts the result.
     pub(super) fn answer<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -38,7 +38,8 @@ impl FuseFilesystem {
         self.runtime.spawn(answered.in_current_span());
     }
 
-    /// The same for somebody who may be interrupted. What is under way is dropped then: an update may be executed or not.
+    /// As [`Self::answer`], but also waits for page invalidations, and can be interrupted. An interrupt drops `work`:
+    /// an update may then execute or not.
     pub(super) fn answer_to<T: Send + 'static>(
         &self,
         asker: &Request,
@@ -70,7 +71,7 @@ impl FuseFilesystem {
         }
     }
 
-    /// The same for somebody who reads a file: dropping others' pages may have to wait for his.
+    /// As [`Self::answer_to`], without waiting for page invalidations: they may themselves be waiting for this read.
     pub(super) fn answer_to_reader<T: Send + 'static>(
         &self,
         asker: &Request,
@@ -80,7 +81,7 @@ impl FuseFilesystem {
         self.answer(self.unless_interrupted(asker, work), give);
     }
 
-    /// The same, but the work goes on: half of it would be worse than nothing.
+    /// As [`Self::answer_to`], for work that must not stop half-way: it continues after an interrupt.
     pub(super) fn answer_anyway<T: Send + 'static>(
         &self,
         asker: &Request,
@@ -97,7 +98,7 @@ impl FuseFilesystem {
     }
 }
 
-/// A name of which the kernel is told what it stands for.
+/// Replies with the inode behind one directory entry.
 pub(super) struct EntryReplier {
     pub(super) fs: Arc<Fs>,
     pub(super) aliases: Arc<DirectoryAliases>,
@@ -109,13 +110,14 @@ pub(super) struct EntryReplier {
 }
 
 impl EntryReplier {
-    /// What was just made. The kernel takes this for the newest, whatever it is told meanwhile, so nothing is lent.
+    /// Replies with a new entry. Grants no lease: the kernel takes this reply as current even if an invalidation has
+    /// overtaken it.
     pub(super) fn reply_new(&self, attr: &Attr, reply: ReplyEntry) {
         self.fs.table.remember(attr);
         reply.entry(&NO_TTL, &self.attr(attr), GENERATION);
     }
 
-    /// What was found. `from_cache`: it was at hand.
+    /// Replies to a lookup. `from_cache`: no replica was asked.
     pub(super) fn reply_found(&self, found: FsResult<Arc<Attr>>, from_cache: bool, reply: ReplyEntry) {
         match found {
             Ok(attr) => {
@@ -128,7 +130,7 @@ impl EntryReplier {
                 let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
                 reply.entry_with_ttls(&attr_ttl, &self.name_ttl(Some(there)), &shown, GENERATION);
             }
-            // Most names that are looked up in vain are made next.
+            // A first miss gets no negative entry: most such names are created next.
             Err(Errno::ENOENT) if from_cache => {
                 let ttl = self.name_ttl(None);
                 if ttl.is_zero() {
@@ -158,7 +160,7 @@ impl EntryReplier {
     }
 }
 
-/// How long the kernel may keep an inode's attributes as the metadata have them: not if it is `shown` others, or will be soon.
+/// The TTL for committed attributes: zero if uncommitted writes make `shown` differ from them, or soon will.
 pub(super) fn attr_ttl(
     fs: &Fs,
     caches: &KernelCaches,

@@ -72,7 +72,7 @@ impl FuseFilesystem {
             if let Some(file) = file
                 && let Err(error) = fs.write_back(&file).await
             {
-                tracing::error!(%ino, %error, "written data could not be brought home after the last close");
+                tracing::error!(%ino, %error, "flush after close failed; data may be lost, check the file");
             }
             for owner in owners {
                 fs.unlock_closed(fs.node(ino), owner, fh.0).await;

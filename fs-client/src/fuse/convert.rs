@@ -1,4 +1,4 @@
-//! Between the kernel's words and ours.
+//! Conversions between the types of FUSE and those of `metadata`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,7 +12,7 @@ use crate::fs::NewEntry;
 
 const BLOCK_BYTES: u64 = 512;
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
-/// What programs take as a good size for a read or write.
+/// `st_blksize`, which programs take as a good size for a read or write.
 const PREFERRED_IO_BYTES: u32 = 128 << 10;
 
 pub fn file_type(kind: FileKind) -> FileType {
@@ -54,7 +54,7 @@ pub fn file_attr(attr: &Attr) -> FileAttr {
     }
 }
 
-/// An answer that says that there is no such name.
+/// The attributes of a negative entry.
 pub fn nothing() -> FileAttr {
     FileAttr {
         ino: INodeNo(0),
@@ -75,7 +75,7 @@ pub fn nothing() -> FileAttr {
     }
 }
 
-/// From nanoseconds since 1970, of which there are far fewer than the system can tell.
+/// Converts nanoseconds since 1970. Stored times are far within the range of `SystemTime`.
 fn system_time(time: i128) -> SystemTime {
     let size = time.unsigned_abs();
     let (seconds, nanos) = (size / NANOS_PER_SECOND, size % NANOS_PER_SECOND);
@@ -97,12 +97,12 @@ pub fn set_time(time: TimeOrNow) -> SetTime {
     }
 }
 
-/// What shall be made, for whom.
+/// The kind, mode and owner of an inode to create.
 pub fn new_entry(node: NewNode, mode: u32, umask: u32, owner: Owner) -> NewEntry {
     NewEntry { node, mode: permissions(mode), umask: permissions(umask), uid: owner.uid, gid: owner.gid }
 }
 
-/// What mknod(2) wants.
+/// The kind of inode that mknod(2) asks for.
 pub fn new_node(mode: u32, rdev: u32) -> Result<NewNode, Errno> {
     match mode & libc::S_IFMT {
         0 | libc::S_IFREG => Ok(NewNode::File),

@@ -1,4 +1,4 @@
-//! How often the kernel has asked what.
+//! Counters of the kernel's requests.
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug)]
@@ -31,16 +31,16 @@ const NAMES: [&str; 20] = [
 ];
 
 impl RequestKind {
-    /// As people read it.
+    /// The name in logs and spans.
     pub fn name(self) -> &'static str {
         NAMES[self as usize]
     }
 }
 
-/// See the module.
+/// One counter for each [`RequestKind`].
 pub type Counts = crate::counts::Counts<{ NAMES.len() }>;
 
-/// Nothing has been asked.
+/// All counters at zero.
 pub fn counts() -> Counts {
     Counts::new(NAMES)
 }

@@ -1,4 +1,4 @@
-//! Notifications, written to the kernel by hand: fuser keeps to itself whether the kernel knew what it was told of.
+//! Invalidations written directly to `/dev/fuse`: fuser does not report whether the kernel knew the inode.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -19,8 +19,8 @@ impl Device {
         Ok(Device(session.as_fd().try_clone_to_owned()?))
     }
 
-    /// The attributes of an inode are not to be used any more, nor are older ones that are on their way. False if the kernel
-    /// does not know the inode.
+    /// Invalidates an inode's attributes, including those in replies on their way. Returns false if the kernel does not
+    /// know the inode.
     pub fn forget_attributes(&self, number: u64) -> Result<bool> {
         let mut message = [0; HEADER_BYTES + 24];
         // An offset below zero spares its pages, and the locks on them.
@@ -33,7 +33,7 @@ impl Device {
         }
     }
 
-    /// All names that the kernel keeps are to be looked up again, also those that are being looked up now.
+    /// Invalidates all cached names, including those that are being looked up now.
     pub fn forget_names(&self) -> Result<()> {
         self.send(INC_EPOCH, &mut [0; HEADER_BYTES])
     }

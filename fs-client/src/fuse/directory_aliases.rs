@@ -1,9 +1,9 @@
-//! Which number the kernel knows a directory by.
+//! The numbers by which the kernel knows directories.
 //!
-//! The kernel keeps one place for each directory that it knows. When another mount has moved a directory, a lookup finds it
-//! at a second place, and the kernel moves it there itself, for which it needs a lock; inside a rename it holds that lock
-//! already and fails with ESTALE, however often one tries. So a directory that turns up elsewhere than the kernel has it
-//! gets a further number, as if it were another directory. The old number goes on working for those who hold it open.
+//! The kernel keeps one location for each directory. If another mount has moved a directory, a lookup finds it at a
+//! second location, and the kernel moves it there under a lock. During a rename it holds that lock already, and fails
+//! with ESTALE on every try. So a directory that turns up at a new location gets an *alias*: a new number, as if it
+//! were another directory. The old number keeps working for processes that hold it open.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,14 +11,14 @@ use bytes::Bytes;
 use metadata::types::InodeId;
 use parking_lot::Mutex;
 
-/// Further numbers begin here: inodes of group 65535, which cannot exist beside as many others.
+/// Aliases use the inode numbers of group 65535, which no cluster reaches.
 const ALIAS_FIRST: u64 = 0xffff << 48;
 /// The parent's number of a directory that the kernel knows without its place. No inode has it.
 const NOWHERE: u64 = 0;
-/// Further numbers that the kernel has forgotten, but perhaps not an NFS client: the oldest go.
+/// Bound of the aliases that are remembered for NFS clients after the kernel has forgotten them. The oldest go first.
 const PAST_MAX: usize = 1 << 16;
 
-/// See the module. Grows with the directories that the kernel keeps.
+/// Maps between directories and the kernel's numbers. Grows with the directories that the kernel caches.
 #[derive(Debug, Default)]
 pub struct DirectoryAliases(Mutex<AliasTable>);
 
@@ -26,12 +26,12 @@ pub struct DirectoryAliases(Mutex<AliasTable>);
 struct AliasTable {
     /// Where the kernel has each directory, by inode.
     aliases: HashMap<u64, Location>,
-    /// The same by place.
+    /// The inode at each location: the parent's number and the name.
     at: HashMap<(u64, Bytes), u64>,
-    /// What was handed out.
+    /// The numbers that the kernel holds.
     numbers: HashMap<u64, Number>,
     aliases_issued: u64,
-    /// Whose the further numbers were that are not in use any more.
+    /// The inodes of the aliases that the kernel has forgotten.
     past: BTreeMap<u64, u64>,
 }
 
@@ -58,13 +58,12 @@ impl DirectoryAliases {
         InodeId(self.0.lock().numbers.get(&number).map_or(number, |known| known.ino))
     }
 
-    /// The number by which to show the kernel a directory that it finds under `name` in `parent` (a number), counted as
-    /// handed out.
+    /// The kernel's number for a directory found under `name` in `parent` (a kernel number). Counts one lookup.
     pub fn show(&self, ino: InodeId, parent: u64, name: &Bytes) -> u64 {
         let mut known = self.0.lock();
         let number = match known.aliases.get(&ino.0) {
             Some(place) if place.parent == parent && place.name == *name => place.number,
-            // The kernel puts it there.
+            // The kernel has no location for it yet, and adopts this one.
             Some(place) if place.parent == NOWHERE => place.number,
             None if !known.numbers.contains_key(&ino.0) => ino.0,
             Some(_) | None => {
@@ -73,13 +72,13 @@ impl DirectoryAliases {
             }
         };
         known.leave(ino.0);
-        // A name shares its frame's memory with others.
+        // Copied, so that the name does not keep a whole network frame alive.
         known.settle(ino.0, Location { number, parent, name: Bytes::copy_from_slice(name) });
         known.numbers.entry(number).or_insert(Number { ino: ino.0, lookups: 0 }).lookups += 1;
         number
     }
 
-    /// The inode behind a number that somebody has kept, also if the kernel has not. `None` if nobody knows any more.
+    /// The inode behind the number in a file handle, which the kernel may have forgotten. `None` for an unknown alias.
     pub fn kept_inode(&self, number: u64) -> Option<InodeId> {
         if number < ALIAS_FIRST {
             return Some(InodeId(number));
@@ -89,8 +88,8 @@ impl DirectoryAliases {
         now.or_else(|| known.past.get(&number).copied()).map(InodeId)
     }
 
-    /// The number by which to show the kernel a directory that it has not come to by a name, counted as handed out. `kept`: the one
-    /// that it asks for.
+    /// The kernel's number for a directory that was not reached by name. `kept` is the number in the file handle.
+    /// Counts one lookup.
     pub fn find(&self, ino: InodeId, kept: Option<u64>) -> u64 {
         let mut known = self.0.lock();
         let place = known.aliases.get(&ino.0).map(|place| place.number);
@@ -102,7 +101,7 @@ impl DirectoryAliases {
         number
     }
 
-    /// The directory that the kernel has under `name` in `parent` (a number), and by which number; counted as handed out once more.
+    /// The directory that the kernel has under `name` in `parent`, and its number. Counts one lookup.
     pub fn again(&self, parent: u64, name: &Bytes) -> Option<(InodeId, u64)> {
         let mut known = self.0.lock();
         let ino = known.at.get(&(parent, name.clone())).copied()?;
@@ -111,7 +110,7 @@ impl DirectoryAliases {
         Some((InodeId(ino), number))
     }
 
-    /// The kernel has dropped `count` of what it was told of a number; answers whose that was.
+    /// The kernel drops `count` lookups of a number. Returns the number's inode.
     pub fn forget(&self, number: u64, count: u64) -> InodeId {
         let mut known = self.0.lock();
         let Some(handed) = known.numbers.get_mut(&number) else { return InodeId(number) };
@@ -132,7 +131,7 @@ impl DirectoryAliases {
         InodeId(ino)
     }
 
-    /// The kernel has renamed something itself, and knows where it is.
+    /// Records a rename through this mount, after which the kernel knows the new location.
     pub fn renamed(&self, from: (u64, &Bytes), to: (u64, &Bytes), exchanged: bool) {
         let mut known = self.0.lock();
         let [moved, replaced] = [from, to].map(|(parent, name)| {

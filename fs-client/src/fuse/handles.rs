@@ -1,7 +1,7 @@
-//! Inodes that are found by a handle: by an NFS server, or by open_by_handle_at(2).
+//! Lookup by file handle, for an NFS server or open_by_handle_at(2).
 //!
-//! A handle has the inode's number, which is permanent and the same on every mount. When the kernel has forgotten the inode, it looks up
-//! `.` in it, and `..` to find where a directory belongs. Names that are so called reach nobody here otherwise.
+//! A handle holds the inode number, which is permanent and the same on every mount. If the kernel has forgotten the
+//! inode, it looks up `.` in it, and `..` to find a directory's parent. It sends these names in no other case.
 
 use fuser::{INodeNo, ReplyEntry, Request};
 use metadata::types::FileKind;
@@ -12,9 +12,9 @@ use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 
 impl FuseFilesystem {
-    /// Tells the kernel of an inode of which somebody has kept the number, or of the directory that holds it.
+    /// Replies with the inode that has this number, or with its parent directory.
     pub(super) fn find_by_handle(&self, req: &Request, number: INodeNo, is_parent: bool, reply: ReplyEntry) {
-        // It may be another file system's.
+        // The handle may come from another file system.
         let known = self.aliases.kept_inode(number.0);
         let Some(ino) = known.filter(|ino| self.fs.volume.groups().contains(&ino.birth_group())) else {
             return reply.error(errno(Errno::ESTALE));

@@ -1,5 +1,5 @@
-//! The kernel's word that a caller has a signal. It says neither which nor whether the caller wants an end, so it is heeded only for callers
-//! that cannot be seen from here: when the mount's process is in a container and they are not. Of others [`crate::signals`] knows more.
+//! FUSE INTERRUPT requests. They do not say which signal the caller has, so they are used only for callers that are
+//! invisible from here, outside the mount's container. For all others [`crate::signals`] knows more.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,11 +8,11 @@ use fuser::{Request, RequestId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Requests of unseen callers that are under way.
+/// The pending requests of invisible callers.
 #[derive(Debug, Default)]
 pub(super) struct Interrupts(Mutex<HashMap<RequestId, Arc<Notify>>>);
 
-/// One of them.
+/// Watches one request for an interrupt, until it is dropped.
 #[derive(Debug)]
 pub(super) struct InterruptWatch {
     interrupts: Arc<Interrupts>,
@@ -31,7 +31,7 @@ impl Interrupts {
         Some(InterruptWatch { interrupts: self.clone(), request, signalled })
     }
 
-    /// Its caller has a signal.
+    /// The request's caller has a signal.
     pub(super) fn signal(&self, request: RequestId) {
         if let Some(signalled) = self.0.lock().get(&request) {
             signalled.notify_one();

@@ -1,22 +1,24 @@
-//! What the kernel keeps of the cache, and how it is taken back.
+//! Leases on the attributes and names that the kernel caches, and their invalidation.
 //!
-//! The kernel answers from what it was lent without asking. So whatever ends an entry of the cache must end the kernel's
-//! copy, *before* the kernel is told anything that may depend on what came after. Three things see to that:
+//! A reply with a TTL is a lease: the kernel answers from it without asking. When an entry of the mount's cache becomes
+//! invalid, the kernel's copy must be invalidated *before* any reply that may depend on later state. Three rules ensure
+//! that:
 //!
-//! * Only what a stream will tell about is lent, and marked before it is checked once more: either whoever changes it finds
-//!   the mark, or the lender finds the change.
-//! * [`Borrower::keys_changed`] takes back, on the stream's own task, before the stream's position moves on.
-//! * Every answer passes [`KernelCaches::settle`], after it is computed: while something is lent of a group whose stream is
-//!   behind the clock, or is another than the lender's, the answer waits a moment for the stream, and then takes back all
-//!   that is lent of the group.
+//! * Only entries that an invalidation stream covers are leased. A lease is recorded first and the entry checked again
+//!   afterwards: either a concurrent change finds the record, or the check finds the change.
+//! * [`Borrower::keys_changed`] revokes leases on the stream's own task, before the stream's position advances.
+//! * Every reply passes [`KernelCaches::settle`] after it is computed. If a group has leases and its stream is behind
+//!   the clock, the reply waits briefly. If the stream stays behind or was replaced, all of the group's leases are
+//!   revoked.
 //!
-//! A notification of attributes alone takes no lock that a request may hold. But the kernel looks for the inode first, and
-//! waits for one that it is throwing away; that may wait for a read of the inode's pages, which is ours to answer. So files
-//! are notified by a thread, and answers wait for it. Their patience with a notification that is under way is limited, as
-//! an inode on its way out answers nobody; what waits behind it is then told by another thread.
+//! Invalidating attributes takes no kernel lock that a request may hold. But the kernel first looks up the inode, and
+//! waits if it is being evicted; the eviction may in turn wait for a page read that this mount must answer. So a worker
+//! thread invalidates regular files, and replies wait for it, up to [`STALL_TIMEOUT`]: an inode under eviction serves
+//! no stale data. Another worker then takes over the queue.
 //!
-//! A kernel that does not know an inode cannot be told of it, and may just be about to learn of it from an answer of ours.
-//! So the answer that makes it known lends nothing; and should it have forgotten in between, it is told again later.
+//! The kernel ignores the invalidation of an inode that it does not know, even if a reply that introduces the inode is
+//! on its way. So that reply grants no lease. In case the kernel has forgotten an inode in between, ignored
+//! invalidations are retried.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::BuildHasherDefault;
@@ -37,24 +39,24 @@ use super::device::Device;
 use crate::config::KernelCache;
 use crate::table::InoHasher;
 
-/// So long the kernel may keep what it is lent. Nothing depends on it: it lets marks of what nobody asks for any more go.
+/// The TTL of a lease. Correctness does not depend on it: it lets the records of unused leases expire.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// A mark outlives what it stands for.
+/// How long a lease stays recorded: longer than the kernel may use it.
 const RECORD_SECONDS: u32 = 2 * LIFETIME.as_secs() as u32;
-/// Inodes of one group whose attributes are lent; those of further ones are asked for each time.
+/// Attribute leases per group. At the bound no further ones are granted.
 const ATTRS_MAX: usize = 1 << 16;
-/// Keys of names lent of one group; then all go at once, and the kernel asks again for those that it needs.
+/// Keys of leased names per group. At the bound all names are invalidated.
 const NAMES_MAX: usize = 1 << 15;
-/// So long answers wait for a stream that is behind the clock.
+/// How long a reply waits for a stream that is behind the clock.
 const STREAM_PATIENCE: Duration = Duration::from_millis(5);
 const PAUSE: Duration = Duration::from_millis(1);
-/// A notification that the kernel has not taken for so long is held up by the end of its inode: nobody waits for it.
+/// An invalidation that takes this long is blocked by its inode's eviction: replies stop waiting for it.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
-/// Threads that are held up at once; then the others wait for them.
+/// Stalled workers at once. At the bound no further worker is started.
 const STALLED_MAX: usize = 32;
-/// How often marks are looked through, and lost streams are noticed while nobody asks anything.
+/// How often expired records are removed, and lost streams are noticed on an idle mount.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// What the kernel did not know is told again after these pauses, each ten times the one before.
+/// Pauses between the retries of an ignored invalidation; each is ten times the previous one.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 const RETRIES_MAX: usize = 1024;
@@ -62,28 +64,28 @@ const RETRIES_MAX: usize = 1024;
 type AttrLeases = HashMap<u64, Lease, BuildHasherDefault<InoHasher>>;
 type Names = HashSet<u64, BuildHasherDefault<InoHasher>>;
 
-/// See the module.
+/// The leases that the kernel holds, and the invalidations that are under way.
 #[derive(Debug)]
 pub struct KernelCaches {
     mode: KernelCache,
     cache: Arc<Cache>,
     groups: RwLock<BTreeMap<GroupId, Arc<GroupLeases>>>,
     device: OnceLock<Device>,
-    /// The kernel knows [`Device::forget_names`].
+    /// The kernel supports [`Device::forget_names`].
     has_epochs: AtomicBool,
     started: Instant,
     queue: Mutex<Queue>,
     queued: Condvar,
-    /// Who is just telling the kernel without the thread.
+    /// Number of unfinished [`Invalidation`]s, which bypass the worker.
     direct_pending: AtomicUsize,
-    /// What the thread was given and is not through with.
+    /// Number of the worker's unfinished items, without the stalled ones.
     queued_pending: AtomicUsize,
     progress: Notify,
-    /// Notifications sent, of attributes and of names.
+    /// Invalidations sent so far: of attributes, and of names.
     sent: [AtomicU64; 2],
 }
 
-/// What is lent of one group.
+/// One group's leases. `count` mirrors the table's size, for a check without the lock.
 #[derive(Debug, Default)]
 struct GroupLeases {
     count: AtomicUsize,
@@ -92,9 +94,10 @@ struct GroupLeases {
 
 #[derive(Debug, Default)]
 struct LeaseTable {
-    /// While this may answer, or more, they hold.
+    /// The stream and floor of the latest grant. The leases are valid while that stream is usable at this floor or a
+    /// lower one.
     from: Option<Usable>,
-    /// By the key under which the inode changes.
+    /// By the inode's key in invalidations.
     attrs: AttrLeases,
     /// Keys of names, and of the directories that hold them.
     names: Names,
@@ -102,15 +105,15 @@ struct LeaseTable {
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
-    /// The kernel's number.
+    /// The kernel's number for the inode.
     number: u64,
-    /// It has pages: told by the thread.
+    /// The inode may have pages, so the worker must invalidate it.
     is_file: bool,
-    /// Seconds since the start.
+    /// The time of the grant, in seconds since the mount started.
     since: u32,
 }
 
-/// What is to be told at once.
+/// Revoked leases that the revoking thread invalidates itself.
 #[derive(Debug)]
 struct Invalidation {
     numbers: Vec<u64>,
@@ -125,22 +128,22 @@ impl Invalidation {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// The last that was handed out.
+    /// The sequence number of the latest item.
     sequence: u64,
     waiting: VecDeque<Item>,
-    /// Under way, by turn, and since when.
+    /// The start times of the items that are being sent, by sequence number.
     in_flight: BTreeMap<u64, Instant>,
     retries: Vec<Retry>,
     stalled: usize,
     closed: bool,
 }
 
-/// A number to be told by the thread.
+/// An inode for the worker to invalidate.
 #[derive(Clone, Copy, Debug)]
 struct Item {
     sequence: u64,
     number: u64,
-    /// Before the next try, should the kernel not know it.
+    /// The pause before a retry, if the kernel does not know the inode.
     pause: Duration,
 }
 
@@ -150,7 +153,7 @@ impl Queue {
         self.waiting.push_back(Item { sequence: self.sequence, number, pause });
     }
 
-    /// The first that is not told.
+    /// The lowest sequence number that is not finished.
     fn first(&self) -> Option<u64> {
         self.in_flight.keys().next().copied().into_iter().chain(self.waiting.front().map(|item| item.sequence)).min()
     }
@@ -164,7 +167,7 @@ struct Retry {
 }
 
 impl KernelCaches {
-    /// Lends from `cache`; nothing before [`KernelCaches::start`].
+    /// Leases entries of `cache`, but none before [`KernelCaches::start`].
     pub fn new(mode: KernelCache, cache: Arc<Cache>) -> Arc<KernelCaches> {
         Arc::new(KernelCaches {
             mode,
@@ -182,7 +185,7 @@ impl KernelCaches {
         })
     }
 
-    /// Begins to lend: from now on the kernel can be told. Its thread ends after [`KernelCaches::stop`].
+    /// Starts granting leases, and the worker, which runs until [`KernelCaches::stop`].
     pub fn start(self: &Arc<Self>, device: Device) -> std::io::Result<()> {
         if self.mode == KernelCache::Off {
             return Ok(());
@@ -190,7 +193,7 @@ impl KernelCaches {
         if self.mode == KernelCache::Names {
             match device.forget_names() {
                 Ok(()) => self.has_epochs.store(true, Ordering::Release),
-                Err(error) => tracing::info!(%error, "the kernel cannot be told of changed names, so it keeps none"),
+                Err(error) => tracing::info!(%error, "the kernel cannot invalidate names; name caching is off"),
             }
         }
         self.cache.lend_to(Arc::new(Listener(Arc::downgrade(self))));
@@ -204,15 +207,16 @@ impl KernelCaches {
         std::thread::Builder::new().name("fuse-lent".into()).spawn(move || caches.run()).map(|_| ())
     }
 
-    /// The kernel has let go.
+    /// Ends the worker after the unmount.
     pub fn stop(&self) {
         self.queue.lock().closed = true;
         self.queued.notify_all();
         let [attrs, names] = [0, 1].map(|kind: usize| self.sent[kind].load(Ordering::Relaxed));
-        tracing::info!(attrs, names, "notifications to the kernel");
+        tracing::info!(attrs, names, "invalidations sent to the kernel in total");
     }
 
-    /// How long the kernel may keep these attributes, which it will know by `number`. `is_known`: it knows that number.
+    /// Leases these attributes if possible, and returns their TTL. `number` is the kernel's number for the inode;
+    /// `is_known` says that the kernel has it already.
     pub fn attr_ttl(&self, number: u64, attr: &Attr, is_known: bool) -> Duration {
         let Some(usable) = self.cache.usable(attr.home).filter(|_| is_known && self.device.get().is_some()) else {
             return Duration::ZERO;
@@ -226,11 +230,11 @@ impl KernelCaches {
         if !leases.lease_attr(usable, key, lease) {
             return Duration::ZERO;
         }
-        // Whoever changes it from here on finds the mark.
+        // Any change from here on finds the lease.
         if is_current() && self.cache.usable(attr.home) == Some(usable) { LIFETIME } else { Duration::ZERO }
     }
 
-    /// How long the kernel may keep what a name in a directory stands for.
+    /// Leases a directory entry, or its absence, if possible, and returns its TTL.
     pub fn name_ttl(&self, home: GroupId, parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> Duration {
         if !self.has_epochs.load(Ordering::Acquire) || self.device.get().is_none() {
             return Duration::ZERO;
@@ -258,15 +262,15 @@ impl KernelCaches {
         }
     }
 
-    /// True if all that is lent still holds: an answer that was computed before this was asked may be given.
+    /// True if all leases are valid and no invalidation is pending: a reply computed before this call may be sent.
     pub fn is_settled(&self) -> bool {
-        // The books first: who takes marks out of them is telling before that shows.
+        // Tables first: a revocation raises the pending counts before its leases disappear from a table.
         self.groups.read().iter().all(|(group, leases)| leases.holds(self.cache.usable(*group)))
             && self.direct_pending.load(Ordering::Acquire) == 0
             && self.queued_pending.load(Ordering::Acquire) == 0
     }
 
-    /// Waits until that is so, or makes it so.
+    /// Returns when a reply computed before this call may be sent. Revokes leases if necessary.
     pub async fn settle(self: &Arc<Self>) {
         if self.is_settled() {
             return;
@@ -297,7 +301,7 @@ impl KernelCaches {
         }
     }
 
-    /// True if something up to this turn must be waited for. Sees to it that what is held up holds up nothing else.
+    /// True if an item up to sequence number `last` must be waited for. Replaces a stalled worker.
     fn must_wait_for(self: &Arc<Self>, last: u64) -> bool {
         let mut queue = self.queue.lock();
         if queue.closed || queue.first().is_none_or(|first| first > last) {
@@ -309,7 +313,7 @@ impl KernelCaches {
         if queue.stalled >= STALLED_MAX || self.start_thread().is_err() {
             return false;
         }
-        tracing::debug!("the kernel is slow to take a notification");
+        tracing::debug!("an invalidation has stalled in the kernel; started another worker");
         queue.in_flight.remove(&sequence);
         queue.stalled += 1;
         self.queued_pending.fetch_sub(1, Ordering::AcqRel);
@@ -338,19 +342,20 @@ impl KernelCaches {
         self.finish_invalidation(&invalidation);
     }
 
-    /// All that is lent of a group is void.
+    /// Revokes all leases of a group.
     fn revoke_all(&self, leases: &GroupLeases) {
         let invalidation = leases.change(|table| {
             table.from = None;
             let revoked = std::mem::take(&mut table.attrs).into_values();
-            // Too many to be told here.
+            // They may be many, so all go to the worker.
             let revoked = revoked.map(|lease| Lease { is_file: true, ..lease }).collect();
             self.begin_invalidation(revoked, !table.names.is_empty())
         });
         self.finish_invalidation(&invalidation);
     }
 
-    /// What is taken out of a book, while it is locked: from the moment on that the book shows it no more, answers wait.
+    /// Queues files for the worker, and returns the rest for [`KernelCaches::finish_invalidation`]. Called while the
+    /// leases' table is locked, so that replies wait from the moment the table no longer shows them.
     fn begin_invalidation(&self, revoked: Vec<Lease>, names: bool) -> Invalidation {
         let (files, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(|lease| lease.is_file);
         if !files.is_empty() {
@@ -383,7 +388,7 @@ impl KernelCaches {
         self.progress.notify_waiters();
     }
 
-    /// Names of all groups go at once.
+    /// Invalidates the names of all groups at once.
     fn invalidate_names(&self) {
         let groups: Vec<_> = self.groups.read().values().cloned().collect();
         for leases in groups {
@@ -392,16 +397,16 @@ impl KernelCaches {
         let Some(device) = self.device.get() else { return };
         self.sent[1].fetch_add(1, Ordering::Relaxed);
         if let Err(error) = device.forget_names() {
-            tracing::debug!(%error, "the kernel was not told of changed names");
+            tracing::debug!(%error, "invalidating the kernel's names failed");
         }
     }
 
-    /// False if the kernel does not know it.
+    /// Returns false if the kernel does not know the inode.
     fn invalidate_attr(&self, number: u64) -> bool {
         let Some(device) = self.device.get() else { return true };
         self.sent[0].fetch_add(1, Ordering::Relaxed);
         device.forget_attributes(number).unwrap_or_else(|error| {
-            tracing::debug!(number, %error, "the kernel was not told of a change");
+            tracing::debug!(ino = number, %error, "invalidating the kernel's attributes failed");
             true
         })
     }
@@ -415,7 +420,7 @@ impl KernelCaches {
         self.queued.notify_one();
     }
 
-    /// The thread.
+    /// The worker's loop.
     fn run(&self) {
         let mut swept = Instant::now();
         while let Some(item) = self.next_item(swept) {
@@ -434,7 +439,7 @@ impl KernelCaches {
         }
     }
 
-    /// What to tell next, or nothing for now; `None` at the end.
+    /// Waits for the next item. `Some(None)` if it woke up without one; `None` after [`KernelCaches::stop`].
     fn next_item(&self, swept: Instant) -> Option<Option<Item>> {
         let mut queue = self.queue.lock();
         if queue.waiting.is_empty() && !queue.closed {
@@ -457,7 +462,7 @@ impl KernelCaches {
         Some(item)
     }
 
-    /// False if that took so long that another thread is at work now.
+    /// Returns false if the item had stalled: another worker has replaced this one.
     fn finish_item(&self, sequence: u64) -> bool {
         let mut queue = self.queue.lock();
         let in_time = queue.in_flight.remove(&sequence).is_some();
@@ -484,7 +489,7 @@ impl KernelCaches {
 }
 
 impl GroupLeases {
-    /// Changes the book and keeps the count.
+    /// Changes the table and updates `count`.
     fn change<T>(&self, change: impl FnOnce(&mut LeaseTable) -> T) -> T {
         let mut table = self.table.lock();
         let result = change(&mut table);
@@ -492,7 +497,7 @@ impl GroupLeases {
         result
     }
 
-    /// True if nothing is lent, or it is lent from the stream that may answer now.
+    /// True if there are no leases, or they are valid under `usable`.
     fn holds(&self, usable: Option<Usable>) -> bool {
         self.count.load(Ordering::Acquire) == 0 || {
             let table = self.table.lock();
@@ -500,8 +505,8 @@ impl GroupLeases {
         }
     }
 
-    /// True if it may hold again in a moment: the stream is the lender's, and may not answer yet. For an effect that was seen
-    /// elsewhere nobody waits here: it may come from far away.
+    /// True if the leases may soon be valid again: their stream is still there, but behind the clock. Replies do not
+    /// wait for an effect that was seen in another group, which may have to come from far away.
     fn waits_for(&self, stream: Option<Epoch>, usable: Option<Usable>) -> bool {
         stream.is_some() && usable.is_none() && self.table.lock().from.map(|from| from.epoch) == stream
     }
@@ -509,7 +514,7 @@ impl GroupLeases {
     fn lease_attr(&self, usable: Usable, key: u64, lease: Lease) -> bool {
         self.change(|table| {
             let has_room = match table.attrs.get(&key) {
-                // The kernel may know one inode by two numbers; it is lent under one.
+                // The kernel may know an inode by two numbers; only one gets a lease.
                 Some(known) if known.number != lease.number => return false,
                 known => known.is_some() || table.attrs.len() < ATTRS_MAX,
             };
@@ -539,7 +544,7 @@ impl LeaseTable {
         }
         let may = self.is_within(usable);
         if may {
-            // What holds under the lower floor need not hold under the higher one.
+            // A lease granted under the lower floor need not be valid under the higher one.
             self.from = Some(usable);
         }
         may
@@ -550,7 +555,7 @@ impl LeaseTable {
     }
 }
 
-/// What the cache calls; it must not keep the mount alive.
+/// Receives the cache's invalidations. Weak, so that the cache does not keep the mount alive.
 struct Listener(Weak<KernelCaches>);
 
 impl Borrower for Listener {

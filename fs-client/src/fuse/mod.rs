@@ -1,8 +1,8 @@
-//! The kernel's side: the only module that names fuser.
+//! The FUSE layer: the only module that names fuser. [`calls`] has the callbacks.
 //!
-//! What can be answered from memory is answered on the thread that took the request; everything else goes to tokio and
-//! replies from there. What the kernel may keep and how it is taken back: `lent`. Pages of files are dropped when size or
-//! time of change have changed: the kernel looks before each read, at what it was lent or by asking.
+//! A request that memory can answer is answered on the thread that received it; all others become tokio tasks.
+//! [`kernel_cache`] and [`pages`] keep the kernel's caches coherent. The kernel itself drops a file's pages when its
+//! size or mtime has changed, which it checks before each read.
 
 mod answers;
 mod attrs;
@@ -58,11 +58,11 @@ use pages::Pages;
 /// Largest read or write in one request; the kernel's own limit unless raised by `fs.fuse.max_pages_limit`.
 pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
 
-/// Requests for which nobody waits, such as reading ahead, that the kernel may have under way at once. Those that need a region that is cut off
-/// stay for long: they must leave room for others.
+/// Background requests, such as read-ahead, that the kernel may have pending. Those for a region that is cut off stay
+/// for long, and must leave room for others.
 const BACKGROUND_MAX: u16 = 4096;
 
-/// What the kernel talks to.
+/// Serves the kernel's requests from an [`Fs`].
 pub struct FuseFilesystem {
     fs: Arc<Fs>,
     runtime: Handle,
@@ -73,7 +73,7 @@ pub struct FuseFilesystem {
     interrupts: Arc<Interrupts>,
     dirs: Arc<Mutex<HashMap<u64, Arc<Directory>>>>,
     next_handle: Arc<AtomicU64>,
-    /// What was asked of the kernel and it does not offer.
+    /// Requested capabilities that the kernel lacks.
     missing: Arc<Mutex<InitFlags>>,
     /// As [`MountOptions::synchronous`].
     is_synchronous: bool,
@@ -82,27 +82,27 @@ pub struct FuseFilesystem {
 /// A running session with the kernel.
 #[derive(Debug)]
 pub struct FuseSession {
-    /// True once the kernel has let go.
+    /// True once the kernel has ended the session.
     pub ended: tokio::sync::watch::Receiver<bool>,
-    /// Tells the kernel of changed files.
+    /// Sends invalidations to the kernel.
     pub notifier: fuser::Notifier,
-    /// What it has read of open files.
+    /// Invalidates the cached pages of open files.
     pub pages: Arc<Pages>,
-    /// What does not work because of the kernel, for the user.
+    /// Limitations of this kernel, for the user.
     pub warnings: Vec<String>,
-    /// Undoes what the helper has mounted.
+    /// Unmounts if `fusermount3` has mounted.
     pub unmounter: fuser::SessionUnmounter,
-    /// What the kernel has asked.
+    /// The kernel's requests so far, by kind.
     #[cfg(test)]
     pub counts: Arc<Counts>,
 }
 
 impl FuseFilesystem {
     fn new(fs: Arc<Fs>, runtime: Handle, options: &MountOptions) -> FuseFilesystem {
-        // What the kernel answers by itself is never new enough for the one.
+        // An answer from the kernel's cache is never linearizable.
         let kernel_cache = match options.kernel_cache {
             _ if fs.is_linearizable() => KernelCache::Off,
-            // Only what is looked up here can be found out to be old.
+            // Close-to-open revalidates only those names whose lookups reach the mount.
             KernelCache::Names if fs.asks_at_open() => KernelCache::Attributes,
             kernel_cache => kernel_cache,
         };
@@ -121,17 +121,17 @@ impl FuseFilesystem {
         }
     }
 
-    /// True if an answer that was computed before this was asked may be given: all that the kernel keeps agrees with it.
+    /// True if a reply computed before this call may be sent: the kernel caches nothing that contradicts it.
     fn is_settled(&self) -> bool {
         self.pages.are_settled() && self.caches.is_settled()
     }
 
-    /// A name for a new handle: nobody else's, and greater than those of all older ones.
+    /// A new handle, with a number greater than all earlier ones.
     fn next_handle(&self, flags: i32) -> OpenHandle {
         OpenHandle::new(self.next_handle.fetch_add(OpenHandle::STEP, Ordering::Relaxed), flags)
     }
 
-    /// The kernel asks for something. What is logged until the answer belongs to this span.
+    /// Counts a request and enters its span.
     fn begin(&self, kind: RequestKind, request: &Request, ino: INodeNo) -> EnteredSpan {
         self.counts.add(kind);
         tracing::debug_span!("fuse", request = request.request_id().0, op = kind.name(), ino = ino.0).entered()
@@ -146,7 +146,7 @@ impl FuseFilesystem {
         self.aliases.inode(number.0)
     }
 
-    /// Who closes or syncs a file.
+    /// The handle as the recipient of write errors.
     fn recipient(&self, handle: FileHandle) -> ErrorRecipient {
         ErrorRecipient { handle: handle.0, next: self.next_handle.clone() }
     }
@@ -162,7 +162,7 @@ impl FuseFilesystem {
     }
 }
 
-/// What is asked of the kernel at the start; what an old kernel lacks is done without, and told.
+/// Negotiates capabilities. Returns those that the kernel lacks; the mount works without them.
 fn configure(config: &mut KernelConfig) -> InitFlags {
     let mut missing = InitFlags::empty();
     let wanted = [
@@ -174,7 +174,7 @@ fn configure(config: &mut KernelConfig) -> InitFlags {
         InitFlags::FUSE_ASYNC_DIO,
         // Handles for appending go past the page cache; programs may map their files nevertheless.
         InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
-        // The kernel heeds access control lists, and leaves the umask to who knows whether a directory has a default one.
+        // The kernel enforces ACLs, and leaves the umask to the mount, which knows a directory's default ACL.
         InitFlags::FUSE_POSIX_ACL,
         InitFlags::FUSE_DONT_MASK,
         // Set-id bits are dropped here, atomically with the write; this also spares a getxattr before each write.
@@ -183,12 +183,12 @@ fn configure(config: &mut KernelConfig) -> InitFlags {
         InitFlags::FUSE_EXPORT_SUPPORT,
         InitFlags::FUSE_POSIX_LOCKS,
         InitFlags::FUSE_FLOCK_LOCKS,
-        // Containers with user namespaces see the tree with their own ids. Then callers have none; who makes something still has.
+        // ID-mapped mounts, for containers. Requests then carry ids only if they create an inode.
         InitFlags::FUSE_ALLOW_IDMAP,
     ];
     for flag in wanted {
         if config.add_capabilities(flag).is_err() {
-            tracing::info!(?flag, "the kernel does not offer this");
+            tracing::info!(?flag, "the kernel lacks a FUSE capability; continuing without it");
             missing |= flag;
         }
     }
@@ -197,13 +197,13 @@ fn configure(config: &mut KernelConfig) -> InitFlags {
     missing
 }
 
-/// What users of a mount should know of a kernel that lacks this.
+/// Warnings for the user about missing capabilities.
 fn warnings(missing: InitFlags, fs: &Fs) -> Vec<String> {
     let mut warnings = Vec::new();
     if fs.is_linearizable() && missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
         warnings.push(
-            "this kernel cannot map files (mmap) of a mount with consistency=linearizable: programs that do, as those in Python and Java or \
-             with SQLite may, fail there with ENODEV. Linux 6.6 and newer can"
+            "this kernel cannot map files (mmap) of a mount with consistency=linearizable: programs that do, as those \
+             in Python and Java or with SQLite may, fail there with ENODEV. Linux 6.6 and newer can"
                 .to_owned(),
         );
     }
@@ -219,7 +219,7 @@ pub enum Target {
     Helper(PathBuf),
 }
 
-/// Serves the kernel until it lets go.
+/// Starts threads that serve the kernel until the unmount.
 pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOptions) -> std::io::Result<FuseSession> {
     let mut config = fuser::Config::default();
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
@@ -230,7 +230,7 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     let (caches, pages, counts) = (filesystem.caches.clone(), filesystem.pages.clone(), filesystem.counts.clone());
     let mut session = match target {
         Target::Device(device) => {
-            // As it was mounted.
+            // Must match the options with which the device was mounted.
             config.mount_options = vec![MountOption::DefaultPermissions];
             Session::from_fd(filesystem, device, config.acl, config)?
         }
@@ -249,10 +249,10 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     let counted = counts.clone();
     std::thread::Builder::new().name("fuse".into()).spawn(move || {
         if let Err(error) = session.run() {
-            tracing::warn!(%error, "the session with the kernel has failed");
+            tracing::warn!(%error, "the FUSE session has failed; unmount and mount again");
         }
         caches.stop();
-        tracing::info!(requests = %counts, "the kernel has let go");
+        tracing::info!(requests = %counts, "the FUSE session has ended");
         over.send_replace(true);
     })?;
     Ok(FuseSession {

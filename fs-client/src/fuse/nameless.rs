@@ -23,7 +23,7 @@ impl FuseFilesystem {
         let (fs, dir) = (self.fs.clone(), self.fs.table.directory(self.ino(parent)));
         let caching = caching_flags(flags, &self.fs);
         let handle = self.next_handle(flags).with_caching(caching);
-        // If whoever asks is interrupted, it must be closed again once it is there.
+        // If the caller is interrupted, the create must still finish, so that the file can be closed again.
         let work = async move { fs.create_nameless(dir, &entry).await };
         let fs = self.fs.clone();
         self.answer_anyway(req, work, move |made| match made {

@@ -1,4 +1,4 @@
-//! What others have done before something is opened here, and `globalfs sync`.
+//! Close-to-open consistency for directories, and `globalfs sync`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use super::answers::reply_xattr;
 use super::{FuseFilesystem, errno};
 use crate::fs::{Directory, Fs};
 
-/// Whoever asks for this extended attribute, of anything in the mount, is answered when all that the mount has accepted is committed, and when
-/// it shows all that was acknowledged anywhere before. Its value is empty.
+/// Reading this extended attribute of any inode returns once all data that the mount has accepted are committed, and
+/// the mount shows everything that was acknowledged anywhere before. Its value is empty.
 pub const SYNC_ATTRIBUTE: &str = "system.globalfs.sync";
 
-/// A directory that the kernel does not know to be open yet. If whoever opens it is interrupted, nobody else would close it.
+/// Closes a directory handle if opendir(3) fails or is interrupted: the kernel will send no release for it.
 struct OpenDirGuard {
     fs: Arc<Fs>,
     dirs: Arc<Mutex<HashMap<u64, Arc<Directory>>>>,
@@ -25,7 +25,7 @@ struct OpenDirGuard {
 }
 
 impl OpenDirGuard {
-    /// The kernel is told of it.
+    /// Disarms the guard: the kernel gets the handle.
     fn end(mut self) {
         self.handle = None;
     }
@@ -41,7 +41,7 @@ impl Drop for OpenDirGuard {
 }
 
 impl FuseFilesystem {
-    /// opendir(3) on a mount that asks first what is new.
+    /// opendir(3) on a close-to-open mount.
     pub(super) fn open_newest_dir(&self, req: &Request, node: NodeRef, reply: ReplyOpen) {
         self.fs.table.open(node.ino, node.kind, node.home);
         let handle = self.open_dir(node.ino);

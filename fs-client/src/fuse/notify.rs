@@ -1,9 +1,10 @@
-//! Telling the kernel that others have changed open files.
+//! Passes other clients' changes of open files on to the kernel.
 //!
-//! Of most changes a stream tells at once (`pages`). When one has ended nobody knows what has changed: then all open files of its group count as
-//! changed, a little later, and nobody waits for it. A notification makes the kernel ignore attributes that it has asked for and not yet got;
-//! who reads because the stream is gone has asked by then, also on a busy machine. Reads are right nevertheless if size or time of the change
-//! tell: the kernel asks for the attributes before each of them.
+//! Streams report most changes at once, and `pages` handles them. When a stream ends, changes may be missed: all open
+//! files of its group are then invalidated, after a pause, and no reply waits for that. The pause is needed because an
+//! invalidation makes the kernel ignore attributes that are on their way; after it, a reader that reacts to the lost
+//! stream has made its request, even on a busy machine. Reads are correct meanwhile if size or mtime show the change,
+//! as the kernel fetches the attributes before each read.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,21 +18,21 @@ use multicast::ids::GroupId;
 use super::pages::Pages;
 use crate::fs::Fs;
 
-/// So much later than a change the kernel is told.
+/// The delay between the end of a stream and the invalidation.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Groups that wait to be told of; with further ones all open files count as changed.
+/// Bound of the queue of groups. If it overflows, all open files are invalidated.
 const WAITING_MAX: usize = 256;
 
-/// From now on the kernel is told what others change in open files. The thread that does so ends with the file system.
+/// Starts invalidating open files that other clients change. The thread ends with the file system.
 ///
 /// # Errors
-/// There is no thread to be had.
+/// The thread cannot be spawned.
 pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) -> std::io::Result<()> {
     pages.start(notifier.clone());
     let (sender, receiver) = bounded(WAITING_MAX);
     let (weak, overflown) = (Arc::downgrade(fs), Arc::new(AtomicBool::new(false)));
     let was_full = overflown.clone();
-    let run = move || tell(&receiver, &was_full, &weak, &notifier);
+    let run = move || invalidate_groups(&receiver, &was_full, &weak, &notifier);
     std::thread::Builder::new().name("fuse-notify".into()).spawn(run)?;
     let (weak, grown) = (Arc::downgrade(fs), pages.clone());
     fs.changed_files().on_refresh(Box::new(move |attr| {
@@ -50,7 +51,7 @@ pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) ->
             let now = Instant::now();
             if matches!(sender.try_send((now, group)), Err(TrySendError::Full(_))) {
                 overflown.store(true, Ordering::Release);
-                // If all was received in between, there must be something behind which that is seen.
+                // If the queue was drained meanwhile, this message makes the thread see the flag.
                 let _ = sender.try_send((now, group));
             }
         }
@@ -58,26 +59,31 @@ pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) ->
     Ok(())
 }
 
-fn tell(receiver: &Receiver<(Instant, GroupId)>, overflown: &AtomicBool, fs: &Weak<Fs>, notifier: &Notifier) {
+fn invalidate_groups(
+    receiver: &Receiver<(Instant, GroupId)>,
+    overflown: &AtomicBool,
+    fs: &Weak<Fs>,
+    notifier: &Notifier,
+) {
     for (at, group) in receiver {
         if at.elapsed() < PAUSE {
-            // Not until this one is due, but until all are that are here by now: one wake-up for many changes.
+            // A full pause makes all queued messages due: one wake-up for many changes.
             std::thread::sleep(PAUSE);
         }
         let Some(fs) = fs.upgrade() else { return };
-        // Whatever was not sent came before something that is still to be received.
+        // A message always follows an overflow, so the flag is not missed.
         let files = match overflown.swap(false, Ordering::Acquire) {
             true => fs.table.files(),
             false => fs.table.files_at(group),
         };
         for file in files {
             fs.changed_files().note(file.ino);
-            // What this mount itself is writing is in the kernel's pages already. From the beginning to the end; that the kernel
-            // does not know the inode is no failure.
+            // This mount's own writes are in the pages already. The kernel may have forgotten the inode, which is
+            // harmless.
             if !file.is_dirty()
                 && let Err(error) = notifier.inval_inode(INodeNo(file.ino.0), 0, 0)
             {
-                tracing::debug!(ino = %file.ino, %error, "the kernel was not told of a change");
+                tracing::debug!(ino = %file.ino, %error, "invalidating the kernel's pages failed");
             }
         }
     }

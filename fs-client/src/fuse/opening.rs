@@ -106,12 +106,12 @@ impl FuseFilesystem {
     }
 }
 
-/// Who asks.
+/// The thread behind a request.
 #[derive(Clone, Copy)]
 pub(super) struct Caller {
     uid: Option<u32>,
     thread: u32,
-    /// The kernel says that a file which is emptied loses its set-id bits.
+    /// The kernel says that truncation must clear the set-id bits.
     drops_privileges: bool,
 }
 
@@ -120,23 +120,24 @@ impl Caller {
         Caller { uid: request.uid(), thread: request.pid(), drops_privileges: false }
     }
 
-    /// The same, of whom the kernel says whether a file that is emptied loses its set-id bits.
+    /// Adds the kernel's flag that truncation must clear the set-id bits.
     pub(super) fn dropping(self, drops_privileges: bool) -> Caller {
         Caller { drops_privileges, ..self }
     }
 
-    /// A kernel that lets a tree be shown with other ids does not tell who asks.
+    /// With ID-mapped mounts enabled, requests carry no uid: then it is read from `/proc`.
     fn uid(self) -> Option<u32> {
         self.uid.or_else(|| user_of(self.thread))
     }
 
-    /// Without `CAP_FSETID`; the kernel tells seldom, but who is not root hardly has it.
+    /// True if the caller lacks `CAP_FSETID`. The kernel seldom says so; only root is assumed to have it.
     pub(super) fn is_unprivileged(self) -> bool {
         self.drops_privileges || self.uid() != Some(0)
     }
 
-    /// May it open an existing file so? Asked only when the file appeared between the kernel's own look and the
-    /// creation; supplementary groups are not known here, so "no" may be wrong and makes the kernel look again.
+    /// True if the caller may open an existing file with these flags. Needed only if the file appeared between the
+    /// kernel's lookup and the create. Supplementary groups are unknown here, so false may be wrong: it makes the
+    /// kernel look again.
     pub(super) fn may_open(self, attr: &Attr, flags: i32) -> bool {
         let uid = self.uid();
         if uid == Some(0) {
@@ -151,7 +152,7 @@ impl Caller {
     }
 }
 
-/// A handle's name: grows with each, and tells what must be known of it later.
+/// A file handle: an increasing number whose low bits record how the file was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OpenHandle {
     pub(super) number: u64,
@@ -162,10 +163,10 @@ impl OpenHandle {
     const IS_DIRECT: u64 = 2;
     const MAY_MAP: u64 = 4;
 
-    /// Between two numbers: the last bits are free.
+    /// The distance between two numbers, which leaves the low bits free.
     pub(super) const STEP: u64 = 8;
 
-    /// By its number, opened with these flags.
+    /// The handle with this number, for these flags of open(2).
     pub(super) fn new(number: u64, flags: i32) -> OpenHandle {
         let may = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => 0,
@@ -176,18 +177,18 @@ impl OpenHandle {
         OpenHandle { number: number | may }
     }
 
-    /// As the kernel is told of it, which treats it so.
+    /// The handle as the kernel gets it, together with these caching flags.
     pub(super) fn with_caching(self, how: FopenFlags) -> FileHandle {
         let is_direct = how.contains(FopenFlags::FOPEN_DIRECT_IO);
         FileHandle(self.number | if is_direct { OpenHandle::IS_DIRECT } else { 0 })
     }
 
-    /// True if something may have been written through it.
+    /// True if the handle was opened for writing.
     pub(super) fn may_write(handle: FileHandle) -> bool {
         handle.0 & OpenHandle::MAY_WRITE != 0
     }
 
-    /// True if what is written through it passes the kernel's page cache.
+    /// True if writes through the handle bypass the kernel's page cache.
     pub(super) fn is_direct(handle: FileHandle) -> bool {
         handle.0 & OpenHandle::IS_DIRECT != 0
     }
@@ -198,7 +199,7 @@ fn mapped(fs: &Fs, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile>> {
     if handle.0 & OpenHandle::MAY_MAP == 0 { None } else { fs.table.file(ino) }
 }
 
-/// A handle of a file that nobody else has open is about to be given to the kernel.
+/// Registers the first handle of a new file, before the kernel gets it.
 pub(super) fn note_opened(fs: &Fs, ino: InodeId, handle: FileHandle) {
     if let Some(file) = mapped(fs, ino, handle) {
         file.kernel_view.add_mapper();
@@ -212,7 +213,7 @@ pub(super) fn note_closed(fs: &Fs, ino: InodeId, handle: FileHandle) {
     }
 }
 
-/// A handle that the kernel does not know yet. If whoever opens it is interrupted, nobody else would close it.
+/// Closes a handle if open(2) fails or is interrupted: the kernel does not know it, and will send no RELEASE.
 pub(super) struct OpenGuard {
     fs: Arc<Fs>,
     ino: Option<InodeId>,
@@ -229,19 +230,19 @@ impl OpenGuard {
         OpenGuard { fs: fs.clone(), ino: Some(node.ino), mapped }
     }
 
-    /// True if the kernel may be told of it: nothing else writes to the pages that it gives access to.
+    /// True if the kernel may get the handle: the mount is not storing into pages that it could map.
     pub(super) fn is_settled(&self) -> bool {
         self.mapped.as_ref().is_none_or(|file| !file.kernel_view.is_storing())
     }
 
-    /// Waits until that is so.
+    /// Waits until [`OpenGuard::is_settled`].
     pub(super) async fn settle(&self) {
         if let Some(file) = &self.mapped {
             file.kernel_view.stored().await;
         }
     }
 
-    /// The kernel is told of it, or it is closed already.
+    /// Disarms the guard: the kernel gets the handle, or it is closed already.
     pub(super) fn end(mut self) {
         self.ino = None;
     }
@@ -258,34 +259,34 @@ impl Drop for OpenGuard {
     }
 }
 
-/// How the kernel shall treat a handle opened with these flags.
+/// Decides whether a handle with these open flags bypasses the page cache.
 ///
-/// What is written through its page cache can be read there before it is here. Others who are told at that moment that the file has
-/// changed would drop the page, ask, and read what was there before: older than what somebody has read. And of an append it cuts
-/// what does not fit into a page that it does not hold whole, so that another one from elsewhere could part it. So handles that
-/// only write go past that cache, and those that append: what `write` is given arrives at once. (One that reads as well and does not
-/// append has the cache: a database asks for its pages more often than others look at them while it writes.) So do all handles of a
-/// linearizable mount: each `read` asks.
+/// Data written through the page cache are readable there before the mount has them. An invalidation at that moment
+/// would drop the page, and the next read would return older data than a previous one. The kernel also splits an append
+/// at a page that it does not hold completely, so another client's append could land in between. Therefore write-only
+/// and appending handles bypass the cache. Other read-write handles use it: a database reads its pages far more often
+/// than others read them during a write. On a linearizable mount all handles bypass it, so that every read reaches the
+/// mount.
 pub(super) fn caching_flags(flags: i32, fs: &Fs) -> FopenFlags {
     let only_writes = flags & libc::O_ACCMODE == libc::O_WRONLY;
     let is_past_cache = only_writes || flags & libc::O_APPEND != 0 || fs.is_linearizable();
     if is_past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() }
 }
 
-/// Whether the kernel may keep the pages that it has of a file, which was just opened, or has to read it anew.
+/// Adds `FOPEN_KEEP_CACHE` if the kernel's pages of the file that was just opened are still valid.
 fn with_keep_cache(caching: FopenFlags, fs: &Fs, ino: InodeId) -> FopenFlags {
     let is_certain = fs.table.stands_for(ino).is_none() && fs.table.file(ino).is_some_and(|file| !file.is_unsaved());
     let version = fs.cached_attr(ino).filter(|_| is_certain).map(|attr| attr.data_version);
     if fs.table.keep_pages(ino, version) { caching | FopenFlags::FOPEN_KEEP_CACHE } else { caching }
 }
 
-/// May a file that is created with these flags come into being later? Who asks for one that was not there before must be the only one, and who
-/// only reads waits for somebody else to write.
+/// True if a create with these flags may be deferred. `O_EXCL` needs the group's decision, and a read-only opener waits
+/// for another process to write.
 fn may_be_draft(flags: i32) -> bool {
     flags & libc::O_ACCMODE != libc::O_RDONLY && flags & libc::O_EXCL == 0
 }
 
-/// Creates a file (and says so), or opens the one that has appeared since the kernel looked.
+/// Creates a file, or opens the one that has appeared since the kernel's lookup. The flag is true for a new file.
 async fn create_or_open(
     fs: &Arc<Fs>,
     parent: InodeId,

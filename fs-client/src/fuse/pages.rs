@@ -1,15 +1,16 @@
-//! Pages that the kernel has read of open files, and how it gets rid of them when they are out of date.
+//! Invalidating the kernel's page cache for open files.
 //!
-//! Before read(2) the kernel looks whether size or time of a file have changed. sendfile(2), splice(2) and mapped memory take the pages as they
-//! are, and for them the file ends where it ended when somebody looked last. So:
+//! Before read(2) the kernel checks a file's size and mtime. sendfile(2), splice(2) and memory mappings use the cached
+//! pages and size unchecked. Therefore:
 //!
-//! * The pages of an open file that others have changed are dropped before the kernel is told anything that may follow from that: answers wait for
-//!   it, but those to reads and writes, on which dropping the pages may have to wait in turn. Where it waits for long, because a region is far
-//!   or cut off, the others go on without it.
-//! * What is written past the page cache is dropped from there before the writer has his answer: somebody may have read a page in between, which
-//!   ends where the file did.
-//! * A file that has grown elsewhere is made longer for the kernel. It takes the new length from a byte that is stored there, the true last one.
-//!   Not while programs have the file open that may write to mapped memory: what they have written there is newer, and only the kernel knows it.
+//! * When another client changes an open file, its pages are invalidated before any reply that may depend on the
+//!   change. Replies to reads and writes do not wait, because the invalidation may be waiting for them. If it takes
+//!   long, because a region is far or cut off, other replies stop waiting, too.
+//! * A write that bypasses the page cache invalidates pages before its reply: a reader may meanwhile have fetched a
+//!   page that ends at the old end of the file.
+//! * When a file has grown elsewhere, the mount stores its last byte into the page cache, from which the kernel takes
+//!   the new size. That is put off while the file may be mapped for writing: the pages may hold newer data than the
+//!   mount.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,17 +26,17 @@ use tokio::sync::Notify;
 use crate::fs::Fs;
 use crate::fs::file::OpenFile;
 
-/// So long answers wait for pages that are being dropped.
+/// How long replies wait for a page invalidation.
 const PATIENCE: Duration = Duration::from_millis(20);
 
-/// See the module.
+/// The page invalidations of one mount.
 #[derive(Debug)]
 pub struct Pages {
     runtime: Handle,
     notifier: OnceLock<Notifier>,
     /// Files whose pages are being dropped.
     pending: Mutex<BTreeMap<InodeId, Invalidation>>,
-    /// How many.
+    /// The length of `pending`, for a check without the lock.
     count: AtomicUsize,
     ended: Notify,
 }
@@ -48,20 +49,20 @@ struct Invalidation {
 }
 
 impl Pages {
-    /// Tells the kernel nothing before [`Pages::start`].
+    /// Sends no invalidations before [`Pages::start`].
     pub fn new(runtime: Handle) -> Arc<Pages> {
         let (pending, count) = (Mutex::default(), AtomicUsize::new(0));
         Arc::new(Pages { runtime, notifier: OnceLock::new(), pending, count, ended: Notify::new() })
     }
 
-    /// From now on the kernel can be told.
+    /// Connects to the kernel.
     pub fn start(&self, notifier: Notifier) {
         let _ = self.notifier.set(notifier);
     }
 
     /// Others have changed an open file. Never waits: [`Pages::settle`] does.
     pub fn file_changed(self: &Arc<Self>, file: &OpenFile) {
-        // What this mount itself is writing is in the pages already.
+        // This mount's own writes are in the pages already.
         if file.is_dirty() || !file.kernel_view.take_pages() {
             return;
         }
@@ -94,12 +95,12 @@ impl Pages {
         self.ended.notify_waiters();
     }
 
-    /// True if no page is out of date that an answer may not be given before.
+    /// True if no invalidation is pending.
     pub fn are_settled(&self) -> bool {
         self.count.load(Ordering::Acquire) == 0
     }
 
-    /// Waits until that is so, within reason.
+    /// Waits for pending invalidations, at most [`PATIENCE`].
     pub async fn settle(&self) {
         let until = Instant::now() + PATIENCE;
         while !self.are_settled() {
@@ -119,7 +120,7 @@ impl Pages {
         let _ = self.runtime.spawn_blocking(move || pages.forget(ino, offset)).await;
     }
 
-    /// Others may have made an open file longer: whoever waits at its end is to see more.
+    /// Extends the kernel's size of an open file that has grown elsewhere, so that a reader at its end sees more.
     pub fn file_grown(self: &Arc<Self>, fs: &Arc<Fs>, attr: &Attr) {
         let Some(file) = fs.table.file(attr.ino) else { return };
         if attr.size == 0 || file.is_dirty() || !file.kernel_view.take_growth(attr.size) {
@@ -130,16 +131,16 @@ impl Pages {
         self.runtime.spawn(async move {
             let byte = match fs.read(node, last, 1).await {
                 Ok(byte) if byte.len() == 1 => byte,
-                // It has changed again, or cannot be read: then it is of no use to know how long it is.
+                // The file has changed again or cannot be read: this size is of no use.
                 _ => return,
             };
             let _ = tokio::task::spawn_blocking(move || {
                 let Some(notifier) = pages.notifier.get() else { return };
                 file.kernel_view.store(|| {
                     if let Err(error) = notifier.store(INodeNo(node.ino.0), last, &byte) {
-                        tracing::debug!(ino = %node.ino, %error, "the kernel was not told that a file has grown");
+                        tracing::debug!(ino = %node.ino, %error, "sending a file's new size to the kernel failed");
                     }
-                    // What is behind that byte in its page is not known.
+                    // The rest of that byte's page is not valid.
                     pages.forget(node.ino, last);
                 });
             })
@@ -147,7 +148,7 @@ impl Pages {
         });
     }
 
-    /// The same, if the kernel could not be told before.
+    /// Extends the kernel's size of a file if that was put off earlier.
     pub fn catch_up(self: &Arc<Self>, fs: &Arc<Fs>, ino: InodeId) {
         if fs.table.file(ino).is_some_and(|file| file.kernel_view.is_behind())
             && let Some(attr) = fs.cached_attr(ino)
@@ -159,10 +160,10 @@ impl Pages {
     /// May wait for reads that are under way.
     fn forget(&self, ino: InodeId, offset: u64) {
         let Some(notifier) = self.notifier.get() else { return };
-        // To the end. That the kernel does not know the inode is no failure.
+        // Length zero means to the end. The kernel may have forgotten the inode, which is harmless.
         let from = i64::try_from(offset).unwrap_or(i64::MAX);
         if let Err(error) = notifier.inval_inode(INodeNo(ino.0), from, 0) {
-            tracing::debug!(%ino, %error, "the kernel was not told of a change");
+            tracing::debug!(%ino, %error, "invalidating the kernel's pages failed");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! What the kernel is told of a name that it has while nobody can be asked what the name stands for now.
+//! Revalidating a name while its group is unreachable.
 //!
-//! For the kernel a lookup that fails is the end of the name: it takes off whatever is mounted on top of it or below, and who works there has no
-//! path any more. So it is shown once more what it has, which it may not keep. Before it uses that it asks for the attributes, and fails with
-//! the right error.
+//! If a lookup fails, the kernel drops the name: it detaches all mounts on or below it, and processes that work there
+//! lose their path. So the reply repeats the entry that the kernel has, without a TTL. The kernel asks for the
+//! attributes before it uses the entry, and that request fails with the right error.
 
 use fuser::{FileAttr, INodeNo};
 use metadata::types::{Attr, FileKind};
@@ -12,7 +12,7 @@ use super::convert::file_attr;
 use crate::errno::Errno;
 
 impl EntryReplier {
-    /// None if the answer stands, or the kernel does not have the name as far as is known.
+    /// The entry to repeat. `None` if the error is a real answer, or the kernel is not known to have the name.
     pub(super) fn unanswered(&self, error: Errno) -> Option<FileAttr> {
         if !matches!(error, Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::EIO) {
             return None;
@@ -27,7 +27,8 @@ impl EntryReplier {
         }
         let dir = self.aliases.inode(self.parent.0);
         let known = cache.dirent_hint(table.home(dir), dir, &self.name)?;
-        // The kernel has a directory at its place, or nowhere. And the size of a file must not be made up: its pages hang on that.
+        // A directory that the kernel has here was found above. A file's size must not be made up: its cached pages
+        // depend on it.
         let attr = cache.attr_hint(known.home, known.ino).filter(|attr| attr.kind != FileKind::Directory)?;
         table.remember_again(known.ino).then(|| file_attr(&self.fs.show(&attr)))
     }

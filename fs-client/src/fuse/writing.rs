@@ -140,10 +140,10 @@ impl WriteRequest {
         Write { offset: self.offset, bytes, append: self.append, kill_privileges: self.kill_privileges }
     }
 
-    /// Takes the bytes over, if that is possible without waiting.
+    /// Buffers the data, if that is possible without waiting.
     pub(super) fn take_now(&self, bytes: &[u8]) -> FsResult<WriteOutcome> {
         let written = match &self.other {
-            // What was written there before goes out first, or it would win.
+            // The other file's earlier writes must be committed first, or they would overwrite this one.
             Some(other) if other.is_dirty() => Ok(WriteOutcome::FlushFirst),
             _ => self.fs.write(&self.file, self.write(bytes)),
         };
@@ -151,20 +151,20 @@ impl WriteRequest {
         written
     }
 
-    /// Only once they are taken: what was told before must differ from what is told from now on.
+    /// Called after the data are buffered: attributes from before the write must differ from those after it.
     fn note_direct(&self) {
         if self.is_direct {
             self.file.note_direct_write();
         }
     }
 
-    /// Waits until the bytes can be taken over.
+    /// Waits until the data are buffered.
     async fn take(&self, bytes: &[u8]) -> FsResult<WriteOutcome> {
         if let Some(other) = &self.other {
             // The oldest first.
             self.fs.write_back(&self.file).await?;
             let flushed = self.fs.write_back(other).await;
-            // What was dropped is told to who has written it.
+            // Dropped data are reported to their own writers.
             if other.is_dirty() {
                 flushed?;
             }
@@ -191,7 +191,8 @@ impl WriteRequest {
             }
             if is_synchronous { fs.flush_for(&file, recipient).await } else { Ok(()) }
         });
-        // What was taken is written, but perhaps not on disk. Whoever is told that an append was interrupted appends again.
+        // The data are accepted, but perhaps not durable. After EINTR a program would append them again, so only a
+        // fatal signal ends a synchronous append.
         let given_up = async {
             match is_synchronous && append {
                 true => killed(thread).await,
