@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::client::{self, ClientOptions};
 use super::mount_host::{self, default_log, open_log};
-use super::mount_options::{OptionList, Settings};
+use super::mount_options::{OptionList, SettingArgs, Settings};
 use super::renewal::Renewal;
 use super::service::{self, Parent};
 use super::topology;
@@ -82,16 +82,16 @@ pub struct MountArgs {
     /// Where to mount: an empty directory
     mountpoint: PathBuf,
     #[command(flatten)]
-    settings: Settings,
+    settings: SettingArgs,
     /// Options, separated by commas
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Stay in the foreground and log to stderr
     #[arg(long, short = 'f')]
     foreground: bool,
-    /// This is the background process of a mount, with all that was said about it, as JSON
-    #[arg(long, hide = true, value_name = "JSON")]
-    detached: Option<String>,
+    /// Run as the background process of a mount
+    #[arg(long, hide = true)]
+    detached: bool,
     #[command(flatten)]
     parent: Parent,
 }
@@ -105,32 +105,28 @@ struct Plan {
     client_options: ClientOptions,
     options: MountOptions,
     point: PathBuf,
-    /// What all this was made of.
-    list: OptionList,
+    log: Option<PathBuf>,
 }
 
 /// Mounts; without `--foreground` returns when the mount answers.
 pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     args.parent.bind()?;
-    if args.detached.is_some() {
+    if args.detached {
         // A session of its own: no terminal's Ctrl-C reaches it.
         rustix::process::setsid().context("leaving the terminal")?;
     }
     let plan = plan(globals, args)?;
     fs_client::check_mountpoint(&plan.point).map_err(client::client_failure)?;
-    if args.foreground || args.detached.is_some() {
-        return serve(plan, args.detached.is_some());
+    if args.foreground || args.detached {
+        return serve(plan, args.detached);
     }
-    background(globals, &plan)
+    await_ready(background_command(globals, args, &plan), plan.client_options.deadline + START_GRACE)
 }
 
 /// What the command line, the environment and `-o` say together.
 fn all_options(args: &MountArgs) -> Result<OptionList> {
-    if let Some(said) = &args.detached {
-        return Ok(serde_json::from_str(said).context("--detached")?);
-    }
     // What -o says goes first: an option beside it may be the environment's.
-    let mut list = OptionList { settings: args.settings.clone(), ..OptionList::default() };
+    let mut list = OptionList { settings: args.settings.parsed.clone(), ..OptionList::default() };
     for options in &args.options {
         list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
     }
@@ -139,7 +135,7 @@ fn all_options(args: &MountArgs) -> Result<OptionList> {
 
 fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let list = all_options(args)?;
-    let settings = list.settings.clone();
+    let settings = list.settings;
     let config = list.config.clone().or_else(|| globals.config.clone());
     let file = find::cluster(config.as_deref(), None)?;
     let Some(region) = settings.region else {
@@ -188,10 +184,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         exec: !list.no_exec,
         symlinks: !list.no_symlinks,
         synchronous: list.sync,
-        threads: settings.threads.map_or(default.threads, usize::from),
+        threads: settings.threads.unwrap_or(default.threads),
         kernel_cache: settings.kernel_cache.map_or(default.kernel_cache, Into::into),
     };
-    Ok(Plan { file, cluster, client_options, options, point, list })
+    Ok(Plan { file, cluster, client_options, options, point, log: settings.log })
 }
 
 /// Mounts and serves until a signal or an unmount.
@@ -278,11 +274,10 @@ struct Log {
 impl Log {
     /// Fails if the file that the options name cannot be written.
     fn of(plan: &Plan, detached: bool) -> Result<Log> {
-        if let Some(path) = plan.list.settings.log.as_deref().filter(|_| detached) {
+        if let Some(path) = plan.log.as_deref().filter(|_| detached) {
             open_log(path).with_context(|| path.display().to_string())?;
         }
-        let path =
-            plan.list.settings.log.clone().or_else(|| default_log(&plan.client_options.region)).filter(|_| detached);
+        let path = plan.log.clone().or_else(|| default_log(&plan.client_options.region)).filter(|_| detached);
         Ok(Log { path, is_used: Cell::new(false) })
     }
 
@@ -327,26 +322,29 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
     Ok((mount, store))
 }
 
-/// Starts this program again as the mount's process and waits until the mount answers.
-fn background(globals: &Globals, plan: &Plan) -> Result<Exit> {
-    let said = serde_json::to_string(&plan.list).or_exit_with(Exit::Usage, || "an option of the mount")?;
+/// The command that runs this program again as the mount's background process.
+fn background_command(globals: &Globals, args: &MountArgs, plan: &Plan) -> Command {
     let mut command = Command::new("/proc/self/exe");
-    command
-        .arg0("globalfs")
-        .arg("mount")
-        .arg("--detached")
-        .arg(said)
-        .args(Parent::options())
-        .arg("--config")
-        .arg(&plan.cluster.file);
+    command.arg0("globalfs").args(["mount", "--detached"]).args(Parent::options());
+    command.arg("--config").arg(&plan.cluster.file).arg("--region").arg(&plan.client_options.region);
+    command.args(&args.settings.verbatim);
     if globals.log_format == LogFormat::Json {
         command.args(["--log-format", "json"]);
     }
+    for options in &args.options {
+        command.arg("-o").arg(options);
+    }
     command.arg(&plan.point);
-    let patience = plan.client_options.deadline + START_GRACE;
-    await_ready(command, patience)
+    // A mount from fstab ignores these variables and inherits the others. `globalfs mount` has passed all of them on
+    // as arguments.
+    command.env_remove("GLOBALFS_DEADLINE").env_remove("GLOBALFS_MEMORY").env_remove("GLOBALFS_IDENTITY");
+    if plan.client_options.cache.is_some() {
+        command.env_remove("GLOBALFS_CACHE_DIR").env_remove("GLOBALFS_CACHE_SIZE");
+    }
+    command
 }
 
+/// Starts the background process and waits for its ready line. If it fails, returns its exit code and last message.
 fn await_ready(mut command: Command, patience: Duration) -> Result<Exit> {
     let mut child = command
         .stdin(Stdio::null())
@@ -487,10 +485,10 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     let known = call.options.iter().map(|options| only_known(options)).collect();
     let args = MountArgs {
         mountpoint: call.dir.clone(),
-        settings: Settings { region, ..Settings::default() },
+        settings: SettingArgs { parsed: Settings { region, ..Settings::default() }, verbatim: Vec::new() },
         options: known,
         foreground: false,
-        detached: None,
+        detached: false,
         parent: Parent::default(),
     };
     run(&globals, &args).or_else(|failure| Err(failure.error).or_exit(failure.exit))
@@ -505,9 +503,42 @@ fn only_known(options: &str) -> String {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
     use std::path::Path;
 
+    use clap::Parser;
+
     use super::*;
+    use crate::args::{self, Cli};
+    use crate::commands::init;
+    use crate::units::ByteSize;
+
+    fn parse<'a>(words: impl Iterator<Item = &'a OsStr>) -> (Globals, MountArgs) {
+        let cli = Cli::try_parse_from([OsStr::new("globalfs")].into_iter().chain(words)).unwrap();
+        let args::Command::Mount(args) = cli.command else { panic!("not a mount command") };
+        (cli.globals, args)
+    }
+
+    #[test]
+    fn background_process_gets_exact_values_and_the_same_precedence() {
+        let folder = tempfile::tempdir().unwrap();
+        let cluster =
+            init::create(folder.path(), &init::plan_of_one_machine(&["eu".into()], 1).unwrap(), false).unwrap();
+        let cache = OsStr::from_bytes(b"/not-utf-8-\xff");
+        let line = "mount /mnt --deadline 61s --memory 1100MiB --cache-size 1GiB -o region=eu,cache_size=20GB,ro";
+        let paths = [OsStr::new("--cache-dir"), cache, OsStr::new("--config"), cluster.file.as_os_str()];
+        let (globals, args) = parse(line.split(' ').map(OsStr::new).chain(paths));
+        let command = background_command(&globals, &args, &plan(&globals, &args).unwrap());
+
+        let (globals, args) = parse(command.get_args());
+        let child = plan(&globals, &args).unwrap();
+        assert!(args.detached && child.options.read_only);
+        assert_eq!(args.settings.parsed.region.as_deref(), Some("eu"));
+        assert_eq!(child.client_options.deadline, Duration::from_secs(61));
+        assert_eq!(child.client_options.memory, ByteSize(1100 << 20));
+        assert_eq!(child.client_options.cache, Some((cache.into(), ByteSize(20_000_000_000))));
+    }
 
     fn call(words: &[&str]) -> std::result::Result<HelperCall, String> {
         parse_helper(&words.iter().map(OsString::from).collect::<Vec<_>>())

@@ -2,17 +2,19 @@
 //! `GLOBALFS_ON_CUT=block`, and `on_cut=block` after `-o`, as mount(8) and fstab write it.
 
 use std::error::Error as _;
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
-use clap::{Args, Command, FromArgMatches, ValueEnum};
-use serde::{Deserialize, Serialize};
+use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 
 use crate::hint;
 use crate::units::{ByteSize, TimeSpan};
 
+const THREADS_MAX: usize = 64;
+
 /// What becomes of calls that need a region that cannot be reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OnCut {
     /// They wait until it is back, or until Ctrl-C
     Block,
@@ -30,7 +32,7 @@ impl From<OnCut> for fs_client::OnCut {
 }
 
 /// How new answers must be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Consistency {
     /// They have all that this mount has seen, and what led to it
     Causal,
@@ -51,7 +53,7 @@ impl From<Consistency> for fs_client::Consistency {
 }
 
 /// When a new file that is opened to be written comes into being.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Creation {
     /// Before it is open
     Immediate,
@@ -69,7 +71,7 @@ impl From<Creation> for fs_client::Creation {
 }
 
 /// What the kernel may answer without asking the mount.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum KernelCache {
     /// Pages and attributes
     On,
@@ -90,7 +92,7 @@ impl From<KernelCache> for fs_client::KernelCache {
 }
 
 /// What has a value. A field is an option of the command line, a variable of the environment, and a name after `-o`.
-#[derive(Args, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// The region where this machine is
     #[arg(long, env = "GLOBALFS_REGION", hide_env_values = true)]
@@ -123,8 +125,8 @@ pub struct Settings {
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
     /// Threads that take requests from the kernel [default: 2]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub threads: Option<u16>,
+    #[arg(long, value_name = "N", value_parser = thread_count)]
+    pub threads: Option<usize>,
     /// What the kernel may answer without asking the mount [default: on]
     #[arg(long, value_enum)]
     pub kernel_cache: Option<KernelCache>,
@@ -143,10 +145,55 @@ impl Settings {
     }
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let option = format!("--{}={value}", name.replace('_', "-"));
+        let option = long_option(name, value.as_ref());
         let matches = Settings::command().try_get_matches_from([option]).map_err(|error| why(&error))?;
         self.update_from_arg_matches(&matches).map_err(|error| why(&error))
     }
+}
+
+fn thread_count(text: &str) -> Result<usize, String> {
+    let threads = text.parse().ok().filter(|threads| (1..=THREADS_MAX).contains(threads));
+    threads.ok_or_else(|| format!("1 to {THREADS_MAX} are possible"))
+}
+
+/// The [`Settings`] of the command line and the environment, both parsed and verbatim.
+#[derive(Debug, Default)]
+pub struct SettingArgs {
+    /// The parsed values.
+    pub parsed: Settings,
+    /// One `--name=value` per given setting, for the background process. Formatting `parsed` instead would round sizes
+    /// and times. Omits the region, which is passed on once it is resolved.
+    pub verbatim: Vec<OsString>,
+}
+
+impl Args for SettingArgs {
+    fn augment_args(command: Command) -> Command {
+        Settings::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Settings::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for SettingArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let names = Settings::names().into_iter().filter(|name| name != "region");
+        let verbatim = names.filter_map(|name| Some(long_option(&name, matches.get_raw(&name)?.next()?)));
+        Ok(SettingArgs { parsed: Settings::from_arg_matches(matches)?, verbatim: verbatim.collect() })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = SettingArgs::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+/// Spells `on_cut` and `block` as `--on-cut=block`.
+fn long_option(name: &str, value: &OsStr) -> OsString {
+    let mut option = OsString::from(format!("--{}=", name.replace('_', "-")));
+    option.push(value);
+    option
 }
 
 /// In one line, without the option that nobody has written so.
@@ -162,7 +209,7 @@ fn why(error: &clap::Error) -> String {
 }
 
 /// Everything that `-o` may say.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OptionList {
     /// What has a value.
     pub settings: Settings,
@@ -355,7 +402,7 @@ mod tests {
         assert!(parse("deadline=10").unwrap_err().contains("no unit"));
         assert!(parse("deadline").unwrap_err().contains("a value is missing"));
         assert!(parse("remount,ro").unwrap_err().contains("unmount it"));
-        assert!(parse("threads=0").unwrap_err().contains("1..=64"));
+        assert!(parse("threads=0").unwrap_err().contains("1 to 64"));
         let mut options = OptionList::default();
         options.add("whatever=1", true).unwrap();
         assert_eq!(options, OptionList::default());
