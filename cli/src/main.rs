@@ -45,7 +45,7 @@ fn main() -> ExitCode {
         }
     };
     output::init(cli.globals.no_color);
-    let done = commands::run(cli).and_then(|exit| match output::trouble() {
+    let done = commands::run(cli).and_then(|exit| match output::write_error() {
         Some(error) => Err(anyhow::Error::from(error).context("stdout").into()),
         None => Ok(exit),
     });

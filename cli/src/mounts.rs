@@ -103,8 +103,8 @@ pub fn detach_idle(entry: &MountEntry) -> io::Result<()> {
 }
 
 /// Waits until nothing of ours is mounted there.
-pub fn wait_unmounted(point: &Path, patience: Duration) -> anyhow::Result<bool> {
-    let until = Instant::now() + patience;
+pub fn wait_unmounted(point: &Path, timeout: Duration) -> anyhow::Result<bool> {
+    let until = Instant::now() + timeout;
     while mounted_at(point)?.is_some_and(|entry| entry.fs_type == FS_TYPE) {
         if Instant::now() >= until {
             return Ok(false);

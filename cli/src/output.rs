@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 static COLORED: AtomicBool = AtomicBool::new(false);
 /// The first trouble with stdout: not all of the answer was written.
-static TROUBLE: Mutex<Option<io::Error>> = Mutex::new(None);
+static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
 /// A line of a command's answer, on stdout. Unlike `println!` it does not end the program when that cannot be written:
 /// `main` tells of it at the end.
@@ -37,16 +37,16 @@ pub fn answer(text: fmt::Arguments<'_>) {
 }
 
 /// What kept the answer from being written whole. A reader that has gone away (`globalfs status | head`) is no trouble.
-pub fn trouble() -> Option<io::Error> {
-    TROUBLE.lock().ok()?.take()
+pub fn write_error() -> Option<io::Error> {
+    WRITE_ERROR.lock().ok()?.take()
 }
 
 fn note(written: io::Result<()>) {
     let Err(error) = written else { return };
     if error.kind() != ErrorKind::BrokenPipe
-        && let Ok(mut trouble) = TROUBLE.lock()
+        && let Ok(mut write_error) = WRITE_ERROR.lock()
     {
-        trouble.get_or_insert(error);
+        write_error.get_or_insert(error);
     }
 }
 

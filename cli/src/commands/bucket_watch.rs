@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// While it does not work.
 const INTERVAL_BROKEN: Duration = Duration::from_secs(5);
 /// One that answers later is of no use to mounts either.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How the bucket is, now and whenever it was looked at again. Only the first node of each region looks.
 pub fn watch(cluster: &Cluster, node: &Node, runtime: &Runtime) -> Result<Receiver<BucketStatus>> {
@@ -25,16 +25,16 @@ pub fn watch(cluster: &Cluster, node: &Node, runtime: &Runtime) -> Result<Receiv
     let region = cluster.regions.iter().find(|region| region.name == node.region).cloned();
     if let (true, Some(region)) = (first.is_some_and(|first| first.id == node.id), region) {
         let handle = runtime.handle().clone();
-        let watch = move || handle.block_on(keep_looking(&region, &sender));
+        let watch = move || handle.block_on(probe_forever(&region, &sender));
         std::thread::Builder::new().name("bucket".into()).spawn(watch).context("watching the region's bucket")?;
     }
     Ok(news)
 }
 
-async fn keep_looking(region: &Region, sender: &SyncSender<BucketStatus>) {
+async fn probe_forever(region: &Region, sender: &SyncSender<BucketStatus>) {
     let mut known = None;
     loop {
-        let status = look(region).await;
+        let status = probe(region).await;
         if status.problem != known {
             match &status.problem {
                 Some(problem) => tracing::warn!(region = region.name, problem, "the bucket does not work"),
@@ -50,11 +50,11 @@ async fn keep_looking(region: &Region, sender: &SyncSender<BucketStatus>) {
     }
 }
 
-async fn look(region: &Region) -> BucketStatus {
-    let problem = match tokio::time::timeout(PATIENCE, Bucket::open(&region.bucket)).await {
+async fn probe(region: &Region) -> BucketStatus {
+    let problem = match tokio::time::timeout(PROBE_TIMEOUT, Bucket::open(&region.bucket)).await {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),
-        Err(_) => Some(format!("bucket {}: no answer within {PATIENCE:?}", region.bucket.url)),
+        Err(_) => Some(format!("bucket {}: no answer within {PROBE_TIMEOUT:?}", region.bucket.url)),
     };
     BucketStatus { region: region.name.clone(), problem }
 }

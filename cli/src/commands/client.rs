@@ -77,9 +77,9 @@ impl ClientOptions {
     }
 
     /// The same for one that changes nothing: any client's certificate will do.
-    pub fn looking(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
+    pub fn read_only(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
         let client_options = ClientOptions::tool(cluster, region, deadline)?;
-        Ok(ClientOptions { identity: cluster.looker(&client_options.region), ..client_options })
+        Ok(ClientOptions { identity: cluster.read_only_identity(&client_options.region), ..client_options })
     }
 
     /// A node's that asks the others something, as what `part` of it: it shows its own certificate.
@@ -232,7 +232,7 @@ fn store_with(
 }
 
 /// What a client has failed with, or that nobody has ever answered it: then it is the way that is to be looked at, and not the nodes.
-pub fn unless_unheard(client: &Client, failure: Failure) -> Failure {
+pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
     if failure.exit != Exit::Unavailable || client.has_heard() {
         return failure;
     }

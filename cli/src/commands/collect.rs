@@ -99,7 +99,7 @@ impl Deleter {
     fn present(&self) -> Cluster {
         let Some(data) = &self.data else { return self.cluster.clone() };
         Cluster::load(&self.cluster.file)
-            .map_or_else(|_| self.cluster.clone(), |file| file.joined(&Topology::kept(data)))
+            .map_or_else(|_| self.cluster.clone(), |file| file.with_topology(&Topology::load(data)))
     }
 
     /// Deletes those of these blobs that no group refers to, or lists as garbage, or ever will. Returns how many are gone, and
@@ -206,9 +206,9 @@ impl<'a> Groups<'a> {
     /// Also those that this configuration does not have: their files may refer to anything.
     async fn of(client: &'a Client, cluster: &'a Cluster) -> Groups<'a> {
         let asked = cluster.nodes.iter().map(|node| client.node_directory(node.id));
-        let told = futures::future::join_all(asked).await.into_iter().flatten();
-        let told = told.flat_map(|directory| directory.groups).map(|known| known.group);
-        let all = told.chain(cluster.groups.iter().map(|group| group.id));
+        let reported = futures::future::join_all(asked).await.into_iter().flatten();
+        let reported = reported.flat_map(|directory| directory.groups).map(|known| known.group);
+        let all = reported.chain(cluster.groups.iter().map(|group| group.id));
         let deleted = &cluster.deleted_groups[..];
         Groups { client, all: all.filter(|group| !deleted.contains(group)).collect(), deleted }
     }

@@ -10,7 +10,7 @@ use multicast::ids::GroupId;
 use net::wan;
 use serde_json::{Value, json};
 
-use self::cost::{Distances, Price};
+use self::cost::{Cost, Distances};
 use super::client::{self, ClientOptions};
 use super::members::Members;
 use super::place::{self, Target};
@@ -43,7 +43,7 @@ pub struct ExplainArgs {
 /// Asks the cluster about the path, then counts.
 pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
-    let client_options = ClientOptions::looking(&target.cluster, target.region.as_deref(), args.deadline.0)?;
+    let client_options = ClientOptions::read_only(&target.cluster, target.region.as_deref(), args.deadline.0)?;
     let runtime = service::runtime()?;
     runtime.block_on(place::with_client(&target.cluster, &client_options, async |client| {
         target.await_seen(client).await;
@@ -106,7 +106,7 @@ impl<'a> Report<'a> {
         regions.filter_map(|number| Some(self.cluster.numbered_region(*number)?.name.as_str())).collect()
     }
 
-    fn price(&self, action: &Action<'_>, from: &str) -> Option<Price> {
+    fn cost(&self, action: &Action<'_>, from: &str) -> Option<Cost> {
         if !action.reads {
             return self.distances.update(action.groups, from);
         }
@@ -152,10 +152,10 @@ impl<'a> Report<'a> {
             Table::with_heading(["action", "groups"].map(String::from).into_iter().chain(heading).collect());
         for action in self.actions() {
             let mut row = vec![action.what.to_owned(), self.names(action.groups)];
-            row.extend(regions.iter().map(|region| match self.price(&action, region) {
+            row.extend(regions.iter().map(|region| match self.cost(&action, region) {
                 None => red("cut off"),
-                Some(price) if price.round_trips == 0 => green("local"),
-                Some(price) => self.shown(price),
+                Some(cost) if cost.round_trips == 0 => green("local"),
+                Some(cost) => self.shown(cost),
             }));
             costs.row(row);
         }
@@ -191,11 +191,11 @@ impl<'a> Report<'a> {
         text
     }
 
-    fn shown(&self, price: Price) -> String {
-        let plural = if price.round_trips == 1 { "" } else { "s" };
+    fn shown(&self, cost: Cost) -> String {
+        let plural = if cost.round_trips == 1 { "" } else { "s" };
         match self.emulated {
-            true => format!("{} round trip{plural}, {:.1} ms", price.round_trips, price.ms),
-            false => format!("{} round trip{plural}", price.round_trips),
+            true => format!("{} round trip{plural}, {:.1} ms", cost.round_trips, cost.ms),
+            false => format!("{} round trip{plural}", cost.round_trips),
         }
     }
 
@@ -209,11 +209,11 @@ impl<'a> Report<'a> {
                 let costs: Vec<Value> = regions
                     .iter()
                     .map(|region| {
-                        let price = self.price(action, region);
+                        let cost = self.cost(action, region);
                         json!({
-                            "from": region, "reachable": price.is_some(),
-                            "round_trips": price.map(|price| price.round_trips),
-                            "ms": price.filter(|_| self.emulated).map(|price| price.ms),
+                            "from": region, "reachable": cost.is_some(),
+                            "round_trips": cost.map(|cost| cost.round_trips),
+                            "ms": cost.filter(|_| self.emulated).map(|cost| cost.ms),
                         })
                     })
                     .collect();

@@ -123,7 +123,7 @@ Everything works all the time. All programs must be of this version or newer.")]
 }
 
 /// A certificate that is here.
-struct Found {
+struct Certificate {
     peer: PeerName,
     facts: Facts,
     standing: Standing,
@@ -153,12 +153,12 @@ fn authority(cluster: &Cluster) -> Result<ClusterCa> {
 }
 
 /// All certificates that are here, the present ones first.
-fn found(cluster: &Cluster, trust: &Trust) -> Result<Vec<Found>> {
+fn found(cluster: &Cluster, trust: &Trust) -> Result<Vec<Certificate>> {
     let mut found = Vec::new();
     for (folder, is_replaced) in [(cluster.tls.clone(), false), (cluster.tls.join(REPLACED), true)] {
         for path in certificates(&folder)? {
             let (peer, facts, standing) = describe(&path, trust).or_exit(Exit::Config)?;
-            found.push(Found { peer, facts, standing, is_replaced });
+            found.push(Certificate { peer, facts, standing, is_replaced });
         }
     }
     found.sort_by(|a, b| (a.is_replaced, &a.peer, &a.facts.serial).cmp(&(b.is_replaced, &b.peer, &b.facts.serial)));
@@ -193,7 +193,7 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
             .iter()
             .map(|(hash, facts)| json!({ "fingerprint": hash.to_string(), "expires_unix_s": facts.expires_unix_s }))
             .collect();
-        let certificates: Vec<Value> = found.iter().map(Found::as_json).collect();
+        let certificates: Vec<Value> = found.iter().map(Certificate::as_json).collect();
         say!("{}", json!({ "schema": 1, "authorities": authorities, "certificates": certificates }));
         return Ok(exit);
     }
@@ -216,7 +216,7 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
     Ok(exit)
 }
 
-impl Found {
+impl Certificate {
     /// As commands take it.
     fn member(&self) -> String {
         format!("{}.{}", self.peer.role, self.peer.name)
@@ -284,7 +284,8 @@ fn member(text: &str) -> Result<(Role, String)> {
 
 fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result<Exit> {
     let ca = authority(cluster)?;
-    let present: Vec<Found> = found(cluster, ca.trust())?.into_iter().filter(|found| !found.is_replaced).collect();
+    let present: Vec<Certificate> =
+        found(cluster, ca.trust())?.into_iter().filter(|found| !found.is_replaced).collect();
     let wanted = members.iter().map(|text| member(text)).collect::<Result<Vec<_>>>()?;
     if let Some((role, name)) = wanted.iter().find(|(role, name)| !present.iter().any(|found| found.is(*role, name))) {
         let (certificate, _) = cluster.identity_files(*role, name);
@@ -315,7 +316,7 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
     Ok(Exit::Done)
 }
 
-impl Found {
+impl Certificate {
     fn is(&self, role: Role, name: &str) -> bool {
         self.peer.role == role && self.peer.name == name
     }
@@ -333,7 +334,8 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
         let is_name = text.len() < SERIAL_DIGITS_MIN || found.iter().any(|found| found.peer.name == *text);
         let by_number = text.parse::<Serial>().ok().filter(|_| !is_name);
         if let Some(serial) = by_number {
-            let whose = found.iter().find(|found| found.facts.serial == serial).map(Found::member).unwrap_or_default();
+            let whose =
+                found.iter().find(|found| found.facts.serial == serial).map(Certificate::member).unwrap_or_default();
             revoked.push((serial, whose));
             continue;
         }
@@ -387,9 +389,9 @@ fn drop_authority(cluster: &Cluster) -> Result<Exit> {
     for (hash, _) in old {
         trust.drop_authority(*hash).or_exit(Exit::Failed)?;
     }
-    let is_left_out = |found: &Found| !found.is_replaced && found.standing == Standing::Unknown;
+    let is_left_out = |found: &Certificate| !found.is_replaced && found.standing == Standing::Unknown;
     let left_out: Vec<String> =
-        found(cluster, &trust)?.iter().filter(|found| is_left_out(found)).map(Found::member).collect();
+        found(cluster, &trust)?.iter().filter(|found| is_left_out(found)).map(Certificate::member).collect();
     if !left_out.is_empty() {
         let problem = format!(
             "{} would count no more: `globalfs identity renew --all` first, and copy the new ones; nothing was changed",
@@ -461,12 +463,12 @@ mod tests {
         let plan = init::plan_of_one_machine(&["us".to_owned(), "eu".to_owned()], 1).unwrap();
         let cluster = init::create(folder.path(), &plan, false).unwrap();
         let take_away = |name: &str| fs::remove_file(cluster.identity_files(Role::Client, name).1).unwrap();
-        assert_eq!(cluster.looker("us"), "admin");
+        assert_eq!(cluster.read_only_identity("us"), "admin");
         take_away("admin");
-        assert_eq!(cluster.looker("us"), "us");
+        assert_eq!(cluster.read_only_identity("us"), "us");
         take_away("us");
-        assert_eq!(cluster.looker("us"), "eu");
+        assert_eq!(cluster.read_only_identity("us"), "eu");
         take_away("eu");
-        assert_eq!(cluster.looker("us"), "admin", "whose absence is then told");
+        assert_eq!(cluster.read_only_identity("us"), "admin", "whose absence is then told");
     }
 }

@@ -10,7 +10,7 @@ use multicast::{MemberRole, Membership};
 use crate::config::{Cluster, Node};
 
 /// A node that does not answer within this time is not waited for: others know the same.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See the module.
 pub struct Members<'a> {
@@ -28,14 +28,16 @@ impl<'a> Members<'a> {
     pub async fn ask(client: &Client, cluster: &'a Cluster) -> Self {
         let ask = |node: &Node| {
             let (client, id) = (client.clone(), node.id);
-            tokio::spawn(async move { tokio::time::timeout(PATIENCE, client.node_directory(id)).await })
+            tokio::spawn(async move { tokio::time::timeout(ANSWER_TIMEOUT, client.node_directory(id)).await })
         };
         let asked: Vec<_> = cluster.nodes.iter().map(ask).collect();
         let mut members = Members::founding(cluster);
         for asked in asked {
             if let Ok(Ok(Ok(directory))) = asked.await {
-                members =
-                    directory.groups.into_iter().fold(members, |known, told| known.with(told.group, told.members));
+                members = directory
+                    .groups
+                    .into_iter()
+                    .fold(members, |known, reported| known.with(reported.group, reported.members));
             }
         }
         members
@@ -43,9 +45,9 @@ impl<'a> Members<'a> {
 
     /// With what somebody tells of a group, unless more is known.
     #[must_use]
-    pub fn with(mut self, group: GroupId, told: Membership) -> Self {
-        if self.changed.get(&group).is_none_or(|known| known.version < told.version) {
-            self.changed.insert(group, told);
+    pub fn with(mut self, group: GroupId, reported: Membership) -> Self {
+        if self.changed.get(&group).is_none_or(|known| known.version < reported.version) {
+            self.changed.insert(group, reported);
         }
         self
     }

@@ -24,12 +24,12 @@ pub mod region;
 pub mod renewal;
 pub mod service;
 pub mod status;
-mod stored;
 pub mod sync;
 pub mod topology;
 pub mod umount;
 pub mod up;
 pub mod upgrade;
+mod usage;
 pub mod version;
 pub mod wan;
 

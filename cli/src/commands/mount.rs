@@ -19,11 +19,11 @@ use tokio::sync::Notify;
 use super::client::{self, ClientOptions};
 use super::mount_host::{self, default_log, open_log};
 use super::mount_options::{OptionList, SettingArgs, Settings};
-use super::renewal::Renewal;
+use super::renewal::CertificateWatcher;
 use super::service::{self, Parent};
 use super::topology;
 use crate::args::{Globals, LogFormat};
-use crate::config::live::Live;
+use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
@@ -33,7 +33,7 @@ use crate::{mounts, telemetry};
 /// Flushing, unmounting and saying goodbye must not take longer.
 const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often the cluster is asked whether there are regions or groups more, or fewer.
-const ASK_INTERVAL: Duration = Duration::from_secs(5);
+const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
 /// Shorter ones are over before a far region can answer.
 const DEADLINE_MIN: Duration = Duration::from_millis(100);
 /// Beyond the deadline, until the one who waits for a mount in the background gives up.
@@ -145,7 +145,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let cluster = match file.region(&region) {
         Ok(found) if found.bucket.url != BucketConfig::UNCHOSEN => file.clone(),
         // It may have been added since, or somewhere else.
-        Ok(_) | Err(_) => topology::present(file.clone()),
+        Ok(_) | Err(_) => topology::current(file.clone()),
     };
     let region = cluster.region(&region)?.name.clone();
     let point = mounts::absolute(&args.mountpoint);
@@ -212,10 +212,10 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         };
         let point = plan.point.display().to_string();
         if detached {
-            Parent::let_go()?;
+            Parent::unbind()?;
         }
         let mut warnings = [mount.warnings(), &mount_host::warnings()].concat();
-        warnings.extend(log.trouble());
+        warnings.extend(log.warning());
         let (region, pid) = (&plan.client_options.region, std::process::id());
         let mut details = json!({ "mount": point, "region": region, "pid": pid });
         if !warnings.is_empty() {
@@ -223,7 +223,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         service::announce(&details);
         if detached {
-            service::let_go_of_terminal()?;
+            service::detach_stdio()?;
             log.reopen();
         }
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -249,18 +249,18 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
 /// written to its bucket.
 fn follow(plan: &Plan, client: Client, store: BlobStore) -> Arc<Notify> {
     let is_removed = Arc::new(Notify::new());
-    let (live, told) = (Live::new(plan.file.clone(), Topology::default()), is_removed.clone());
-    let (own, asked) = (plan.client_options.region.clone(), client.clone());
-    let changed = move |live: &Live| {
+    let (live, removal) = (LiveConfig::new(plan.file.clone(), Topology::default()), is_removed.clone());
+    let (own, follower) = (plan.client_options.region.clone(), client.clone());
+    let changed = move |live: &LiveConfig| {
         let cluster = live.cluster();
         client::learn_regions(&cluster, &store);
         client.forget_groups(&cluster.deleted_groups);
         let mut regions = cluster.regions.iter().chain(&cluster.removed_regions);
         if regions.any(|region| region.name == own && region.is_closing) {
-            told.notify_one();
+            removal.notify_one();
         }
     };
-    tokio::spawn(topology::follow(live, asked, ASK_INTERVAL, changed));
+    tokio::spawn(topology::follow(live, follower, TOPOLOGY_INTERVAL, changed));
     is_removed
 }
 
@@ -282,7 +282,7 @@ impl Log {
     }
 
     /// Why there will be none, if so.
-    fn trouble(&self) -> Option<String> {
+    fn warning(&self) -> Option<String> {
         let path = self.path.as_deref()?;
         let error = open_log(path).err()?;
         Some(format!("this mount has no log: {}: {error}; log=FILE names another one", path.display()))
@@ -298,7 +298,8 @@ impl Log {
 }
 
 async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
-    let certificates = Renewal::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
+    let certificates =
+        CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
     let (endpoint, wan) = client::endpoint(&plan.cluster, &plan.client_options)?;
     certificates.follow(endpoint.clone())?;
     let store = client::store(&plan.cluster, &plan.client_options, wan).await?;
@@ -308,7 +309,7 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
     };
     let mount = Mount::start(config, endpoint, store.clone(), &plan.point).await.map_err(client::client_failure)?;
     if let Err(error) = mount.client().ready().await {
-        let failure = client::unless_unheard(mount.client(), client::client_failure(error));
+        let failure = client::diagnose_silence(mount.client(), client::client_failure(error));
         let unmounted = mount.unmount().await;
         if let Err(error) = unmounted {
             tracing::warn!(%error, "unmounting after a failed start");
@@ -316,8 +317,8 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
         return Err(failure);
     }
     // Contents may be in buckets of regions that the file does not have.
-    if let Ok(topology) = topology::soon(mount.client()).await {
-        client::learn_regions(&plan.file.clone().joined(&topology), &store);
+    if let Ok(topology) = topology::fetch(mount.client()).await {
+        client::learn_regions(&plan.file.clone().with_topology(&topology), &store);
     }
     Ok((mount, store))
 }
@@ -345,7 +346,7 @@ fn background_command(globals: &Globals, args: &MountArgs, plan: &Plan) -> Comma
 }
 
 /// Starts the background process and waits for its ready line. If it fails, returns its exit code and last message.
-fn await_ready(mut command: Command, patience: Duration) -> Result<Exit> {
+fn await_ready(mut command: Command, timeout: Duration) -> Result<Exit> {
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -359,7 +360,7 @@ fn await_ready(mut command: Command, patience: Duration) -> Result<Exit> {
         let read = BufReader::new(stdout.take(64 << 10)).read_line(&mut line);
         let _ = sender.send(read.map(|_| line));
     });
-    match line.recv_timeout(patience) {
+    match line.recv_timeout(timeout) {
         Ok(Ok(line)) if line.starts_with(service::READY) => {
             for warning in warnings(&line) {
                 tell!("globalfs: {warning}");
@@ -369,16 +370,16 @@ fn await_ready(mut command: Command, patience: Duration) -> Result<Exit> {
         Err(_) => {
             let _ = child.kill();
             let _ = child.wait();
-            Err(Failure::new(Exit::TimedOut, format!("no answer within {patience:?}")))
+            Err(Failure::new(Exit::TimedOut, format!("no answer within {timeout:?}")))
         }
         Ok(_) => {
-            let mut complaint = String::new();
+            let mut last_error = String::new();
             if let Some(stderr) = child.stderr.take() {
-                let _ = stderr.take(64 << 10).read_to_string(&mut complaint);
+                let _ = stderr.take(64 << 10).read_to_string(&mut last_error);
             }
             let status = child.wait().context("waiting for the mount's process")?;
             let last =
-                complaint.lines().last().unwrap_or("the mount's process has ended").trim_start_matches("globalfs: ");
+                last_error.lines().last().unwrap_or("the mount's process has ended").trim_start_matches("globalfs: ");
             let exit = status.code().and_then(Exit::from_code).filter(|exit| *exit != Exit::Done);
             Err(Failure::new(exit.unwrap_or(Exit::Failed), last))
         }

@@ -146,8 +146,8 @@ impl Settings {
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let option = long_option(name, value.as_ref());
-        let matches = Settings::command().try_get_matches_from([option]).map_err(|error| why(&error))?;
-        self.update_from_arg_matches(&matches).map_err(|error| why(&error))
+        let matches = Settings::command().try_get_matches_from([option]).map_err(|error| describe(&error))?;
+        self.update_from_arg_matches(&matches).map_err(|error| describe(&error))
     }
 }
 
@@ -197,7 +197,7 @@ fn long_option(name: &str, value: &OsStr) -> OsString {
 }
 
 /// In one line, without the option that nobody has written so.
-fn why(error: &clap::Error) -> String {
+fn describe(error: &clap::Error) -> String {
     match (error.get(ContextKind::ValidValue), error.source()) {
         (Some(ContextValue::Strings(possible)), _) if !possible.is_empty() => {
             let (last, others) = possible.split_last().unwrap_or((&possible[0], &[]));

@@ -21,12 +21,12 @@ use tokio::runtime::Runtime;
 use super::client::{self, ClientOptions};
 use super::collect::{self, Deleter, Sweep};
 use super::node_admin::{self, NodeAction};
-use super::rebuild::{self, Started};
-use super::renewal::{self, Renewal};
+use super::rebuild::{self, RunningNode};
+use super::renewal::{self, CertificateWatcher};
 use super::service::{self, Parent};
 use super::{bucket_watch, topology};
 use crate::args::Globals;
-use crate::config::live::Live;
+use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
 use crate::config::{self, Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
@@ -35,7 +35,7 @@ use crate::units::ByteSize;
 /// How often the node is asked whether it has failed.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the cluster is asked whether there is anything new: who founds a group waits for it.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A clean end must not take longer; what is not written then is in the log.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,7 +108,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let listen = config.listen;
     let runtime = service::runtime()?;
     let data = config.data_dir.clone();
-    let Started { mut node, mut newcomer } = rebuild::start(&cluster, cluster.node(args.name()?)?, config, &runtime)?;
+    let RunningNode { mut node, mut rejoin } = rebuild::start(&cluster, cluster.node(args.name()?)?, config, &runtime)?;
     // It may have ended before what it had of deleted groups was gone.
     node.learn_groups(Vec::new(), &cluster.deleted_groups).map_err(rebuild::start_failure)?;
     // Not before: a start may take long, and be broken off at any moment.
@@ -117,7 +117,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     service::announce(&json!({ "node": name, "listen": listen, "pid": std::process::id() }));
     tracing::info!(node = name, %listen, "ready");
     let (news, endpoint) = follow(&cluster, live, cluster.node(name)?, &runtime)?;
-    let mut certificates = Renewal::watch(&cluster, Role::Node, name);
+    let mut certificates = CertificateWatcher::watch(&cluster, Role::Node, name);
     let bucket = bucket_watch::watch(&cluster, cluster.node(name)?, &runtime)?;
     let failure = loop {
         if let Some(signal) = signals.wait(&runtime, WATCH_INTERVAL) {
@@ -137,10 +137,10 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
         if let Some(identity) = certificates.changed() {
             renewal::note(node.renew(&identity).and_then(|()| Ok(endpoint.renew(&identity)?)));
         }
-        if let Some(asking) = &mut newcomer
+        if let Some(asking) = &mut rejoin
             && asking.settle(name, &node)?
         {
-            newcomer = None;
+            rejoin = None;
         }
     };
     service::end_within(STOP_TIMEOUT, if failure.is_some() { Exit::Failed } else { Exit::Done });
@@ -152,28 +152,28 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
 }
 
 /// As the node knew it last. One that is new, and of which the file does not say everything, asks the others.
-fn configuration(file: Cluster, args: &NodeArgs) -> Result<Live> {
+fn configuration(file: Cluster, args: &NodeArgs) -> Result<LiveConfig> {
     let name = args.name()?;
     let data = args.data.clone().or_else(|| Some(file.node(name).ok()?.data.clone()));
-    let kept = data.map(|data| Topology::kept(&data)).unwrap_or_default();
-    let known = file.clone().joined(&kept);
+    let kept = data.map(|data| Topology::load(&data)).unwrap_or_default();
+    let known = file.clone().with_topology(&kept);
     let region = known.node(name).and_then(|node| known.region(&node.region));
     if args.found || region.is_ok_and(|region| region.bucket.url != BucketConfig::UNCHOSEN) {
-        return Ok(Live::new(file, kept));
+        return Ok(LiveConfig::new(file, kept));
     }
     let client_options = ClientOptions {
         identity: name.into(),
         role: Role::Node,
         ..ClientOptions::tool(&file, None, QUESTION_TIMEOUT)?
     };
-    match topology::asked(&file, &client_options) {
-        Ok(topology) => Ok(Live::new(file, topology)),
+    match topology::fetch_blocking(&file, &client_options) {
+        Ok(topology) => Ok(LiveConfig::new(file, topology)),
         Err(failure) => {
             tracing::warn!(
                 problem = failure.message(),
                 "the cluster cannot be asked for what the configuration does not say"
             );
-            Ok(Live::new(file, kept))
+            Ok(LiveConfig::new(file, kept))
         }
     }
 }
@@ -181,7 +181,7 @@ fn configuration(file: Cluster, args: &NodeArgs) -> Result<Live> {
 /// What becomes of the configuration, and the socket over which the cluster is asked of it.
 fn follow(
     cluster: &Cluster,
-    live: Live,
+    live: LiveConfig,
     me: &config::Node,
     runtime: &Runtime,
 ) -> Result<(Receiver<(Cluster, Topology)>, Endpoint)> {
@@ -191,8 +191,8 @@ fn follow(
     let config = client::client_config(cluster, &client_options);
     let client = Client::connect(config, endpoint.clone(), None).map_err(client::client_failure)?;
     let (sender, news) = channel();
-    let changed = move |live: &Live| _ = sender.send((live.cluster(), live.topology().clone()));
-    runtime.spawn(topology::follow(live, client, ASK_INTERVAL, changed));
+    let changed = move |live: &LiveConfig| _ = sender.send((live.cluster(), live.topology().clone()));
+    runtime.spawn(topology::follow(live, client, TOPOLOGY_INTERVAL, changed));
     Ok((news, endpoint))
 }
 
@@ -202,7 +202,7 @@ fn learn(node: &Node, cluster: &Cluster, topology: &Topology, data: &Path) -> pa
     if topology.version == 0 {
         return Ok(());
     }
-    if let Err(error) = topology.keep(data) {
+    if let Err(error) = topology.save(data) {
         tracing::warn!(%error, "what the cluster says of its regions, nodes and groups could not be written down");
     }
     node.learn_groups(group_infos(cluster), &cluster.deleted_groups)

@@ -24,7 +24,7 @@ use crate::output::{say, tell};
 use crate::units::TimeSpan;
 
 /// A cluster that does not answer so soon can be told later.
-const NEWS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+const PUBLISH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// What becomes of a node.
@@ -106,42 +106,42 @@ pub struct RemoveArgs {
 /// Does one of them.
 pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
-    let cluster = topology::present(file.clone());
+    let cluster = topology::current(file.clone());
     match action {
         NodeAction::Add(args) => {
             let done = add(&file, &cluster, args)?;
-            tell_cluster(&file)?;
+            publish_topology(&file)?;
             Ok(done)
         }
         NodeAction::Drain(args) => {
-            with_desk(&cluster, args.timeout, !args.json, async |operator| drain(operator, args).await)
+            with_operator(&cluster, args.timeout, !args.json, async |operator| drain(operator, args).await)
         }
         NodeAction::Remove(args) => {
             let timeout = TimeSpan(ANSWER_TIMEOUT);
-            with_desk(&cluster, timeout, !args.json, async |operator| remove(operator, &file, args).await)
+            with_operator(&cluster, timeout, !args.json, async |operator| remove(operator, &file, args).await)
         }
     }
 }
 
-fn with_desk(
+fn with_operator(
     cluster: &Cluster,
     timeout: TimeSpan,
-    is_chatty: bool,
+    shows_progress: bool,
     work: impl AsyncFnOnce(&Operator<'_>) -> Result<Exit>,
 ) -> Result<Exit> {
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, ANSWER_TIMEOUT)? };
     let runtime = service::runtime()?;
     runtime.block_on(place::with_client(cluster, &client_options, async |client| {
-        work(&Operator { cluster, client, timeout: timeout.0, is_chatty }).await
+        work(&Operator { cluster, client, timeout: timeout.0, shows_progress }).await
     }))
 }
 
 /// What a command has written into the file. If the cluster does not answer, it can be told later.
-fn tell_cluster(file: &Cluster) -> Result {
+fn publish_topology(file: &Cluster) -> Result {
     let file = Cluster::load(&file.file)?;
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, NEWS_TIMEOUT)? };
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)? };
     let telling = place::with_client(&file, &client_options, async |client| {
-        if topology::is_kept(client).await? {
+        if topology::is_supported(client).await? {
             topology::change(client, &file, |_, _| Ok(())).await?;
         }
         Ok(Exit::Done)
@@ -223,7 +223,7 @@ async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
         let done = drain_group(operator, group, node, &targets, args.shrink).await;
         match done {
             Ok(Some(what)) => {
-                if operator.is_chatty {
+                if operator.shows_progress {
                     tell!("{what}");
                 }
                 moved.push(json!({ "group": group.name, "done": what }));
@@ -347,7 +347,7 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
             return Err(Failure::new(Exit::Unavailable, problem));
         }
     }
-    if topology::is_kept(operator.client).await? {
+    if topology::is_supported(operator.client).await? {
         let mark = |next: &mut Topology, _| {
             next.nodes.iter_mut().filter(|known| known.name == node.name).for_each(|known| known.removed = true);
             Ok(())

@@ -113,7 +113,7 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
         }
         Action::List { depth, json } => {
             let (cluster, region) = topology::find(globals)?;
-            let client_options = ClientOptions::looking(&cluster, region.as_deref(), args.deadline.0)?;
+            let client_options = ClientOptions::read_only(&cluster, region.as_deref(), args.deadline.0)?;
             runtime.block_on(with_client(&cluster, &client_options, async |client| {
                 list(client, &cluster, *depth, *json).await
             }))
@@ -123,8 +123,8 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
             let client_options = ClientOptions::tool(&file, region.as_deref(), args.deadline.0)?;
             runtime.block_on(with_client(&file, &client_options, async |client| {
-                let cluster = match topology::is_kept(client).await? {
-                    true => file.clone().joined(&topology::change(client, &file, |_, _| Ok(())).await?),
+                let cluster = match topology::is_supported(client).await? {
+                    true => file.clone().with_topology(&topology::change(client, &file, |_, _| Ok(())).await?),
                     false => file.clone(),
                 };
                 for placement in &cluster.placements {
@@ -143,7 +143,7 @@ pub async fn with_client(
     work: impl AsyncFnOnce(&Client) -> Result<Exit>,
 ) -> Result<Exit> {
     let client = client::connect(cluster, client_options)?;
-    let done = work(&client).await.map_err(|failure| client::unless_unheard(&client, failure));
+    let done = work(&client).await.map_err(|failure| client::diagnose_silence(&client, failure));
     if let Err(error) = client.close().await {
         tracing::debug!(%error, "closing the client");
     }
@@ -180,7 +180,7 @@ impl Target {
                 );
                 return Err(Failure::new(Exit::Usage, problem));
             }
-            let cluster = topology::present(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
+            let cluster = topology::current(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
             let seen_in_mount = path.symlink_metadata().is_ok();
             let path = mounts::volume_path(&entry, path)?;
             return Ok(Target { cluster, region: Some(region), path, seen_in_mount });
@@ -215,7 +215,7 @@ async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadli
     }
     if let Some(group) = cluster.groups.iter().find(|group| group.id == placement.group) {
         // One that is new is being founded.
-        Operator { cluster, client, timeout: deadline, is_chatty: false }.primary(group).await?;
+        Operator { cluster, client, timeout: deadline, shows_progress: false }.primary(group).await?;
     }
     let created = client.mkdir(&placement.path, DIRECTORY_MODE, Some(placement.group)).await;
     match created {

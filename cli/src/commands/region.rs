@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
-use super::stored::{self, Place};
+use super::usage::{self, Location};
 use super::{place, service, topology};
 use crate::args::Globals;
 use crate::config::topology::{RegionEntry, portable};
@@ -82,7 +82,7 @@ Its mounts write what they have and end. After an interruption, give the command
 /// Does one of them.
 pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
-    let cluster = topology::present(file.clone());
+    let cluster = topology::current(file.clone());
     if let Action::List { json } = args.action {
         return Ok(list(&cluster, json));
     }
@@ -93,7 +93,7 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
             add(client, (&file, &cluster), (region, bucket), !no_check, *json).await
         }
         Action::Remove { region, json } => {
-            let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, is_chatty: !json };
+            let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, shows_progress: !json };
             remove(&operator, &file, &client_options, region, *json).await
         }
     };
@@ -200,10 +200,10 @@ async fn remove(
         return Err(Failure::new(Exit::Exists, format!("{name} is the cluster's last region")));
     }
     let is_needed = async || {
-        let stored = stored::look(operator, client_options, Place::Bucket(region.number)).await?;
+        let usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
         let remedy = "on a mount of another region `cp -a --reflink=never FILE NEW && mv NEW FILE` stores a file there";
         let what = format!("the bucket of region {name} alone has the contents of");
-        if stored.count > 0 { Err(stored.refuse(&what, remedy)) } else { Ok(()) }
+        if usage.count > 0 { Err(usage.refuse(&what, remedy)) } else { Ok(()) }
     };
     let mark = async |closing: bool, removed: bool| {
         let mark = |next: &mut crate::config::topology::Topology, _| {
@@ -216,7 +216,7 @@ async fn remove(
     let emptied = async || {
         is_needed().await?;
         mark(true, false).await?;
-        if operator.is_chatty {
+        if operator.shows_progress {
             tell!("its mounts are given {} s to write what they have, and to end", GRACE.as_secs());
         }
         tokio::time::sleep(GRACE).await;

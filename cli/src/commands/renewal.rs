@@ -16,7 +16,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 type Stamps = [Option<(SystemTime, u64)>; 4];
 
 /// A member's certificate and key, the authorities and what was revoked.
-pub struct Renewal {
+pub struct CertificateWatcher {
     cluster: Cluster,
     role: Role,
     name: String,
@@ -25,14 +25,14 @@ pub struct Renewal {
     latest: Stamps,
 }
 
-impl Renewal {
+impl CertificateWatcher {
     /// Of the files as they are now.
-    pub fn watch(cluster: &Cluster, role: Role, name: &str) -> Renewal {
+    pub fn watch(cluster: &Cluster, role: Role, name: &str) -> CertificateWatcher {
         let (certificate, key) = cluster.identity_files(role, name);
         let authorities = cluster.authority_file();
         let files = [certificate, key, authorities.with_file_name("revoked"), authorities];
         let used = stamps(&files);
-        Renewal { cluster: cluster.clone(), role, name: name.into(), files, used, latest: used }
+        CertificateWatcher { cluster: cluster.clone(), role, name: name.into(), files, used, latest: used }
     }
 
     /// What the files say, if they have changed since the last call and not since the one before: they may be copied one after the other.

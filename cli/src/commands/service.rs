@@ -42,7 +42,7 @@ impl Parent {
     }
 
     /// From now on the parent may go.
-    pub fn let_go() -> Result {
+    pub fn unbind() -> Result {
         Ok(set_parent_process_death_signal(None).context("leaving the parent")?)
     }
 }
@@ -60,9 +60,9 @@ impl Signals {
     }
 
     /// The next one, if it comes in time.
-    pub fn wait(&self, runtime: &Runtime, patience: Duration) -> Option<&'static str> {
+    pub fn wait(&self, runtime: &Runtime, timeout: Duration) -> Option<&'static str> {
         let mut received = self.received.lock().ok()?;
-        runtime.block_on(async { tokio::time::timeout(patience, received.recv()).await.ok().flatten() })
+        runtime.block_on(async { tokio::time::timeout(timeout, received.recv()).await.ok().flatten() })
     }
 }
 
@@ -115,7 +115,7 @@ pub fn announce(details: &serde_json::Value) {
 }
 
 /// From now on stdin, stdout and stderr lead nowhere: whoever started this process may go away.
-pub fn let_go_of_terminal() -> Result {
+pub fn detach_stdio() -> Result {
     let null = OpenOptions::new().read(true).write(true).open("/dev/null").context("/dev/null")?;
     rustix::stdio::dup2_stdin(&null).context("closing stdin")?;
     rustix::stdio::dup2_stdout(&null).context("closing stdout")?;
@@ -124,9 +124,9 @@ pub fn let_go_of_terminal() -> Result {
 }
 
 /// Ends the process if a clean end takes too long: whoever waits for it must not wait for ever.
-pub fn end_within(patience: Duration, exit: Exit) {
+pub fn end_within(timeout: Duration, exit: Exit) {
     let ended = std::thread::Builder::new().name("end-within".into()).spawn(move || {
-        std::thread::sleep(patience);
+        std::thread::sleep(timeout);
         tracing::warn!("a clean end took too long");
         std::process::exit(exit as i32);
     });

@@ -42,22 +42,22 @@ pub struct StatusArgs {
 }
 
 /// What is known of a node.
-struct Seen<'a> {
+struct NodeReport<'a> {
     name: &'a str,
     region: &'a str,
     address: &'a str,
-    answer: std::result::Result<NodeStatus, Down>,
+    answer: std::result::Result<NodeStatus, StatusError>,
 }
 
 /// Why a node has not answered.
-struct Down {
+struct StatusError {
     /// In a few words, for the table.
     brief: &'static str,
     /// With all that is known.
     problem: String,
 }
 
-impl Down {
+impl StatusError {
     fn new(error: &Error) -> Self {
         let brief = match error {
             Error::Net(error) => match **error {
@@ -69,12 +69,12 @@ impl Down {
             Error::Timeout { .. } => "no answer",
             _ => "cannot be asked",
         };
-        Down { brief, problem: error.to_string() }
+        StatusError { brief, problem: error.to_string() }
     }
 }
 
 /// A group as its primary, or else its most advanced voter, sees it.
-struct View<'a> {
+struct GroupView<'a> {
     group: &'a Group,
     best: Option<&'a GroupStatus>,
     has_primary: bool,
@@ -91,11 +91,11 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     let (cluster, region) = topology::find(globals)?;
     // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
     let client_options =
-        ClientOptions { emulated: false, ..ClientOptions::looking(&cluster, region.as_deref(), args.timeout.0)? };
+        ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)? };
     let runtime = service::runtime()?;
     runtime.block_on(place::with_client(&cluster, &client_options, async |client| {
         let nodes = ask(client, &cluster, args.timeout.0).await;
-        let groups: Vec<View> = cluster.groups.iter().map(|group| view(&cluster, group, &nodes)).collect();
+        let groups: Vec<GroupView> = cluster.groups.iter().map(|group| view(&cluster, group, &nodes)).collect();
         match (args.json, args.metrics) {
             (true, _) => say!("{}", as_json(&cluster, &nodes, &groups)),
             (false, true) => say_all(&metrics::render(&cluster, &nodes, &groups)),
@@ -105,28 +105,31 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     }))
 }
 
-async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -> Vec<Seen<'a>> {
+async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -> Vec<NodeReport<'a>> {
     let mut asked = Vec::new();
     for node in &cluster.nodes {
         let (client, id) = (client.clone(), node.id);
         asked.push(tokio::spawn(async move {
             let answer = tokio::time::timeout(timeout, client.node_status(id)).await;
-            let silent = |_| Down { brief: "no answer", problem: format!("no answer within {}", TimeSpan(timeout)) };
-            let document = answer.map_err(silent)?.map_err(|error| Down::new(&error))?;
-            let unreadable = |error| Down { brief: "another version", problem: format!("unreadable answer: {error}") };
+            let silent =
+                |_| StatusError { brief: "no answer", problem: format!("no answer within {}", TimeSpan(timeout)) };
+            let document = answer.map_err(silent)?.map_err(|error| StatusError::new(&error))?;
+            let unreadable =
+                |error| StatusError { brief: "another version", problem: format!("unreadable answer: {error}") };
             serde_json::from_slice::<NodeStatus>(&document).map_err(unreadable)
         }));
     }
     let mut seen = Vec::new();
     for (node, asked) in cluster.nodes.iter().zip(asked) {
-        let unasked = |error: tokio::task::JoinError| Down { brief: "cannot be asked", problem: error.to_string() };
+        let unasked =
+            |error: tokio::task::JoinError| StatusError { brief: "cannot be asked", problem: error.to_string() };
         let answer = asked.await.unwrap_or_else(|error| Err(unasked(error)));
-        seen.push(Seen { name: &node.name, region: &node.region, address: &node.address, answer });
+        seen.push(NodeReport { name: &node.name, region: &node.region, address: &node.address, answer });
     }
     seen
 }
 
-fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [Seen<'a>]) -> View<'a> {
+fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [NodeReport<'a>]) -> GroupView<'a> {
     let (numbers, replicas): (Vec<u32>, Vec<&GroupStatus>) = nodes
         .iter()
         .filter_map(|node| node.answer.as_ref().ok())
@@ -146,7 +149,7 @@ fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [Seen<'a>]) -> View<
         let mut seen = numbers.iter().zip(&replicas);
         seen.any(|(&node, replica)| node == member.node && replica.incarnation == member.incarnation)
     };
-    View {
+    GroupView {
         group,
         voters: if members.is_empty() { group.voters.clone() } else { names(true) },
         learners: names(false),
@@ -166,22 +169,22 @@ fn digests_agree(replicas: &[&GroupStatus]) -> bool {
         .all(|(index, digest)| *seen.entry(*index).or_insert(digest) == digest)
 }
 
-fn verdict(nodes: &[Seen<'_>], groups: &[View<'_>]) -> Exit {
+fn verdict(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
     if nodes.iter().all(|node| node.answer.is_err()) {
         return Exit::Unavailable;
     }
-    let node_bad = |node: &Seen<'_>| node.answer.as_ref().map_or(true, |status| status.failure.is_some());
+    let node_bad = |node: &NodeReport<'_>| node.answer.as_ref().map_or(true, |status| status.failure.is_some());
     let quarantined = nodes.iter().any(|node| !quarantined(node).is_empty());
     let bad = quarantined
         || nodes.iter().any(node_bad)
-        || !links::gaps(nodes).is_empty()
+        || !links::broken(nodes).is_empty()
         || broken_buckets(nodes).next().is_some()
         || groups.iter().any(|group| !group.has_primary || !group.digests_agree);
     if bad { Exit::Problems } else { Exit::Done }
 }
 
-fn as_json(cluster: &Cluster, nodes: &[Seen<'_>], groups: &[View<'_>]) -> serde_json::Value {
-    let unreachable = links::as_json(&links::gaps(nodes));
+fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> serde_json::Value {
+    let unreachable = links::as_json(&links::broken(nodes));
     let nodes: Vec<_> = nodes
         .iter()
         .map(|node| {
@@ -215,12 +218,12 @@ fn as_json(cluster: &Cluster, nodes: &[Seen<'_>], groups: &[View<'_>]) -> serde_
 }
 
 /// Regions whose buckets do not work, and why.
-fn broken_buckets<'a>(nodes: &'a [Seen<'_>]) -> impl Iterator<Item = (&'a str, &'a str)> {
+fn broken_buckets<'a>(nodes: &'a [NodeReport<'_>]) -> impl Iterator<Item = (&'a str, &'a str)> {
     let buckets = nodes.iter().filter_map(|node| node.answer.as_ref().ok()?.bucket.as_ref());
     buckets.filter_map(|bucket| Some((bucket.region.as_str(), bucket.problem.as_deref()?)))
 }
 
-fn as_tables(cluster: &Cluster, nodes: &[Seen<'_>], groups: &[View<'_>]) -> String {
+fn as_tables(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
     let mut text = nodes_table(nodes).render();
     text.push('\n');
     text.push_str(&groups_table(cluster, groups).render());
@@ -235,7 +238,7 @@ fn as_tables(cluster: &Cluster, nodes: &[Seen<'_>], groups: &[View<'_>]) -> Stri
     }
     text.push_str(&silences(cluster, groups));
     text.push_str(&copies(cluster, nodes));
-    text.push_str(&ways(nodes));
+    text.push_str(&connectivity(nodes));
     text.push_str(&remarks(nodes));
     for view in groups.iter().filter(|view| !view.digests_agree) {
         text.push_str(&red(&format!("group {}: the voters' states differ\n", view.group.name)));
@@ -244,7 +247,7 @@ fn as_tables(cluster: &Cluster, nodes: &[Seen<'_>], groups: &[View<'_>]) -> Stri
 }
 
 /// Commands that are held and not listed, and groups that do not answer others.
-fn silences(cluster: &Cluster, groups: &[View<'_>]) -> String {
+fn silences(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
     let mut text = String::new();
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
         let name = &view.group.name;
@@ -262,13 +265,13 @@ fn silences(cluster: &Cluster, groups: &[View<'_>]) -> String {
 }
 
 /// Replicas that do nothing because their state is not their group's: the group's name, and why.
-fn quarantined<'a>(node: &'a Seen<'_>) -> Vec<(&'a str, &'a str)> {
+fn quarantined<'a>(node: &'a NodeReport<'_>) -> Vec<(&'a str, &'a str)> {
     let groups = node.answer.iter().flat_map(|status| &status.groups);
     groups.filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?))).collect()
 }
 
 /// Copies of states under way, as their receivers see them.
-fn copies(cluster: &Cluster, nodes: &[Seen<'_>]) -> String {
+fn copies(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
         for group in node.answer.iter().flat_map(|status| &status.groups) {
@@ -286,14 +289,14 @@ fn copies(cluster: &Cluster, nodes: &[Seen<'_>]) -> String {
 }
 
 /// What cannot be reached: nodes from here, nodes and regions from each other, buckets.
-fn ways(nodes: &[Seen<'_>]) -> String {
+fn connectivity(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     if nodes.iter().all(|node| node.answer.is_err()) {
         let hint = "no node answers: do they run, and does UDP pass between here and their ports, both ways?";
         text.push_str(&format!("\n{}\n", yellow(hint)));
     }
-    for told in links::told(&links::gaps(nodes), nodes) {
-        text.push_str(&format!("\n{}\n", red(&told)));
+    for sentence in links::describe(&links::broken(nodes), nodes) {
+        text.push_str(&format!("\n{}\n", red(&sentence)));
     }
     for (region, problem) in broken_buckets(nodes) {
         text.push_str(&format!("\n{}\n", red(&format!("the bucket of region {region} does not work: {problem}"))));
@@ -302,7 +305,7 @@ fn ways(nodes: &[Seen<'_>]) -> String {
 }
 
 /// What else nodes have to say.
-fn remarks(nodes: &[Seen<'_>]) -> String {
+fn remarks(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
         let late = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.role == "late");
@@ -336,7 +339,7 @@ fn remarks(nodes: &[Seen<'_>]) -> String {
     text
 }
 
-fn nodes_table(nodes: &[Seen<'_>]) -> Table {
+fn nodes_table(nodes: &[NodeReport<'_>]) -> Table {
     let mut table = Table::new([
         "node",
         "region",
@@ -369,7 +372,7 @@ fn nodes_table(nodes: &[Seen<'_>]) -> Table {
     table
 }
 
-fn groups_table(cluster: &Cluster, groups: &[View<'_>]) -> Table {
+fn groups_table(cluster: &Cluster, groups: &[GroupView<'_>]) -> Table {
     let mut table = Table::new([
         "group",
         "voters",
@@ -403,7 +406,7 @@ fn groups_table(cluster: &Cluster, groups: &[View<'_>]) -> Table {
     table
 }
 
-fn unfinished_table(cluster: &Cluster, unfinished: &[(&View<'_>, &UnfinishedStatus)]) -> Table {
+fn unfinished_table(cluster: &Cluster, unfinished: &[(&GroupView<'_>, &UnfinishedStatus)]) -> Table {
     let mut table = Table::new(["group", "command", "of groups", "stage", "waits for", "since", "for"]).right(&[5]);
     let names = |groups: &[u16]| groups.iter().map(|id| cluster.group_name(GroupId(*id))).collect::<Vec<_>>().join(",");
     for (view, command) in unfinished {
@@ -414,7 +417,7 @@ fn unfinished_table(cluster: &Cluster, unfinished: &[(&View<'_>, &UnfinishedStat
             command.stage.clone(),
             names(&command.waiting_for),
             since(command.elapsed_ms),
-            for_whom(command),
+            client_name(command),
         ]);
     }
     table
@@ -425,7 +428,7 @@ fn since(elapsed_ms: u64) -> String {
 }
 
 /// The client whose command it is, with what it says of itself; else its session.
-fn for_whom(command: &UnfinishedStatus) -> String {
+fn client_name(command: &UnfinishedStatus) -> String {
     match (&command.client, &command.label) {
         (Some(client), Some(label)) => format!("{client} ({label})"),
         (Some(client), None) => client.clone(),
@@ -433,13 +436,13 @@ fn for_whom(command: &UnfinishedStatus) -> String {
     }
 }
 
-fn primary_name(cluster: &Cluster, view: &View<'_>) -> Option<String> {
+fn primary_name(cluster: &Cluster, view: &GroupView<'_>) -> Option<String> {
     let primary = view.best.filter(|_| view.has_primary)?.primary?;
     Some(node_name(cluster, primary))
 }
 
 /// Entries behind the primary, by voter; those that are not behind are left out.
-fn lag(cluster: &Cluster, view: &View<'_>) -> BTreeMap<String, u64> {
+fn lag(cluster: &Cluster, view: &GroupView<'_>) -> BTreeMap<String, u64> {
     let lags = view.best.map(|best| &best.lag).into_iter().flatten();
     lags.filter(|(_, lag)| **lag > 0).map(|(node, lag)| (node_name(cluster, *node), *lag)).collect()
 }
@@ -463,8 +466,8 @@ mod tests {
     #[test]
     fn table_says_in_few_words_why_a_node_is_down() {
         let lost = net::Error::Lost("node us-1: not connected yet".into());
-        let down = Down::new(&Error::Net(Arc::new(lost)));
-        let seen = Seen { name: "us-1", region: "us", address: "localhost:1", answer: Err(down) };
+        let down = StatusError::new(&Error::Net(Arc::new(lost)));
+        let seen = NodeReport { name: "us-1", region: "us", address: "localhost:1", answer: Err(down) };
         let table = nodes_table(&[seen]).render();
         assert!(table.contains("down: no connection") && !table.contains("lost"), "{table}");
     }

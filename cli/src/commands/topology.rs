@@ -11,44 +11,44 @@ use multicast::ids::GroupId;
 
 use super::client::{self, ClientOptions};
 use super::{place, service};
-use crate::config::live::Live;
+use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, Failure, Result};
 
 /// A cluster that does not answer so soon is as good as down for who only wants to know what there is.
-const PATIENCE: Duration = Duration::from_secs(2);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a process looks at its configuration's file.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// From here on the cluster keeps a topology.
 const LEVEL: Level = Level(2);
 
 /// The cluster that a command means, as it is now: see [`find::cluster_and_region`].
 pub fn find(globals: &crate::args::Globals) -> Result<(Cluster, Option<String>)> {
     let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
-    Ok((present(file), region))
+    Ok((current(file), region))
 }
 
 /// The cluster of a file, as it is now. If it does not answer soon, what this machine's nodes knew last counts.
-pub fn present(file: Cluster) -> Cluster {
-    let client_options = ClientOptions::looking(&file, None, PATIENCE)
+pub fn current(file: Cluster) -> Cluster {
+    let client_options = ClientOptions::read_only(&file, None, FETCH_TIMEOUT)
         .map(|client_options| ClientOptions { emulated: false, ..client_options });
-    match client_options.and_then(|client_options| asked(&file, &client_options)) {
-        Ok(topology) => file.joined(&topology),
+    match client_options.and_then(|client_options| fetch_blocking(&file, &client_options)) {
+        Ok(topology) => file.with_topology(&topology),
         Err(failure) => {
             tracing::debug!(problem = failure.message(), "the cluster does not say what there is");
-            let kept = file.nodes.iter().map(|node| Topology::kept(&node.data));
+            let kept = file.nodes.iter().map(|node| Topology::load(&node.data));
             let newest = kept.max_by_key(|kept| kept.version).unwrap_or_default();
-            file.joined(&newest)
+            file.with_topology(&newest)
         }
     }
 }
 
 /// As [`present`], for who shows that certificate and can do nothing without an answer.
-pub fn asked(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
+pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
     let mut found = Topology::default();
     let asking = place::with_client(file, client_options, async |client| {
-        found = soon(client).await?;
+        found = fetch(client).await?;
         Ok(Exit::Done)
     });
     service::runtime()?.block_on(asking)?;
@@ -56,8 +56,8 @@ pub fn asked(file: &Cluster, client_options: &ClientOptions) -> Result<Topology>
 }
 
 /// What the cluster says, if it does so soon.
-pub async fn soon(client: &Client) -> Result<Topology> {
-    let asked = tokio::time::timeout(PATIENCE, latest(client, 0)).await;
+pub async fn fetch(client: &Client) -> Result<Topology> {
+    let asked = tokio::time::timeout(FETCH_TIMEOUT, latest(client, 0)).await;
     Ok(asked.map_err(|_| Failure::new(Exit::Unavailable, "no answer"))??.unwrap_or_default())
 }
 
@@ -69,13 +69,13 @@ async fn latest(client: &Client, known: u64) -> Result<Option<Topology>> {
 }
 
 /// Keeps up with the configuration's file and with the cluster, for ever. `changed` hears of each change.
-pub async fn follow(mut live: Live, client: Client, interval: Duration, mut changed: impl FnMut(&Live)) {
+pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mut changed: impl FnMut(&LiveConfig)) {
     let (mut asked, mut warned): (Option<Instant>, _) = (None, String::new());
     loop {
-        let mut is_new = live.look();
+        let mut is_new = live.reload();
         // What is new in the file the cluster may know better.
         if is_new || asked.is_none_or(|asked| asked.elapsed() >= interval) {
-            match tokio::time::timeout(interval.max(PATIENCE), latest(&client, live.topology().version)).await {
+            match tokio::time::timeout(interval.max(FETCH_TIMEOUT), latest(&client, live.topology().version)).await {
                 Ok(Ok(Some(topology))) => is_new |= live.learn(topology),
                 // That stays so until somebody does something.
                 Ok(Err(failure)) if failure.exit == Exit::Config && failure.message() != warned => {
@@ -90,7 +90,7 @@ pub async fn follow(mut live: Live, client: Client, interval: Duration, mut chan
         if is_new {
             changed(&live);
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(RELOAD_INTERVAL).await;
     }
 }
 
@@ -130,6 +130,6 @@ pub async fn change(
 }
 
 /// True if the cluster keeps a topology, or may be given one.
-pub async fn is_kept(client: &Client) -> Result<bool> {
+pub async fn is_supported(client: &Client) -> Result<bool> {
     Ok(client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? >= LEVEL)
 }

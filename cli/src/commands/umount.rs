@@ -9,7 +9,7 @@ use crate::exit::{Exit, Failure, Result};
 use crate::mounts;
 
 /// How long the mount table may take to follow.
-const PATIENCE: Duration = Duration::from_secs(5);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options.
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ pub fn run(args: &UmountArgs) -> Result<Exit> {
         }
         return Err(anyhow::Error::from(error).context(format!("unmount {shown}")).into());
     }
-    if !mounts::wait_unmounted(&entry.point, PATIENCE)? {
+    if !mounts::wait_unmounted(&entry.point, UNMOUNT_TIMEOUT)? {
         return Err(Failure::new(Exit::TimedOut, format!("{shown} is still mounted")));
     }
     Ok(Exit::Done)

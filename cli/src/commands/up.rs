@@ -28,7 +28,7 @@ use crate::supervise::{NotRestartable, Supervisor, leftovers};
 
 const REGIONS_DEFAULT: &str = "us,eu,ap";
 /// Mounts wait for all nodes, but not for ever: a majority is enough to work.
-const NODES_PATIENCE: Duration = Duration::from_secs(10);
+const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often people are told what is still missing.
 const REMINDER: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -220,18 +220,18 @@ async fn check(layout: &Layout, cluster: &Cluster) -> Result {
 
 async fn supervise(globals: &Globals, args: &UpArgs, layout: &Layout, cluster: &Cluster) -> Result {
     let mut signals = service::signals()?;
-    let mut told = async move || {
+    let mut next_signal = async move || {
         signals.recv().await;
     };
     let mut supervisor = Supervisor::new();
     let ended = tokio::select! {
         ended = bring_up_and_keep(&mut supervisor, globals, args, layout, cluster) => ended,
-        () = told() => Ok(()),
+        () = next_signal() => Ok(()),
     };
     if ended.is_ok() && !args.json {
         say!("unmounting and ending all processes");
     }
-    supervisor.stop(told).await;
+    supervisor.stop(next_signal).await;
     ended
 }
 
@@ -246,7 +246,7 @@ async fn bring_up_and_keep(
     for node in &cluster.nodes {
         supervisor.start(node_spec(globals, layout, &config, &node.name, &node.region));
     }
-    let nodes_up = wait_ready(supervisor, |kind| *kind == Kind::Node, Some(NODES_PATIENCE)).await?;
+    let nodes_up = wait_ready(supervisor, |kind| *kind == Kind::Node, Some(NODES_TIMEOUT)).await?;
     if !nodes_up {
         tell!("globalfs: not all nodes are ready; mounting nevertheless");
     }
@@ -255,7 +255,7 @@ async fn bring_up_and_keep(
     }
     wait_ready(supervisor, |kind| matches!(kind, Kind::Mount { .. }), None).await?;
     pump_until(supervisor, place_all(cluster)).await?;
-    pump_until(supervisor, see_all(layout, cluster)).await?;
+    pump_until(supervisor, await_placements(layout, cluster)).await?;
     announce(supervisor, args, layout, cluster)?;
     loop {
         supervisor.next().await.or_else(not_restartable)?;
@@ -263,16 +263,16 @@ async fn bring_up_and_keep(
 }
 
 fn not_restartable(child: NotRestartable) -> Result {
-    Err(Failure::new(child.exit, format!("{}: {}", child.name, child.complaint)))
+    Err(Failure::new(child.exit, format!("{}: {}", child.name, child.last_error)))
 }
 
 /// Waits for the children of a kind; answers whether they became ready in time.
 async fn wait_ready(
     supervisor: &mut Supervisor,
     kind: impl Fn(&Kind) -> bool,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<bool> {
-    let until = patience.map(|patience| Instant::now() + patience);
+    let until = timeout.map(|timeout| Instant::now() + timeout);
     let mut reminder = tokio::time::interval_at(Instant::now() + REMINDER, REMINDER);
     while !supervisor.all_ready(&kind) {
         tokio::select! {
@@ -318,20 +318,20 @@ async fn place_all(cluster: &Cluster) -> Result {
         if output.status.success() {
             return Ok(());
         }
-        let complaint = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        if complaint != last {
+        let last_error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        if last_error != last {
             tell!(
                 "globalfs: placing the regions' directories: {}; trying again",
-                complaint.trim_start_matches("globalfs: ")
+                last_error.trim_start_matches("globalfs: ")
             );
-            last = complaint;
+            last = last_error;
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Waits until every mount shows every placed directory. All look at once: each look may take several round trips.
-async fn see_all(layout: &Layout, cluster: &Cluster) -> Result {
+async fn await_placements(layout: &Layout, cluster: &Cluster) -> Result {
     let mut looks = JoinSet::new();
     for region in cluster.region_names() {
         for placement in &cluster.placements {

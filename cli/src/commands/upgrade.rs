@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::client::ClientOptions;
-use super::group::operator::{Operator, passes, primary_of};
+use super::group::operator::{Operator, is_transient, primary_of};
 use super::{place, service, topology};
 use crate::args::Globals;
 use crate::config::Group;
@@ -23,7 +23,7 @@ use crate::output::{Table, red, say, say_all, yellow};
 /// How long nodes may take to answer one question.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a group may take to do it: an election may be under way.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Options.
@@ -64,7 +64,7 @@ pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
     let runtime = service::runtime()?;
     let work = async |client: &fs_client::Client| {
-        let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, is_chatty: false };
+        let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, shows_progress: false };
         match args.action {
             Action::Status { json } => status(&operator, json).await,
             Action::Finish { json } => finish(&operator, json).await,
@@ -183,7 +183,7 @@ async fn finish(operator: &Operator<'_>, json: bool) -> Result<Exit> {
 
 /// Asks the group's primary until its state says that it is done: what was logged may be undone by another primary.
 async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + RETRY_TIMEOUT;
     let mut problem = String::new();
     loop {
         let primary = operator.primary(group).await?;
@@ -201,7 +201,7 @@ async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
             Ok(Reply::Operated(Operated::Refused(Refusal::NotPermitted))) => {
                 return Err(Failure::new(Exit::NotPermitted, Refusal::NotPermitted));
             }
-            Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if passes(refused) => {
+            Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
                 problem = refused.to_string();
             }
             Ok(Reply::Operated(Operated::Refused(refusal))) => {

@@ -2,24 +2,24 @@
 
 use super::Cluster;
 use super::topology::Topology;
-use super::watched::Watched;
+use super::watched::ConfigWatcher;
 
 /// See the module.
-pub struct Live {
+pub struct LiveConfig {
     file: Cluster,
-    watched: Watched,
+    watcher: ConfigWatcher,
     topology: Topology,
 }
 
-impl Live {
+impl LiveConfig {
     /// What a file says, which was read just now, and what the cluster has said last.
-    pub fn new(file: Cluster, topology: Topology) -> Live {
-        Live { watched: Watched::new(&file.file), file, topology }
+    pub fn new(file: Cluster, topology: Topology) -> LiveConfig {
+        LiveConfig { watcher: ConfigWatcher::new(&file.file), file, topology }
     }
 
     /// As it is now.
     pub fn cluster(&self) -> Cluster {
-        self.file.clone().joined(&self.topology)
+        self.file.clone().with_topology(&self.topology)
     }
 
     /// What the cluster has said last.
@@ -28,8 +28,8 @@ impl Live {
     }
 
     /// True if the file has changed.
-    pub fn look(&mut self) -> bool {
-        let Some(file) = self.watched.changed() else { return false };
+    pub fn reload(&mut self) -> bool {
+        let Some(file) = self.watcher.changed() else { return false };
         self.file = file;
         true
     }

@@ -318,7 +318,7 @@ impl Cluster {
 
     /// The client certificate that a tool shows which only looks: that of tools where it is, else the region's, else any that can be
     /// read. Every client may look.
-    pub fn looker(&self, region: &str) -> String {
+    pub fn read_only_identity(&self, region: &str) -> String {
         let is_usable = |name: &str| fs::File::open(self.identity_files(Role::Client, name).1).is_ok();
         if let Some(name) = [TOOL_CLIENT, region].into_iter().find(|name| is_usable(name)) {
             return name.to_owned();

@@ -15,7 +15,7 @@ use super::check::{GROUPS_MAX, REGIONS_MAX};
 use super::{Cluster, Group, Node, Placement, Region, located};
 
 /// Where a node keeps what it knew last, in its data folder: it may need it before anybody can be asked.
-const KEPT: &str = "topology";
+const FILE_NAME: &str = "topology";
 
 /// The document in the state of the global group. Numbers are never used again, so nothing is ever taken out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,18 +96,18 @@ impl Topology {
     }
 
     /// What a node knew last; none if that cannot be read: the node asks anew.
-    pub fn kept(data: &Path) -> Topology {
-        let bytes = fs::read(data.join(KEPT)).unwrap_or_default();
+    pub fn load(data: &Path) -> Topology {
+        let bytes = fs::read(data.join(FILE_NAME)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
     /// Writes that down, in one step.
-    pub fn keep(&self, data: &Path) -> std::io::Result<()> {
+    pub fn save(&self, data: &Path) -> std::io::Result<()> {
         let unfinished = data.join("topology.new");
         let mut file = File::create(&unfinished)?;
         file.write_all(&serde_json::to_vec(self)?)?;
         file.sync_all()?;
-        fs::rename(&unfinished, data.join(KEPT))?;
+        fs::rename(&unfinished, data.join(FILE_NAME))?;
         File::open(data)?.sync_all()
     }
 
@@ -175,7 +175,7 @@ impl Cluster {
     /// The cluster that a file describes, as the cluster itself has it. The file counts for what may differ from machine to machine:
     /// addresses, folders and how the buckets are reached that it names.
     #[must_use]
-    pub fn joined(self, topology: &Topology) -> Cluster {
+    pub fn with_topology(self, topology: &Topology) -> Cluster {
         let base = self.file.parent().unwrap_or(Path::new("/")).to_owned();
         let region = |(number, entry): (u16, &RegionEntry)| {
             let own = self.regions.iter().find(|region| region.name == entry.name);
@@ -186,7 +186,7 @@ impl Cluster {
             let is_closing = entry.closing || entry.removed;
             (Region { name: entry.name.clone(), number, bucket, is_closing }, entry.removed)
         };
-        let (removed_regions, regions) = apart((0..).zip(&topology.regions).map(region));
+        let (removed_regions, regions) = split_removed((0..).zip(&topology.regions).map(region));
         let own_nodes = || self.nodes.iter().chain(&self.removed);
         let node = |entry: &NodeEntry| {
             let (id, region) = (ReplicaId(entry.number), entry.region.clone());
@@ -203,7 +203,7 @@ impl Cluster {
             };
             (node, entry.removed)
         };
-        let (removed, mut nodes) = apart(topology.nodes.iter().map(node));
+        let (removed, mut nodes) = split_removed(topology.nodes.iter().map(node));
         // One that only the file has as yet can be spoken to all the same.
         let is_known =
             |node: &&Node| topology.nodes.iter().any(|known| known.name == node.name || known.number == node.id.0);
@@ -219,7 +219,7 @@ impl Cluster {
             };
             (group, entry.removed)
         };
-        let (deleted, groups) = apart((0..).zip(&topology.groups).map(group));
+        let (deleted, groups) = split_removed((0..).zip(&topology.groups).map(group));
         if topology.version == 0 || regions.is_empty() || nodes.is_empty() || groups.is_empty() {
             return self;
         }
@@ -236,7 +236,7 @@ impl Cluster {
 }
 
 /// Those that are none any more, and the others.
-fn apart<T>(all: impl Iterator<Item = (T, bool)>) -> (Vec<T>, Vec<T>) {
+fn split_removed<T>(all: impl Iterator<Item = (T, bool)>) -> (Vec<T>, Vec<T>) {
     let (gone, present): (Vec<_>, Vec<_>) = all.partition(|(_, is_gone)| *is_gone);
     let bare = |all: Vec<(T, bool)>| all.into_iter().map(|(one, _)| one).collect();
     (bare(gone), bare(present))
@@ -291,13 +291,13 @@ mod tests {
         assert_eq!(topology.regions[1].bucket.url, "buckets/eu", "it is elsewhere on other machines");
         assert!(file.regions[1].bucket.create && !topology.regions[1].bucket.create, "others may lack its disk");
         assert_eq!(topology.with_file(&file, Level(2)), Ok(topology.clone()), "nothing is new");
-        let joined = file.clone().joined(&topology);
+        let joined = file.clone().with_topology(&topology);
         assert_eq!(
             format!("{:?}", (&joined.nodes, &joined.regions, &joined.placements)),
             format!("{:?}", (&file.nodes, &file.regions, &file.placements))
         );
         assert_eq!(names(joined.groups.iter().map(|group| &group.name)), "global us eu");
-        assert!(file.clone().joined(&Topology::default()).groups[0].founded.is_none(), "there is none yet");
+        assert!(file.clone().with_topology(&Topology::default()).groups[0].founded.is_none(), "there is none yet");
     }
 
     #[test]
@@ -319,7 +319,7 @@ mod tests {
         grown.regions[1].removed = true;
         grown.groups[2].removed = true;
         grown.nodes[1].removed = true;
-        let joined = old.joined(&grown);
+        let joined = old.with_topology(&grown);
         assert_eq!(names(joined.regions.iter().map(|region| &region.name)), "us ap");
         assert_eq!((joined.regions[1].number, joined.regions[1].bucket.url.as_str()), (2, "/c/buckets/ap"));
         assert_eq!(joined.numbered_region(1).unwrap().name, "eu");
@@ -334,11 +334,11 @@ mod tests {
     #[test]
     fn node_keeps_what_it_knew() {
         let folder = tempfile::tempdir().unwrap();
-        assert_eq!(Topology::kept(folder.path()), Topology::default());
+        assert_eq!(Topology::load(folder.path()), Topology::default());
         let topology = first(&file(&["us"]));
-        topology.keep(folder.path()).unwrap();
-        assert_eq!(Topology::kept(folder.path()), topology);
-        fs::write(folder.path().join(KEPT), "damaged").unwrap();
-        assert_eq!(Topology::kept(folder.path()), Topology::default());
+        topology.save(folder.path()).unwrap();
+        assert_eq!(Topology::load(folder.path()), topology);
+        fs::write(folder.path().join(FILE_NAME), "damaged").unwrap();
+        assert_eq!(Topology::load(folder.path()), Topology::default());
     }
 }

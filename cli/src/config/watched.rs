@@ -6,15 +6,15 @@ use std::time::SystemTime;
 use super::Cluster;
 
 /// See the module.
-pub struct Watched {
+pub struct ConfigWatcher {
     file: PathBuf,
     seen: Option<SystemTime>,
 }
 
-impl Watched {
+impl ConfigWatcher {
     /// As it is now, it has been read already.
-    pub fn new(file: &Path) -> Watched {
-        Watched { file: file.into(), seen: modified(file) }
+    pub fn new(file: &Path) -> ConfigWatcher {
+        ConfigWatcher { file: file.into(), seen: modified(file) }
     }
 
     /// As it is now, if it was written since the last call and makes sense.

@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const LIFE_LONG: Duration = Duration::from_secs(20);
 /// A log longer than that at a start makes room for a new one.
 const LOG_BYTES_MAX: u64 = 64 << 20;
-const COMPLAINT_BYTES_MAX: u64 = 8 << 10;
+const TAIL_BYTES_MAX: u64 = 8 << 10;
 /// How the program begins its messages.
 const MESSAGE_PREFIX: &str = "globalfs: ";
 
@@ -73,12 +73,12 @@ pub struct Event {
     /// Its number at the supervisor.
     pub child: usize,
     /// What.
-    pub happened: Happened,
+    pub kind: EventKind,
 }
 
 /// What happened.
 #[derive(Debug)]
-pub enum Happened {
+pub enum EventKind {
     /// It has a process.
     Started {
         /// Which.
@@ -93,7 +93,7 @@ pub enum Happened {
         /// Its exit code, if it is one of ours.
         exit: Option<Exit>,
         /// The last message in its log.
-        complaint: String,
+        last_error: String,
         /// When it is started again.
         retry_in: Duration,
     },
@@ -110,8 +110,8 @@ pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut sto
         }
         let ended = match spawn(&spec) {
             Ok(process) => {
-                let started = Happened::Started { pid: process.id().unwrap_or(0) };
-                let _ = events.send(Event { child, happened: started }).await;
+                let started = EventKind::Started { pid: process.id().unwrap_or(0) };
+                let _ = events.send(Event { child, kind: started }).await;
                 watch_over(child, process, &events, &mut stop).await
             }
             Err(error) => Err(error),
@@ -122,8 +122,8 @@ pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut sto
         }
         again = true;
         pause = if born.elapsed() >= LIFE_LONG { PAUSE_FIRST } else { pause };
-        let happened = exit_report(&spec, ended, pause);
-        let _ = events.send(Event { child, happened }).await;
+        let kind = exit_report(&spec, ended, pause);
+        let _ = events.send(Event { child, kind }).await;
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
             _ = stop.changed() => return,
@@ -177,15 +177,15 @@ async fn watch_over(
             status = process.wait() => return status,
             line = next_line(&mut lines) => match line {
                 Some(line) if line.starts_with(READY) => {
-                    let _ = events.send(Event { child, happened: Happened::Ready }).await;
+                    let _ = events.send(Event { child, kind: EventKind::Ready }).await;
                 }
                 Some(_) => {}
                 None => lines = None,
             },
             changed = stop.changed() => {
-                let wish = if changed.is_err() { Stop::Kill } else { *stop.borrow_and_update() };
+                let stop_mode = if changed.is_err() { Stop::Kill } else { *stop.borrow_and_update() };
                 if let Some(pid) = pid {
-                    signal(pid, wish);
+                    signal(pid, stop_mode);
                 }
             }
         }
@@ -200,9 +200,9 @@ async fn next_line(lines: &mut Option<tokio::io::Lines<BufReader<tokio::process:
     }
 }
 
-fn signal(pid: Pid, wish: Stop) {
+fn signal(pid: Pid, stop_mode: Stop) {
     // The process is our child and not yet waited for: the number is still its own. It may have ended already.
-    let _ = match wish {
+    let _ = match stop_mode {
         Stop::Run => Ok(()),
         // A stopped process must run to end in order.
         Stop::Term => kill_process(pid, Signal::TERM).and_then(|()| kill_process(pid, Signal::CONT)),
@@ -210,7 +210,7 @@ fn signal(pid: Pid, wish: Stop) {
     };
 }
 
-fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -> Happened {
+fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -> EventKind {
     let (how, exit) = match &ended {
         Err(error) => (format!("cannot be started: {error}"), None),
         Ok(status) => match (status.code(), status.signal()) {
@@ -220,17 +220,17 @@ fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -
     };
     // Who was killed has no last words.
     let failed = exit.is_some_and(|exit| exit != Exit::Done);
-    let complaint = if failed { stderr_tail(&spec.log).unwrap_or_default() } else { String::new() };
-    Happened::Ended { how, exit, complaint, retry_in }
+    let last_error = if failed { stderr_tail(&spec.log).unwrap_or_default() } else { String::new() };
+    EventKind::Ended { how, exit, last_error, retry_in }
 }
 
 /// The last message that was meant for people, if it stands near the log's end.
 fn stderr_tail(log: &Path) -> io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(COMPLAINT_BYTES_MAX)))?;
+    file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES_MAX)))?;
     let mut tail = Vec::new();
-    file.take(COMPLAINT_BYTES_MAX).read_to_end(&mut tail)?;
+    file.take(TAIL_BYTES_MAX).read_to_end(&mut tail)?;
     let tail = String::from_utf8_lossy(&tail);
     let words = tail.lines().rev().find_map(|line| line.strip_prefix(MESSAGE_PREFIX));
     Ok(words.unwrap_or_default().trim().to_owned())

@@ -13,7 +13,7 @@ use crate::output::tell;
 use crate::{exit, mounts};
 
 /// Children of a dead supervisor have been told already and end by themselves.
-const PATIENCE: Duration = Duration::from_secs(8);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a mount that lives may take to say so.
@@ -71,7 +71,7 @@ fn end(left: &[Pid], config: &Path) {
     for pid in left {
         let _ = kill_process(*pid, Signal::TERM).and_then(|()| kill_process(*pid, Signal::CONT));
     }
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + EXIT_TIMEOUT;
     let alive = |pid: &&Pid| test_kill_process(**pid).is_ok() && is_ours(**pid, config);
     while left.iter().any(|pid| alive(&pid)) {
         if Instant::now() >= until {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::exit::Exit;
 use crate::output::tell;
-use child::{Event, Happened, Kind, Spec, Stop};
+use child::{Event, EventKind, Kind, Spec, Stop};
 
 /// Mounts flush and unmount while the nodes still run.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,7 +57,7 @@ pub struct NotRestartable {
     /// Its exit code.
     pub exit: Exit,
     /// Its last words.
-    pub complaint: String,
+    pub last_error: String,
 }
 
 impl Supervisor {
@@ -100,23 +100,23 @@ impl Supervisor {
 
     /// Takes part in what happens next: keeps the books and tells people. An error is a child without hope.
     pub async fn next(&mut self) -> Result<(), NotRestartable> {
-        let Some(Event { child, happened }) = self.events.recv().await else { return Ok(()) };
+        let Some(Event { child, kind }) = self.events.recv().await else { return Ok(()) };
         let Some(state) = self.children.get_mut(child) else { return Ok(()) };
         let name = state.spec.name.clone();
-        match happened {
-            Happened::Started { pid } => state.pid = Some(pid),
-            Happened::Ready => {
+        match kind {
+            EventKind::Started { pid } => state.pid = Some(pid),
+            EventKind::Ready => {
                 (state.ready, state.was_ready) = (true, true);
                 if state.ended.take().is_some() {
                     tell!("globalfs: {name} is ready again, pid {}", state.pid.unwrap_or_default());
                 }
             }
-            Happened::Ended { how, exit, complaint, retry_in } => {
+            EventKind::Ended { how, exit, last_error, retry_in } => {
                 (state.pid, state.ready) = (None, false);
-                if let Some(exit) = exit.filter(|exit| !state.was_ready && is_hopeless(*exit)) {
-                    return Err(NotRestartable { name, exit, complaint });
+                if let Some(exit) = exit.filter(|exit| !state.was_ready && is_permanent(*exit)) {
+                    return Err(NotRestartable { name, exit, last_error });
                 }
-                let words = if complaint.is_empty() { String::new() } else { format!(": {complaint}") };
+                let words = if last_error.is_empty() { String::new() } else { format!(": {last_error}") };
                 let ended = format!("{how}{words}");
                 // A child that fails over and over for one reason is told of once.
                 if state.ended.as_ref() != Some(&ended) {
@@ -156,12 +156,12 @@ impl Supervisor {
 async fn end(
     stop: &watch::Sender<Stop>,
     tasks: &mut JoinSet<()>,
-    patience: Duration,
+    timeout: Duration,
     hurry: &mut impl AsyncFnMut(),
     before_kill: impl FnOnce(),
 ) {
     stop.send_replace(Stop::Term);
-    let until = Instant::now() + patience;
+    let until = Instant::now() + timeout;
     let ended = tokio::select! {
         ended = timeout_at(until, drain(tasks)) => ended.is_ok(),
         () = hurry() => false,
@@ -180,6 +180,6 @@ async fn drain(tasks: &mut JoinSet<()>) {
     while tasks.join_next().await.is_some() {}
 }
 
-fn is_hopeless(exit: Exit) -> bool {
+fn is_permanent(exit: Exit) -> bool {
     matches!(exit, Exit::Usage | Exit::Config | Exit::NotPermitted)
 }

@@ -14,7 +14,7 @@ const ENTRIES: f64 = 3.0;
 
 /// What something costs at least.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Price {
+pub struct Cost {
     /// Round trips between regions, one after the other.
     pub round_trips: u32,
     /// The time that they take.
@@ -35,25 +35,26 @@ impl<'a> Distances<'a> {
     }
 
     /// A read that asks these groups one after the other, each at the nearest replica. `None` if one is cut off.
-    pub fn read(&self, groups: &[GroupId], from: &str) -> Option<Price> {
-        let mut price = Price { round_trips: 0, ms: 0.0 };
+    pub fn read(&self, groups: &[GroupId], from: &str) -> Option<Cost> {
+        let mut cost = Cost { round_trips: 0, ms: 0.0 };
         for group in groups {
             let replicas = self.members.readable(*group);
-            let way = replicas.iter().filter_map(|replica| self.way(from, &replica.region)).min_by(shorter)?;
-            price = price.and(way);
+            let round_trip =
+                replicas.iter().filter_map(|replica| self.round_trip(from, &replica.region)).min_by(shorter)?;
+            cost = cost.and(round_trip);
         }
-        Some(price)
+        Some(cost)
     }
 
     /// Fetching content that is in these regions' buckets.
-    pub fn fetch(&self, buckets: &[&str], from: &str) -> Option<Price> {
+    pub fn fetch(&self, buckets: &[&str], from: &str) -> Option<Cost> {
         buckets
             .iter()
-            .try_fold(Price { round_trips: 0, ms: 0.0 }, |most, bucket| Some(most.worse(self.way(from, bucket)?)))
+            .try_fold(Cost { round_trips: 0, ms: 0.0 }, |most, bucket| Some(most.worse(self.round_trip(from, bucket)?)))
     }
 
     /// An update of these groups.
-    pub fn update(&self, groups: &[GroupId], from: &str) -> Option<Price> {
+    pub fn update(&self, groups: &[GroupId], from: &str) -> Option<Cost> {
         let primary = |group: &GroupId| self.members.voters(*group).first().map(|node| node.region.clone());
         // It is asked for at a primary in the client's own region, if there is one.
         let mut asked = None;
@@ -64,18 +65,18 @@ impl<'a> Distances<'a> {
             }
         }
         let asked = asked?;
-        let to_primary = self.way(from, &asked)?;
-        let mut quorum = Price { round_trips: 0, ms: 0.0 };
-        let mut across = Price { round_trips: 0, ms: 0.0 };
+        let to_primary = self.round_trip(from, &asked)?;
+        let mut quorum = Cost { round_trips: 0, ms: 0.0 };
+        let mut across = Cost { round_trips: 0, ms: 0.0 };
         for group in groups {
             let region = primary(group)?;
             quorum = quorum.worse(self.quorum(*group, &region)?);
-            across = across.worse(self.way(&asked, &region)?);
+            across = across.worse(self.round_trip(&asked, &region)?);
         }
         if groups.len() < 2 {
             return Some(to_primary.and(quorum));
         }
-        let entries = Price { round_trips: quorum.round_trips * ENTRIES as u32, ms: quorum.ms * ENTRIES };
+        let entries = Cost { round_trips: quorum.round_trips * ENTRIES as u32, ms: quorum.ms * ENTRIES };
         Some(to_primary.and(across).and(entries))
     }
 
@@ -91,12 +92,13 @@ impl<'a> Distances<'a> {
     }
 
     /// From the primary to the last voter that makes a quorum with it.
-    fn quorum(&self, group: GroupId, primary: &str) -> Option<Price> {
+    fn quorum(&self, group: GroupId, primary: &str) -> Option<Cost> {
         let voters = self.members.voters(group);
-        let mut ways: Vec<Price> = voters.iter().skip(1).filter_map(|voter| self.way(primary, &voter.region)).collect();
+        let mut ways: Vec<Cost> =
+            voters.iter().skip(1).filter_map(|voter| self.round_trip(primary, &voter.region)).collect();
         ways.sort_by(shorter);
         match self.quorum_size(group) {
-            0 | 1 => Some(Price { round_trips: 0, ms: 0.0 }),
+            0 | 1 => Some(Cost { round_trips: 0, ms: 0.0 }),
             quorum => ways.get(quorum - 2).copied(),
         }
     }
@@ -107,27 +109,27 @@ impl<'a> Distances<'a> {
         multicast::Membership::genesis(&voters).quorum_size()
     }
 
-    fn way(&self, from: &str, to: &str) -> Option<Price> {
+    fn round_trip(&self, from: &str, to: &str) -> Option<Cost> {
         let ms = match &self.matrix {
             Some(matrix) => (matrix.one_way(from, to)? + matrix.one_way(to, from)?).as_secs_f64() * 1e3,
             None => 0.0,
         };
-        Some(Price { round_trips: u32::from(from != to), ms })
+        Some(Cost { round_trips: u32::from(from != to), ms })
     }
 }
 
-impl Price {
+impl Cost {
     /// One after the other.
-    pub fn and(self, then: Price) -> Price {
-        Price { round_trips: self.round_trips + then.round_trips, ms: self.ms + then.ms }
+    pub fn and(self, then: Cost) -> Cost {
+        Cost { round_trips: self.round_trips + then.round_trips, ms: self.ms + then.ms }
     }
 
-    fn worse(self, other: Price) -> Price {
-        Price { round_trips: self.round_trips.max(other.round_trips), ms: self.ms.max(other.ms) }
+    fn worse(self, other: Cost) -> Cost {
+        Cost { round_trips: self.round_trips.max(other.round_trips), ms: self.ms.max(other.ms) }
     }
 }
 
-fn shorter(a: &Price, b: &Price) -> std::cmp::Ordering {
+fn shorter(a: &Cost, b: &Cost) -> std::cmp::Ordering {
     (a.round_trips, a.ms).partial_cmp(&(b.round_trips, b.ms)).unwrap_or(std::cmp::Ordering::Equal)
 }
 
@@ -181,7 +183,7 @@ mod tests {
         assert_eq!(distances.update(&[EU], "eu").unwrap().round_trips, 0);
         // The global primary is in us; eu is its nearest voter. Ways inside a region count 0.2 ms.
         let near =
-            |price: Price, round_trips: u32, ms: f64| price.round_trips == round_trips && (price.ms - ms).abs() < 1.0;
+            |cost: Cost, round_trips: u32, ms: f64| cost.round_trips == round_trips && (cost.ms - ms).abs() < 1.0;
         assert!(near(distances.update(&[GLOBAL], "us").unwrap(), 1, 70.0));
         assert!(near(distances.update(&[GLOBAL], "ap").unwrap(), 2, 210.0));
         // Between us and eu, asked for in us: one crossing.

@@ -7,18 +7,18 @@ use futures::StreamExt;
 use metadata::check::Seen;
 use metadata::types::BlobId;
 
-use super::look::Look;
-use super::report::Stored;
+use super::report::BucketSummary;
+use super::scan::Scan;
 use crate::commands::client::{self, ClientOptions};
 use crate::config::Cluster;
 use crate::exit::Result;
 
 /// Lists every region's bucket. Those that cannot be listed come back as text.
-pub async fn list(cluster: &Cluster, client_options: &ClientOptions, look: &mut Look<'_>) -> Result<Vec<String>> {
+pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut Scan<'_>) -> Result<Vec<String>> {
     let store = client::store_unchecked(cluster, client_options, None)?;
     let mut missing = Vec::new();
     for region in &cluster.regions {
-        if let Err(why) = list_one(&store, (region.number, &region.name), cluster.timeouts.stray, look).await {
+        if let Err(why) = list_one(&store, (region.number, &region.name), cluster.timeouts.stray, scan).await {
             missing.push(format!("the bucket of region {}: {why}", region.name));
         }
     }
@@ -29,9 +29,9 @@ async fn list_one(
     store: &BlobStore,
     (number, region): (u16, &str),
     stray: Duration,
-    look: &mut Look<'_>,
+    scan: &mut Scan<'_>,
 ) -> std::result::Result<(), String> {
-    let mut stored = Stored { number, region: region.to_owned(), ..Stored::default() };
+    let mut stored = BucketSummary { number, region: region.to_owned(), ..BucketSummary::default() };
     let mut listing = store.list(Region(number), None);
     while let Some(listed) = listing.next().await {
         let Listed::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else { continue };
@@ -43,8 +43,8 @@ async fn list_one(
         stored.bytes += len_bytes;
         let blob = BlobId { origin: id.origin.0, writer: id.writer, sequence: id.sequence };
         let is_new = !modified.elapsed().is_ok_and(|age| age >= stray);
-        look.store(Seen::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
+        scan.add_blob(Seen::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
     }
-    look.stored(number, stored);
+    scan.finish_bucket(number, stored);
     Ok(())
 }

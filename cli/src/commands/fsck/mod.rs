@@ -1,11 +1,11 @@
 //! `globalfs fsck`: looks at everything that a cluster has, and says what should not be.
 
 mod buckets;
-mod look;
 mod offline;
 mod online;
 mod rebuild;
 mod report;
+mod scan;
 pub mod spill;
 
 use clap::Args;

@@ -9,8 +9,8 @@ use multicast::ids::GroupId;
 use partition_replica::inspect::{StoppedNode, StoppedReplica};
 
 use super::buckets;
-use super::look::Look;
 use super::report::{Problem, Report};
+use super::scan::Scan;
 use crate::commands::client::ClientOptions;
 use crate::commands::{node, service};
 use crate::config::Cluster;
@@ -22,7 +22,7 @@ const WHAT_TO_DO: &str = "see \"A node whose disk is lost or damaged\" in docs/o
 
 /// Looks at the folders of these nodes; without names, of all whose folder is here.
 pub fn run(cluster: &Cluster, names: &[String]) -> Result<Report> {
-    let mut report = Report { looks: 1, ..Report::default() };
+    let mut report = Report { scans: 1, ..Report::default() };
     let mut nodes = Vec::new();
     for node in cluster.nodes.iter().filter(|node| names.is_empty() || names.contains(&node.name)) {
         if !node.data.join("stamp").exists() {
@@ -51,18 +51,18 @@ pub fn run(cluster: &Cluster, names: &[String]) -> Result<Report> {
             Err(error) => report.problems.push(Problem::new(format!("node {name}: {error}"))),
         }
     }
-    look(cluster, &replicas, &mut report)?;
+    scan(cluster, &replicas, &mut report)?;
     Ok(report)
 }
 
-fn look(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Report) -> Result<()> {
-    judge(cluster, replicas, report);
+fn scan(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Report) -> Result<()> {
+    check_replicas(cluster, replicas, report);
     let bar = ProgressBar::new(replicas.iter().map(|(_, replica)| replica.standing.rows).sum()).with_style(
         ProgressStyle::with_template("{spinner} {pos}/~{len} rows {bar:30} {elapsed}")
             .unwrap_or_else(|_| ProgressStyle::default_bar()),
     );
-    let look = std::sync::Mutex::new(Look::new(cluster));
-    let lock = || look.lock().unwrap_or_else(PoisonError::into_inner);
+    let scan = std::sync::Mutex::new(Scan::new(cluster));
+    let lock = || scan.lock().unwrap_or_else(PoisonError::into_inner);
     let mut newest: BTreeMap<GroupId, (&str, &StoppedReplica)> = BTreeMap::new();
     for (node, replica) in replicas.iter().filter(|(_, replica)| replica.quarantine.is_none()) {
         let known = newest.get(&replica.group).map(|(_, known)| known.standing.index);
@@ -79,7 +79,7 @@ fn look(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
             lock().see((replica.group, node), facts, seen)
         };
         match replica.inspect(&mut see) {
-            Ok(()) if facts => lock().took(replica.group, node, replica.standing.clone()),
+            Ok(()) if facts => lock().finish_group(replica.group, node, replica.standing.clone()),
             Ok(()) => {}
             Err(failure) => {
                 let group = cluster.group_name(replica.group);
@@ -89,18 +89,18 @@ fn look(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
         }
     }
     bar.finish_and_clear();
-    let mut look = look.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, TIMEOUT)? };
     let runtime = service::runtime()?;
-    report.missing.extend(runtime.block_on(buckets::list(cluster, &client_options, &mut look))?);
+    report.missing.extend(runtime.block_on(buckets::list(cluster, &client_options, &mut scan))?);
     for group in cluster.groups.iter().filter(|group| !newest.contains_key(&group.id)) {
         report.missing.push(format!("group {}: none of its replicas is here", group.name));
     }
-    let is_certain = look.is_of_one_moment();
-    let looked = look.conclude()?;
-    (report.groups, report.buckets) = (looked.groups, looked.buckets);
+    let is_certain = scan.is_of_one_moment();
+    let scanned = scan.conclude()?;
+    (report.groups, report.buckets) = (scanned.groups, scanned.buckets);
     // Within one replica nothing is half done. Between groups it may be: their states are of different moments.
-    for ((_, _), problem) in looked.found {
+    for ((_, _), problem) in scanned.found {
         let list = if is_certain || !problem.on.is_empty() { &mut report.problems } else { &mut report.uncertain };
         list.push(problem);
     }
@@ -108,7 +108,7 @@ fn look(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
 }
 
 /// What the replicas say of themselves and of one another.
-fn judge(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Report) {
+fn check_replicas(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Report) {
     for group in &cluster.groups {
         let mut digests: BTreeMap<(u64, u128), Vec<&str>> = BTreeMap::new();
         for (node, replica) in replicas.iter().filter(|(_, replica)| replica.group == group.id) {

@@ -17,8 +17,8 @@ use partition_replica::status::{GroupStatus, NodeStatus};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::look::Look;
-use super::report::{Looked, Problem, Report};
+use super::report::{Problem, Report, ScanResult};
+use super::scan::Scan;
 use super::{FsckArgs, buckets};
 use crate::commands::client::{self, ClientOptions};
 use crate::commands::collect::{self, Deleter};
@@ -28,11 +28,11 @@ use crate::exit::{Exit, Failure, Result};
 use crate::units::{ByteSize, TimeSpan};
 
 /// Looks at most.
-const LOOKS_MAX: u32 = 5;
+const SCANS_MAX: u32 = 5;
 /// Between two looks.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Replicas of one node that are looked through at once: fewer than it allows.
-const AT_ONCE: usize = 2;
+const INSPECTIONS_PER_NODE: usize = 2;
 /// Blobs deleted together.
 const DELETE_BATCH: usize = 256;
 
@@ -64,7 +64,7 @@ struct Job<'a> {
     group: GroupId,
     node: &'a Node,
     facts: bool,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Check<'_> {
@@ -76,18 +76,18 @@ impl Check<'_> {
         }
         let hosted = statuses.values().flat_map(|status| &status.groups).map(|replica| GroupId(replica.group));
         collect::check_known(self.cluster, hosted)?;
-        self.judge(&statuses, report);
+        self.check_replicas(&statuses, report);
         let mut first = Report::default();
-        let (mut certain, mut looked) = self.look(&statuses, &mut first).await?;
-        report.looks = 1;
-        while !certain && !looked.found.is_empty() && report.looks < LOOKS_MAX {
+        let (mut certain, mut scanned) = self.scan(&statuses, &mut first).await?;
+        report.scans = 1;
+        while !certain && !scanned.found.is_empty() && report.scans < SCANS_MAX {
             tokio::time::sleep(PAUSE).await;
             let mut later = Report::default();
-            let (is_certain, again) = self.look(&statuses, &mut later).await?;
-            report.looks += 1;
+            let (is_certain, again) = self.scan(&statuses, &mut later).await?;
+            report.scans += 1;
             // Who has seen less than before cannot say that nothing is wrong any more.
             if first.inspected.is_subset(&later.inspected) && later.missing.len() <= first.missing.len() {
-                (certain, looked) = (is_certain, still_wrong(&looked, again));
+                (certain, scanned) = (is_certain, still_wrong(&scanned, again));
             } else {
                 first.inspected.retain(|inspected| later.inspected.contains(inspected));
                 first.missing.extend(later.missing);
@@ -100,8 +100,8 @@ impl Check<'_> {
         report.missing.extend(first.missing);
         report.problems.extend(first.problems);
         report.inspected = first.inspected;
-        report.problems.extend(looked.found.into_iter().map(|(_, problem)| problem));
-        for bucket in looked.buckets.iter().filter(|bucket| !bucket.orphans.is_empty()) {
+        report.problems.extend(scanned.found.into_iter().map(|(_, problem)| problem));
+        for bucket in scanned.buckets.iter().filter(|bucket| !bucket.orphans.is_empty()) {
             let (count, size, stray) =
                 (bucket.orphans.len(), ByteSize(bucket.orphan_bytes), self.cluster.timeouts.stray);
             let what = format!(
@@ -111,13 +111,13 @@ impl Check<'_> {
             );
             report.problems.push(Problem::new(what));
         }
-        for bucket in looked.buckets.iter().filter(|bucket| bucket.undecided > 0) {
+        for bucket in scanned.buckets.iter().filter(|bucket| bucket.undecided > 0) {
             let (count, region) = (bucket.undecided, &bucket.region);
             report.notes.push(format!(
                 "bucket of {region}: {count} blobs that nothing refers to, too new to tell whether something will"
             ));
         }
-        (report.groups, report.buckets) = (looked.groups, looked.buckets);
+        (report.groups, report.buckets) = (scanned.groups, scanned.buckets);
         Ok(())
     }
 
@@ -141,7 +141,7 @@ impl Check<'_> {
     }
 
     /// What the nodes say themselves.
-    fn judge(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) {
+    fn check_replicas(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) {
         let patience = u64::try_from(self.args.patience.0.as_millis()).unwrap_or(u64::MAX);
         for group in &self.cluster.groups {
             let replicas = || replicas(statuses, group.id);
@@ -181,15 +181,15 @@ impl Check<'_> {
     }
 
     /// One look at everything; true if it is of one moment.
-    async fn look(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) -> Result<(bool, Looked)> {
+    async fn scan(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) -> Result<(bool, ScanResult)> {
         let (endpoint, _) = client::endpoint(self.cluster, self.client_options)?;
         let jobs = self.jobs(statuses, report);
         let bar = ProgressBar::new(0).with_style(
             ProgressStyle::with_template("{spinner} {pos}/~{len} rows {bar:30} {elapsed}")
                 .unwrap_or_else(|_| ProgressStyle::default_bar()),
         );
-        let look = Mutex::new(Look::new(self.cluster));
-        let inspections = jobs.iter().map(|job| self.inspect(job, &endpoint, &look, &bar));
+        let scan = Mutex::new(Scan::new(self.cluster));
+        let inspections = jobs.iter().map(|job| self.inspect(job, &endpoint, &scan, &bar));
         for (job, done) in jobs.iter().zip(join_all(inspections).await) {
             let (node, group) = (&job.node.name, self.cluster.group_name(job.group));
             match done {
@@ -205,17 +205,17 @@ impl Check<'_> {
             }
         }
         bar.finish_and_clear();
-        let mut look = look.into_inner().unwrap_or_else(PoisonError::into_inner);
-        report.missing.extend(buckets::list(self.cluster, self.client_options, &mut look).await?);
+        let mut scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
+        report.missing.extend(buckets::list(self.cluster, self.client_options, &mut scan).await?);
         endpoint.close().await;
-        let is_certain = look.is_of_one_moment();
+        let is_certain = scan.is_of_one_moment();
         // The runtime has nothing else to do meanwhile.
-        Ok((is_certain, look.conclude()?))
+        Ok((is_certain, scan.conclude()?))
     }
 
     /// All replicas that can be asked; of each group one for the facts, preferably none that leads.
     fn jobs<'c>(&'c self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) -> Vec<Job<'c>> {
-        let mut turns: BTreeMap<u32, Arc<Semaphore>> = BTreeMap::new();
+        let mut permits: BTreeMap<u32, Arc<Semaphore>> = BTreeMap::new();
         let mut jobs = Vec::new();
         for group in &self.cluster.groups {
             let sound: Vec<_> =
@@ -227,8 +227,11 @@ impl Check<'_> {
             };
             for (status, _) in sound {
                 let Some(node) = self.cluster.nodes.iter().find(|node| node.id.0 == status.node) else { continue };
-                let turns = turns.entry(status.node).or_insert_with(|| Arc::new(Semaphore::new(AT_ONCE))).clone();
-                jobs.push(Job { group: group.id, node, facts: status.node == newest, turns });
+                let permits = permits
+                    .entry(status.node)
+                    .or_insert_with(|| Arc::new(Semaphore::new(INSPECTIONS_PER_NODE)))
+                    .clone();
+                jobs.push(Job { group: group.id, node, facts: status.node == newest, permits });
             }
         }
         // Those with facts begin together.
@@ -240,16 +243,16 @@ impl Check<'_> {
         &self,
         job: &Job<'_>,
         endpoint: &Endpoint,
-        look: &Mutex<Look<'_>>,
+        scan: &Mutex<Scan<'_>>,
         bar: &ProgressBar,
     ) -> std::result::Result<(), inspect::Failed> {
         let failed = |why: String| inspect::Failed { why, is_damage: false };
-        let _turn = job.turns.acquire().await.map_err(|error| failed(error.to_string()))?;
+        let _permit = job.permits.acquire().await.map_err(|error| failed(error.to_string()))?;
         let address = job.node.resolve().map_err(|failure| failed(failure.message()))?;
         let connected = tokio::time::timeout(self.args.timeout.0, endpoint.connect(address, &job.node.name)).await;
         let connection =
             connected.map_err(|_| failed("no answer".into()))?.map_err(|error| failed(error.to_string()))?;
-        let lock = || look.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || scan.lock().unwrap_or_else(PoisonError::into_inner);
         let mut see = |seen| {
             if let metadata::check::Seen::Rows(rows) = seen {
                 bar.inc(rows);
@@ -259,7 +262,7 @@ impl Check<'_> {
         let begin = |standing: &Standing| bar.inc_length(standing.rows);
         let standing = inspect::ask(&connection, (job.group, job.facts), &mut see, begin).await?;
         if job.facts {
-            lock().took(job.group, &job.node.name, standing);
+            lock().finish_group(job.group, &job.node.name, standing);
         }
         Ok(())
     }
@@ -323,7 +326,7 @@ fn outvoted<'a>(sides: impl Iterator<Item = &'a Vec<&'a str>> + Clone, voters: u
 }
 
 /// The later look, without what was not wrong in the earlier one.
-fn still_wrong(before: &Looked, mut now: Looked) -> Looked {
+fn still_wrong(before: &ScanResult, mut now: ScanResult) -> ScanResult {
     let known: BTreeSet<&(GroupId, About)> = before.found.iter().map(|(about, _)| about).collect();
     now.found.retain(|(about, _)| known.contains(about));
     now

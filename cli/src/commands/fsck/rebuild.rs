@@ -18,9 +18,9 @@ use crate::commands::rebuild::LAG_MAX;
 use crate::config::{Group, Node};
 
 /// A primary has so long to let another lead first.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(20);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A copy may be large.
-const COPY_PATIENCE: Duration = Duration::from_secs(3600);
+const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_millis(300);
 
 impl Check<'_> {
@@ -62,7 +62,7 @@ impl Check<'_> {
         inspected: &BTreeSet<(String, String)>,
     ) -> Result<bool, String> {
         let node = self.cluster.node(name).map_err(|failure| failure.message())?;
-        let until = Instant::now() + HAND_OVER_PATIENCE;
+        let until = Instant::now() + HAND_OVER_TIMEOUT;
         loop {
             let (statuses, _) = self.statuses().await;
             let is_sound =
@@ -89,7 +89,7 @@ impl Check<'_> {
     }
 
     async fn await_copy(&self, group: &Group, node: &Node) -> Result<bool, String> {
-        let until = Instant::now() + COPY_PATIENCE;
+        let until = Instant::now() + COPY_TIMEOUT;
         let bar = ProgressBar::new(100).with_style(
             ProgressStyle::with_template("{spinner} {msg} {bar:30} {percent} % {elapsed}")
                 .unwrap_or_else(|_| ProgressStyle::default_bar()),

@@ -51,7 +51,7 @@ impl Problem {
 
 /// What is in a bucket.
 #[derive(Clone, Debug, Default)]
-pub struct Stored {
+pub struct BucketSummary {
     /// The region's number.
     pub number: u16,
     /// The region.
@@ -68,7 +68,7 @@ pub struct Stored {
     pub undecided: u64,
 }
 
-impl Stored {
+impl BucketSummary {
     /// No group knows of it.
     pub fn add_orphan(&mut self, orphan: Orphan) {
         if orphan.is_new {
@@ -81,13 +81,13 @@ impl Stored {
 }
 
 /// What one look came to.
-pub struct Looked {
+pub struct ScanResult {
     /// By group: its name, the node whose replica was looked at, its index, its rows.
     pub groups: Vec<(String, String, u64, u64)>,
     /// What is wrong, and of what that is said.
     pub found: Vec<((GroupId, About), Problem)>,
     /// The buckets.
-    pub buckets: Vec<Stored>,
+    pub buckets: Vec<BucketSummary>,
 }
 
 /// What the whole check came to.
@@ -96,11 +96,11 @@ pub struct Report {
     /// The cluster ran.
     pub online: bool,
     /// How often everything was looked at.
-    pub looks: u32,
+    pub scans: u32,
     /// As in [`Looked`].
     pub groups: Vec<(String, String, u64, u64)>,
     /// The buckets.
-    pub buckets: Vec<Stored>,
+    pub buckets: Vec<BucketSummary>,
     /// Group and node of each replica of which all rows were looked at.
     pub inspected: BTreeSet<(String, String)>,
     /// What is wrong.
@@ -166,7 +166,7 @@ impl Report {
         });
         let list = |problems: &[Problem]| problems.iter().map(Problem::json).collect::<Vec<_>>();
         json!({
-            "schema": 1, "online": self.online, "looks": self.looks,
+            "schema": 1, "online": self.online, "looks": self.scans,
             "groups": groups.collect::<Vec<_>>(), "buckets": buckets.collect::<Vec<_>>(),
             "problems": list(&self.problems), "uncertain": list(&self.uncertain),
             "missing": self.missing, "notes": self.notes, "repairs": self.repairs,

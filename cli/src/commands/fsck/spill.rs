@@ -47,7 +47,7 @@ impl Heap for Spill {
         self.parts[part].recent.extend_from_slice(record);
         self.in_memory += record.len();
         if self.in_memory > self.bytes_max.unwrap_or(BYTES_MAX) {
-            self.move_to_files().map_err(aside)?;
+            self.move_to_files().map_err(spill_error)?;
         }
         Ok(())
     }
@@ -57,14 +57,14 @@ impl Heap for Spill {
         let Some(part) = self.parts.get_mut(part) else { return Ok(bytes) };
         if let Some(file) = &mut part.file {
             let read = file.seek(SeekFrom::Start(0)).and_then(|_| file.read_to_end(&mut bytes));
-            read.map_err(aside)?;
+            read.map_err(spill_error)?;
         }
         bytes.extend_from_slice(&part.recent);
         Ok(bytes)
     }
 }
 
-fn aside(error: io::Error) -> Error {
+fn spill_error(error: io::Error) -> Error {
     Error::StoreFailed(format!("putting facts aside in {}: {error}", std::env::temp_dir().display()))
 }
 

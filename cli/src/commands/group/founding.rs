@@ -7,18 +7,18 @@ use partition_replica::status::GroupStatus;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::operator::{Operator, Wanted};
-use super::{How, conclude};
+use super::operator::{Operator, TargetRole};
+use super::{ChangeOptions, conclude};
 use crate::commands::client::{ClientOptions, client_failure};
-use crate::commands::stored::{self, Place};
 use crate::commands::topology;
+use crate::commands::usage::{self, Location};
 use crate::config::topology::{GroupEntry, Topology};
 use crate::config::{Cluster, Group, Node};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{say, tell};
 
 /// Nodes that run hear within this time that a group is gone.
-const PATIENCE: Duration = Duration::from_secs(15);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(200);
 /// So deep directories are looked at whose children live elsewhere than they do.
 const PLACED_DEPTH: usize = 3;
@@ -31,7 +31,7 @@ pub struct CreateArgs {
     #[arg(long, value_name = "NODES", value_delimiter = ',', required = true)]
     on: Vec<String>,
     #[command(flatten)]
-    pub how: How,
+    pub options: ChangeOptions,
 }
 
 #[derive(Debug, Args)]
@@ -80,18 +80,18 @@ pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) 
             Ok(())
         }
     };
-    let cluster = file.clone().joined(&topology::change(operator.client, file, add).await?);
+    let cluster = file.clone().with_topology(&topology::change(operator.client, file, add).await?);
     let (group, operator) = (cluster.group(&args.group)?, &Operator { cluster: &cluster, ..*operator });
     let members = operator.members(group).await?;
     for node in nodes.into_iter().filter(|node| members.member(node.id).is_none_or(|member| !member.is_voter())) {
-        operator.add(group, node, Wanted::Voter).await?;
-        if !args.how.no_wait {
-            operator.await_member(group, node, Wanted::Voter).await?;
+        operator.add(group, node, TargetRole::Voter).await?;
+        if !args.options.no_wait {
+            operator.await_member(group, node, TargetRole::Voter).await?;
         }
     }
-    let said =
+    let summary =
         format!("group {} works on {}; `globalfs place set` puts directories there", group.name, args.on.join(", "));
-    conclude(operator, group, &args.how, &said).await
+    conclude(operator, group, &args.options, &summary).await
 }
 
 /// Nothing is placed there from the beginning on, so that nothing can come while it is looked at.
@@ -119,7 +119,7 @@ pub async fn delete(
         return Err(failure);
     }
     mark(false, true).await?;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + DELETE_TIMEOUT;
     let is_there = |replica: &GroupStatus| replica.group == group.id.0;
     while Instant::now() < until
         && operator.statuses().await.iter().any(|(_, status)| status.groups.iter().any(is_there))
@@ -148,10 +148,10 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
         );
         return Err(Failure::new(Exit::Exists, problem));
     }
-    let stored = stored::look(operator, client_options, Place::Group(group.id)).await?;
-    if stored.count > 0 {
+    let usage = usage::scan(operator, client_options, Location::Group(group.id)).await?;
+    if usage.count > 0 {
         let what = format!("group {} has", group.name);
-        return Err(stored.refuse(&what, "`globalfs place set` moves directories to another group"));
+        return Err(usage.refuse(&what, "`globalfs place set` moves directories to another group"));
     }
     let statuses = operator.statuses().await;
     let unfinished = statuses.iter().flat_map(|(_, status)| &status.groups).flat_map(|replica| &replica.unfinished);

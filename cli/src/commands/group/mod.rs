@@ -16,7 +16,7 @@ use crate::config::{Cluster, Group, Node, find};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::{say, tell};
 use crate::units::TimeSpan;
-use operator::{Operator, Wanted};
+use operator::{Operator, TargetRole};
 
 /// How long nodes may take to answer one question.
 const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
@@ -89,7 +89,7 @@ enum Action {
         /// The node that comes
         new: String,
         #[command(flatten)]
-        how: How,
+        options: ChangeOptions,
     },
     /// Make one replica the only voter of a group that has lost a quorum of its disks for good
     #[command(after_help = recover::HELP)]
@@ -103,11 +103,11 @@ struct Change {
     /// The node
     node: String,
     #[command(flatten)]
-    how: How,
+    options: ChangeOptions,
 }
 
 #[derive(Debug, Args)]
-struct How {
+struct ChangeOptions {
     /// Return once the change is made, without waiting until the new member has caught up
     #[arg(long)]
     no_wait: bool,
@@ -122,32 +122,34 @@ struct How {
 /// Does one of them.
 pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
-    let cluster = topology::present(file.clone());
+    let cluster = topology::current(file.clone());
     // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
     let client_options = match args.action {
-        Action::List { .. } => ClientOptions::looking(&cluster, None, ANSWER_TIMEOUT)?,
+        Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
         _ => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
     let client_options = ClientOptions { emulated: false, ..client_options };
     let runtime = service::runtime()?;
     let work = async |client: &fs_client::Client| {
-        let operator = |how: Option<&How>| Operator {
+        let operator = |options: Option<&ChangeOptions>| Operator {
             cluster: &cluster,
             client,
-            timeout: how.map_or(ANSWER_TIMEOUT, |how| how.timeout.0),
-            is_chatty: how.is_some_and(|how| !how.json),
+            timeout: options.map_or(ANSWER_TIMEOUT, |options| options.timeout.0),
+            shows_progress: options.is_some_and(|options| !options.json),
         };
         match &args.action {
             Action::List { group, json } => list::run(&operator(None), group.as_deref(), *json).await,
-            Action::Create(args) => founding::create(&operator(Some(&args.how)), &file, args).await,
+            Action::Create(args) => founding::create(&operator(Some(&args.options)), &file, args).await,
             Action::Delete(args) => founding::delete(&operator(None), &file, &client_options, args).await,
-            Action::AddLearner(change) => add(&operator(Some(&change.how)), change, Wanted::Learner).await,
-            Action::AddVoter(change) => add(&operator(Some(&change.how)), change, Wanted::Voter).await,
-            Action::Promote(change) => promote(&operator(Some(&change.how)), change).await,
-            Action::RemoveLearner(change) => remove(&operator(Some(&change.how)), change, Wanted::Learner).await,
-            Action::RemoveVoter(change) => remove(&operator(Some(&change.how)), change, Wanted::Voter).await,
-            Action::Replace { group, old, new, how } => {
-                replace(&operator(Some(how)), &cluster, (group, old, new), how).await
+            Action::AddLearner(change) => add(&operator(Some(&change.options)), change, TargetRole::Learner).await,
+            Action::AddVoter(change) => add(&operator(Some(&change.options)), change, TargetRole::Voter).await,
+            Action::Promote(change) => promote(&operator(Some(&change.options)), change).await,
+            Action::RemoveLearner(change) => {
+                remove(&operator(Some(&change.options)), change, TargetRole::Learner).await
+            }
+            Action::RemoveVoter(change) => remove(&operator(Some(&change.options)), change, TargetRole::Voter).await,
+            Action::Replace { group, old, new, options } => {
+                replace(&operator(Some(options)), &cluster, (group, old, new), options).await
             }
             Action::Recover(args) => recover::run(&operator(None), args).await,
         }
@@ -155,22 +157,22 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
     runtime.block_on(place::with_client(&cluster, &client_options, work))
 }
 
-async fn add(operator: &Operator<'_>, change: &Change, wanted: Wanted) -> Result<Exit> {
+async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
     operator.add(group, node, wanted).await?;
-    if !change.how.no_wait {
+    if !change.options.no_wait {
         operator.await_member(group, node, wanted).await?;
     }
-    let kind = if wanted == Wanted::Voter { "voter" } else { "learner" };
-    let state = if change.how.no_wait { "is to be" } else { "is" };
-    conclude(operator, group, &change.how, &format!("{} {state} a {kind} of group {}", node.name, group.name)).await
+    let kind = if wanted == TargetRole::Voter { "voter" } else { "learner" };
+    let state = if change.options.no_wait { "is to be" } else { "is" };
+    conclude(operator, group, &change.options, &format!("{} {state} a {kind} of group {}", node.name, group.name)).await
 }
 
 async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
     let members = operator.members(group).await?;
     match members.member(node.id).map(|member| member.role) {
-        Some(MemberRole::Learner | MemberRole::Joining) => add(operator, change, Wanted::Voter).await,
+        Some(MemberRole::Learner | MemberRole::Joining) => add(operator, change, TargetRole::Voter).await,
         Some(MemberRole::Voter) => {
             Err(Failure::new(Exit::Exists, format!("{} is a voter of group {} already", node.name, group.name)))
         }
@@ -184,15 +186,15 @@ async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
     }
 }
 
-async fn remove(operator: &Operator<'_>, change: &Change, kind: Wanted) -> Result<Exit> {
+async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
     let members = operator.members(group).await?;
     match (members.member(node.id).map(|member| member.role), kind) {
-        (Some(MemberRole::Voter), Wanted::Learner) => {
+        (Some(MemberRole::Voter), TargetRole::Learner) => {
             let problem = format!("{} is a voter of group {}: see remove-voter", node.name, group.name);
             return Err(Failure::new(Exit::Exists, problem));
         }
-        (Some(MemberRole::Learner), Wanted::Voter) => {
+        (Some(MemberRole::Learner), TargetRole::Voter) => {
             let problem = format!("{} is a learner of group {}: see remove-learner", node.name, group.name);
             return Err(Failure::new(Exit::Exists, problem));
         }
@@ -207,12 +209,12 @@ async fn remove(operator: &Operator<'_>, change: &Change, kind: Wanted) -> Resul
     }
     let is_deleted = operator.remove(group, node.id).await?;
     note_left(operator, group, node, is_deleted);
-    conclude(operator, group, &change.how, &format!("{} is no member of group {} any more", node.name, group.name))
+    conclude(operator, group, &change.options, &format!("{} is no member of group {} any more", node.name, group.name))
         .await
 }
 
 fn note_left(operator: &Operator<'_>, group: &Group, node: &Node, is_deleted: bool) {
-    if !is_deleted && operator.is_chatty {
+    if !is_deleted && operator.shows_progress {
         tell!(
             "{} does not answer: its copy of group {} is still there, and does nothing; give the command again when it is \
              back, to have it deleted",
@@ -226,7 +228,7 @@ async fn replace(
     operator: &Operator<'_>,
     cluster: &Cluster,
     (group, old, new): (&str, &str, &str),
-    how: &How,
+    options: &ChangeOptions,
 ) -> Result<Exit> {
     let (group, old, new) = (cluster.group(group)?, cluster.node(old)?, cluster.node(new)?);
     if old.id == new.id {
@@ -238,7 +240,7 @@ async fn replace(
     if members.member(old.id).is_none() && known.is_none() {
         return Err(Failure::new(Exit::Exists, format!("{} is no member of group {}", old.name, group.name)));
     }
-    if how.no_wait && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
+    if options.no_wait && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
         let problem = format!(
             "group {} has as many voters as there can be: {} has to go before {} can vote, so this cannot be begun and left; nothing \
              was changed",
@@ -246,32 +248,32 @@ async fn replace(
         );
         return Err(Failure::new(Exit::Exists, problem));
     }
-    if how.no_wait {
+    if options.no_wait {
         if known.is_none_or(|known| !known.is_voter()) {
-            operator.add(group, new, Wanted::Voter).await?;
+            operator.add(group, new, TargetRole::Voter).await?;
         }
-        let said = format!(
+        let summary = format!(
             "{} is to be a voter of group {}; when it is: globalfs group remove-voter {} {}",
             new.name, group.name, group.name, old.name
         );
-        return conclude(operator, group, how, &said).await;
+        return conclude(operator, group, options, &summary).await;
     }
     let is_deleted = operator.replace(group, old.id, new).await?;
     note_left(operator, group, old, is_deleted);
-    conclude(operator, group, how, &format!("{} votes in group {} in place of {}", new.name, group.name, old.name))
+    conclude(operator, group, options, &format!("{} votes in group {} in place of {}", new.name, group.name, old.name))
         .await
 }
 
 /// Says what was done, and who the members are now.
-async fn conclude(operator: &Operator<'_>, group: &Group, how: &How, said: &str) -> Result<Exit> {
-    if !how.json {
-        say!("{said}");
+async fn conclude(operator: &Operator<'_>, group: &Group, options: &ChangeOptions, summary: &str) -> Result<Exit> {
+    if !options.json {
+        say!("{summary}");
         return Ok(Exit::Done);
     }
     let members = operator.members(group).await?;
     say!(
         "{}",
-        json!({ "schema": 1, "done": said, "group": group.name, "version": members.version,
+        json!({ "schema": 1, "done": summary, "group": group.name, "version": members.version,
         "members": list::members_json(operator, &members) })
     );
     Ok(Exit::Done)

@@ -21,11 +21,11 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// A node that does not say how it is within this time is as good as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// What can pass by itself is waited for so long: an election, another change.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// By then every node that runs has heard of what is new.
-const NEWS: Duration = Duration::from_secs(10);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// If no node at all answers for so long, none will.
-const SILENCE: Duration = Duration::from_secs(8);
+const SILENCE_MAX: Duration = Duration::from_secs(8);
 /// A learner that lacks no more entries than that has caught up: some are always on their way.
 const LAG_MAX: u64 = 100;
 
@@ -36,7 +36,7 @@ pub struct Operator<'a> {
     /// How long to wait for what takes long: copies of states.
     pub timeout: Duration,
     /// Tell how far it is.
-    pub is_chatty: bool,
+    pub shows_progress: bool,
 }
 
 /// A group, as its primary has it.
@@ -47,7 +47,7 @@ pub struct Primary {
 
 /// How a member shall be added.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
+pub enum TargetRole {
     Learner,
     Voter,
 }
@@ -94,7 +94,7 @@ impl Operator<'_> {
 
     /// The group's primary, waited for if there is none just now.
     pub async fn primary(&self, group: &Group) -> Result<Primary> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + RETRY_TIMEOUT;
         let mut heard = Instant::now();
         loop {
             let statuses = self.statuses().await;
@@ -104,7 +104,7 @@ impl Operator<'_> {
             if let Some(primary) = primary_of(group.id, statuses) {
                 return Ok(primary);
             }
-            if heard.elapsed() >= SILENCE {
+            if heard.elapsed() >= SILENCE_MAX {
                 // Of the group nothing is known then.
                 let problem = "no node answers: they cannot be reached from here, or none runs; see `globalfs status`";
                 return Err(Failure::new(Exit::Unavailable, problem));
@@ -123,7 +123,7 @@ impl Operator<'_> {
 
     /// The group's members, committed, as its primary tells them.
     pub async fn members(&self, group: &Group) -> Result<Membership> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let primary = self.primary(group).await?;
             let directory = self.client.node_directory(primary.node).await;
@@ -143,7 +143,7 @@ impl Operator<'_> {
         change: MemberChange,
         is_done: impl Fn(&Membership) -> bool,
     ) -> Result<Membership> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + RETRY_TIMEOUT;
         loop {
             let primary = self.primary(group).await?;
             let answer = self.client.operate(primary.node, Operation::Change { group: group.id, change }).await;
@@ -154,7 +154,7 @@ impl Operator<'_> {
                     }
                     "another primary has undone it".to_owned()
                 }
-                Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if passes(refused) => {
+                Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
                     refused.to_string()
                 }
                 // As a rule by this command, whose answer was lost.
@@ -175,7 +175,7 @@ impl Operator<'_> {
 
     /// None if what was logged has not been committed for long.
     async fn await_members(&self, group: &Group, is_done: impl Fn(&Membership) -> bool) -> Result<Option<Membership>> {
-        let until = Instant::now() + PATIENCE / 3;
+        let until = Instant::now() + RETRY_TIMEOUT / 3;
         while Instant::now() < until {
             let members = self.members(group).await?;
             if is_done(&members) {
@@ -210,7 +210,7 @@ impl Operator<'_> {
 
     /// A replica of the group begins on the node, if there is none; its incarnation.
     pub async fn host(&self, group: &Group, node: &Node) -> Result<Incarnation> {
-        let until = Instant::now() + NEWS;
+        let until = Instant::now() + PROPAGATION_TIMEOUT;
         loop {
             let answer = self.client.operate(node.id, Operation::Host { group: group.id }).await;
             match answer.map_err(|error| self.unreachable(node, &error))? {
@@ -252,25 +252,26 @@ impl Operator<'_> {
     }
 
     /// The node is, or is to be, a member of that kind.
-    pub async fn add(&self, group: &Group, node: &Node, wanted: Wanted) -> Result {
+    pub async fn add(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
         let members = self.members(group).await?;
         let incarnation = self.host(group, node).await?;
         let replica = node.id;
         let known = members.member(replica);
         let change = match (known.map(|member| (member.role, member.incarnation == incarnation)), wanted) {
-            (Some((MemberRole::Voter, true)), _) | (Some((MemberRole::Learner, true)), Wanted::Learner) => {
+            (Some((MemberRole::Voter, true)), _) | (Some((MemberRole::Learner, true)), TargetRole::Learner) => {
                 let role = if known.is_some_and(|member| member.is_voter()) { "voter" } else { "learner" };
                 let problem = format!("{} is a {role} of group {} already", node.name, group.name);
                 return Err(Failure::new(Exit::Exists, problem));
             }
-            (Some((MemberRole::Joining, true)), Wanted::Voter) => return Ok(()),
+            (Some((MemberRole::Joining, true)), TargetRole::Voter) => return Ok(()),
             (Some((_, false)), _) => MemberChange::Replace { replica, incarnation },
-            (_, Wanted::Learner) => MemberChange::AddLearner { replica, incarnation },
-            (_, Wanted::Voter) => MemberChange::AddVoter { replica, incarnation },
+            (_, TargetRole::Learner) => MemberChange::AddLearner { replica, incarnation },
+            (_, TargetRole::Voter) => MemberChange::AddVoter { replica, incarnation },
         };
         let is_in = |members: &Membership| {
             members.member(replica).is_some_and(|member| {
-                member.incarnation == incarnation && (wanted == Wanted::Learner || member.role != MemberRole::Learner)
+                member.incarnation == incarnation
+                    && (wanted == TargetRole::Learner || member.role != MemberRole::Learner)
             })
         };
         let changed = self.change(group, change, is_in).await;
@@ -282,7 +283,7 @@ impl Operator<'_> {
         }
         let members = changed?;
         let is_learner = members.member(replica).is_some_and(|member| member.role == MemberRole::Learner);
-        if is_learner && wanted == Wanted::Voter {
+        if is_learner && wanted == TargetRole::Voter {
             let is_in =
                 |members: &Membership| members.member(replica).is_some_and(|member| member.role != MemberRole::Learner);
             self.change(group, MemberChange::AddVoter { replica, incarnation }, is_in).await?;
@@ -291,10 +292,10 @@ impl Operator<'_> {
     }
 
     /// Waits until the new member is what it is to be: has caught up, and votes if it is to.
-    pub async fn await_member(&self, group: &Group, node: &Node, wanted: Wanted) -> Result {
+    pub async fn await_member(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
         let until = Instant::now() + self.timeout;
         let mut goal = None;
-        let mut told = String::new();
+        let mut printed = String::new();
         loop {
             let primary = self.primary(group).await?;
             let goal = *goal.get_or_insert(primary.status.committed_index);
@@ -302,8 +303,8 @@ impl Operator<'_> {
             let role = primary.status.members.iter().find(|member| member.node == node.id.0).map(|found| &*found.role);
             let applied = own.as_ref().map_or(0, |own| own.applied_index);
             let is_there = match wanted {
-                Wanted::Voter => role == Some("voter"),
-                Wanted::Learner => role.is_some(),
+                TargetRole::Voter => role == Some("voter"),
+                TargetRole::Learner => role.is_some(),
             };
             if is_there && applied + LAG_MAX >= goal.max(primary.status.committed_index) && applied >= goal {
                 return Ok(());
@@ -316,9 +317,9 @@ impl Operator<'_> {
                 return Err(Failure::new(Exit::TimedOut, problem));
             }
             let progress = progress(&node.name, own.as_ref(), primary.status.committed_index);
-            if self.is_chatty && progress != told {
+            if self.shows_progress && progress != printed {
                 tell!("{progress}");
-                told = progress;
+                printed = progress;
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -336,15 +337,15 @@ impl Operator<'_> {
         let mut is_deleted = None;
         if is_full && members.member(old).is_some_and(|old| old.role != MemberRole::Learner) {
             if known.is_none() {
-                self.add(group, new, Wanted::Learner).await?;
+                self.add(group, new, TargetRole::Learner).await?;
             }
-            self.await_member(group, new, Wanted::Learner).await?;
+            self.await_member(group, new, TargetRole::Learner).await?;
             is_deleted = Some(self.remove(group, old).await?);
         }
         if known.is_none_or(|known| !known.is_voter()) {
-            self.add(group, new, Wanted::Voter).await?;
+            self.add(group, new, TargetRole::Voter).await?;
         }
-        self.await_member(group, new, Wanted::Voter).await?;
+        self.await_member(group, new, TargetRole::Voter).await?;
         match is_deleted {
             Some(is_deleted) => Ok(is_deleted),
             None => self.remove(group, old).await,
@@ -364,7 +365,7 @@ impl Operator<'_> {
 }
 
 /// What passes by itself.
-pub fn passes(refused: ChangeRefused) -> bool {
+pub fn is_transient(refused: ChangeRefused) -> bool {
     matches!(refused, ChangeRefused::NotPrimary { .. } | ChangeRefused::NotReady | ChangeRefused::UnderWay)
 }
 

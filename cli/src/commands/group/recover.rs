@@ -27,7 +27,7 @@ a learner, becomes the only voter; members that are kept (those that answer now,
 that voted vote again once they have caught up. Whatever was acknowledged and did not reach that replica is lost. A voter
 that is not kept must never run again with its old disk.";
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
@@ -51,7 +51,7 @@ pub struct RecoverArgs {
 /// Says what may be lost, asks, does it.
 pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
     let (group, from) = (operator.cluster.group(&args.group)?, operator.cluster.node(&args.from)?);
-    let statuses = known_ends(operator, group).await?;
+    let statuses = complete_statuses(operator, group).await?;
     let survivor = survivor(group, from, &statuses)?;
     let keep = keep(operator, args, (group, from), &survivor, &statuses)?;
     let warning = warning(operator, (group, from), &survivor, &keep, &statuses);
@@ -89,8 +89,8 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
 }
 
 /// How all nodes are that answer, once each knows how its replica of the group is: one that is busy may have the longest log.
-async fn known_ends(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
-    let until = Instant::now() + PATIENCE;
+async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
+    let until = Instant::now() + RETRY_TIMEOUT;
     loop {
         let statuses = operator.statuses().await;
         let is_late = |status: &NodeStatus| {
@@ -216,7 +216,7 @@ fn confirm(group: &Group, yes: bool) -> Result {
 }
 
 async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> Result {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + RETRY_TIMEOUT;
     while Instant::now() < until {
         if operator.replica(group.id, from.id).await.is_some_and(|status| status.role == "primary") {
             return Ok(());

@@ -28,7 +28,7 @@ const ASIDE: &str = "damaged-";
 /// Where a folder is on its way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Step {
+pub enum Phase {
     /// What it holds is moved into this folder in it.
     SetAside(String),
     /// It is a new disk, whose groups have not all said what it is to them.
@@ -36,19 +36,19 @@ pub enum Step {
 }
 
 /// Where it is, if it is on that way.
-pub fn step(data: &Path) -> Result<Option<Step>> {
+pub fn phase(data: &Path) -> Result<Option<Phase>> {
     let path = data.join(NAME);
     let text = match fs::read(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(Failure::from(anyhow::Error::from(error).context(path.display().to_string()))),
     };
-    let step: Option<Step> = serde_json::from_slice(&text).ok();
-    let is_sane = |step: &Step| match step {
-        Step::SetAside(into) => into.strip_prefix(ASIDE).is_some_and(|time| time.parse::<u64>().is_ok()),
-        Step::NewDisk => true,
+    let phase: Option<Phase> = serde_json::from_slice(&text).ok();
+    let is_sane = |phase: &Phase| match phase {
+        Phase::SetAside(into) => into.strip_prefix(ASIDE).is_some_and(|time| time.parse::<u64>().is_ok()),
+        Phase::NewDisk => true,
     };
-    step.filter(is_sane).map(Some).ok_or_else(|| {
+    phase.filter(is_sane).map(Some).ok_or_else(|| {
         let problem = "this file says how far the node has come that begins anew; it is damaged. Start the node with an empty \
                        folder and --initialise";
         Failure::new(Exit::Problems, format!("{}: {problem}", path.display()))
@@ -61,10 +61,10 @@ pub fn is_empty(data: &Path) -> bool {
 }
 
 /// The first step: from now on all that the folder holds is to be moved away. Gives where to.
-pub fn condemn(data: &Path) -> Result<String> {
+pub fn begin_set_aside(data: &Path) -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let into = format!("{ASIDE}{now}");
-    note(data, &Step::SetAside(into.clone()))?;
+    save_phase(data, &Phase::SetAside(into.clone()))?;
     Ok(into)
 }
 
@@ -80,14 +80,14 @@ pub fn set_aside(data: &Path, into: &str) -> Result<PathBuf> {
             sync(&aside).and_then(|()| sync(data)).with_context(doing)?;
         }
     }
-    note(data, &Step::NewDisk)?;
+    save_phase(data, &Phase::NewDisk)?;
     Ok(aside)
 }
 
 /// An empty folder becomes a new disk's.
 pub fn prepare(data: &Path) -> Result {
     fs::create_dir_all(data).with_context(|| data.display().to_string())?;
-    note(data, &Step::NewDisk)
+    save_phase(data, &Phase::NewDisk)
 }
 
 /// The groups have all said what the node is to them.
@@ -106,9 +106,9 @@ pub fn mark(data: &Path, failure: &str) -> std::io::Result<()> {
 }
 
 /// Durable on return; a crash leaves the old one or the new one.
-fn note(data: &Path, step: &Step) -> Result {
+fn save_phase(data: &Path, phase: &Phase) -> Result {
     let (path, unfinished) = (data.join(NAME), data.join("anew.new"));
-    let text = serde_json::to_vec(step).context("saying how far it is")?;
+    let text = serde_json::to_vec(phase).context("saying how far it is")?;
     let write = || {
         let mut file = File::create(&unfinished)?;
         file.write_all(&text)?;
@@ -145,25 +145,25 @@ mod tests {
         // Not noted yet: everything is there, and is found damaged again.
         let begun = folder(&MOVED);
         fs::write(begun.path().join("anew.new"), b"{").unwrap();
-        assert_eq!(step(begun.path()).unwrap(), None);
-        let into = condemn(begun.path()).unwrap();
-        assert_eq!(step(begun.path()).unwrap(), Some(Step::SetAside(into)));
+        assert_eq!(phase(begun.path()).unwrap(), None);
+        let into = begin_set_aside(begun.path()).unwrap();
+        assert_eq!(phase(begun.path()).unwrap(), Some(Phase::SetAside(into)));
         // From then on, whatever has moved, and also before there is a folder for it.
         for moved in 0..=MOVED.len() {
             let folder = folder(&[&MOVED[..], &["lock", "members"]].concat());
-            let (data, into) = (folder.path(), condemn(folder.path()).unwrap());
+            let (data, into) = (folder.path(), begin_set_aside(folder.path()).unwrap());
             for name in &MOVED[..moved] {
                 fs::create_dir_all(data.join(&into)).unwrap();
                 fs::rename(data.join(name), data.join(&into).join(name)).unwrap();
             }
-            let Some(Step::SetAside(found)) = step(data).unwrap() else { panic!("{moved} have moved") };
+            let Some(Phase::SetAside(found)) = phase(data).unwrap() else { panic!("{moved} have moved") };
             let aside = set_aside(data, &found).unwrap();
             assert_eq!(aside, data.join(&into));
             assert!(MOVED.iter().all(|name| aside.join(name).exists()) && is_empty(data));
             assert!(data.join("lock").exists() && data.join("members").exists());
-            assert_eq!(step(data).unwrap(), Some(Step::NewDisk));
+            assert_eq!(phase(data).unwrap(), Some(Phase::NewDisk));
             finish(data).unwrap();
-            assert_eq!(step(data).unwrap(), None);
+            assert_eq!(phase(data).unwrap(), None);
         }
     }
 
@@ -174,9 +174,9 @@ mod tests {
         assert!(is_empty(&data));
         prepare(&data).unwrap();
         assert!(is_empty(&data));
-        assert_eq!(step(&data).unwrap(), Some(Step::NewDisk));
+        assert_eq!(phase(&data).unwrap(), Some(Phase::NewDisk));
         fs::write(data.join("stamp"), b"formatted").unwrap();
-        assert_eq!(step(&data).unwrap(), Some(Step::NewDisk));
+        assert_eq!(phase(&data).unwrap(), Some(Phase::NewDisk));
         assert!(!is_empty(&data));
     }
 
@@ -185,7 +185,7 @@ mod tests {
         let folder = folder(&MOVED);
         for text in ["", "\"old_disk\"", "{\"set_aside\":\"../x\"}", "{\"set_aside\":\"damaged-1/../..\"}", "\0\0"] {
             fs::write(folder.path().join(NAME), text).unwrap();
-            assert_eq!(step(folder.path()).unwrap_err().exit, Exit::Problems, "{text}");
+            assert_eq!(phase(folder.path()).unwrap_err().exit, Exit::Problems, "{text}");
         }
     }
 }

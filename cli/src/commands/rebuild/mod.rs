@@ -9,7 +9,7 @@
 //! as that can be read, and the other nodes name groups that count on it. Who is a member now, each group's primary says.
 
 mod folder;
-mod places;
+mod rejoin;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,34 +27,34 @@ use super::place;
 use crate::config::{Cluster, Node};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::tell;
-use folder::Step;
-pub use places::{LAG_MAX, Newcomer};
-use places::{Told, ask, replicas};
+use folder::Phase;
+pub use rejoin::{LAG_MAX, Rejoin};
+use rejoin::{PeerReport, ask, replicas};
 
 /// A node that has found its state damaged while it ran notes that in a file of this name, and why.
 const MARKER: &str = "damaged";
 /// The other nodes may be starting, too.
-const PATIENCE: Duration = Duration::from_secs(20);
+const PEERS_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// A node that runs.
-pub struct Started {
+pub struct RunningNode {
     pub node: partition_replica::Node,
     /// It began on a new disk, and the groups have not all said what it is to them.
-    pub newcomer: Option<Newcomer>,
+    pub rejoin: Option<Rejoin>,
 }
 
 /// Starts the node. If its files are damaged, and nothing that was acknowledged needs them, it begins anew.
-pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime) -> Result<Started> {
+pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime) -> Result<RunningNode> {
     let data = &config.data_dir;
-    let mut step = folder::step(data)?;
-    if let Some(Step::SetAside(into)) = &step {
+    let mut phase = folder::phase(data)?;
+    if let Some(Phase::SetAside(into)) = &phase {
         let _lock = FolderLock::take(data).map_err(start_failure)?;
         folder::set_aside(data, into)?;
-        step = Some(Step::NewDisk);
-    } else if step.is_none() && config.first_start == FirstStart::NewDisk && folder::is_empty(data) {
+        phase = Some(Phase::NewDisk);
+    } else if phase.is_none() && config.first_start == FirstStart::NewDisk && folder::is_empty(data) {
         folder::prepare(data)?;
-        step = Some(Step::NewDisk);
+        phase = Some(Phase::NewDisk);
     }
     let open = |is_new: bool| {
         let first_start = if is_new { FirstStart::NewDisk } else { config.first_start };
@@ -62,20 +62,20 @@ pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime
     };
     let problem = match fs::read_to_string(data.join(MARKER)) {
         Ok(problem) => problem,
-        Err(_) => match open(step.is_some()) {
-            Ok(node) => return started(cluster, me, data, (node, step.is_some()), runtime),
+        Err(_) => match open(phase.is_some()) {
+            Ok(node) => return started(cluster, me, data, (node, phase.is_some()), runtime),
             Err(error) if is_damage(&error) => error.to_string(),
             Err(error) => return Err(start_failure(error)),
         },
     };
-    let is_old = step.is_none();
-    match begin_anew(cluster, me, &config, runtime, (step, &problem)) {
+    let is_old = phase.is_none();
+    match discard_state(cluster, me, &config, runtime, (phase, &problem)) {
         Ok(()) => {
             let node = open(true).map_err(start_failure)?;
             started(cluster, me, data, (node, true), runtime)
         }
         // A disk that was out of reach for a moment has lost nothing.
-        Err(_) if is_old && data.join(MARKER).exists() && is_whole(&config) => {
+        Err(_) if is_old && data.join(MARKER).exists() && is_intact(&config) => {
             tell!("globalfs: node {}: {problem}. Everything can be read now, and others need it: it goes on", me.name);
             fs::remove_file(data.join(MARKER)).with_context(|| data.display().to_string())?;
             let node = open(false).map_err(start_failure)?;
@@ -86,7 +86,7 @@ pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime
 }
 
 /// Reads all that is in the folder; true if it is what was written.
-fn is_whole(config: &NodeConfig) -> bool {
+fn is_intact(config: &NodeConfig) -> bool {
     tell!("globalfs: reading all that is in {}, as others need it", config.data_dir.display());
     let read = || -> std::result::Result<(), String> {
         let text = |error: Error| error.to_string();
@@ -110,30 +110,30 @@ fn started(
     data: &Path,
     (node, is_new): (partition_replica::Node, bool),
     runtime: &Runtime,
-) -> Result<Started> {
-    let newcomer = is_new.then(|| Newcomer::begin(cluster, me, data, runtime.handle().clone())).transpose()?;
-    Ok(Started { node, newcomer })
+) -> Result<RunningNode> {
+    let rejoin = is_new.then(|| Rejoin::begin(cluster, me, data, runtime.handle().clone())).transpose()?;
+    Ok(RunningNode { node, rejoin })
 }
 
 /// Empties the folder, which was at this `step`, if the node's groups can do without what is in it.
-fn begin_anew(
+fn discard_state(
     cluster: &Cluster,
     me: &Node,
     config: &NodeConfig,
     runtime: &Runtime,
-    (step, problem): (Option<Step>, &str),
+    (phase, problem): (Option<Phase>, &str),
 ) -> Result {
     let data = &config.data_dir;
     // Until the folder is empty: another process would decide the same, and empty it again when this one's replicas are in it.
     let _lock = FolderLock::take(data).map_err(start_failure)?;
-    if folder::step(data)? != step {
+    if folder::phase(data)? != phase {
         return Err(Failure::new(Exit::Exists, "another process has begun the node anew"));
     }
     runtime.block_on(wait_until_dispensable(cluster, me, config)).map_err(|why| {
         let what = format!("{problem}. The node does not begin anew by itself: {why}");
         Failure::new(Exit::Problems, what)
     })?;
-    let into = folder::condemn(data)?;
+    let into = folder::begin_set_aside(data)?;
     let aside = folder::set_aside(data, &into)?;
     tell!(
         "globalfs: node {}: {problem}. All its groups go on without it, so it begins anew, as on a new disk; what is damaged is \
@@ -170,15 +170,15 @@ pub fn start_failure(error: Error) -> Failure {
 
 /// Until each group of this node works without it; says why not if it does not in time.
 async fn wait_until_dispensable(cluster: &Cluster, me: &Node, config: &NodeConfig) -> std::result::Result<(), String> {
-    let evidence = DiskInventory::of(config);
-    let mine = groups_on_disk(cluster, me, &evidence);
-    let until = Instant::now() + PATIENCE;
+    let inventory = DiskInventory::of(config);
+    let groups = groups_on_disk(cluster, me, &inventory);
+    let until = Instant::now() + PEERS_TIMEOUT;
     let mut answer = Err(String::new());
-    let client_options = places::client_options(me);
+    let client_options = rejoin::client_options(me);
     let asked = place::with_client(cluster, &client_options, async |client| {
         loop {
             let others = cluster.nodes.iter().filter(|node| node.id != me.id);
-            answer = is_dispensable(me, &mine, &ask(client, others).await);
+            answer = is_dispensable(me, &groups, &ask(client, others).await);
             if answer.is_ok() || Instant::now() >= until {
                 return Ok(Exit::Done);
             }
@@ -190,11 +190,11 @@ async fn wait_until_dispensable(cluster: &Cluster, me: &Node, config: &NodeConfi
 }
 
 /// The groups of which the damaged files may hold a replica.
-fn groups_on_disk(cluster: &Cluster, me: &Node, evidence: &DiskInventory) -> BTreeMap<u16, Mine> {
-    let mut mine = BTreeMap::new();
+fn groups_on_disk(cluster: &Cluster, me: &Node, inventory: &DiskInventory) -> BTreeMap<u16, HostedGroup> {
+    let mut groups = BTreeMap::new();
     for group in &cluster.groups {
-        let members = evidence.members.get(&group.id);
-        let is_here = match &evidence.hosted {
+        let members = inventory.members.get(&group.id);
+        let is_here = match &inventory.hosted {
             Ok(hosted) => hosted.contains(&group.id) || members.is_some_and(|known| known.member(me.id).is_some()),
             // It may be any.
             Err(_) => true,
@@ -204,15 +204,15 @@ fn groups_on_disk(cluster: &Cluster, me: &Node, evidence: &DiskInventory) -> BTr
             None => group.voters == [me.name.as_str()],
         };
         if is_here {
-            mine.insert(group.id.0, Mine { name: group.name.clone(), is_alone });
+            groups.insert(group.id.0, HostedGroup { name: group.name.clone(), is_alone });
         }
     }
-    mine
+    groups
 }
 
 /// A group that may need this node.
 #[derive(Clone, Debug)]
-struct Mine {
+struct HostedGroup {
     name: String,
     /// It is the only voter, as far as it knew.
     is_alone: bool,
@@ -222,24 +222,24 @@ struct Mine {
 /// of those no other node may speak, as all their other members may be down.
 fn is_dispensable(
     me: &Node,
-    mine: &BTreeMap<u16, Mine>,
-    others: &BTreeMap<u32, Told>,
+    groups: &BTreeMap<u16, HostedGroup>,
+    others: &BTreeMap<u32, PeerReport>,
 ) -> std::result::Result<(), String> {
     if others.is_empty() {
-        return Err(alone(mine).unwrap_or_else(|| "no other node answers".into()));
+        return Err(alone(groups).unwrap_or_else(|| "no other node answers".into()));
     }
-    let mut mine = mine.clone();
-    for told in others.values() {
+    let mut groups = groups.clone();
+    for report in others.values() {
         let is_member = |replica: &&GroupStatus| replica.members.iter().any(|member| member.node == me.id.0);
-        let in_replicas = told.status.groups.iter().filter(is_member);
+        let in_replicas = report.status.groups.iter().filter(is_member);
         let in_replicas = in_replicas.map(|replica| (replica.group, replica.name.clone()));
-        let in_directory = told.directory.groups.iter().filter(|known| known.members.member(me.id).is_some());
+        let in_directory = report.directory.groups.iter().filter(|known| known.members.member(me.id).is_some());
         let in_directory = in_directory.map(|known| (known.group.0, known.group.to_string()));
         for (group, name) in in_replicas.chain(in_directory) {
-            mine.entry(group).or_insert(Mine { name, is_alone: false });
+            groups.entry(group).or_insert(HostedGroup { name, is_alone: false });
         }
     }
-    for (&group, Mine { name, is_alone }) in &mine {
+    for (&group, HostedGroup { name, is_alone }) in &groups {
         works_without(me, (group, name), others).map_err(|why| if *is_alone { only_voter(name) } else { why })?;
     }
     Ok(())
@@ -249,17 +249,17 @@ fn only_voter(group: &str) -> String {
     format!("it is the only voter of group {group}")
 }
 
-fn alone(mine: &BTreeMap<u16, Mine>) -> Option<String> {
-    mine.values().find(|mine| mine.is_alone).map(|mine| only_voter(&mine.name))
+fn alone(groups: &BTreeMap<u16, HostedGroup>) -> Option<String> {
+    groups.values().find(|groups| groups.is_alone).map(|groups| only_voter(&groups.name))
 }
 
 /// Says why not if the group has no primary that works with a quorum in which this node is not.
 fn works_without(
     me: &Node,
     (group, name): (u16, &str),
-    others: &BTreeMap<u32, Told>,
+    others: &BTreeMap<u32, PeerReport>,
 ) -> std::result::Result<(), String> {
-    let Some(primary) = places::primary(group, others) else {
+    let Some(primary) = rejoin::primary(group, others) else {
         return Err(format!("group {name} has no primary without it"));
     };
     let voters = || primary.members.iter().filter(|member| member.role == "voter");
@@ -288,12 +288,12 @@ mod tests {
     use multicast::Membership;
     use multicast::ids::GroupId;
 
-    use super::places::tests::{me, members, node};
+    use super::rejoin::tests::{me, members, node};
     use super::*;
     use crate::commands::{init, node as node_command};
 
-    fn named(groups: &[u16]) -> BTreeMap<u16, Mine> {
-        groups.iter().map(|&group| (group, Mine { name: format!("g{group}"), is_alone: false })).collect()
+    fn named(groups: &[u16]) -> BTreeMap<u16, HostedGroup> {
+        groups.iter().map(|&group| (group, HostedGroup { name: format!("g{group}"), is_alone: false })).collect()
     }
 
     #[test]
@@ -312,14 +312,14 @@ mod tests {
         let good = BTreeMap::from([node(2, "primary", &three), node(3, "follower", &three)]);
         let with_third = |change: &dyn Fn(&mut GroupStatus)| {
             let mut others = good.clone();
-            others.get_mut(&3).into_iter().for_each(|told| change(&mut told.status.groups[0]));
+            others.get_mut(&3).into_iter().for_each(|report| change(&mut report.status.groups[0]));
             is_dispensable(&me(), &BTreeMap::new(), &others)
         };
         assert_eq!(with_third(&|_| {}), Ok(()));
         assert!(with_third(&|third| third.incarnation = "77".into()).is_err(), "another disk than the group knows");
         assert!(with_third(&|third| third.ballot_round = 7).is_err(), "it knows of a later primary");
         let mut behind = good.clone();
-        behind.get_mut(&2).into_iter().for_each(|told| told.status.groups[0].lag = BTreeMap::from([(3, 2000)]));
+        behind.get_mut(&2).into_iter().for_each(|report| report.status.groups[0].lag = BTreeMap::from([(3, 2000)]));
         assert!(is_dispensable(&me(), &BTreeMap::new(), &behind).is_err(), "only this node may have what it lacks");
     }
 
@@ -329,7 +329,7 @@ mod tests {
         assert!(is_dispensable(&me(), &named(&[0]), &others).is_ok());
         let why = is_dispensable(&me(), &named(&[0, 1]), &others).expect_err("the members of group 1 are all down");
         assert!(why.contains("g1"), "{why}");
-        others.get_mut(&2).into_iter().for_each(|told| told.directory.groups.push(members(1, &[1])));
+        others.get_mut(&2).into_iter().for_each(|report| report.directory.groups.push(members(1, &[1])));
         assert!(is_dispensable(&me(), &BTreeMap::new(), &others).is_err(), "another node knows it as a member");
     }
 
@@ -372,13 +372,13 @@ mod tests {
     fn start_goes_on_wherever_beginning_anew_was_interrupted() -> Result<()> {
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 1).expect("a plan");
         let runtime = crate::commands::service::runtime()?;
-        let begun = |data: &Path| folder::condemn(data).map(drop);
+        let begun = |data: &Path| folder::begin_set_aside(data).map(drop);
         let halfway = |data: &Path| {
-            let aside = data.join(folder::condemn(data)?);
+            let aside = data.join(folder::begin_set_aside(data)?);
             fs::create_dir(&aside)?;
             Ok(fs::rename(data.join("stamp"), aside.join("stamp"))?)
         };
-        let emptied = |data: &Path| folder::set_aside(data, &folder::condemn(data)?).map(drop);
+        let emptied = |data: &Path| folder::set_aside(data, &folder::begin_set_aside(data)?).map(drop);
         let interrupted: [&dyn Fn(&Path) -> Result; 3] = [&begun, &halfway, &emptied];
         for (at, interrupt) in interrupted.into_iter().enumerate() {
             let place = tempfile::tempdir()?;
@@ -389,16 +389,16 @@ mod tests {
             // A node of the founding, whose log is damaged.
             partition_replica::Node::start(config.clone()).map_err(start_failure)?.shutdown();
             interrupt(&config.data_dir)?;
-            let Started { node, newcomer } = start(&cluster, me, config.clone(), &runtime)?;
-            assert!(newcomer.is_some(), "{at}: nobody has said what it is to its groups");
+            let RunningNode { node, rejoin } = start(&cluster, me, config.clone(), &runtime)?;
+            assert!(rejoin.is_some(), "{at}: nobody has said what it is to its groups");
             let incarnations = node.status().groups.into_iter().map(|group| group.incarnation).collect::<Vec<_>>();
             assert!(!incarnations.is_empty() && incarnations.iter().all(|disk| *disk != "0"), "{at}: {incarnations:?}");
-            assert_eq!(folder::step(&config.data_dir)?, Some(Step::NewDisk));
+            assert_eq!(folder::phase(&config.data_dir)?, Some(Phase::NewDisk));
             node.shutdown();
             // Killed before the groups have spoken, it asks again, and is on the same disk.
-            let Started { node, newcomer } = start(&cluster, me, config, &runtime)?;
+            let RunningNode { node, rejoin } = start(&cluster, me, config, &runtime)?;
             let again = node.status().groups.into_iter().map(|group| group.incarnation).collect::<Vec<_>>();
-            assert!(newcomer.is_some() && again == incarnations, "{at}: {again:?}");
+            assert!(rejoin.is_some() && again == incarnations, "{at}: {again:?}");
             node.shutdown();
         }
         Ok(())

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use partition_replica::NodeStatus;
 use serde_json::{Value, json};
 
-use super::Seen;
+use super::NodeReport;
 
 /// Nodes need a moment to find each other.
-const YOUNG_MS: u64 = 5000;
+const UPTIME_MIN_MS: u64 = 5000;
 
 /// Two nodes that both answer here, and not each other.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Gap<'a> {
+pub struct BrokenLink<'a> {
     nodes: (&'a str, &'a str),
     regions: (&'a str, &'a str),
     /// What one of them says about it.
@@ -20,8 +20,8 @@ pub struct Gap<'a> {
 }
 
 /// All of them.
-pub fn gaps<'a>(nodes: &'a [Seen<'a>]) -> Vec<Gap<'a>> {
-    let mut gaps = Vec::new();
+pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
+    let mut broken = Vec::new();
     for (at, one) in nodes.iter().enumerate() {
         for other in &nodes[at + 1..] {
             let (Some(mine), Some(theirs)) = (settled(one), settled(other)) else { continue };
@@ -32,40 +32,41 @@ pub fn gaps<'a>(nodes: &'a [Seen<'a>]) -> Vec<Gap<'a>> {
                 continue;
             }
             let problem = links.iter().find_map(|link| link.problem.clone());
-            gaps.push(Gap { nodes: (one.name, other.name), regions: (one.region, other.region), problem });
+            broken.push(BrokenLink { nodes: (one.name, other.name), regions: (one.region, other.region), problem });
         }
     }
-    gaps
+    broken
 }
 
-fn settled<'a>(node: &'a Seen<'_>) -> Option<&'a NodeStatus> {
-    node.answer.as_ref().ok().filter(|status| status.uptime_ms >= YOUNG_MS)
+fn settled<'a>(node: &'a NodeReport<'_>) -> Option<&'a NodeStatus> {
+    node.answer.as_ref().ok().filter(|status| status.uptime_ms >= UPTIME_MIN_MS)
 }
 
 /// A sentence for each pair of regions that cannot reach each other at all, and for each other pair of nodes.
-pub fn told(gaps: &[Gap<'_>], nodes: &[Seen<'_>]) -> Vec<String> {
-    let mut by_regions: BTreeMap<(&str, &str), Vec<&Gap<'_>>> = BTreeMap::new();
-    for gap in gaps {
-        by_regions.entry(gap.regions).or_default().push(gap);
+pub fn describe(broken: &[BrokenLink<'_>], nodes: &[NodeReport<'_>]) -> Vec<String> {
+    let mut by_regions: BTreeMap<(&str, &str), Vec<&BrokenLink<'_>>> = BTreeMap::new();
+    for link in broken {
+        by_regions.entry(link.regions).or_default().push(link);
     }
     let count = |region: &str| nodes.iter().filter(|node| node.region == region && settled(node).is_some()).count();
-    let mut told = Vec::new();
-    for ((one, other), gaps) in by_regions {
-        let why = gaps.iter().find_map(|gap| gap.problem.as_deref()).map(|why| format!(": {why}")).unwrap_or_default();
-        if one != other && gaps.len() == count(one) * count(other) {
-            told.push(format!("regions {one} and {other} cannot reach each other{why}"));
+    let mut sentences = Vec::new();
+    for ((one, other), broken) in by_regions {
+        let why =
+            broken.iter().find_map(|link| link.problem.as_deref()).map(|why| format!(": {why}")).unwrap_or_default();
+        if one != other && broken.len() == count(one) * count(other) {
+            sentences.push(format!("regions {one} and {other} cannot reach each other{why}"));
         } else {
-            let pairs: Vec<_> = gaps.iter().map(|gap| format!("{} and {}", gap.nodes.0, gap.nodes.1)).collect();
-            told.push(format!("cannot reach each other: {}{why}", pairs.join(", ")));
+            let pairs: Vec<_> = broken.iter().map(|link| format!("{} and {}", link.nodes.0, link.nodes.1)).collect();
+            sentences.push(format!("cannot reach each other: {}{why}", pairs.join(", ")));
         }
     }
-    told
+    sentences
 }
 
 /// For scripts.
-pub fn as_json(gaps: &[Gap<'_>]) -> Vec<Value> {
-    let one = |gap: &Gap<'_>| json!({ "nodes": [gap.nodes.0, gap.nodes.1], "regions": [gap.regions.0, gap.regions.1], "problem": gap.problem });
-    gaps.iter().map(one).collect()
+pub fn as_json(broken: &[BrokenLink<'_>]) -> Vec<Value> {
+    let one = |link: &BrokenLink<'_>| json!({ "nodes": [link.nodes.0, link.nodes.1], "regions": [link.regions.0, link.regions.1], "problem": link.problem });
+    broken.iter().map(one).collect()
 }
 
 #[cfg(test)]
@@ -74,13 +75,13 @@ mod tests {
 
     use super::*;
 
-    fn node<'a>(name: &'a str, region: &'a str, links: &[(&str, bool)]) -> Seen<'a> {
+    fn node<'a>(name: &'a str, region: &'a str, links: &[(&str, bool)]) -> NodeReport<'a> {
         let link = |(peer, connected): &(&str, bool)| {
             let problem = (!connected).then(|| format!("no way to {peer}"));
             ((*peer).to_owned(), PeerStatus { connected: *connected, problem, ..PeerStatus::default() })
         };
         let status = NodeStatus { uptime_ms: 60_000, peers: links.iter().map(link).collect(), ..NodeStatus::default() };
-        Seen { name, region, address: "localhost:1", answer: Ok(status) }
+        NodeReport { name, region, address: "localhost:1", answer: Ok(status) }
     }
 
     #[test]
@@ -92,10 +93,10 @@ mod tests {
             // It has not noticed that eu-1 is away.
             node("ap-1", "ap", &[("us-1", true), ("eu-1", false), ("eu-2", true)]),
         ];
-        let gaps = gaps(&nodes);
-        let told = told(&gaps, &nodes);
+        let broken = broken(&nodes);
+        let sentences = describe(&broken, &nodes);
         assert_eq!(
-            told,
+            sentences,
             [
                 "cannot reach each other: eu-1 and ap-1: no way to ap-1",
                 "regions us and eu cannot reach each other: no way to eu-1"
@@ -106,6 +107,6 @@ mod tests {
     #[test]
     fn link_that_one_side_has_is_there() {
         let nodes = [node("us-1", "us", &[("eu-1", false)]), node("eu-1", "eu", &[("us-1", true)])];
-        assert!(gaps(&nodes).is_empty());
+        assert!(broken(&nodes).is_empty());
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use multicast::ids::GroupId;
 
-use super::{Seen, View, lag};
+use super::{GroupView, NodeReport, lag};
 use crate::config::Cluster;
 
 /// One figure of one thing.
@@ -15,14 +15,14 @@ struct Sample {
 }
 
 /// All that can be told in numbers.
-pub fn render(cluster: &Cluster, nodes: &[Seen<'_>], groups: &[View<'_>]) -> String {
+pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
     let mut text = String::new();
     let up = nodes.iter().map(|node| {
         let labels = labels(&[("node", node.name), ("region", node.region)]);
         Sample { labels, value: f64::from(u8::from(node.answer.is_ok())) }
     });
     put(&mut text, "node_up", "1 if the node answers", up);
-    let of_group = |value: fn(&View<'_>) -> f64| {
+    let of_group = |value: fn(&GroupView<'_>) -> f64| {
         groups.iter().map(move |view| Sample { labels: labels(&[("group", &view.group.name)]), value: value(view) })
     };
     let has_primary = of_group(|view| f64::from(u8::from(view.has_primary)));
@@ -40,12 +40,12 @@ pub fn render(cluster: &Cluster, nodes: &[Seen<'_>], groups: &[View<'_>]) -> Str
     });
     put(&mut text, "group_lag_entries", "Log entries that a member is behind, if any", lags);
     waiting(&mut text, cluster, groups);
-    ways(&mut text, nodes);
+    connectivity(&mut text, nodes);
     text
 }
 
 /// Commands that wait for other groups: how many, and for how long the oldest, by group, whom they wait for, and client.
-fn waiting(text: &mut String, cluster: &Cluster, groups: &[View<'_>]) {
+fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
     let mut waiting: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut silent = Vec::new();
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
@@ -74,7 +74,7 @@ fn waiting(text: &mut String, cluster: &Cluster, groups: &[View<'_>]) {
 }
 
 /// Between nodes, and to buckets.
-fn ways(text: &mut String, nodes: &[Seen<'_>]) {
+fn connectivity(text: &mut String, nodes: &[NodeReport<'_>]) {
     let up = || nodes.iter().filter_map(|node| Some((node, node.answer.as_ref().ok()?)));
     let links = || up().flat_map(|(node, status)| status.peers.iter().map(|(peer, link)| (node.name, peer, link)));
     let connected = links().map(|(node, peer, link)| {

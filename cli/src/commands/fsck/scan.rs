@@ -7,7 +7,7 @@ use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use partition_replica::inspect::Standing;
 
-use super::report::{Looked, Problem, Stored};
+use super::report::{BucketSummary, Problem, ScanResult};
 use super::{failed, spill::Spill};
 use crate::config::Cluster;
 use crate::exit::Result;
@@ -16,7 +16,7 @@ use crate::exit::Result;
 const PATHS_MAX: usize = 1000;
 
 /// What was seen so far.
-pub struct Look<'c> {
+pub struct Scan<'c> {
     cluster: &'c Cluster,
     cross: Cross<Spill>,
     /// By group: the replica whose facts were taken, and where it stands.
@@ -24,13 +24,13 @@ pub struct Look<'c> {
     rows: BTreeMap<GroupId, u64>,
     /// Contradictions within a group, by the replicas that have them.
     wrong: BTreeMap<Violation, Vec<String>>,
-    stored: Vec<Stored>,
+    stored: Vec<BucketSummary>,
 }
 
-impl<'c> Look<'c> {
+impl<'c> Scan<'c> {
     pub fn new(cluster: &'c Cluster) -> Self {
         let cross = Cross::new(Spill::default());
-        Look {
+        Scan {
             cluster,
             cross,
             taken: BTreeMap::new(),
@@ -59,17 +59,17 @@ impl<'c> Look<'c> {
     }
 
     /// The facts of a group are all there.
-    pub fn took(&mut self, group: GroupId, node: &str, standing: Standing) {
+    pub fn finish_group(&mut self, group: GroupId, node: &str, standing: Standing) {
         self.taken.insert(group, (node.to_owned(), standing));
     }
 
     /// A blob that is in a bucket.
-    pub fn store(&mut self, seen: Seen) -> std::result::Result<(), metadata::Error> {
+    pub fn add_blob(&mut self, seen: Seen) -> std::result::Result<(), metadata::Error> {
         self.cross.add(GroupId::GLOBAL, seen)
     }
 
     /// All blobs of a region's bucket are there.
-    pub fn stored(&mut self, origin: u16, stored: Stored) {
+    pub fn finish_bucket(&mut self, origin: u16, stored: BucketSummary) {
         self.cross.listed(origin);
         self.stored.push(stored);
     }
@@ -80,7 +80,7 @@ impl<'c> Look<'c> {
     }
 
     /// Everything has been seen: what follows from it, and what is wrong.
-    pub fn conclude(mut self) -> Result<Looked> {
+    pub fn conclude(mut self) -> Result<ScanResult> {
         let mut found = self.wrong;
         if self.cluster.groups.iter().any(|group| !self.taken.contains_key(&group.id)) {
             self.cross.lacks_groups(self.taken.keys().copied());
@@ -116,6 +116,10 @@ impl<'c> Look<'c> {
         let groups = self.taken.into_iter().map(|(group, (node, standing))| {
             (cluster.group_name(group), node, standing.index.0, rows.get(&group).copied().unwrap_or_default())
         });
-        Ok(Looked { groups: groups.collect(), found: found.into_iter().map(problem).collect(), buckets: self.stored })
+        Ok(ScanResult {
+            groups: groups.collect(),
+            found: found.into_iter().map(problem).collect(),
+            buckets: self.stored,
+        })
     }
 }

@@ -21,7 +21,7 @@ const PATHS_MAX: usize = 100_000;
 
 /// Where something may be stored.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum Location {
     /// Contents, in the bucket of the region of that number.
     Bucket(u16),
     /// Files and directories, in that group.
@@ -30,14 +30,14 @@ pub enum Place {
 
 /// What is there.
 #[derive(Default)]
-pub struct Stored {
+pub struct Usage {
     /// How much.
     pub count: u64,
     /// Where that is in the tree. What has no name any more, and is open somewhere, is not there.
     pub paths: Vec<String>,
 }
 
-impl Stored {
+impl Usage {
     /// Names everything, a line each, and says why nothing was done.
     pub fn refuse(&self, what: &str, remedy: &str) -> Failure {
         self.paths.iter().for_each(|path| say!("{path}"));
@@ -54,7 +54,7 @@ impl Stored {
 }
 
 /// Looks through all groups, in the primary of each: others may not know yet what was written last.
-pub async fn look(operator: &Operator<'_>, client_options: &ClientOptions, place: Place) -> Result<Stored> {
+pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location) -> Result<Usage> {
     let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
     let (mut cross, mut count) = (Cross::new(Spill::default()), 0);
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
@@ -72,8 +72,8 @@ pub async fn look(operator: &Operator<'_>, client_options: &ClientOptions, place
         let connection = connecting.map_err(|_| unseen("no answer"))?.map_err(|error| unseen(&error.to_string()))?;
         let mut see = |seen: Seen| {
             let ino = match &seen {
-                Seen::Reference { ino, blob, .. } if place == Place::Bucket(blob.origin) => Some(*ino),
-                Seen::Inode { ino, .. } if place == Place::Group(group.id) => Some(*ino),
+                Seen::Reference { ino, blob, .. } if location == Location::Bucket(blob.origin) => Some(*ino),
+                Seen::Inode { ino, .. } if location == Location::Group(group.id) => Some(*ino),
                 _ => None,
             };
             // The pieces of a file come one after the other.
@@ -89,5 +89,5 @@ pub async fn look(operator: &Operator<'_>, client_options: &ClientOptions, place
     }
     endpoint.close().await;
     let paths = cross.paths(&found).map_err(|error| Failure::new(Exit::Failed, error))?;
-    Ok(Stored { count, paths: paths.into_values().collect::<BTreeSet<String>>().into_iter().collect() })
+    Ok(Usage { count, paths: paths.into_values().collect::<BTreeSet<String>>().into_iter().collect() })
 }

@@ -26,7 +26,7 @@ const PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_millis(500)..=
 
 /// What a node is to a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum MemberState {
     /// A member: of the configuration's making, or an operator's.
     Member,
     /// None, or none any more: these are.
@@ -35,7 +35,7 @@ pub enum Place {
 
 /// What another node says.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
+pub struct PeerReport {
     pub status: NodeStatus,
     /// Also of groups of which it has no replica.
     pub directory: Directory,
@@ -50,67 +50,68 @@ pub fn client_options(me: &Node) -> ClientOptions {
 }
 
 /// What these nodes say, by number; who does not answer is missing.
-pub async fn ask(client: &Client, nodes: impl Iterator<Item = &Node>) -> BTreeMap<u32, Told> {
+pub async fn ask(client: &Client, nodes: impl Iterator<Item = &Node>) -> BTreeMap<u32, PeerReport> {
     let ask = nodes.map(|node| async move {
         let document = tokio::time::timeout(TIMEOUT, client.node_status(node.id)).await.ok()?.ok()?;
         let directory = tokio::time::timeout(TIMEOUT, client.node_directory(node.id)).await.ok()?.ok()?;
-        Some((node.id.0, Told { status: serde_json::from_slice::<NodeStatus>(&document).ok()?, directory }))
+        Some((node.id.0, PeerReport { status: serde_json::from_slice::<NodeStatus>(&document).ok()?, directory }))
     });
     futures::future::join_all(ask).await.into_iter().flatten().collect()
 }
 
 /// The replicas of a group, each with its node.
-pub fn replicas(group: u16, told: &BTreeMap<u32, Told>) -> impl Iterator<Item = (u32, &GroupStatus)> + '_ {
-    let of_group =
-        move |told: &'_ Told| -> Option<usize> { told.status.groups.iter().position(|replica| replica.group == group) };
-    told.iter().filter_map(move |(node, told)| Some((*node, &told.status.groups[of_group(told)?])))
+pub fn replicas(group: u16, reports: &BTreeMap<u32, PeerReport>) -> impl Iterator<Item = (u32, &GroupStatus)> + '_ {
+    let of_group = move |report: &'_ PeerReport| -> Option<usize> {
+        report.status.groups.iter().position(|replica| replica.group == group)
+    };
+    reports.iter().filter_map(move |(node, report)| Some((*node, &report.status.groups[of_group(report)?])))
 }
 
 /// The group's primary, the latest if several think so.
-pub fn primary(group: u16, told: &BTreeMap<u32, Told>) -> Option<&GroupStatus> {
-    let primaries = replicas(group, told).map(|(_, replica)| replica).filter(|replica| replica.role == "primary");
+pub fn primary(group: u16, reports: &BTreeMap<u32, PeerReport>) -> Option<&GroupStatus> {
+    let primaries = replicas(group, reports).map(|(_, replica)| replica).filter(|replica| replica.role == "primary");
     primaries.max_by_key(|replica| replica.ballot_round)
 }
 
 /// What the node is to a group, if that has a primary.
-fn place(me: &Node, group: GroupId, told: &BTreeMap<u32, Told>) -> Option<Place> {
-    let is_logged = primary(group.0, told)?.members.iter().any(|member| member.node == me.id.0);
+fn member_state(me: &Node, group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option<MemberState> {
+    let is_logged = primary(group.0, reports)?.members.iter().any(|member| member.node == me.id.0);
     // What the primary's log says may not be committed yet, and be void.
-    match newest_members(group, told)? {
-        members if !is_logged && members.member(me.id).is_none() => Some(Place::Outside(members.clone())),
-        _ => Some(Place::Member),
+    match newest_members(group, reports)? {
+        members if !is_logged && members.member(me.id).is_none() => Some(MemberState::Outside(members.clone())),
+        _ => Some(MemberState::Member),
     }
 }
 
-fn newest_members(group: GroupId, told: &BTreeMap<u32, Told>) -> Option<&Membership> {
-    let known = told.values().flat_map(|told| &told.directory.groups).filter(|known| known.group == group);
+fn newest_members(group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option<&Membership> {
+    let known = reports.values().flat_map(|report| &report.directory.groups).filter(|known| known.group == group);
     known.map(|known| &known.members).max_by_key(|members| members.version)
 }
 
 /// A node that has begun on a new disk. Which replicas it is to have, beyond what the configuration says, it asks the others while
 /// it runs: they may be on their way up, too, and what is right of the configuration must not wait for them.
 #[derive(Debug)]
-pub struct Newcomer {
+pub struct Rejoin {
     data: PathBuf,
-    said: mpsc::Receiver<Said>,
+    discovered: mpsc::Receiver<Discovery>,
     has_failed: bool,
 }
 
 #[derive(Debug)]
-enum Said {
-    Is(GroupId, Place),
+enum Discovery {
+    Group(GroupId, MemberState),
     /// All groups have spoken.
-    All,
+    Done,
 }
 
-impl Newcomer {
+impl Rejoin {
     /// Begins to ask.
-    pub fn begin(cluster: &Cluster, me: &Node, data: &Path, runtime: Handle) -> std::io::Result<Newcomer> {
-        let (say, said) = mpsc::channel();
+    pub fn begin(cluster: &Cluster, me: &Node, data: &Path, runtime: Handle) -> std::io::Result<Rejoin> {
+        let (sender, discovered) = mpsc::channel();
         let (cluster, me) = (cluster.clone(), me.clone());
         let ask = move || {
             let asked = runtime.block_on(place::with_client(&cluster, &client_options(&me), async |client| {
-                ask_all(client, &cluster, &me, &say).await;
+                ask_all(client, &cluster, &me, &sender).await;
                 Ok(Exit::Done)
             }));
             if let Err(failure) = asked {
@@ -118,19 +119,19 @@ impl Newcomer {
             }
         };
         std::thread::Builder::new().name("newcomer".into()).spawn(ask)?;
-        Ok(Newcomer { data: data.into(), said, has_failed: false })
+        Ok(Rejoin { data: data.into(), discovered, has_failed: false })
     }
 
     /// Begins and ends replicas as the groups have said since. True once there is nothing left to do.
     pub fn settle(&mut self, name: &str, node: &partition_replica::Node) -> Result<bool> {
-        while let Ok(said) = self.said.try_recv() {
-            let (group, done) = match said {
-                Said::Is(group, Place::Member) => (group, node.host(group).map(drop)),
+        while let Ok(discovered) = self.discovered.try_recv() {
+            let (group, done) = match discovered {
+                Discovery::Group(group, MemberState::Member) => (group, node.host(group).map(drop)),
                 // Not one that an operator has wanted here while the question was under way.
-                Said::Is(group, Place::Outside(members)) => (group, node.unhost_unwanted(group, members)),
+                Discovery::Group(group, MemberState::Outside(members)) => (group, node.unhost_unwanted(group, members)),
                 // What has failed is missing as if its node were down; the next start tries again.
-                Said::All if self.has_failed => return Ok(true),
-                Said::All => return folder::finish(&self.data).map(|()| true),
+                Discovery::Done if self.has_failed => return Ok(true),
+                Discovery::Done => return folder::finish(&self.data).map(|()| true),
             };
             if let Err(why) = done {
                 tell!("globalfs: node {name}: group {group}: {why}");
@@ -142,21 +143,22 @@ impl Newcomer {
 }
 
 /// Until every group has spoken, or nobody listens any more.
-async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, say: &mpsc::Sender<Said>) {
+async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, sender: &mpsc::Sender<Discovery>) {
     let mut left: BTreeSet<GroupId> = cluster.groups.iter().map(|group| group.id).collect();
     let mut pause = *PAUSES.start();
     loop {
         // The node itself, too: it may be the primary that is to speak, once its group has taken it in.
-        let told = ask(client, cluster.nodes.iter()).await;
-        let places: Vec<_> = left.iter().filter_map(|&group| Some((group, place(me, group, &told)?))).collect();
-        for (group, place) in places {
+        let reports = ask(client, cluster.nodes.iter()).await;
+        let states: Vec<_> =
+            left.iter().filter_map(|&group| Some((group, member_state(me, group, &reports)?))).collect();
+        for (group, state) in states {
             left.remove(&group);
-            if say.send(Said::Is(group, place)).is_err() {
+            if sender.send(Discovery::Group(group, state)).is_err() {
                 return;
             }
         }
         if left.is_empty() {
-            let _nobody_listens = say.send(Said::All);
+            let _nobody_listens = sender.send(Discovery::Done);
             return;
         }
         tokio::time::sleep(pause).await;
@@ -180,7 +182,7 @@ pub mod tests {
     }
 
     /// A node with a replica of group 0.
-    pub fn node(number: u32, role: &str, voters: &[u32]) -> (u32, Told) {
+    pub fn node(number: u32, role: &str, voters: &[u32]) -> (u32, PeerReport) {
         let member = |&node: &u32| MemberStatus { node, role: "voter".into(), incarnation: "0".into() };
         let group = GroupStatus {
             name: "g".into(),
@@ -191,7 +193,7 @@ pub mod tests {
         };
         let status = NodeStatus { node: number, groups: vec![group], ..NodeStatus::default() };
         let directory = Directory { groups: vec![members(0, voters)], nodes: Vec::new() };
-        (number, Told { status, directory })
+        (number, PeerReport { status, directory })
     }
 
     /// A group's members, as a directory has them.
@@ -202,23 +204,24 @@ pub mod tests {
 
     #[test]
     fn node_is_what_the_primary_says_and_outside_only_if_that_is_committed() {
-        let place = |told: &[(u32, Told)]| place(&me(), GroupId(0), &told.iter().cloned().collect());
-        assert_eq!(place(&[]), None);
-        assert_eq!(place(&[node(2, "follower", &[1, 2])]), None, "it may have changed since");
-        assert_eq!(place(&[node(2, "primary", &[1, 2])]), Some(Place::Member));
+        let member_state =
+            |reports: &[(u32, PeerReport)]| member_state(&me(), GroupId(0), &reports.iter().cloned().collect());
+        assert_eq!(member_state(&[]), None);
+        assert_eq!(member_state(&[node(2, "follower", &[1, 2])]), None, "it may have changed since");
+        assert_eq!(member_state(&[node(2, "primary", &[1, 2])]), Some(MemberState::Member));
         let outside = Membership::genesis(&[ReplicaId(2)]);
-        assert_eq!(place(&[node(2, "primary", &[2])]), Some(Place::Outside(outside)));
+        assert_eq!(member_state(&[node(2, "primary", &[2])]), Some(MemberState::Outside(outside)));
         // Removed in the primary's log, and it is not committed; added there, the same.
         let mut removing = node(2, "primary", &[2]);
         removing.1.directory.groups = vec![members(0, &[1, 2])];
-        assert_eq!(place(&[removing]), Some(Place::Member));
+        assert_eq!(member_state(&[removing]), Some(MemberState::Member));
         let mut adding = node(2, "primary", &[1, 2]);
         adding.1.directory.groups = vec![members(0, &[2])];
-        assert_eq!(place(&[adding]), Some(Place::Member));
+        assert_eq!(member_state(&[adding]), Some(MemberState::Member));
         // One that has just become primary has not applied what another one has.
         let mut other = node(3, "follower", &[2, 3]);
         other.1.directory.groups[0].members.version = 4;
         let (behind, newest) = (node(2, "primary", &[2, 3]), other.1.directory.groups[0].members.clone());
-        assert_eq!(place(&[behind, other]), Some(Place::Outside(newest)));
+        assert_eq!(member_state(&[behind, other]), Some(MemberState::Outside(newest)));
     }
 }
