@@ -36,13 +36,14 @@ pub struct Cli {
 /// Options of every command.
 #[derive(Clone, Debug, Args)]
 pub struct Globals {
-    /// The cluster's configuration [default: that of the mount one is in, else ./globalfs-data/cluster.toml]
+    /// The cluster's configuration file [default: that of the mount containing the current directory, else
+    /// ./globalfs-data/cluster.toml]
     #[arg(long, global = true, value_name = "FILE", env = "GLOBALFS_CONFIG", hide_env_values = true, help_heading = COMMON)]
     pub config: Option<PathBuf>,
-    /// No colours, also on a terminal (as does NO_COLOR)
+    /// Disable colours, as NO_COLOR does
     #[arg(long, global = true, help_heading = COMMON)]
     pub no_color: bool,
-    /// How log lines are written; RUST_LOG chooses which
+    /// Format of log lines; RUST_LOG sets the level
     #[arg(
         long,
         global = true,
@@ -58,10 +59,10 @@ pub struct Globals {
 /// How log lines are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object per line.
+    /// Print one JSON object per line.
     Json,
 }
 
@@ -76,9 +77,9 @@ pub enum Command {
     Node(commands::node::NodeArgs),
     /// Mount the volume
     Mount(commands::mount::MountArgs),
-    /// Unmount
+    /// Unmount the volume
     Umount(commands::umount::UmountArgs),
-    /// Commit what was written in a mount, and make it show what was done elsewhere
+    /// Commit a mount's writes and catch up with all other mounts
     Sync(commands::sync::SyncArgs),
     /// Show nodes, groups and unfinished multi-group commands
     Status(commands::status::StatusArgs),
@@ -86,19 +87,19 @@ pub enum Command {
     Place(commands::place::PlaceArgs),
     /// Show, add or remove regions
     Region(commands::region::RegionArgs),
-    /// Create and delete replica groups, show or change who belongs to them
+    /// Create or delete replica groups, show or change their members
     Group(commands::group::GroupArgs),
-    /// Show or finish the upgrade of a cluster whose programs are new
+    /// Show or finish a rolling upgrade
     Upgrade(commands::upgrade::UpgradeArgs),
     /// List, issue, renew and revoke certificates, and replace the authority
     Identity(commands::identity::IdentityArgs),
-    /// Tell what reads and updates of a path cost, and what still works when a region is lost
+    /// Show what reads and updates of a path cost, and what still works when a region is lost
     Explain(commands::explain::ExplainArgs),
-    /// Check everything: the tree, link counts, blobs, digests
+    /// Check the namespace, link counts, blobs and replica digests
     Fsck(commands::fsck::FsckArgs),
     /// Show or change the emulated network between regions
     Wan(commands::wan::WanArgs),
-    /// Measure file systems
+    /// Run benchmarks
     Bench(commands::bench::BenchArgs),
     /// Write a completion script for a shell
     #[command(alias = "completions")]

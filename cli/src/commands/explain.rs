@@ -27,12 +27,12 @@ use crate::units::TimeSpan;
   globalfs explain /mnt/globalfs/eu/report.txt
   globalfs --config cluster.toml explain /eu
 
-Costs are round trips to other regions and the time that they take at least, by the emulated network if there is one; \
-disk flushes and work come on top. The preferred primaries are assumed to be at work.")]
+Costs are round trips to other regions and, with an emulated network, their minimum duration. Disk flushes and \
+processing come on top. Each group is assumed to be led by its preferred primary.")]
 pub struct ExplainArgs {
     /// A path in a mount, or with --config a path in the volume; it need not exist
     path: PathBuf,
-    /// One JSON object
+    /// Print one JSON object
     #[arg(long)]
     json: bool,
     /// How long to wait for nodes

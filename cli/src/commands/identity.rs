@@ -28,10 +28,10 @@ const SERIAL_DIGITS_MIN: usize = 16;
   globalfs identity list
   globalfs identity issue laptop                  client.laptop.crt and .key, for `mount -o identity=laptop`
   globalfs identity renew client.eu               copy the new files to the machines that use them …
-  globalfs identity revoke client.eu --replaced   … then the old ones, copied by whomever, count no more
+  globalfs identity revoke client.eu --replaced   … then invalidate the old ones
 
-Needs ca.key for all but `list` and `revoke`. Nothing has to be restarted: nodes and mounts read their certificate, ca.crt and `revoked` \
-again when these change. Copy ca.crt and `revoked` to every machine.")]
+Issuing and renewing require ca.key. No restart is needed: nodes and mounts reload their certificate, ca.crt and \
+`revoked` when these change. Copy ca.crt and `revoked` to every machine.")]
 pub struct IdentityArgs {
     #[command(subcommand)]
     action: Action,
@@ -39,62 +39,63 @@ pub struct IdentityArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the authorities and the certificates that are here, and what they are worth
+    /// Show the authorities and certificates on this machine, and whether they are valid
     #[command(after_help = "Examples:
   globalfs identity list
   globalfs identity list --json | jq '.certificates[] | select(.state != \"valid\")'
 
 Exit code 5 if a certificate that is in use here is not valid.")]
     List {
-        /// One JSON object
+        /// Print one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Make a client's certificate and key
+    /// Issue a client certificate and key
     #[command(after_help = "Examples:
   globalfs identity issue laptop
-  globalfs identity issue sa                      of a new region: `mount --region sa` shows it
+  globalfs identity issue sa                      for a new region: `mount --region sa` uses it
 
-For nodes there is `globalfs node add`.")]
+For nodes, use `globalfs node add`.")]
     Issue {
         /// The client's name: lower-case letters, digits and hyphens
         name: String,
-        /// What was made, as one JSON object
+        /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Make new certificates and keys for members that have some
+    /// Issue new certificates and keys for existing members
     #[command(after_help = "Examples:
   globalfs identity renew node.us-1 client.us
   globalfs identity renew --all                   after the authority was replaced
 
-The old certificates still count until they are revoked.")]
+The old certificates stay valid until they are revoked.")]
     Renew {
-        /// Whose, such as client.eu or node.eu-1
+        /// Members to renew, such as client.eu or node.eu-1
         #[arg(required_unless_present = "all", conflicts_with = "all", value_name = "MEMBER")]
         members: Vec<String>,
-        /// All that are here
+        /// Renew all certificates on this machine
         #[arg(long)]
         all: bool,
-        /// What was made, as one JSON object
+        /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Let certificates count no more
+    /// Revoke certificates
     #[command(after_help = "Examples:
   globalfs identity revoke client.laptop          all its certificates
   globalfs identity revoke client.eu --replaced   those that were renewed
   globalfs identity revoke 3f2a…                  by serial number, as `list` shows it
 
-Copy the file `revoked` to every machine: nodes and mounts end their connections with who shows such a certificate within a second.")]
+Copy the file `revoked` to every machine. Within a second, nodes and mounts disconnect peers that use a revoked \
+certificate.")]
     Revoke {
         /// A member, such as client.eu, or a serial number
         #[arg(required_unless_present = "replaced", value_name = "MEMBER|SERIAL")]
         what: Vec<String>,
-        /// Only what was renewed since; of all members, if none is named
+        /// Only certificates replaced by a renewal; those of all members if none is named
         #[arg(long)]
         replaced: bool,
-        /// What was revoked, as one JSON object
+        /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },
@@ -108,16 +109,16 @@ Copy the file `revoked` to every machine: nodes and mounts end their connections
 
 #[derive(Debug, Subcommand)]
 enum Authority {
-    /// Make a new authority beside the old one
+    /// Create a new authority; the old one stays trusted
     #[command(after_help = "Examples:
   globalfs identity authority new        then, one after the other:
     copy ca.crt to every machine
     globalfs identity renew --all        and copy the new certificates and keys
     globalfs identity authority drop     and copy ca.crt once more
 
-Everything works all the time. All programs must be of this version or newer.")]
+The cluster stays available throughout. All nodes and mounts must run this version or a newer one.")]
     New,
-    /// Believe only the newest authority from now on
+    /// Trust only the newest authority from now on
     #[command(after_help = "Examples:\n  globalfs identity authority drop")]
     Drop,
 }

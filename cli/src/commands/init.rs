@@ -51,7 +51,7 @@ pub struct InitArgs {
     /// The first node's port; the following nodes of one host count up from it
     #[arg(long, default_value_t = 4400, value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
-    /// What was written, as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }

@@ -53,37 +53,42 @@ const START_GRACE: Duration = Duration::from_secs(15);
 In /etc/fstab (with a link from /sbin/mount.globalfs to this program):
   eu@/etc/globalfs/cluster.toml  /mnt/globalfs  globalfs  _netdev,nofail  0 0
 
-After -o there may be each option from above that has a value, written with `_`: on_cut=block; also config=FILE, ro, noatime, nodev, nosuid, \
-noexec, nosymfollow, sync, dirsync, only_me. Those of mount(8) are accepted.
+-o accepts each mount setting above, spelled with `_` (on_cut=block), and overrides the long option and the \
+environment. It also accepts config=FILE, ro, noatime, nodev, nosuid, noexec, nosymfollow, sync, dirsync, only_me, \
+and the generic options of mount(8).
 
-only_me: only the user who mounts may use it. `private` means the same here, but not in /etc/fstab: there it is an option of mount(8) itself.
+only_me: only the mounting user may access the mount. `private` is a synonym, except in /etc/fstab, where mount(8) \
+takes it as its own option.
 
-log=FILE: without --foreground, and without this option, root's mounts log to /var/log/globalfs-REGION.log, others' to \
-~/.local/state/globalfs/mount-REGION.log. SIGHUP has it opened anew.
+log=FILE: by default a background mount logs to /var/log/globalfs-REGION.log for root, and to \
+~/.local/state/globalfs/mount-REGION.log for other users. SIGHUP reopens the file.
 
-on_cut=error (the default): a call that needs a region that cannot be reached fails with ETIMEDOUT after the deadline, later \
-ones with EHOSTUNREACH at once, until the region answers again. on_cut=block: they wait until then; Ctrl-C ends the wait.
+on_cut=error (the default): a call that needs an unreachable region fails with ETIMEDOUT at the deadline. Later \
+calls fail at once with EHOSTUNREACH until the region answers again. on_cut=block: calls wait for the region; Ctrl-C \
+interrupts them.
 
-consistency=close-to-open: whoever opens a file or directory sees everything that was closed on any mount before, as on NFS: jobs \
-may follow each other on different machines. Each open(2), and each name that is not found, costs one question to the group where it \
-lives. `globalfs sync` does the same once for everything.
+consistency=close-to-open: opening a file or directory shows everything that was closed earlier on any mount, as on \
+NFS, so consecutive jobs can run on different machines. Each open(2) and each failed lookup costs one request to the \
+home group. `globalfs sync` catches up once for the whole mount.
 
-consistency=linearizable: a call sees everything that was acknowledged on any mount before it began. Each lookup, stat, read and \
-listing is then asked of a quorum, in whatever region that is: neither this program nor the kernel answers from memory.
+consistency=linearizable: a call sees everything that was acknowledged on any mount before it began. Each lookup, \
+stat, read and listing goes to a quorum, possibly in another region; neither the mount nor the kernel answers from \
+its cache.
 
-create=deferred (the default): a new file that is opened to be written (`>`, `>>`, fopen) is created with its first content, in one round \
-trip and not two. Others see it when it is closed or synced, or 0.1 s later; what is in the way (ENOENT, EACCES) is told by close. \
-create=immediate: files are created before they are open, as those opened with O_EXCL always are.
+create=deferred (the default): a new file opened for writing (`>`, `>>`, fopen) is created together with its first \
+content, in one round trip instead of two. Other mounts see it when it is closed or synced, or after 0.1 s. Errors \
+(ENOENT, EACCES) are reported by close. create=immediate: the file is created before open returns, as it always is \
+with O_EXCL.
 
-kernel_cache=on (the default): the kernel keeps attributes until it is told that others have changed them. off: it asks each \
-time. names: it keeps names too (Linux 6.16 or newer). Mind that it drops all names when one is removed or renamed, here or \
-elsewhere: what is mounted on top of directories in this mount is unmounted then.")]
+kernel_cache=on (the default): the kernel caches attributes until the mount invalidates them. off: it asks for them \
+every time. names: it also caches names (Linux 6.16 or newer). In that mode a removal or rename on any mount drops \
+all cached names, which unmounts any file system mounted on a directory inside this mount.")]
 pub struct MountArgs {
     /// Where to mount: an empty directory
     mountpoint: PathBuf,
     #[command(flatten)]
     settings: SettingArgs,
-    /// Options, separated by commas
+    /// Comma-separated mount options; see below
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// Stay in the foreground and log to stderr

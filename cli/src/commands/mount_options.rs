@@ -16,9 +16,9 @@ const THREADS_MAX: usize = 64;
 /// What becomes of calls that need a region that cannot be reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OnCut {
-    /// They wait until it is back, or until Ctrl-C
+    /// Wait until the region is back, or until Ctrl-C
     Block,
-    /// They fail at the deadline, and at once where nobody has answered for that long
+    /// Fail at the deadline; fail at once if the region has already been silent for that long
     Error,
 }
 
@@ -34,11 +34,11 @@ impl From<OnCut> for fs_client::OnCut {
 /// How new answers must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Consistency {
-    /// They have all that this mount has seen, and what led to it
+    /// Reads reflect everything this mount has seen, and its causes
     Causal,
-    /// The same, and what is opened has what was closed anywhere before, as on NFS
+    /// As causal, and open sees every earlier close on any mount, as on NFS
     CloseToOpen,
-    /// They have all that was acknowledged anywhere before the call
+    /// Reads reflect every update acknowledged on any mount before the call
     Linearizable,
 }
 
@@ -55,9 +55,9 @@ impl From<Consistency> for fs_client::Consistency {
 /// When a new file that is opened to be written comes into being.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Creation {
-    /// Before it is open
+    /// Create the file before open returns
     Immediate,
-    /// With its first content
+    /// Create the file together with its first content
     Deferred,
 }
 
@@ -77,7 +77,7 @@ pub enum KernelCache {
     On,
     /// Pages only
     Off,
-    /// Names, too (Linux 6.16 or newer)
+    /// Pages, attributes and names (Linux 6.16 or newer)
     Names,
 }
 
@@ -94,40 +94,40 @@ impl From<KernelCache> for fs_client::KernelCache {
 /// What has a value. A field is an option of the command line, a variable of the environment, and a name after `-o`.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// The region where this machine is
+    /// The region of this machine
     #[arg(long, env = "GLOBALFS_REGION", hide_env_values = true)]
     pub region: Option<String>,
     /// How long a call may wait for nodes or buckets [default: timeouts.deadline of the configuration]
     #[arg(long, value_name = "TIME", env = "GLOBALFS_DEADLINE", hide_env_values = true)]
     pub deadline: Option<TimeSpan>,
-    /// What becomes of calls that need a region that cannot be reached [default: error]
+    /// How calls behave when they need an unreachable region [default: error]
     #[arg(long, value_enum, env = "GLOBALFS_ON_CUT", hide_env_values = true)]
     pub on_cut: Option<OnCut>,
-    /// How new answers must be [default: causal]
+    /// Consistency of reads [default: causal]
     #[arg(long, value_enum, env = "GLOBALFS_CONSISTENCY", hide_env_values = true)]
     pub consistency: Option<Consistency>,
-    /// When new files come into being [default: deferred]
+    /// When new files are created [default: deferred]
     #[arg(long, value_enum, env = "GLOBALFS_CREATE", hide_env_values = true)]
     pub create: Option<Creation>,
     /// Memory for caches and buffers [default: limits.client_memory of the configuration]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_MEMORY", hide_env_values = true)]
     pub memory: Option<ByteSize>,
-    /// Where to keep blobs on local disk; no disk cache without it
+    /// Directory for caching blobs on local disk [default: no disk cache]
     #[arg(long, value_name = "DIR", env = "GLOBALFS_CACHE_DIR", hide_env_values = true)]
     pub cache_dir: Option<PathBuf>,
-    /// How much to keep there [default: limits.cache of the configuration]
+    /// Size of the disk cache [default: limits.cache of the configuration]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_CACHE_SIZE", hide_env_values = true)]
     pub cache_size: Option<ByteSize>,
-    /// Whose client certificate to show [default: the region's]
+    /// Name of the client certificate to use [default: the region's name]
     #[arg(long, value_name = "NAME", env = "GLOBALFS_IDENTITY", hide_env_values = true)]
     pub identity: Option<String>,
-    /// Where a mount in the background logs to
+    /// Log file of a background mount
     #[arg(long, value_name = "FILE")]
     pub log: Option<PathBuf>,
-    /// Threads that take requests from the kernel [default: 2]
+    /// Number of FUSE threads, 1 to 64 [default: 2]
     #[arg(long, value_name = "N", value_parser = thread_count)]
     pub threads: Option<usize>,
-    /// What the kernel may answer without asking the mount [default: on]
+    /// What the kernel may cache [default: on]
     #[arg(long, value_enum)]
     pub kernel_cache: Option<KernelCache>,
 }

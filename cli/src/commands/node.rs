@@ -50,32 +50,33 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
   RUST_LOG=debug globalfs node --name eu-1 --log-format json
   globalfs node drain eu-1                                                      all its replicas move elsewhere
 
-A line `ready …` on stdout tells that clients can connect. SIGTERM and Ctrl-C end it cleanly; it may be killed at any
-moment without loss.")]
+The node prints a line `ready …` on stdout once clients can connect. SIGTERM and Ctrl-C stop it cleanly. Killing it \
+at any moment loses no data.")]
 pub struct NodeArgs {
-    /// Which of the configuration's nodes to be
+    /// The node's name in the configuration
     #[arg(long, env = "GLOBALFS_NAME", hide_env_values = true, required = true)]
     name: Option<String>,
-    /// Where to listen instead of where the configuration says, such as 0.0.0.0:4400
+    /// Listen address, such as 0.0.0.0:4400; overrides the configuration
     #[arg(long, env = "GLOBALFS_LISTEN", hide_env_values = true)]
     listen: Option<SocketAddr>,
-    /// Where to keep data instead of where the configuration says
+    /// Data directory; overrides the configuration
     #[arg(long, value_name = "DIR", env = "GLOBALFS_NODE_DATA", hide_env_values = true)]
     data: Option<PathBuf>,
-    /// The node's disk is new, the cluster is not: make an empty data directory its own
+    /// Initialise an empty data directory: the disk is new, the cluster is not
     ///
-    /// The node begins anew. It counts in none of its groups until a quorum of the group's other voters has taken it in as
-    /// another member, in place of the one on the lost disk; they do so by themselves. Without this option a node refuses to
-    /// start on an empty directory, because its disk may only be missing.
+    /// The node does not vote in a group until a quorum of the other voters has admitted it as a new member in place of
+    /// the one on the lost disk. That happens automatically. Without this option a node refuses to start on an empty
+    /// directory, because its disk may merely be missing.
     #[arg(long, conflicts_with = "found")]
     initialise: bool,
-    /// The whole cluster starts for the very first time, and this node with it: make an empty data directory its own
+    /// Initialise an empty data directory at the very first start of the whole cluster
     ///
-    /// Never use it on a node that has run before: one that has lost its disk would pass for the voter that it was, and what
-    /// was acknowledged could be lost. `globalfs up` leaves a marker in the directories that it makes, which does the same once.
+    /// Never use this on a node that has run before: after losing its disk it would pass for the voter it was, and
+    /// acknowledged updates could be lost. `globalfs up` leaves a marker in the directories it creates, which has the
+    /// same effect once.
     #[arg(long)]
     found: bool,
-    /// Memory, instead of the configuration's limits.node_memory
+    /// Memory budget; overrides limits.node_memory of the configuration
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_NODE_MEMORY", hide_env_values = true)]
     memory: Option<ByteSize>,
     #[command(flatten)]

@@ -35,14 +35,15 @@ pub enum NodeAction {
   globalfs node add eu-4 --region eu --address 10.0.1.4:4400
   globalfs node add eu-4 --region eu --address eu4.example.org:4400 --listen 0.0.0.0:4400 --data /var/lib/globalfs
 
-Needs ca.key. Then copy cluster.toml to all machines (nodes that run read it again by themselves) and the certificate and key to
-the new one, start `globalfs node --name eu-4 --initialise` there, and give it replicas with `globalfs group`.")]
+Requires ca.key. Afterwards copy cluster.toml to all machines (running nodes reload it) and the certificate and key \
+to the new machine. Start `globalfs node --name eu-4 --initialise` there, and give it replicas with `globalfs \
+group`.")]
     Add(AddArgs),
     /// Move all replicas of a node elsewhere, one group after the other
     #[command(after_help = "Examples:
   globalfs node drain eu-2                   to nodes that are up, those of its region first
   globalfs node drain eu-2 --to eu-4
-  globalfs node drain eu-2 --shrink          groups go on with fewer voters where no node can take its place")]
+  globalfs node drain eu-2 --shrink          drop the voter where no node can replace it")]
     Drain(DrainArgs),
     /// Take a node that hosts nothing out of the configuration
     #[command(after_help = "Examples:
@@ -54,21 +55,21 @@ Its entry stays, with `removed = true`: its name and number are never used again
 
 #[derive(Debug, Args)]
 pub struct AddArgs {
-    /// Its name
+    /// Name of the new node
     node: String,
-    /// Its region
+    /// The node's region
     #[arg(long)]
     region: String,
-    /// Where others reach it, HOST:PORT
+    /// The address at which other machines reach the node
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// Where it listens, if elsewhere
+    /// Listen address, if different from --address
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// Its data folder [default: nodes/NAME]
+    /// The node's data folder [default: nodes/NAME]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// What was written, as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -77,16 +78,16 @@ pub struct AddArgs {
 pub struct DrainArgs {
     /// The node; it may be down
     node: String,
-    /// Nodes that take its replicas, the first that can
+    /// Candidates for its replicas; the first suitable one is used
     #[arg(long, value_name = "NODE")]
     to: Vec<String>,
-    /// Where no node can take its place, let the group go on with one voter less
+    /// If no node can replace it in a group, continue with one voter fewer
     #[arg(long)]
     shrink: bool,
     /// How long to wait for each replica to catch up
     #[arg(long, value_name = "TIME", default_value = "1h")]
     timeout: TimeSpan,
-    /// What was done, as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -95,10 +96,10 @@ pub struct DrainArgs {
 pub struct RemoveArgs {
     /// The node
     node: String,
-    /// It does not answer, and never will: believe the groups alone that it hosts nothing
+    /// The node is permanently down: check only that no group lists it as a member
     #[arg(long)]
     lost: bool,
-    /// What was done, as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }

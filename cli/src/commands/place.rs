@@ -43,10 +43,10 @@ pub struct PlaceArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Place a directory on a group; what is in it moves there, also subtrees that were placed elsewhere
+    /// Place a directory on a group and move its contents there, including subtrees placed elsewhere
     #[command(after_help = "Examples:
   globalfs place set /mnt/globalfs/projects --group eu
-  globalfs place set --no-move /mnt/globalfs/projects --group eu      only what is new lives there
+  globalfs place set --no-move /mnt/globalfs/projects --group eu      only new entries live there
   globalfs --config cluster.toml place set /projects --group eu       a path in the volume")]
     Set {
         /// The directory: a path in a mount, or with --config a path in the volume
@@ -54,14 +54,14 @@ enum Action {
         /// The group
         #[arg(long)]
         group: String,
-        /// Only what is created from now on
+        /// Apply to new entries only; do not move existing ones
         #[arg(long)]
         no_move: bool,
-        /// What was done, as one JSON object
+        /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// List directories that are placed otherwise than their parents
+    /// List directories whose placement differs from their parent's
     #[command(after_help = "Examples:
   globalfs place list
   globalfs place list --depth 5 --json | jq '.placements[] | select(.group == \"eu\") | .path'")]
@@ -69,11 +69,11 @@ enum Action {
         /// How many levels below the root to look
         #[arg(long, default_value_t = 2, value_name = "N")]
         depth: usize,
-        /// One JSON object
+        /// Print one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Tell the cluster what was added to the configuration, and create the directories that it places where they are missing
+    /// Publish additions in the configuration file to the cluster, and create missing placed directories
     #[command(after_help = "Examples:\n  globalfs --config /etc/globalfs/cluster.toml place apply")]
     Apply {
         #[command(flatten)]

@@ -29,7 +29,7 @@ const GRACE: Duration = Duration::from_secs(15);
   globalfs region add sa --bucket s3://my-bucket/sa
   globalfs region remove sa
 
-Nodes and mounts that run hear of it within seconds. Only who holds client.admin.key may change anything.")]
+Running nodes and mounts pick up changes within seconds. Changes require client.admin.key.")]
 pub struct RegionArgs {
     #[command(subcommand)]
     action: Action,
@@ -40,7 +40,7 @@ enum Action {
     /// Show the regions with their buckets and nodes
     #[command(after_help = "Examples:\n  globalfs region list\n  globalfs region list --json | jq '.regions[].bucket'")]
     List {
-        /// One JSON object
+        /// Print one JSON object
         #[arg(long)]
         json: bool,
     },
@@ -50,30 +50,32 @@ enum Action {
   globalfs region add sa --bucket /mnt/shared/sa
   globalfs region add sa --bucket '{ url = \"s3://sa\", endpoint = \"https://minio.example.com:9000\", credentials_file = \"minio.keys\" }'
 
-Afterwards, where ca.key is: `globalfs identity issue sa` for its mounts, and `globalfs node add` for nodes of its own, if it is to have any.")]
+Then, on the machine with ca.key, run `globalfs identity issue sa` for the region's mounts, and `globalfs node add` \
+for any nodes.")]
     Add {
-        /// Its name
+        /// Name of the new region
         region: String,
-        /// Its bucket: a folder that all machines have, s3://, gs://, az://, or a table as in cluster.toml
+        /// The region's bucket: a folder shared by all machines, s3://, gs://, az://, or a table as in cluster.toml
         #[arg(long, value_name = "URL|TABLE")]
         bucket: String,
-        /// Do not look whether the bucket can be used: this machine may not reach it
+        /// Skip the bucket check, for example if this machine cannot reach the bucket
         #[arg(long)]
         no_check: bool,
-        /// What was done, as one JSON object
+        /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Remove a region that has no nodes any more, unless files have their contents in its bucket alone: these are named then
+    /// Remove a region without nodes; if files still need its bucket, list them instead
     #[command(after_help = "Examples:
   globalfs region remove sa
-  globalfs region remove sa >files          their names, if there are any
+  globalfs region remove sa >files          saves the names of files that still need its bucket
 
-Its mounts write what they have and end. After an interruption, give the command again. Its bucket stays; delete it when nobody wants to look at it any more.")]
+The region's mounts flush their writes and unmount. After an interruption, run the command again. The bucket is left \
+in place; delete it when you no longer need it.")]
     Remove {
         /// The region
         region: String,
-        /// What was done, as one JSON object
+        /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },

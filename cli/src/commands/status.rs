@@ -27,13 +27,13 @@ use crate::units::{ByteSize, TimeSpan};
   globalfs status --json | jq '.groups[] | {name, primary, lag}'
   globalfs status --metrics >/var/lib/node_exporter/globalfs.prom
 
-Exit code 0 if all is well, 5 if a node is down, a group has no primary, a region's bucket does not work or nodes cannot reach each \
-other, 4 if no node answers.")]
+Exit code 0 if all is well; 5 if a node is down, a group has no primary, a region's bucket fails or nodes cannot \
+reach each other; 4 if no node answers.")]
 pub struct StatusArgs {
-    /// One JSON object: `nodes` with all that each says, `groups` as their primaries see them
+    /// Print one JSON object: `nodes` with each node's full status, `groups` as their primaries see them
     #[arg(long)]
     json: bool,
-    /// Figures for a monitoring system, in the text format of Prometheus
+    /// Print metrics in the Prometheus text format
     #[arg(long, conflicts_with = "json")]
     metrics: bool,
     /// How long to wait for a node

@@ -11,14 +11,14 @@ use crate::mounts;
 /// Options.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  globalfs sync /mnt/globalfs && start-next-job       what was done elsewhere before is there
+  globalfs sync /mnt/globalfs && start-next-job       the job sees earlier changes from other mounts
   make -C /mnt/globalfs/project && globalfs sync /mnt/globalfs
 
-When it returns, everything that was written through this mount is committed, and the mount shows everything that had been \
-acknowledged on any mount (a file's content when it was closed or synced) before the command began. It asks every group once; if \
-one has no quorum, or cannot be reached, it fails after the mount's deadline.")]
+On return, all writes through this mount are committed, and the mount shows everything that was acknowledged on any \
+mount before the command began (file content is acknowledged by close or fsync). It sends one request to every \
+group. If a group has no quorum or is unreachable, it fails at the mount's deadline.")]
 pub struct SyncArgs {
-    /// Anything in the mount
+    /// Any path in the mount
     path: PathBuf,
 }
 

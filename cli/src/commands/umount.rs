@@ -15,11 +15,11 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs umount /mnt/globalfs
-  globalfs umount --force /mnt/globalfs      also if it is in use, or its process is dead or hangs")]
+  globalfs umount --force /mnt/globalfs      even if it is in use, or its process is dead or hangs")]
 pub struct UmountArgs {
-    /// Where it is mounted
+    /// The mount point
     mountpoint: PathBuf,
-    /// Take it away from those who use it; calls under way fail. What was closed or synced is safe
+    /// Unmount even if in use; calls in progress fail. Closed or synced files are safe
     #[arg(long, short)]
     force: bool,
 }

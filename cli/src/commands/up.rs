@@ -46,16 +46,17 @@ const RUNTIME_END: Duration = Duration::from_millis(100);
   globalfs up -o create=immediate,deadline=10s   options of the mounts: see `globalfs mount --help`
   globalfs up --json                             one JSON line with everything when it is ready
 
-While it runs: `globalfs status`, `globalfs wan cut us eu`, `globalfs explain PATH`. Logs are in DIR/log, pids in DIR/run. \
-Ctrl-C or SIGTERM unmounts and ends everything; the next `up` on the same data goes on where this one ended.
+While it runs, try `globalfs status`, `globalfs wan cut us eu` and `globalfs explain PATH`. Logs are in DATA/log, \
+pid files in DATA/run. Ctrl-C or SIGTERM unmounts and stops everything; the next `up` on the same data resumes the \
+cluster.
 
-FILE describes any distances: a line `regions us eu ap`, then lines such as `rtt us eu 70ms`, `jitter us eu 5ms`, \
-`loss us eu 0.1%`, with '*' for every region; times without a unit are milliseconds.")]
+--wan FILE describes custom distances: a line `regions us eu ap`, then lines such as `rtt us eu 70ms`, `jitter us eu \
+5ms` and `loss us eu 0.1%`. '*' stands for every region; times without a unit are milliseconds.")]
 pub struct UpArgs {
-    /// Where everything is kept: configuration, certificates, data, buckets, logs
+    /// Directory for configuration, certificates, data, buckets and logs
     #[arg(long, value_name = "DIR", default_value = find::DATA_DEFAULT, env = "GLOBALFS_DATA", hide_env_values = true)]
     data: PathBuf,
-    /// Where the regions are mounted, each in a directory of its name [default: DATA/mnt]
+    /// Directory for the mount points, one per region [default: DATA/mnt]
     #[arg(long, value_name = "DIR", env = "GLOBALFS_MOUNT", hide_env_values = true)]
     mount: Option<PathBuf>,
     /// Names of the regions, in their order [default for a new cluster: us,eu,ap]
@@ -67,7 +68,7 @@ pub struct UpArgs {
     /// Emulated distances: lan3, geo3, geo3-fast, ec2-9, none, or a file [default: as before; none for a new cluster]
     #[arg(long, value_name = "PRESET|FILE", env = "GLOBALFS_WAN", hide_env_values = true)]
     wan: Option<String>,
-    /// Options of all mounts, separated by commas, for as long as this runs
+    /// Comma-separated options for all mounts; they apply to this run only
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// When ready, print one line of JSON instead of tables

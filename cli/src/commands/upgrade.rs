@@ -32,9 +32,9 @@ const PAUSE: Duration = Duration::from_millis(200);
   globalfs upgrade status
   globalfs upgrade finish
 
-Install the new program on one node after the other, and restart each; then on the mounts. Until `finish` the cluster works as with
-the old program, and each node and mount can go back to it. Afterwards what is new works, and the old program refuses the nodes' data.
-Only who holds client.admin.key may finish.")]
+Install the new version and restart, one node at a time, then the mounts. Until `finish`, the cluster behaves as \
+with the old version, and any node or mount can be rolled back. Afterwards new features work, and the old version \
+refuses the nodes' data. `finish` requires client.admin.key.")]
 pub struct UpgradeArgs {
     #[command(subcommand)]
     action: Action,
@@ -42,17 +42,17 @@ pub struct UpgradeArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show what each node's program knows, and at which level each group is
+    /// Show the newest level that each node supports, and each group's level
     #[command(after_help = "Examples:\n  globalfs upgrade status\n  globalfs upgrade status --json | jq .can_finish")]
     Status {
-        /// One JSON object
+        /// Print one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Raise all groups to the newest level. There is no way back
+    /// Raise all groups to the newest level. This cannot be undone
     #[command(after_help = "Examples:\n  globalfs upgrade finish")]
     Finish {
-        /// What was done, as one JSON object
+        /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },

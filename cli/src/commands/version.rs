@@ -10,7 +10,7 @@ use crate::output::say;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  globalfs version\n  globalfs version --json")]
 pub struct VersionArgs {
-    /// One JSON object
+    /// Print one JSON object
     #[arg(long)]
     json: bool,
 }

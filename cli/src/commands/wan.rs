@@ -18,8 +18,8 @@ use crate::units::TimeSpan;
 #[command(after_help = "Examples:
   globalfs wan show
   globalfs wan cut us eu            nothing gets through between us and eu
-  globalfs wan cut ap '*'           ap is alone
-  globalfs wan heal                 every cut is mended
+  globalfs wan cut ap '*'           ap is isolated
+  globalfs wan heal                 all links are restored
   globalfs wan delay us eu 80ms     the round trip between us and eu takes 80 ms
   globalfs wan loss us eu 0.5%      half a percent of the datagrams is lost
 
@@ -34,20 +34,20 @@ enum Action {
     /// Cut a link, both ways
     #[command(after_help = "Examples:
   globalfs wan cut us eu
-  globalfs wan cut ap '*'           ap is alone
+  globalfs wan cut ap '*'           ap is isolated
   globalfs wan cut us eu --one-way  nothing gets from us to eu")]
     Cut {
         /// A region, or '*'
         a: String,
         /// Another region, or '*'
         b: String,
-        /// Only the way from A to B
+        /// Cut only the direction from A to B
         #[arg(long)]
         one_way: bool,
     },
-    /// Mend one link, or all of them
+    /// Restore one link, or all of them
     #[command(after_help = "Examples:
-  globalfs wan heal                 every cut is mended
+  globalfs wan heal                 all links are restored
   globalfs wan heal us eu")]
     Heal {
         /// A region
@@ -64,7 +64,7 @@ enum Action {
     Delay {
         /// A region, or '*'
         a: String,
-        /// Another region, or '*'; the same for inside the region
+        /// Another region, or '*'; repeat A for the delay inside a region
         b: String,
         /// Round-trip time, such as 80ms
         rtt: TimeSpan,
@@ -78,10 +78,10 @@ enum Action {
         a: String,
         /// Another region, or '*'
         b: String,
-        /// At most so much is added to each delay, such as 2ms
+        /// Maximum time added to each delay, such as 2ms
         jitter: TimeSpan,
     },
-    /// Set a link's loss
+    /// Set a link's packet loss
     #[command(after_help = "Examples:
   globalfs wan loss us eu 0.5%
   globalfs wan loss '*' '*' 0")]
@@ -98,7 +98,7 @@ enum Action {
   globalfs wan show
   globalfs wan show --json | jq .cuts")]
     Show {
-        /// One JSON object
+        /// Print one JSON object
         #[arg(long)]
         json: bool,
     },

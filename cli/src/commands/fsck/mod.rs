@@ -18,39 +18,41 @@ use crate::units::TimeSpan;
 /// Options.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  globalfs fsck --online                                  a cluster that runs, while it is used
+  globalfs fsck --online                                  a running cluster, while in use
   globalfs fsck --online --json | jq '.problems[]'
-  globalfs --config /etc/globalfs/cluster.toml fsck       the folders of nodes that are stopped, on this machine
+  globalfs --config /etc/globalfs/cluster.toml fsck       the folders of stopped nodes on this machine
   globalfs fsck --node us-1                               one node's folder only
-  globalfs fsck --online --repair                         says what --repair --yes would do
+  globalfs fsck --online --repair                         shows what --repair --yes would do
   globalfs fsck --online --repair --yes
 
-Looked at are: names, inodes and link counts of all groups together; the pieces of files and the blobs in the regions' buckets (that they
-are there and have their length; reading a file checks its bytes); each replica's rows against its digest, and the digests of a group's
-replicas against each other; commands that are not finished; of stopped nodes also the checksums of logs and tables.
+Checks:
+  - names, inodes and link counts across all groups
+  - extents, and that their blobs exist with the right length (reading a file verifies its bytes)
+  - each replica's rows against its digest, and the digests of a group's replicas against each other
+  - unfinished commands
+  - on stopped nodes, the checksums of logs and tables
 
-Nothing is changed without --repair --yes. Memory: about 40 bytes for each directory, and 100 MiB; what is beyond that is put aside in
-the folder for temporary files, some 50 bytes for each name, inode and piece of a file.
+Nothing is changed without --repair --yes. The check needs 100 MiB of memory plus about 40 bytes per directory. The \
+rest spills to temporary files: about 50 bytes per name, inode and extent.
 
-Exit code 0 if all is well, 5 if something is wrong, 6 if nothing wrong was found but something could not be looked at.")]
+Exit code 0 if all is well, 5 if problems were found, 6 if none were found but the check is incomplete.")]
 pub struct FsckArgs {
-    /// A cluster that runs; else the data folders of stopped nodes
+    /// Check a running cluster instead of the data folders of stopped nodes
     #[arg(long)]
     online: bool,
-    /// One JSON object
+    /// Print one JSON object
     #[arg(long)]
     json: bool,
     /// Only this node's folder; may be given several times [default: every node whose folder is on this machine]
     #[arg(long, value_name = "NAME", conflicts_with = "online")]
     node: Vec<String>,
-    /// Mend what can be mended while the cluster runs: delete blobs that nothing refers to, have replicas with wrong rows rebuilt
-    /// from their groups
+    /// Plan repairs: delete unreferenced blobs and rebuild inconsistent replicas from their groups
     #[arg(long, requires = "online")]
     repair: bool,
-    /// Do it, and not only say what would be done
+    /// Carry out the repairs instead of only listing them
     #[arg(long, requires = "repair")]
     yes: bool,
-    /// A command that is unfinished for longer is a problem
+    /// Report commands that have been unfinished for this long
     #[arg(long, value_name = "TIME", default_value = "60s")]
     patience: TimeSpan,
     /// How long to wait for a node, or for a part of an answer

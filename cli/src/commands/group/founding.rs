@@ -25,9 +25,9 @@ const PLACED_DEPTH: usize = 3;
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Its name
+    /// Name of the new group
     group: String,
-    /// The nodes that are to vote, the preferred primary first: 1, 3 or 5 make sense
+    /// The voters, the preferred primary first; use 1, 3 or 5
     #[arg(long, value_name = "NODES", value_delimiter = ',', required = true)]
     on: Vec<String>,
     #[command(flatten)]
@@ -38,7 +38,7 @@ pub struct CreateArgs {
 pub struct DeleteArgs {
     /// The group
     group: String,
-    /// What was done, as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }

@@ -30,8 +30,8 @@ const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
   globalfs group replace eu eu-2 eu-4        eu-4 votes in place of eu-2
   globalfs group recover eu --from ap-1      a quorum of eu's disks is lost for good
 
-One member changes at a time, while the group works. Each command may be interrupted, and given again. Only who holds
-client.admin.key may change anything.")]
+Members change one at a time while the group stays available. An interrupted command can be run again. Changes \
+require client.admin.key.")]
 pub struct GroupArgs {
     #[command(subcommand)]
     action: Action,
@@ -39,7 +39,7 @@ pub struct GroupArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show the members of every group, what they are and how far they are
+    /// Show the members of every group with their roles and lag
     #[command(after_help = "Examples:
   globalfs group list
   globalfs group list eu
@@ -47,46 +47,46 @@ enum Action {
     List {
         /// Only this group
         group: Option<String>,
-        /// One JSON object
+        /// Print one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Found a new group; `globalfs place set` puts directories there
+    /// Create a group; `globalfs place set` puts directories there
     #[command(after_help = "Examples:
   globalfs group create sa --on sa-1
   globalfs group create sa --on sa-1,sa-2,sa-3      survives the loss of one of them")]
     Create(founding::CreateArgs),
-    /// Delete a group on which nothing lives. What is there is named otherwise
+    /// Delete an empty group; if it is not empty, list its files
     #[command(after_help = "Examples:
   globalfs place set /mnt/globalfs/sa --group eu && globalfs group delete sa")]
     Delete(founding::DeleteArgs),
-    /// Let a node follow a group: mounts in its region read there
+    /// Add a non-voting replica, from which mounts in its region read
     #[command(after_help = "Examples:
   globalfs group add-learner eu us-1
   globalfs group add-learner eu us-1 --no-wait --json")]
     AddLearner(Change),
-    /// End a node's following; its copy is deleted
+    /// Remove a learner and delete its replica
     #[command(after_help = "Examples:\n  globalfs group remove-learner eu us-1")]
     RemoveLearner(Change),
     /// Make a learner a voter, once it has caught up
     #[command(after_help = "Examples:\n  globalfs group promote eu us-1")]
     Promote(Change),
-    /// Let a node vote in a group, once it has caught up
+    /// Add a voter; it votes once it has caught up
     #[command(after_help = "Examples:\n  globalfs group add-voter eu eu-4")]
     AddVoter(Change),
-    /// End a node's vote in a group; its copy is deleted. It may be down
+    /// Remove a voter, which may be down, and delete its replica
     #[command(after_help = "Examples:\n  globalfs group remove-voter eu eu-2")]
     RemoveVoter(Change),
-    /// Let one node vote in place of another, which may be down
+    /// Replace a voter, which may be down, with another node
     #[command(after_help = "Examples:
-  globalfs group replace eu eu-2 eu-4        eu-2 goes when eu-4 votes
-  globalfs group replace eu eu-2 eu-4 --no-wait    only begins it: remove-voter eu eu-2 is left to do")]
+  globalfs group replace eu eu-2 eu-4              eu-2 is removed once eu-4 votes
+  globalfs group replace eu eu-2 eu-4 --no-wait    only adds eu-4; run remove-voter eu eu-2 later")]
     Replace {
         /// The group
         group: String,
-        /// The node that goes
+        /// The node to remove
         old: String,
-        /// The node that comes
+        /// The node to add
         new: String,
         #[command(flatten)]
         options: ChangeOptions,
@@ -111,10 +111,10 @@ struct ChangeOptions {
     /// Return once the change is made, without waiting until the new member has caught up
     #[arg(long)]
     no_wait: bool,
-    /// How long to wait for a new member to catch up; it goes on by itself afterwards
+    /// How long to wait for a new member to catch up; it continues after a timeout
     #[arg(long, value_name = "TIME", default_value = "1h")]
     timeout: TimeSpan,
-    /// What was done, as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }

@@ -22,9 +22,9 @@ pub const HELP: &str = "Examples:
   globalfs group recover eu --from ap-1 --yes      for scripts
   globalfs group recover eu --from eu-3 --keep ap-1 --yes
 
-For a group of which a quorum of the disks is lost for good, and for nothing else. The replica that is named, a voter or
-a learner, becomes the only voter; members that are kept (those that answer now, if none are named) follow it, and those
-that voted vote again once they have caught up. Whatever was acknowledged and did not reach that replica is lost. A voter
+Use this only if a quorum of the group's disks is permanently lost. The replica named by --from, a voter or a \
+learner, becomes the only voter. Kept members (by default those that answer now) follow it, and former voters among \
+them vote again once they have caught up. Acknowledged updates that did not reach that replica are lost. A voter \
 that is not kept must never run again with its old disk.";
 
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,16 +34,16 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub struct RecoverArgs {
     /// The group
     group: String,
-    /// The node whose replica goes on
+    /// The node with the surviving replica
     #[arg(long, value_name = "NODE")]
     from: String,
-    /// Members that may follow it [default: those that answer now]
+    /// Members to keep as its followers [default: those that answer now]
     #[arg(long, value_name = "NODE")]
     keep: Vec<String>,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// What was done, as one JSON object
+    /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
 }
