@@ -7,7 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use crate::commands;
 use crate::exit::EXIT_CODES;
 
-/// Where `--help` shows the options of every command.
+/// Heading of the global options in `--help`.
 const COMMON: &str = "Options of every command";
 
 /// One POSIX file system over many regions.
@@ -28,7 +28,7 @@ pub struct Cli {
     /// Options of every command.
     #[command(flatten)]
     pub globals: Globals,
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn released_commands_and_options_are_still_understood() {
         let mut cli = Cli::command();
-        // Subcommands have their parents' options only then.
+        // Building propagates global options to subcommands.
         cli.build();
         for line in RELEASED.lines() {
             let words: Vec<&str> = line.split(' ').collect();

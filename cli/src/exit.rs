@@ -10,7 +10,7 @@ pub enum Exit {
     Done = 0,
     /// Failed for a reason without a code of its own.
     Failed = 1,
-    /// The command line makes no sense.
+    /// The command line is invalid.
     Usage = 2,
     /// A configuration file, certificate or bucket is wrong or missing.
     Config = 3,
@@ -18,11 +18,11 @@ pub enum Exit {
     Unavailable = 4,
     /// The command worked and found problems.
     Problems = 5,
-    /// Some of it was done.
+    /// Only part of the work was done.
     Partly = 6,
     /// Not permitted.
     NotPermitted = 7,
-    /// It took longer than allowed.
+    /// The command timed out.
     TimedOut = 8,
     /// Something exists already, or is in use.
     Exists = 9,
@@ -55,7 +55,7 @@ impl Exit {
         Exit::Interrupted,
     ];
 
-    /// What a process of ours meant by its exit code.
+    /// Interprets the exit code of another `globalfs` process.
     pub fn from_code(code: i32) -> Option<Exit> {
         Exit::ALL.into_iter().find(|exit| *exit as i32 == code)
     }
@@ -70,13 +70,13 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The message and its causes, each said once: many errors name their cause in their own message.
+    /// The message and its causes, without repetitions: many errors include their cause in their own message.
     pub fn message(&self) -> String {
         message(&self.error)
     }
 }
 
-/// An error and its causes in one line, without those that are said already.
+/// An error and its causes in one line, without repetitions.
 pub fn message(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain().map(ToString::to_string).filter(|cause| !cause.is_empty()) {
@@ -90,7 +90,7 @@ pub fn message(error: &anyhow::Error) -> String {
     text
 }
 
-/// What commands return.
+/// The result of a command.
 pub type Result<T = ()> = std::result::Result<T, Failure>;
 
 impl Failure {
@@ -126,9 +126,9 @@ fn exit_of(error: &anyhow::Error) -> Exit {
 
 /// Gives an error a code.
 pub trait OrExit<T> {
-    /// This code, the error's own message.
+    /// Attaches an exit code.
     fn or_exit(self, exit: Exit) -> Result<T>;
-    /// This code, and in front of the error's message what was being done.
+    /// Attaches an exit code and prefixes the message with context.
     fn or_exit_with<M: fmt::Display + Send + Sync + 'static>(self, exit: Exit, doing: impl FnOnce() -> M) -> Result<T>;
 }
 

@@ -22,7 +22,7 @@ use crate::output::tell;
 use args::Cli;
 use exit::{Exit, Failure};
 
-/// Most of what is allocated here is freed by another thread, which the system's allocator does at a much higher price.
+/// Most allocations are freed by another thread, which costs much more with the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// One line on stderr, the causes in it.
+/// Prints the failure and its causes as one line on stderr.
 fn report(failure: &Failure) {
     // A reader that has gone away (`globalfs status | head`) is not worth a message.
     let io_error = failure.error.chain().find_map(|cause| cause.downcast_ref::<std::io::Error>());

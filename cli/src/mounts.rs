@@ -1,4 +1,4 @@
-//! Which GlobalFS mounts there are, and getting rid of them.
+//! Reads the mount table and unmounts GlobalFS mounts.
 
 use std::ffi::OsString;
 use std::fs;
@@ -12,15 +12,15 @@ use rustix::mount::{UnmountFlags, unmount};
 
 /// The type that the mount table shows.
 pub const FS_TYPE: &str = "fuse.globalfs";
-/// Mounts stacked on one point that are taken off before giving up.
+/// Most stacked mounts that are removed from one mount point.
 const STACKED_MAX: usize = 64;
 
 /// One line of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
-    /// Where.
+    /// The mount point.
     pub point: PathBuf,
-    /// `REGION@CONFIG`, as the mount command was told.
+    /// The source: `REGION@CONFIG` for GlobalFS.
     pub source: OsString,
     /// The type, [`FS_TYPE`] for ours.
     pub fs_type: String,
@@ -38,7 +38,7 @@ impl MountEntry {
     }
 }
 
-/// What a mount is called in the mount table and in fstab.
+/// A mount's source in the mount table and in fstab.
 pub fn source(region: &str, config: &Path) -> String {
     format!("{region}@{}", config.display())
 }
@@ -70,7 +70,7 @@ pub fn holding(path: &Path) -> anyhow::Result<Option<MountEntry>> {
     Ok(held.max_by_key(|entry| entry.point.as_os_str().len()).filter(|entry| entry.fs_type == FS_TYPE))
 }
 
-/// Absolute and without `.`, `..` or symlinks in the parent; never asks the last component, which may hang.
+/// Makes a path absolute and canonicalises its parent. Never touches the last component, which may be a hanging mount.
 pub fn absolute(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
     match (path.parent().map(fs::canonicalize), path.file_name()) {
@@ -79,7 +79,7 @@ pub fn absolute(path: &Path) -> PathBuf {
     }
 }
 
-/// Takes off every GlobalFS mount at this point, also dead and busy ones. Answers how many there were.
+/// Unmounts every GlobalFS mount at this point, even dead and busy ones. Returns their number.
 pub fn detach_all(point: &Path) -> anyhow::Result<usize> {
     let mut detached = 0;
     while let Some(entry) = mounted_at(point)? {
@@ -89,7 +89,7 @@ pub fn detach_all(point: &Path) -> anyhow::Result<usize> {
         abort(&entry);
         match unmount(&entry.point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
             Ok(()) => detached += 1,
-            // Somebody else was faster.
+            // Another process has unmounted it.
             Err(rustix::io::Errno::INVAL) => {}
             Err(error) => return Err(error).with_context(|| format!("unmount {}", entry.point.display())),
         }
@@ -97,12 +97,12 @@ pub fn detach_all(point: &Path) -> anyhow::Result<usize> {
     Ok(detached)
 }
 
-/// Unmounts if nobody uses it.
+/// Unmounts unless the mount is busy.
 pub fn detach_idle(entry: &MountEntry) -> io::Result<()> {
     Ok(unmount(&entry.point, UnmountFlags::NOFOLLOW)?)
 }
 
-/// Waits until nothing of ours is mounted there.
+/// Waits until no GlobalFS mount is at this point. Returns false on timeout.
 pub fn wait_unmounted(point: &Path, timeout: Duration) -> anyhow::Result<bool> {
     let until = Instant::now() + timeout;
     while mounted_at(point)?.is_some_and(|entry| entry.fs_type == FS_TYPE) {

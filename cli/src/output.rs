@@ -1,4 +1,4 @@
-//! What people see: colours on terminals only, tables with aligned columns.
+//! Terminal output: aligned tables, and colours on terminals only.
 
 use std::fmt;
 use std::io::{self, ErrorKind, IsTerminal, Write};
@@ -6,16 +6,15 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 static COLORED: AtomicBool = AtomicBool::new(false);
-/// The first trouble with stdout: not all of the answer was written.
+/// The first error from writing to stdout.
 static WRITE_ERROR: Mutex<Option<io::Error>> = Mutex::new(None);
 
-/// A line of a command's answer, on stdout. Unlike `println!` it does not end the program when that cannot be written:
-/// `main` tells of it at the end.
+/// Prints a line on stdout. Unlike `println!` it does not panic on a write error: `main` reports that at the end.
 macro_rules! say {
     ($($words:tt)*) => { $crate::output::answer(format_args!("{}\n", format_args!($($words)*))) };
 }
 
-/// A line for people, on stderr. Nobody there, or a full disk behind it, is no reason to end.
+/// Prints a line on stderr, ignoring errors such as a closed pipe or a full disk.
 macro_rules! tell {
     ($($words:tt)*) => {{
         use std::io::Write as _;
@@ -25,18 +24,18 @@ macro_rules! tell {
 
 pub(crate) use {say, tell};
 
-/// A whole answer: a table, a script.
+/// Prints text on stdout without adding a newline.
 pub fn say_all(text: &str) {
     answer(format_args!("{text}"));
 }
 
-/// Writes a part of a command's answer.
+/// Writes to stdout and remembers the first error.
 pub fn answer(text: fmt::Arguments<'_>) {
     let mut stdout = io::stdout().lock();
     note(stdout.write_fmt(text).and_then(|()| stdout.flush()));
 }
 
-/// What kept the answer from being written whole. A reader that has gone away (`globalfs status | head`) is no trouble.
+/// Takes the first error from writing to stdout. A closed pipe (`globalfs status | head`) does not count.
 pub fn write_error() -> Option<io::Error> {
     WRITE_ERROR.lock().ok()?.take()
 }
@@ -62,22 +61,22 @@ pub fn colored() -> bool {
     COLORED.load(Ordering::Relaxed)
 }
 
-/// Something is wrong.
+/// Styles an error.
 pub fn red(text: &str) -> String {
     paint("31", text)
 }
 
-/// All is well.
+/// Styles a healthy state.
 pub fn green(text: &str) -> String {
     paint("32", text)
 }
 
-/// Degraded.
+/// Styles a degraded state.
 pub fn yellow(text: &str) -> String {
     paint("33", text)
 }
 
-/// A heading.
+/// Styles a heading.
 pub fn bold(text: &str) -> String {
     paint("1", text)
 }

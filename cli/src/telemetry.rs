@@ -8,13 +8,13 @@ use tracing_subscriber::fmt::format::FmtSpan;
 use crate::args::LogFormat;
 use crate::output;
 
-/// Starts logging. `RUST_LOG` chooses what; `default` counts without it.
+/// Starts logging with the filter of `RUST_LOG`, or else `default`.
 pub fn init(format: LogFormat, default: &str) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
-    // A log that cannot be written, on a full disk perhaps, must not end a node: told to complain, the library panics.
+    // An unwritable log (a full disk) must not stop a node, and the library panics when it reports such an error.
     let builder =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
-    // Whoever has spans logged wants to know how long they took.
+    // Log each enabled span's duration when it closes.
     let builder = builder.with_span_events(FmtSpan::CLOSE);
     // A second start (never in the binary) keeps the first.
     let _ = match format {

@@ -1,4 +1,4 @@
-//! Sizes and times as people write them. A bare number is refused: nobody knows whether it means bytes or MiB.
+//! Sizes and times with units. A bare number is refused as ambiguous.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +15,7 @@ pub struct ByteSize(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TimeSpan(pub Duration);
 
-/// What is wrong with a size or a time.
+/// An invalid size or time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// No unit.
@@ -24,7 +24,7 @@ pub enum UnitError {
     /// Not a number with a unit.
     #[error("{0:?} is not {1}")]
     Malformed(String, &'static str),
-    /// More than the machine can count.
+    /// The value overflows 64 bits.
     #[error("{0:?} is too large")]
     TooLarge(String),
 }
@@ -96,7 +96,7 @@ fn parse(text: &str, units: &[(&str, u64)], example: &'static str, kind: &'stati
 }
 
 impl fmt::Display for ByteSize {
-    /// Exact if a binary unit fits, else with one decimal.
+    /// Uses the largest binary unit and rounds to one decimal, so the text may not parse back to the same value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (unit, factor) =
             SIZE_UNITS[..5].iter().rev().find(|(_, factor)| self.0 >= *factor).unwrap_or(&SIZE_UNITS[0]);

@@ -1,4 +1,4 @@
-//! A node looks after its region's bucket, so that `globalfs status` can tell when mounts cannot use it.
+//! A node probes its region's bucket, so that `globalfs status` can report when mounts cannot use it.
 
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
@@ -11,14 +11,14 @@ use tokio::runtime::Runtime;
 use crate::config::{Cluster, Node, Region};
 use crate::exit::Result;
 
-/// Three small requests each time: some ten cents a month where they are paid for.
+/// Time between probes. A probe is three small requests: about ten cents a month at cloud prices.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// While it does not work.
+/// Time between probes while the bucket fails.
 const INTERVAL_BROKEN: Duration = Duration::from_secs(5);
-/// One that answers later is of no use to mounts either.
+/// A slower bucket is of no use to mounts either.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How the bucket is, now and whenever it was looked at again. Only the first node of each region looks.
+/// Starts probing and returns the stream of results. Only the first node of each region probes.
 pub fn watch(cluster: &Cluster, node: &Node, runtime: &Runtime) -> Result<Receiver<BucketStatus>> {
     let (sender, news) = sync_channel(1);
     let first = cluster.nodes.iter().find(|other| other.region == node.region);

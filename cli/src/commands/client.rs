@@ -1,4 +1,4 @@
-//! From the configuration to a client of the cluster, for mounts and tools.
+//! Builds clients and blob stores from the configuration, for mounts and tools.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,46 +15,46 @@ use crate::config::{self, Cluster, Node, TOOL_CLIENT};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::units::ByteSize;
 
-/// What the metadata cache takes for one entry, in bytes.
+/// Size of one entry of the metadata cache.
 const CACHE_ENTRY_BYTES: u64 = 300;
-/// Flushing and saying goodbye, also to nodes that are not there.
+/// Limit for flushing and closing sessions, even if nodes are down.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Nodes ask for little.
+/// Memory of a client inside a node, which makes few requests.
 const NODE_MEMORY: ByteSize = ByteSize(8 << 20);
-/// A mount keeps alive well within the session's time.
+/// Keep-alives per session timeout, so that a lost one does no harm.
 const KEEP_ALIVES_PER_SESSION: u32 = 5;
 
-/// What a client may differ in from the configuration.
+/// Per-client settings on top of the cluster's configuration.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// Where it runs.
+    /// The client's region.
     pub region: String,
-    /// Whose certificate it shows.
+    /// Name of the client's certificate.
     pub identity: String,
-    /// What the certificate is for.
+    /// Role of that certificate.
     pub role: Role,
-    /// For people who look at sessions.
+    /// Describes the session to operators.
     pub label: String,
     /// How long a call may wait.
     pub deadline: Duration,
-    /// What becomes of calls that need a region that cannot be reached.
+    /// Behaviour of calls that need an unreachable region.
     pub on_cut: OnCut,
-    /// How new answers must be.
+    /// Consistency of reads.
     pub consistency: Consistency,
-    /// When new files come into being.
+    /// When new files are created.
     pub creation: Creation,
-    /// Whether reading a file changes when it was read.
+    /// Whether reads update access times.
     pub access_times: bool,
     /// Memory for caches and buffers.
     pub memory: ByteSize,
-    /// Blobs on local disk.
+    /// Directory and size of the disk cache for blobs.
     pub cache: Option<(PathBuf, ByteSize)>,
-    /// Whether emulated distances and cuts hold for it.
+    /// Whether emulated delays and cuts apply to this client.
     pub emulated: bool,
 }
 
 impl ClientOptions {
-    /// A tool's: no disk cache, little memory.
+    /// Options for a tool: the admin certificate, no disk cache, little memory.
     pub fn tool(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
         let region = match region {
             Some(name) => cluster.region(name)?.name.clone(),
@@ -76,13 +76,13 @@ impl ClientOptions {
         })
     }
 
-    /// The same for one that changes nothing: any client's certificate will do.
+    /// Options for a read-only tool, which can use any client certificate.
     pub fn read_only(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
         let client_options = ClientOptions::tool(cluster, region, deadline)?;
         Ok(ClientOptions { identity: cluster.read_only_identity(&client_options.region), ..client_options })
     }
 
-    /// A node's that asks the others something, as what `part` of it: it shows its own certificate.
+    /// Options for a client inside a node, with the node's certificate. `part` names the component in the label.
     pub fn of_node(node: &Node, part: &str, deadline: Duration) -> ClientOptions {
         ClientOptions {
             region: node.region.clone(),
@@ -164,7 +164,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
     }
 }
 
-/// A region's bucket, once it has been seen that it can be used and that it is that region's.
+/// Opens a region's bucket and checks that it works and belongs to that region.
 pub async fn open_bucket(cluster: &Cluster, region: &config::Region) -> Result<Bucket> {
     let doing = || format!("bucket of region {:?} in {}", region.name, cluster.file.display());
     let bucket = Bucket::configure(&region.bucket).or_exit_with(Exit::Config, doing)?;
@@ -173,13 +173,13 @@ pub async fn open_bucket(cluster: &Cluster, region: &config::Region) -> Result<B
     Ok(bucket)
 }
 
-/// The regions' buckets as a client sees them. Its own must be usable now; others may be out of reach.
+/// The blob store over all buckets. The client's own bucket must work now; the others may be unreachable.
 pub async fn store(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
     let own = open_bucket(cluster, cluster.region(&client_options.region)?).await?;
     store_with(cluster, client_options, wan, Some(own))
 }
 
-/// As [`store`], of buckets that may all be out of reach just now.
+/// As [`store`], but checks no bucket.
 pub fn store_unchecked(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
     store_with(cluster, client_options, wan, None)
 }
@@ -217,7 +217,7 @@ fn store_with(
         None => Arc::new(Direct),
     };
     let memory = usize::try_from(client_options.memory.0).unwrap_or(usize::MAX);
-    // Without a disk cache what was fetched has to stay in memory until it is read, in every piece that the kernel asks for.
+    // Without a disk cache, fetched data must stay in memory until the kernel has read all its pieces.
     let (fetched, kept) = if cache.is_some() { (memory / 4, memory / 16) } else { (memory / 8, memory / 16 * 3) };
     let limits = StoreLimits {
         deadline: client_options.deadline,
@@ -231,7 +231,7 @@ fn store_with(
     Ok(store)
 }
 
-/// What a client has failed with, or that nobody has ever answered it: then it is the way that is to be looked at, and not the nodes.
+/// Replaces an "unavailable" failure with a hint about the network if no node has ever answered the client.
 pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
     if failure.exit != Exit::Unavailable || client.has_heard() {
         return failure;
@@ -241,9 +241,9 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
     Failure::new(Exit::Unavailable, problem)
 }
 
-/// The buckets of regions that the store does not know yet.
+/// Adds the buckets of regions that the store does not know yet.
 pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
-    // Of one without a bucket the cluster will tell.
+    // A bucket that the file leaves open arrives later, with the topology.
     let is_chosen = |region: &&config::Region| region.bucket.url != BucketConfig::UNCHOSEN;
     for region in cluster.regions.iter().filter(is_chosen).filter(|region| !store.knows(Region(region.number))) {
         match configure(cluster, region) {
@@ -262,20 +262,20 @@ pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
     }
 }
 
-/// A region's bucket, which is only used if it is the region's.
+/// Configures a region's bucket so that it is used only if it belongs to that region.
 fn configure(cluster: &Cluster, region: &config::Region) -> Result<datastore::Result<Bucket>> {
     let owner = cluster.owner_of_bucket(region)?;
     Ok(Bucket::configure(&region.bucket).map(|bucket| bucket.owned_by(owner)))
 }
 
-/// A client's error, with the code for it.
+/// Maps a client error to its exit code.
 pub fn client_failure(error: fs_client::Error) -> Failure {
     use fs_client::Error;
     let exit = match &error {
         Error::Timeout { .. } | Error::Unreachable { .. } => Exit::Unavailable,
         Error::SessionLost { .. } | Error::Overtaken { .. } | Error::Net(_) | Error::Closing => Exit::Unavailable,
         Error::Config(_) | Error::Refused { .. } | Error::Data(_) => Exit::Config,
-        // The system's own complaint: there is no such directory. Otherwise something is in the way.
+        // An OS error means there is no such directory; otherwise the mount point is occupied.
         Error::MountPoint { why, .. } if why.contains("os error") => Exit::Failed,
         Error::MountPoint { .. } => Exit::Exists,
         Error::Posix(errno) => return posix_failure(*errno, error),
@@ -308,7 +308,7 @@ fn posix_failure(errno: fs_client::Errno, error: fs_client::Error) -> Failure {
     Failure { exit, error: error.into() }
 }
 
-/// Distances to buckets, as they are emulated between processes.
+/// Applies the emulated network's delays and cuts to bucket requests.
 struct EmulatedLink {
     wan: Arc<Wan>,
     cluster: Cluster,

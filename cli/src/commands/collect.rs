@@ -1,8 +1,8 @@
-//! What a node does about blobs that nobody needs: it deletes those that its groups list as garbage, and, if it is told to,
-//! looks through its region's bucket for such that were uploaded and never referred to.
+//! Garbage collection of blobs. A node deletes the blobs that its groups list as garbage. If configured, it also sweeps
+//! its region's bucket for strays: blobs that were uploaded and never referenced.
 //!
-//! The rule by which a blob may go is in `metadata`, where `Collected` is executed: all groups are asked, twice, and have
-//! promised before never to refer to it for the first time.
+//! The safety rule is in `metadata`, where `Collected` is executed: all groups first promise never to add a first
+//! reference to the blob, and are then queried twice.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -29,16 +29,16 @@ use crate::config::topology::Topology;
 use crate::config::{self, Cluster, Node};
 use crate::exit::{Exit, Failure, Result};
 
-/// How long a question to a group, or a bucket, may take.
+/// Limit for one request to a group or a bucket.
 const DEADLINE: Duration = Duration::from_secs(15);
-/// Objects that the sweep looks at together.
+/// Objects that the sweep checks in one batch.
 const SWEEP_BATCH: usize = 256;
-/// After a whole round, and after a failure.
+/// Pause after a full sweep and after a failure.
 const SWEEP_PAUSE: Duration = Duration::from_secs(60);
 const SHARDS: u16 = 256;
 const INTERVAL: std::ops::RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(20);
 
-/// How often a node looks for garbage, how long that stays, and how fast it goes.
+/// The collector's interval, grace period and rate limit.
 pub fn times(cluster: &Cluster) -> CollectorTimes {
     CollectorTimes {
         interval: (cluster.timeouts.collect / 4).clamp(*INTERVAL.start(), *INTERVAL.end()),
@@ -50,25 +50,25 @@ pub fn times(cluster: &Cluster) -> CollectorTimes {
 /// Deletes blobs for one node.
 pub struct Deleter {
     cluster: Cluster,
-    /// Of a node: there it keeps what the cluster has said last.
+    /// The node's data folder, which holds its saved topology. `None` in a tool.
     data: Option<PathBuf>,
     client_options: ClientOptions,
     runtime: Handle,
     strays: AtomicU64,
-    /// The last session, if nobody uses it now.
+    /// The previous client's session, while no client uses it.
     past: Mutex<Option<Past>>,
     /// All buckets, with their connections.
     store: Mutex<Option<BlobStore>>,
 }
 
 impl Deleter {
-    /// For a node; it shows the node's own certificate to the others.
+    /// A deleter inside a node, with the node's certificate.
     pub fn new(cluster: &Cluster, node: &Node, data: &Path, runtime: Handle) -> Arc<Deleter> {
         let client_options = ClientOptions::of_node(node, "collector", DEADLINE);
         Arc::new(Deleter { data: Some(data.into()), ..Deleter::tool(cluster, client_options, runtime) })
     }
 
-    /// For whoever looks after the cluster, as a client.
+    /// A deleter inside an operator's tool.
     pub fn tool(cluster: &Cluster, client_options: ClientOptions, runtime: Handle) -> Deleter {
         Deleter {
             cluster: cluster.clone(),
@@ -81,7 +81,7 @@ impl Deleter {
         }
     }
 
-    /// The buckets, with those of regions that have been added. Those that cannot be used now are looked for again the next time.
+    /// The blob store, including added regions. Unusable buckets are tried again on the next call.
     fn store(&self, cluster: &Cluster, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
         let kept = self.store.lock().ok().and_then(|store| store.clone());
         if let Some(store) = kept {
@@ -95,23 +95,23 @@ impl Deleter {
         Ok(store)
     }
 
-    /// Regions and groups may have come and gone since this process began.
+    /// The current configuration: regions and groups may have changed since the process started.
     fn present(&self) -> Cluster {
         let Some(data) = &self.data else { return self.cluster.clone() };
         Cluster::load(&self.cluster.file)
             .map_or_else(|_| self.cluster.clone(), |file| file.with_topology(&Topology::load(data)))
     }
 
-    /// Deletes those of these blobs that no group refers to, or lists as garbage, or ever will. Returns how many are gone, and
-    /// why others are not, if that is known.
+    /// Deletes the given blobs if no group references them, lists them as garbage, or ever will. Returns the number
+    /// deleted and, if known, why others were not.
     pub async fn delete_strays(&self, blobs: &[BlobId]) -> Result<(usize, Option<String>)> {
         let Outcome { gone, problem, again } = self.delete_free(None, blobs).await?;
         let moving = again.then(|| "files were moving between groups; try again".to_owned());
         Ok((gone.len(), problem.or(moving)))
     }
 
-    /// Deletes those of the blobs that nothing refers to and nothing will; `garbage_of` is the group that lists them as
-    /// garbage, if one does. Returns those that are gone.
+    /// Deletes the given blobs that are unreferenced and will stay so. `garbage_of` is the group that lists them as
+    /// garbage, if any.
     async fn delete_free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Outcome> {
         let cluster = &self.present();
         let (endpoint, wan) = client::endpoint(cluster, &self.client_options)?;
@@ -132,24 +132,24 @@ impl Deleter {
     }
 }
 
-/// What became of blobs.
+/// The result of deleting a batch of blobs.
 struct Outcome {
     gone: Vec<BlobId>,
     problem: Option<String>,
-    /// The others may be tried again soon: files were moving, and nothing could be said, or a bucket did not answer.
+    /// The rest is worth retrying soon: files were moving between groups, or a bucket did not answer.
     again: bool,
 }
 
 async fn delete(removed: &[config::Region], store: &BlobStore, free: &[BlobId]) -> Outcome {
-    // A region's bucket goes with it.
+    // Blobs of a removed region count as deleted: its bucket is abandoned.
     let is_removed = |blob: &&BlobId| removed.iter().any(|region| region.number == blob.origin);
     let (forgotten, free): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(is_removed);
-    // Deleting everywhere but where it is would let the blob be forgotten.
+    // A blob whose origin bucket is unknown must not count as deleted: it would leak.
     let (known, unknown): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(|blob| store.knows(Region(blob.origin)));
     let names: Vec<_> = known.iter().map(|blob| name(*blob)).collect();
     let failed = store.delete(&names).await;
     let left: BTreeSet<_> = failed.iter().map(|(id, _)| *id).collect();
-    // What a bucket refuses to delete, it will refuse again.
+    // A refusal is permanent; only transient errors are retried.
     let again = failed.iter().any(|(_, error)| error.class() == datastore::ErrorClass::Retry);
     let mut problem = failed.into_iter().next().map(|(_, error)| error.to_string());
     if let Some(blob) = unknown.first() {
@@ -187,14 +187,14 @@ pub fn check_known(cluster: &Cluster, groups: impl IntoIterator<Item = GroupId>)
     Err(Failure::new(Exit::Config, problem))
 }
 
-/// All groups, to be asked about blobs.
+/// Queries all groups for references to blobs.
 struct Groups<'a> {
     client: &'a Client,
     all: BTreeSet<GroupId>,
     deleted: &'a [GroupId],
 }
 
-/// What all groups say.
+/// The merged answers of all groups.
 #[derive(Default)]
 struct Answers {
     used: BTreeSet<BlobId>,
@@ -203,7 +203,7 @@ struct Answers {
 }
 
 impl<'a> Groups<'a> {
-    /// Also those that this configuration does not have: their files may refer to anything.
+    /// Includes groups that are missing from this configuration: their files may reference any blob.
     async fn of(client: &'a Client, cluster: &'a Cluster) -> Groups<'a> {
         let asked = cluster.nodes.iter().map(|node| client.node_directory(node.id));
         let reported = futures::future::join_all(asked).await.into_iter().flatten();
@@ -213,9 +213,9 @@ impl<'a> Groups<'a> {
         Groups { client, all: all.filter(|group| !deleted.contains(group)).collect(), deleted }
     }
 
-    /// Those that nothing refers to and nothing will. `None` if files were moving between groups meanwhile.
+    /// Returns the blobs that are unreferenced and will stay so. `None` if files moved between groups meanwhile.
     async fn free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Option<Vec<BlobId>>> {
-        // Nothing is logged about what is in use anyway.
+        // Filter first, so that nothing is logged for blobs in use.
         let mut left = self.not_needed(garbage_of, blobs.to_vec()).await?.0;
         self.check_complete()?;
         if left.is_empty() {
@@ -233,7 +233,8 @@ impl<'a> Groups<'a> {
         Ok((departed == arrived).then_some(left))
     }
 
-    /// A group to which a file can have gone is named by what the state depends on that it has left, and so by now by the client's clock.
+    /// Fails if a group was missed. The state of a group that a file has left depends on the destination group, so the
+    /// client's clock names that group by now.
     fn check_complete(&self) -> Result<()> {
         let is_known = |group: &GroupId| self.all.contains(group) || self.deleted.contains(group);
         let missed = self.client.clock().iter().map(|(group, _)| group).find(|group| !is_known(group));
@@ -241,10 +242,10 @@ impl<'a> Groups<'a> {
         missed.map_or(Ok(()), |group| Err(Failure::new(Exit::Unavailable, problem(group))))
     }
 
-    /// Those that no group refers to, and which files had arrived.
+    /// Returns the blobs that no group references, and the sum of the groups' [`Moves::arrived`].
     async fn not_needed(&self, garbage_of: Option<GroupId>, mut blobs: Vec<BlobId>) -> Result<(Vec<BlobId>, u64)> {
         let answers = self.ask(&blobs).await?;
-        // A stray that is garbage of a group is collected from there, in its time.
+        // The sweep leaves a group's garbage to that group, which observes the grace period.
         blobs.retain(|blob| !answers.used.contains(blob) && (garbage_of.is_some() || !answers.garbage.contains(blob)));
         Ok((blobs, answers.moves.arrived))
     }
@@ -274,18 +275,18 @@ impl<'a> Groups<'a> {
     }
 }
 
-/// Looks through a region's bucket, over and over, at a bounded rate; goes on where it was after a restart.
+/// Scans a region's bucket for strays, repeatedly and at a bounded rate. Resumes after a restart.
 pub struct Sweep {
     deleter: Arc<Deleter>,
     region: Region,
     rate: u32,
     age: Duration,
-    /// Holds the next shard's number.
+    /// The file that holds the next shard's number.
     progress: PathBuf,
 }
 
 impl Sweep {
-    /// One node of each region does it: the first in the configuration. `None` for the others, or if it is turned off.
+    /// The first configured node of each region sweeps. `None` for other nodes, or if sweeping is off.
     pub fn of(cluster: &Cluster, node: &Node, deleter: &Arc<Deleter>, data: &std::path::Path) -> Option<Sweep> {
         let first = cluster.nodes.iter().find(|other| other.region == node.region)?;
         (first.name == node.name && cluster.limits.sweep_rate > 0).then(|| Sweep {
@@ -297,7 +298,7 @@ impl Sweep {
         })
     }
 
-    /// Until the runtime ends.
+    /// Sweeps until the runtime stops.
     pub async fn run(self) {
         loop {
             let from = fs::read_to_string(&self.progress).ok().and_then(|text| text.trim().parse().ok());
@@ -340,7 +341,7 @@ impl Sweep {
             }
         }
         self.delete(old).await?;
-        // At least one request was made, also if there was nothing.
+        // Even an empty shard costs one request.
         let rest = (looked_at % SWEEP_BATCH as u32).max(1);
         tokio::time::sleep(Duration::from_secs(1) * rest / self.rate).await;
         Ok(())

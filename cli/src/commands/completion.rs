@@ -7,7 +7,7 @@ use crate::args::Cli;
 use crate::exit::{Exit, Result};
 use crate::output::say_all;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs completion bash > /etc/bash_completion.d/globalfs

@@ -21,7 +21,7 @@ use crate::exit::{Exit, Result};
 use crate::output::{Table, bold, green, red, say, say_all};
 use crate::units::TimeSpan;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs explain /mnt/globalfs/eu/report.txt
@@ -40,7 +40,7 @@ pub struct ExplainArgs {
     deadline: TimeSpan,
 }
 
-/// Asks the cluster about the path, then counts.
+/// Looks up the path in the cluster and prints its costs.
 pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
     let client_options = ClientOptions::read_only(&target.cluster, target.region.as_deref(), args.deadline.0)?;
@@ -66,7 +66,7 @@ struct Report<'a> {
     emulated: bool,
 }
 
-/// The rows of costs: what is done, and which groups take part.
+/// One row of the cost table: an action and the groups it involves.
 struct Action<'a> {
     what: &'static str,
     key: &'static str,
@@ -113,7 +113,7 @@ impl<'a> Report<'a> {
         Some(self.distances.read(action.groups, from)?.and(self.distances.fetch(&action.buckets, from)?))
     }
 
-    /// Whether an action is possible without a region, from the others.
+    /// Whether the other regions can still perform the action when `lost` is down.
     fn works_without(&self, action: &Action<'_>, lost: &str) -> bool {
         let possible = |group: &GroupId| {
             if action.reads {

@@ -1,7 +1,8 @@
-//! `globalfs identity`: who may take part, while everything works.
+//! `globalfs identity`: manages certificates while the cluster runs.
 //!
-//! All of it is in the folder of certificates: `ca.crt` (whom members believe), `revoked`, `ROLE.NAME.crt` and `.key`, and in `replaced` the
-//! certificates that were renewed, as they hold until they are revoked. Nodes and mounts that run read their files again by themselves.
+//! All state is in the certificate folder: `ca.crt` (the trusted authorities), `revoked`, `ROLE.NAME.crt` and `.key`,
+//! and `replaced/`, which keeps old certificates because they stay valid until revoked. Running nodes and mounts reload
+//! their files when these change.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,10 +20,10 @@ use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{Table, green, red, say, say_all, yellow};
 
 const REPLACED: &str = "replaced";
-/// Shorter ones are names: authorities draw long numbers.
+/// A shorter argument is a name: authorities draw long serial numbers.
 const SERIAL_DIGITS_MIN: usize = 16;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs identity list
@@ -123,7 +124,7 @@ The cluster stays available throughout. All nodes and mounts must run this versi
     Drop,
 }
 
-/// A certificate that is here.
+/// A member's certificate in the certificate folder.
 struct Certificate {
     peer: PeerName,
     facts: Facts,
@@ -131,7 +132,7 @@ struct Certificate {
     is_replaced: bool,
 }
 
-/// Does one of them.
+/// Runs the subcommand.
 pub fn run(globals: &Globals, args: &IdentityArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
     match &args.action {
@@ -153,7 +154,7 @@ fn authority(cluster: &Cluster) -> Result<ClusterCa> {
     ca.or_exit_with(Exit::Config, || "certificates are made where ca.key is")
 }
 
-/// All certificates that are here, the present ones first.
+/// All certificates in the folder, current ones before replaced ones.
 fn found(cluster: &Cluster, trust: &Trust) -> Result<Vec<Certificate>> {
     let mut found = Vec::new();
     for (folder, is_replaced) in [(cluster.tls.clone(), false), (cluster.tls.join(REPLACED), true)] {
@@ -218,7 +219,7 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
 }
 
 impl Certificate {
-    /// As commands take it.
+    /// The member's name as on the command line: `client.eu`.
     fn member(&self) -> String {
         format!("{}.{}", self.peer.role, self.peer.name)
     }
@@ -269,7 +270,7 @@ fn issue(cluster: &Cluster, name: &str, json: bool) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// `client.eu` or `node.eu-1`; a name alone is a client's.
+/// Parses `client.eu` or `node.eu-1`; a bare name means a client.
 fn member(text: &str) -> Result<(Role, String)> {
     let (role, name) = match text.split_once('.') {
         Some(("client", name)) => (Role::Client, name),
@@ -297,7 +298,7 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
     let mut made = Vec::new();
     for found in present.iter().filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name))) {
         let (certificate, key) = cluster.identity_files(found.peer.role, &found.peer.name);
-        // First: what is not known to be out there could never be revoked.
+        // Keep the old certificate first: without its serial number it could never be revoked.
         let kept = replaced.join(format!("{}.{}.crt", found.member(), found.facts.serial));
         fs::copy(&certificate, &kept).with_context(|| kept.display().to_string())?;
         let identity = ca.issue(found.peer.role, &found.peer.name).or_exit(Exit::Failed)?;
@@ -369,7 +370,7 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
 fn new_authority(cluster: &Cluster) -> Result<Exit> {
     let file = cluster.authority_file();
     let ca = ClusterCa::succeed(trust(cluster)?).or_exit(Exit::Failed)?;
-    // SessionLabels members believe goes first: with the key alone nothing could be issued any more.
+    // Save the authorities first: the new key could issue nothing without its certificate.
     ca.trust().save_authorities(&file).or_exit(Exit::Failed)?;
     ca.replace_key(&cluster.tls.join("ca.key")).or_exit(Exit::Failed)?;
     say!("{} has a new authority, beside the old one. Now:", file.display());

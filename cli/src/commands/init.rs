@@ -24,7 +24,7 @@ const NODES_PER_REGION_MAX: u16 = 99;
 /// Below the ports that the kernel gives to clients.
 const FREE_PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs init /etc/globalfs
@@ -56,7 +56,7 @@ pub struct InitArgs {
     json: bool,
 }
 
-/// Writes the files and tells what comes next.
+/// Writes the files and prints the next steps.
 pub fn run(args: &InitArgs) -> Result<Exit> {
     let regions = addresses(args)?;
     let limits = Limits::default();
@@ -106,10 +106,10 @@ fn addresses(args: &InitArgs) -> Result<Vec<(String, Vec<String>)>> {
     Ok(planned)
 }
 
-/// Creates a cluster in a folder. `starts_here`: its nodes begin here and now; any other one must be told that it begins, as a disk
-/// that is empty later is a lost one.
+/// Creates a cluster in a folder. With `starts_here`, its nodes are marked for their first start. Otherwise they need
+/// `--found`, because an empty disk counts as a lost one.
 ///
-/// What is there under a name of its own is complete. Remains of an interrupted call are under others, and removed.
+/// Files get their final names only when complete. Leftovers of an interrupted call are replaced.
 pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
     let (file, tls) = (dir.join(find::FILE_NAME), dir.join("tls"));
     let (new_file, new_tls) = (dir.join("cluster.toml.unfinished"), dir.join("tls.unfinished"));
@@ -143,7 +143,7 @@ pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
     Cluster::load(&file)
 }
 
-/// Tells the nodes with these folders, of which none has ever run, that the cluster begins here.
+/// Marks these data folders for the cluster's first start. None of their nodes may have run before.
 pub fn begin(folders: impl Iterator<Item = PathBuf>) -> Result {
     for data in folders {
         fs::create_dir_all(&data).with_context(|| data.display().to_string())?;
@@ -184,7 +184,7 @@ fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Addresses on the loopback interface whose ports nobody uses now.
+/// Loopback addresses whose ports are currently free.
 pub fn free_addresses(count: usize) -> Result<Vec<String>> {
     let span = FREE_PORTS.end - FREE_PORTS.start;
     // Any start will do: a random one keeps clusters apart that are made in the same moment.
@@ -205,14 +205,14 @@ pub fn free_addresses(count: usize) -> Result<Vec<String>> {
     Ok(held.iter().map(|(_, port)| format!("127.0.0.1:{port}")).collect())
 }
 
-/// The root directory belongs to whoever makes the cluster.
+/// The root directory belongs to the user who creates the cluster.
 fn new_volume() -> Volume {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
     Volume { created_unix_s: since.as_secs(), uid, gid, level: Level::NEWEST, ..Volume::default() }
 }
 
-/// A plan for one machine: addresses of this moment's free ports.
+/// A plan for one machine, on ports that are currently free.
 pub fn plan_of_one_machine(regions: &[String], nodes_per_region: u16) -> Result<Plan> {
     if nodes_per_region == 0 || nodes_per_region > NODES_PER_REGION_MAX {
         let problem = format!("--nodes-per-region must be 1 to {NODES_PER_REGION_MAX}");

@@ -1,4 +1,4 @@
-//! Who belongs to the groups now: the configuration only tells with whom they were founded.
+//! The groups' current members. The configuration lists only the founding voters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,22 +9,22 @@ use multicast::{MemberRole, Membership};
 
 use crate::config::{Cluster, Node};
 
-/// A node that does not answer within this time is not waited for: others know the same.
+/// A slower node is skipped: other nodes have the same information.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The newest known membership of each group.
 pub struct Members<'a> {
     cluster: &'a Cluster,
     changed: BTreeMap<GroupId, Membership>,
 }
 
 impl<'a> Members<'a> {
-    /// Those of the configuration.
+    /// The founding voters of the configuration.
     pub fn founding(cluster: &'a Cluster) -> Self {
         Members { cluster, changed: BTreeMap::new() }
     }
 
-    /// As all nodes that answer know them.
+    /// Asks all nodes and keeps the newest memberships.
     pub async fn ask(client: &Client, cluster: &'a Cluster) -> Self {
         let ask = |node: &Node| {
             let (client, id) = (client.clone(), node.id);
@@ -43,7 +43,7 @@ impl<'a> Members<'a> {
         members
     }
 
-    /// With what somebody tells of a group, unless more is known.
+    /// Adopts a reported membership if it is newer than the known one.
     #[must_use]
     pub fn with(mut self, group: GroupId, reported: Membership) -> Self {
         if self.changed.get(&group).is_none_or(|known| known.version < reported.version) {

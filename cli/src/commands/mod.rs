@@ -37,7 +37,7 @@ use crate::args::{Cli, Command};
 use crate::exit::{Exit, Result};
 use crate::telemetry;
 
-/// Services tell what they do; tools end with a message of their own.
+/// Default log levels: services log their activity, tools print their own messages.
 const LOG_SERVICE: &str = "info";
 const LOG_TOOL: &str = "error";
 

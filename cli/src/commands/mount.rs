@@ -30,16 +30,16 @@ use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::tell;
 use crate::{mounts, telemetry};
 
-/// Flushing, unmounting and saying goodbye must not take longer.
+/// Limit for flushing, unmounting and closing the session.
 const STOP_TIMEOUT: Duration = Duration::from_secs(7);
-/// How often the cluster is asked whether there are regions or groups more, or fewer.
+/// How often the mount polls for added or removed regions and groups.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
-/// Shorter ones are over before a far region can answer.
+/// A shorter deadline expires before a distant region can answer.
 const DEADLINE_MIN: Duration = Duration::from_millis(100);
-/// Beyond the deadline, until the one who waits for a mount in the background gives up.
+/// How long beyond the deadline the parent waits for a background mount.
 const START_GRACE: Duration = Duration::from_secs(15);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs mount --config /etc/globalfs/cluster.toml --region eu /mnt/globalfs
@@ -101,10 +101,10 @@ pub struct MountArgs {
     parent: Parent,
 }
 
-/// Everything about a mount, decided.
+/// A mount's configuration with all options and defaults resolved.
 #[derive(Debug)]
 struct Plan {
-    /// As the file describes it.
+    /// The cluster as `cluster.toml` describes it; `cluster` may also include the topology.
     file: Cluster,
     cluster: Cluster,
     client_options: ClientOptions,
@@ -128,9 +128,8 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     await_ready(background_command(globals, args, &plan), plan.client_options.deadline + START_GRACE)
 }
 
-/// What the command line, the environment and `-o` say together.
+/// Merges the options. `-o` overrides long options, which override the environment.
 fn all_options(args: &MountArgs) -> Result<OptionList> {
-    // What -o says goes first: an option beside it may be the environment's.
     let mut list = OptionList { settings: args.settings.parsed.clone(), ..OptionList::default() };
     for options in &args.options {
         list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
@@ -149,7 +148,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     };
     let cluster = match file.region(&region) {
         Ok(found) if found.bucket.url != BucketConfig::UNCHOSEN => file.clone(),
-        // It may have been added since, or somewhere else.
+        // The region may have been added after this file was written, or from another machine.
         Ok(_) | Err(_) => topology::current(file.clone()),
     };
     let region = cluster.region(&region)?.name.clone();
@@ -169,7 +168,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         consistency: settings.consistency.map(Into::into).unwrap_or_default(),
         creation: match settings.create {
             Some(create) => create.into(),
-            // What open(2) has made is there.
+            // On a synchronous mount a new file must exist when open(2) returns.
             None if list.sync || list.dirsync => fs_client::Creation::Immediate,
             None => fs_client::Creation::default(),
         },
@@ -204,7 +203,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         let ended = async {
             loop {
                 match signals.recv().await {
-                    // Somebody has moved it away, as logrotate(8) does.
+                    // The log was moved away, for example by logrotate(8).
                     Some("SIGHUP") if log.is_used.get() => log.reopen(),
                     signal => break signal.unwrap_or("a signal"),
                 }
@@ -250,8 +249,8 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
     })
 }
 
-/// Regions and groups that come and go are known without mounting anew. Tells when the mount's own region is to go: nothing more may be
-/// written to its bucket.
+/// Applies topology changes without a remount. The result is notified when the mount's own region is being removed:
+/// nothing more may be written to its bucket.
 fn follow(plan: &Plan, client: Client, store: BlobStore) -> Arc<Notify> {
     let is_removed = Arc::new(Notify::new());
     let (live, removal) = (LiveConfig::new(plan.file.clone(), Topology::default()), is_removed.clone());
@@ -269,10 +268,10 @@ fn follow(plan: &Plan, client: Client, store: BlobStore) -> Arc<Notify> {
     is_removed
 }
 
-/// Where a mount in the background logs to: nowhere, if there is no place for it.
+/// The log file of a background mount. There is no path in the foreground, or if no default location exists.
 struct Log {
     path: Option<PathBuf>,
-    /// Stderr leads there.
+    /// Stderr is redirected to the file.
     is_used: Cell<bool>,
 }
 
@@ -286,7 +285,7 @@ impl Log {
         Ok(Log { path, is_used: Cell::new(false) })
     }
 
-    /// Why there will be none, if so.
+    /// A warning for the user if the log cannot be opened.
     fn warning(&self) -> Option<String> {
         let path = self.path.as_deref()?;
         let error = open_log(path).err()?;
@@ -391,7 +390,7 @@ fn await_ready(mut command: Command, timeout: Duration) -> Result<Exit> {
     }
 }
 
-/// Those in the line that tells that the mount answers.
+/// Extracts the warnings from the ready line.
 fn warnings(ready: &str) -> Vec<String> {
     let details = ready.trim_start_matches(service::READY).trim();
     let details: serde_json::Value = serde_json::from_str(details).unwrap_or_default();
@@ -409,7 +408,7 @@ mod helper_code {
 
 const HELPER_USAGE: &str = "usage: mount.globalfs REGION@CONFIG DIR [-sfnv] [-o OPTIONS]";
 
-/// What mount(8) asked for.
+/// The arguments that mount(8) passes to its helper.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct HelperCall {
     spec: String,
@@ -500,7 +499,7 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     run(&globals, &args).or_else(|failure| Err(failure.error).or_exit(failure.exit))
 }
 
-/// Leaves out what a sloppy call may contain.
+/// Drops the unknown options that a sloppy call (`-s`) may contain.
 fn only_known(options: &str) -> String {
     let known = options.split(',').filter(|option| OptionList::default().add(option, false).is_ok());
     known.collect::<Vec<_>>().join(",")

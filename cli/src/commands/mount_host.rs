@@ -1,4 +1,4 @@
-//! What a mount finds on its machine: a place for its log, and programs that would go through all of it.
+//! A mount's host: the location of the log file, and indexers that would crawl the whole volume.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use crate::mounts::FS_TYPE;
 
 const UPDATEDB_CONF: &str = "/etc/updatedb.conf";
 
-/// Where the log of a mount in the background goes unless its options say.
+/// The log file of a background mount without `log=`.
 pub fn default_log(region: &str) -> Option<PathBuf> {
     if rustix::process::geteuid().is_root() {
         return Some(PathBuf::from(format!("/var/log/globalfs-{region}.log")));
@@ -18,7 +18,7 @@ pub fn default_log(region: &str) -> Option<PathBuf> {
     Some(state.join(format!("globalfs/mount-{region}.log")))
 }
 
-/// Opens a log for appending, with the folder that it is in.
+/// Opens a log for appending, creating its folder if needed.
 pub fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
     if let Some(folder) = log.parent() {
         std::fs::create_dir_all(folder)?;
@@ -26,12 +26,12 @@ pub fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
     std::fs::OpenOptions::new().create(true).append(true).mode(0o640).open(log)
 }
 
-/// What the user should know of this machine.
+/// Warnings about this machine's setup.
 pub fn warnings() -> Vec<String> {
     std::fs::read_to_string(UPDATEDB_CONF).ok().and_then(|conf| updatedb_warning(&conf)).into_iter().collect()
 }
 
-/// updatedb(8), which fills the database of locate(1), leaves out only the types that it is told to.
+/// updatedb(8), which indexes for locate(1), skips only the file system types in `PRUNEFS`.
 fn updatedb_warning(conf: &str) -> Option<String> {
     let list = conf.lines().find_map(|line| line.trim_start().strip_prefix("PRUNEFS")?.trim_start().strip_prefix('='));
     let mut types = list.unwrap_or_default().split(|c: char| c.is_whitespace() || c == '"');

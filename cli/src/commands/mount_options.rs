@@ -1,5 +1,5 @@
-//! What can be said about a mount. What has a value is defined once, in [`Settings`], for all ways in which people say it: `--on-cut block`,
-//! `GLOBALFS_ON_CUT=block`, and `on_cut=block` after `-o`, as mount(8) and fstab write it.
+//! Mount options. Each option with a value is defined once, in [`Settings`], for all its spellings: `--on-cut block`,
+//! `GLOBALFS_ON_CUT=block`, and `-o on_cut=block` as in mount(8) and fstab.
 
 use std::error::Error as _;
 use std::ffi::{OsStr, OsString};
@@ -13,7 +13,7 @@ use crate::units::{ByteSize, TimeSpan};
 
 const THREADS_MAX: usize = 64;
 
-/// What becomes of calls that need a region that cannot be reached.
+/// Behaviour of calls that need an unreachable region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OnCut {
     /// Wait until the region is back, or until Ctrl-C
@@ -31,7 +31,7 @@ impl From<OnCut> for fs_client::OnCut {
     }
 }
 
-/// How new answers must be.
+/// Consistency of reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Consistency {
     /// Reads reflect everything this mount has seen, and its causes
@@ -52,7 +52,7 @@ impl From<Consistency> for fs_client::Consistency {
     }
 }
 
-/// When a new file that is opened to be written comes into being.
+/// When a new file opened for writing is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Creation {
     /// Create the file before open returns
@@ -70,7 +70,7 @@ impl From<Creation> for fs_client::Creation {
     }
 }
 
-/// What the kernel may answer without asking the mount.
+/// The kernel's caching mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum KernelCache {
     /// Pages and attributes
@@ -91,7 +91,7 @@ impl From<KernelCache> for fs_client::KernelCache {
     }
 }
 
-/// What has a value. A field is an option of the command line, a variable of the environment, and a name after `-o`.
+/// Mount options with a value. Each field is a long option, a name after `-o` and, with `env`, an environment variable.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     /// The region of this machine
@@ -133,13 +133,14 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads them one at a time; what the environment says of others is none of its business.
+    /// A parser for single `-o` settings. It ignores the environment, which would overwrite the other fields. For the
+    /// same reason no field may have a clap default: `plan` in `mount.rs` applies the defaults.
     fn command() -> Command {
         let command = Command::new("mount").no_binary_name(true).disable_help_flag(true);
         Settings::augment_args(command).mut_args(|setting| setting.env(None))
     }
 
-    /// As they are written after `-o`.
+    /// The settings' names, as spelled after `-o`.
     fn names() -> Vec<String> {
         Settings::command().get_arguments().map(|setting| setting.get_id().to_string()).collect()
     }
@@ -196,7 +197,7 @@ fn long_option(name: &str, value: &OsStr) -> OsString {
     option
 }
 
-/// In one line, without the option that nobody has written so.
+/// A parse error in one line, without the long option, which the user did not type.
 fn describe(error: &clap::Error) -> String {
     match (error.get(ContextKind::ValidValue), error.source()) {
         (Some(ContextValue::Strings(possible)), _) if !possible.is_empty() => {
@@ -208,12 +209,12 @@ fn describe(error: &clap::Error) -> String {
     }
 }
 
-/// Everything that `-o` may say.
+/// All options that `-o` accepts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OptionList {
-    /// What has a value.
+    /// The options with a value.
     pub settings: Settings,
-    /// `config=FILE`: a setting of all commands.
+    /// `config=FILE`: overrides the global `--config`.
     pub config: Option<PathBuf>,
     /// `ro`.
     pub read_only: bool,
@@ -225,17 +226,18 @@ pub struct OptionList {
     pub no_exec: bool,
     /// `nosymfollow`.
     pub no_symlinks: bool,
-    /// `sync`: what is written is written when the call returns.
+    /// `sync`: writes are committed before the call returns.
     pub sync: bool,
-    /// `dirsync`: the same for what is done in directories.
+    /// `dirsync`: the same for directory updates.
     pub dirsync: bool,
-    /// `only_me`: only for the user who mounts. mount(8) has an option `private` of its own, and never passes it on.
+    /// `only_me`: only the mounting user has access. The synonym `private` never arrives from mount(8), which has an
+    /// option of that name.
     pub only_me: bool,
-    /// `noatime`: reading a file does not change when it was read.
+    /// `noatime`: reads do not update access times.
     pub no_atime: bool,
 }
 
-/// Without.
+/// Options without a value.
 const FLAGS: [&str; 17] = [
     "ro",
     "rw",
@@ -276,7 +278,7 @@ const IGNORED: [&str; 16] = [
 ];
 
 impl OptionList {
-    /// Adds a list such as `ro,deadline=10s`. With `sloppy` unknown options are passed over.
+    /// Adds a list such as `ro,deadline=10s`. With `sloppy`, unknown options are ignored.
     pub fn add(&mut self, list: &str, sloppy: bool) -> Result<(), String> {
         for option in list.split(',').map(str::trim).filter(|option| !option.is_empty()) {
             let (key, value) = match option.split_once('=') {
@@ -316,7 +318,7 @@ impl OptionList {
         Err(format!("not known{}", hint::suggestion(key, valued.iter().map(String::as_str).chain(FLAGS))))
     }
 
-    /// The last one counts, as everywhere in fstab.
+    /// Of conflicting flags the last one wins, as usual in fstab.
     fn set_flag(&mut self, key: &str) {
         match key {
             "ro" => self.read_only = true,

@@ -34,13 +34,13 @@ use crate::units::ByteSize;
 
 /// How often the node is asked whether it has failed.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the cluster is asked whether there is anything new: who founds a group waits for it.
+/// How often the node polls the topology. `group create` waits for the next poll.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// A clean end must not take longer; what is not written then is in the log.
+/// Limit for a clean shutdown. State that is not flushed by then is recovered from the log.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 #[command(after_help = "Examples:
@@ -86,7 +86,7 @@ pub struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// True if a node is to run, and not to be looked after.
+    /// Whether the command runs a node rather than a subcommand.
     pub fn is_service(&self) -> bool {
         self.action.is_none()
     }
@@ -96,7 +96,7 @@ impl NodeArgs {
     }
 }
 
-/// Runs until a signal, or until the node fails; or does something about nodes.
+/// Runs the subcommand if there is one, else a node until a signal arrives or the node fails.
 pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     if let Some(action) = &args.action {
         return node_admin::run(globals, action);
@@ -110,9 +110,9 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let runtime = service::runtime()?;
     let data = config.data_dir.clone();
     let RunningNode { mut node, mut rejoin } = rebuild::start(&cluster, cluster.node(args.name()?)?, config, &runtime)?;
-    // It may have ended before what it had of deleted groups was gone.
+    // The node may have stopped before it had removed the replicas of deleted groups.
     node.learn_groups(Vec::new(), &cluster.deleted_groups).map_err(rebuild::start_failure)?;
-    // Not before: a start may take long, and be broken off at any moment.
+    // Install handlers only now: a start can take long, and a signal may safely abort it.
     let signals = service::Signals::install(&runtime)?;
     collect(&cluster, args, &mut node, &runtime, &data)?;
     service::announce(&json!({ "node": name, "listen": listen, "pid": std::process::id() }));
@@ -152,7 +152,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     }
 }
 
-/// As the node knew it last. One that is new, and of which the file does not say everything, asks the others.
+/// The file plus the node's saved topology. A new node that these do not fully describe asks the cluster.
 fn configuration(file: Cluster, args: &NodeArgs) -> Result<LiveConfig> {
     let name = args.name()?;
     let data = args.data.clone().or_else(|| Some(file.node(name).ok()?.data.clone()));
@@ -179,7 +179,7 @@ fn configuration(file: Cluster, args: &NodeArgs) -> Result<LiveConfig> {
     }
 }
 
-/// What becomes of the configuration, and the socket over which the cluster is asked of it.
+/// Starts following the configuration. Returns the stream of changes and the endpoint that polls the cluster.
 fn follow(
     cluster: &Cluster,
     live: LiveConfig,
@@ -197,7 +197,7 @@ fn follow(
     Ok((news, endpoint))
 }
 
-/// The node gets to know whom and what there is. What the cluster has said counts also after a restart, when it cannot be asked yet.
+/// Passes new nodes and groups to the node. Saves the topology, which a restart needs before the cluster can be asked.
 fn learn(node: &Node, cluster: &Cluster, topology: &Topology, data: &Path) -> partition_replica::Result<()> {
     node.learn_nodes(node_infos(cluster));
     if topology.version == 0 {
@@ -237,7 +237,7 @@ fn node_config(cluster: &Cluster, args: &NodeArgs) -> Result<NodeConfig> {
     })
 }
 
-/// What the configuration says of a node.
+/// A node's settings from the configuration, without command-line overrides.
 pub fn config_of(cluster: &Cluster, node: &crate::config::Node) -> Result<NodeConfig> {
     let memory = cluster.limits.node_memory;
     Ok(NodeConfig {
@@ -299,11 +299,11 @@ pub fn wan(cluster: &Cluster) -> Result<Option<Arc<Wan>>> {
     cluster.wan.as_deref().map(Wan::watch).transpose().or_exit(Exit::Config)
 }
 
-/// What a node remembers of each entry of its log.
+/// Memory that a node needs per entry of its log.
 const ENTRY_BYTES: usize = 16;
 
-/// Shares a node's memory out: half to the state store, a quarter to recent log entries, the rest to queues and code. If a voter is
-/// away, where the entries are that it lacks may take as much as a quarter, too.
+/// Divides a node's memory: half for the state store, a quarter for recent log entries, the rest for queues and code.
+/// While a voter is down, the index of the entries it lacks may take up to another quarter.
 fn limits(memory: ByteSize, groups: usize) -> Limits {
     let default = Limits::default();
     let bytes = usize::try_from(memory.0).unwrap_or(usize::MAX);

@@ -1,4 +1,4 @@
-//! `globalfs node add|drain|remove`: nodes that come and go.
+//! `globalfs node add|drain|remove`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -23,11 +23,11 @@ use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{say, tell};
 use crate::units::TimeSpan;
 
-/// A cluster that does not answer so soon can be told later.
+/// Limit for publishing a new node; `place apply` can do it later.
 const PUBLISH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// What becomes of a node.
+/// The subcommands of `globalfs node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeAction {
     /// Write a new node's certificate and its entry in the configuration
@@ -104,7 +104,7 @@ pub struct RemoveArgs {
     json: bool,
 }
 
-/// Does one of them.
+/// Runs the subcommand.
 pub fn run(globals: &Globals, action: &NodeAction) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
     let cluster = topology::current(file.clone());
@@ -137,7 +137,7 @@ fn with_operator(
     }))
 }
 
-/// What a command has written into the file. If the cluster does not answer, it can be told later.
+/// Publishes the file's additions to the cluster. Only warns on failure, as `place apply` can do it later.
 fn publish_topology(file: &Cluster) -> Result {
     let file = Cluster::load(&file.file)?;
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)? };
@@ -154,9 +154,9 @@ fn publish_topology(file: &Cluster) -> Result {
     Ok(())
 }
 
-/// The certificate first: an entry without one would be of no use. `known`: the cluster, as it says itself.
+/// Writes the certificate, then the entry, which is useless without it. `known` includes the cluster's topology.
 fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
-    // Another may have added one since this command read the file, and whoever comes next waits.
+    // Read the file again under the lock: a concurrent command may have added a node.
     let _lock = lock(&file.file)?;
     let cluster = &check(file, &read(&file.file)?)?;
     let all = || [cluster, known].into_iter().flat_map(|cluster| cluster.nodes.iter().chain(&cluster.removed));
@@ -178,7 +178,7 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
     let ca = ca.or_exit_with(Exit::Config, || "the cluster's authority, which signs the certificate")?;
     let identity = ca.issue(Role::Node, &args.node).or_exit(Exit::Usage)?;
     let (certificate, key) = cluster.identity_files(Role::Node, &args.node);
-    // What an earlier try has left is as good, and may have been copied.
+    // Keep the certificate of an earlier attempt: it may have been copied already.
     if !certificate.exists() || !key.exists() {
         identity.save(&certificate, &key).or_exit(Exit::Failed)?;
     }
@@ -253,7 +253,7 @@ async fn drain_group(
 ) -> Result<Option<String>> {
     let members = operator.members(group).await?;
     let Some(member) = members.member(node.id) else {
-        // What an earlier command has left.
+        // An earlier command may have left a replica behind.
         return match operator.replica(group.id, node.id).await {
             Some(_) => operator.unhost(group, node.id, members).await.map(|_| Some(format!("{}: deleted", group.name))),
             None => Ok(None),
@@ -263,10 +263,11 @@ async fn drain_group(
         operator.remove(group, node.id).await?;
         return Ok(Some(format!("{}: {} follows no more", group.name, node.name)));
     }
-    // An earlier command was interrupted: then there is, or will be, one voter more than there was. Two may have been founded as two.
+    // An interrupted drain leaves one extra voter, current or joining, and so an even number. Two voters may also be
+    // intended.
     let to_be = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
     let one_too_many = to_be.is_multiple_of(2);
-    // Else whoever is about to vote has lost its disk and joins in its own place: it cannot take another's.
+    // With an odd number, a joining member is replacing its own lost disk and cannot replace another voter.
     let is_taken = |member: &&Member| member.is_voter() || (!one_too_many && member.role == MemberRole::Joining);
     let taken = members.members.iter().filter(is_taken).map(|member| member.replica);
     let taken: BTreeSet<ReplicaId> = taken.chain([node.id]).collect();
@@ -304,8 +305,8 @@ async fn drain_group(
     Ok(Some(format!("{}: {} votes in place of {}", group.name, target.name, node.name)))
 }
 
-/// One that is up and no voter: of those named, else whoever is about to vote, which an interrupted command has left, then one of the
-/// node's region before others, and the least busy before others.
+/// Picks a replacement that is up and not in `taken`: the first such node in `named`, if any are named. Otherwise
+/// prefers a joining member left by an interrupted drain, then the same region, then the fewest replicas.
 async fn target<'a>(
     operator: &Operator<'a>,
     node: &Node,
@@ -357,7 +358,7 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
     }
     let _lock = lock(&file.file)?;
     let text = read(&file.file)?;
-    // It may have been added elsewhere, where the file has it.
+    // A node that was added from another machine is not in this file.
     if check(file, &text)?.node(&node.name).is_ok() {
         let text = marked(&text, &node.name);
         let text = text.filter(|text| check(file, text).is_ok_and(|after| after.node(&node.name).is_err()));
@@ -391,8 +392,7 @@ fn marked(text: &str, name: &str) -> Option<String> {
     is_marked.then_some(out)
 }
 
-/// Held while the configuration is changed: changes are made one after the other. It is the folder that is locked, as the file
-/// gets replaced.
+/// Serialises changes of the configuration. Locks the folder, because the file gets replaced.
 fn lock(file: &Path) -> Result<File> {
     let lock = || {
         let file = fs::canonicalize(file)?;
@@ -407,12 +407,12 @@ fn read(file: &Path) -> Result<String> {
     fs::read_to_string(file).or_exit_with(Exit::Config, || file.display().to_string())
 }
 
-/// What is written must be readable.
+/// Checks that a new text parses before it is written.
 fn check(cluster: &Cluster, text: &str) -> Result<Cluster> {
     Cluster::parse(&cluster.file, text).map_err(|error| Failure::new(Exit::Usage, error))
 }
 
-/// In one step, so that nobody reads half of it, and durable. Whoever may read it may do so afterwards; a link stays one.
+/// Replaces the file atomically and durably. Preserves its permissions and any symbolic link to it.
 fn replace(file: &Path, text: &str) -> Result {
     let write = || {
         let file = fs::canonicalize(file)?;

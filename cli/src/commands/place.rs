@@ -22,11 +22,11 @@ use crate::output::{Table, say, say_all};
 use crate::units::TimeSpan;
 
 const DIRECTORY_MODE: u16 = 0o755;
-/// What a mount has just made may not have reached the replica that answers here.
+/// How long to wait for a path just created in a mount to reach the replica that this tool reads.
 const CATCH_UP: Duration = Duration::from_secs(5);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs place list
@@ -136,7 +136,7 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
     }
 }
 
-/// Connects, works, says goodbye.
+/// Runs `work` with a new client and closes the client afterwards.
 pub async fn with_client(
     cluster: &Cluster,
     client_options: &ClientOptions,
@@ -150,9 +150,9 @@ pub async fn with_client(
     done
 }
 
-/// A path that a command was given, as the volume knows it.
+/// A path argument, resolved to a cluster and a path in its volume.
 pub struct Target {
-    /// Its cluster.
+    /// The cluster that holds the path.
     pub cluster: Cluster,
     /// The region of the mount, if the path is in one.
     pub region: Option<String>,
@@ -168,7 +168,7 @@ impl Target {
             let (region, config) = entry
                 .origin()
                 .ok_or_else(|| Failure::new(Exit::Config, "the mount does not name its configuration"))?;
-            // One that the environment names may be another cluster's, in which the same path exists.
+            // `GLOBALFS_CONFIG` may name another cluster in which the same path exists.
             let recorded = fs::canonicalize(&config).ok();
             let is_other = |given: &Path| recorded.is_some() && fs::canonicalize(given).ok() != recorded;
             if let Some(given) = globals.config.as_deref().filter(|given| is_other(given)) {
@@ -194,7 +194,7 @@ impl Target {
         Ok(Target { cluster, region, path: text.into(), seen_in_mount: false })
     }
 
-    /// What the mount shows this client must see too: waits until it does.
+    /// If the mount shows the path, waits up to [`CATCH_UP`] until this client sees it too.
     pub async fn await_seen(&self, client: &Client) {
         if !self.seen_in_mount {
             return;
@@ -214,7 +214,7 @@ async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadli
         return Ok(());
     }
     if let Some(group) = cluster.groups.iter().find(|group| group.id == placement.group) {
-        // One that is new is being founded.
+        // A new group may not have a primary yet.
         Operator { cluster, client, timeout: deadline, shows_progress: false }.primary(group).await?;
     }
     let created = client.mkdir(&placement.path, DIRECTORY_MODE, Some(placement.group)).await;
@@ -223,7 +223,7 @@ async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadli
             say!("{} created on group {}", placement.path, cluster.group_name(placement.group));
             Ok(())
         }
-        // It belongs to its users now: its placement may have been changed on purpose.
+        // Leave an existing directory alone: its placement may have been changed on purpose.
         Err(Error::Posix(Errno::EEXIST)) => Ok(()),
         Err(error) => Err(client::path_failure(&placement.path, error)),
     }

@@ -1,4 +1,4 @@
-//! `globalfs region`: which regions there are, and where their buckets are.
+//! `globalfs region`: lists, adds and removes regions.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{Table, say, say_all, tell};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// By then the mounts of a region that is about to be removed have heard of it, have written what they had, and have ended.
+/// Time for the mounts of a closing region to notice, flush and unmount.
 const GRACE: Duration = Duration::from_secs(15);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs region list
@@ -81,7 +81,7 @@ in place; delete it when you no longer need it.")]
     },
 }
 
-/// Does one of them.
+/// Runs the subcommand.
 pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
     let cluster = topology::current(file.clone());
@@ -124,7 +124,7 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
     Exit::Done
 }
 
-/// As in `cluster.toml`, or only its place.
+/// Parses `--bucket`: a table as in `cluster.toml`, or only a URL or path.
 fn bucket_of(text: &str) -> Result<BucketConfig> {
     #[derive(Deserialize)]
     struct Document {
@@ -163,7 +163,7 @@ async fn add(
     let bucket = portable(base, &region.bucket);
     let entry = RegionEntry { name: name.to_owned(), bucket, closing: false, removed: false };
     let add = |next: &mut crate::config::topology::Topology, _| {
-        // The bucket says by now whose it is.
+        // The bucket is already marked with this region number.
         if next.regions.len() != usize::from(number) {
             return Err(Failure::new(Exit::Exists, "other regions were added meanwhile: try again"));
         }

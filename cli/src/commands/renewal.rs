@@ -1,4 +1,4 @@
-//! Certificates that change while a service runs.
+//! Reloads certificates that change while a service runs.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -9,13 +9,13 @@ use net::{Endpoint, Identity, Role};
 use crate::config::Cluster;
 use crate::exit::Result;
 
-/// A mount looks so often.
+/// How often a mount checks the files.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// When the files were written, and how long they are.
+/// Modification time and length of each file.
 type Stamps = [Option<(SystemTime, u64)>; 4];
 
-/// A member's certificate and key, the authorities and what was revoked.
+/// Watches a member's certificate and key, the authorities and the revocation list.
 pub struct CertificateWatcher {
     cluster: Cluster,
     role: Role,
@@ -26,7 +26,7 @@ pub struct CertificateWatcher {
 }
 
 impl CertificateWatcher {
-    /// Of the files as they are now.
+    /// Starts from the files' current state.
     pub fn watch(cluster: &Cluster, role: Role, name: &str) -> CertificateWatcher {
         let (certificate, key) = cluster.identity_files(role, name);
         let authorities = cluster.authority_file();
@@ -35,7 +35,8 @@ impl CertificateWatcher {
         CertificateWatcher { cluster: cluster.clone(), role, name: name.into(), files, used, latest: used }
     }
 
-    /// What the files say, if they have changed since the last call and not since the one before: they may be copied one after the other.
+    /// Returns the new identity once the files have changed and then stayed the same for two calls: they may be copied
+    /// one by one.
     pub fn changed(&mut self) -> Option<Identity> {
         let now = stamps(&self.files);
         if now == self.used || std::mem::replace(&mut self.latest, now) != now {
@@ -55,7 +56,7 @@ impl CertificateWatcher {
         }
     }
 
-    /// Lets a socket follow the files for as long as the process lives.
+    /// Keeps an endpoint's certificates up to date for the life of the process.
     pub fn follow(mut self, endpoint: Endpoint) -> Result {
         let follow = move || {
             loop {
@@ -70,7 +71,7 @@ impl CertificateWatcher {
     }
 }
 
-/// Says how it went.
+/// Logs the result of a reload.
 pub fn note<E: std::fmt::Display>(renewed: std::result::Result<(), E>) {
     match renewed {
         Ok(()) => tracing::info!("new certificates, or others that count no more"),

@@ -1,4 +1,4 @@
-//! What `node` and `mount` share: signals, the ready line, living and dying with a supervisor.
+//! Process handling shared by `node` and `mount`: signals, the ready line, exiting with a supervisor.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 
 use crate::exit::{Exit, Failure, Result};
 
-/// The first word of the line that tells that a service can be used.
+/// The first word of the line that announces a usable service.
 pub const READY: &str = "ready";
 
 /// Options that the supervisor gives to its children.
 #[derive(Debug, Default, Args)]
 pub struct Parent {
-    /// End when this process, which must be the parent, does
+    /// Exit when this process, which must be the parent, exits
     #[arg(long, hide = true, value_name = "PID")]
     die_with: Option<i32>,
 }
@@ -34,14 +34,14 @@ impl Parent {
     pub fn bind(&self) -> Result {
         let Some(parent) = self.die_with else { return Ok(()) };
         set_parent_process_death_signal(Some(Signal::TERM)).context("asking to be told of the parent's death")?;
-        // It may have died before.
+        // The parent may have died before the call.
         if getppid().map(Pid::as_raw_pid) != Some(parent) {
             return Err(Failure::new(Exit::Interrupted, "the process that started this one has ended"));
         }
         Ok(())
     }
 
-    /// From now on the parent may go.
+    /// Lets this process outlive its parent.
     pub fn unbind() -> Result {
         Ok(set_parent_process_death_signal(None).context("leaving the parent")?)
     }
@@ -53,32 +53,32 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// From now on they are noted and kill no more.
+    /// Installs handlers: from now on the signals are queued and do not kill the process.
     pub fn install(runtime: &Runtime) -> Result<Signals> {
         let _inside = runtime.enter();
         Ok(Signals { received: signals()?.into() })
     }
 
-    /// The next one, if it comes in time.
+    /// The name of the next signal, or `None` on timeout.
     pub fn wait(&self, runtime: &Runtime, timeout: Duration) -> Option<&'static str> {
         let mut received = self.received.lock().ok()?;
         runtime.block_on(async { tokio::time::timeout(timeout, received.recv()).await.ok().flatten() })
     }
 }
 
-/// The names of signals that end a service, as they arrive; from now on they kill no more. Inside a runtime.
+/// Installs handlers for the signals that end a service, and returns their names as they arrive. Needs a runtime.
 pub fn signals() -> Result<mpsc::Receiver<&'static str>> {
     let (sender, received) = mpsc::channel(4);
     let ends =
         [(SignalKind::terminate(), "SIGTERM"), (SignalKind::interrupt(), "SIGINT"), (SignalKind::hangup(), "SIGHUP")];
-    // `nohup` asks for a life beyond the terminal's: a handler would undo that.
+    // Under `nohup` SIGHUP is ignored; a handler would undo that.
     let outlives = is_hangup_ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default());
     for (kind, name) in ends.into_iter().filter(|(kind, _)| !(outlives && *kind == SignalKind::hangup())) {
         let mut stream = signal(kind).with_context(|| format!("handling {name}"))?;
         let sender = sender.clone();
         tokio::spawn(async move {
             while stream.recv().await.is_some() {
-                // Full: whoever listens has been told often enough.
+                // A full queue already holds enough signals.
                 let _ = sender.try_send(name);
             }
         });
@@ -86,19 +86,19 @@ pub fn signals() -> Result<mpsc::Receiver<&'static str>> {
     Ok(received)
 }
 
-/// By `/proc/PID/status`, whose masks have signal 1 in the last bit: `proc_pid_status(5)`.
+/// Parses `/proc/PID/status`, whose masks have signal 1 in the lowest bit: `proc_pid_status(5)`.
 fn is_hangup_ignored(status: &str) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 != 0)
 }
 
-/// The runtime of whatever talks to nodes.
+/// The runtime for any command that talks to nodes.
 pub fn runtime() -> Result<Runtime> {
     allow_open_files();
     Ok(net::runtime("globalfs").context("starting the runtime")?)
 }
 
-/// Logs, tables and caches may take more files than are allowed unless a process asks for more.
+/// Raises the limit on open files to the hard limit: logs, tables and caches may exceed the soft one.
 fn allow_open_files() {
     let allowed = getrlimit(Resource::Nofile);
     if allowed.current != allowed.maximum
@@ -108,13 +108,13 @@ fn allow_open_files() {
     }
 }
 
-/// Says on stdout that the service can be used. Nobody listening is no reason to fail.
+/// Prints the ready line. A closed stdout is not an error.
 pub fn announce(details: &serde_json::Value) {
     let mut stdout = std::io::stdout().lock();
     let _ = writeln!(stdout, "{READY} {details}").and_then(|()| stdout.flush());
 }
 
-/// From now on stdin, stdout and stderr lead nowhere: whoever started this process may go away.
+/// Redirects stdin, stdout and stderr to `/dev/null`, so that the parent can go away.
 pub fn detach_stdio() -> Result {
     let null = OpenOptions::new().read(true).write(true).open("/dev/null").context("/dev/null")?;
     rustix::stdio::dup2_stdin(&null).context("closing stdin")?;
@@ -123,7 +123,7 @@ pub fn detach_stdio() -> Result {
     Ok(())
 }
 
-/// Ends the process if a clean end takes too long: whoever waits for it must not wait for ever.
+/// Exits the process after `timeout`, so that a stuck shutdown cannot block its caller for ever.
 pub fn end_within(timeout: Duration, exit: Exit) {
     let ended = std::thread::Builder::new().name("end-within".into()).spawn(move || {
         std::thread::sleep(timeout);

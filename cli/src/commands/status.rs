@@ -1,4 +1,4 @@
-//! `globalfs status`: what every node says, and what can be seen from that.
+//! `globalfs status`: collects every node's status and derives the health of the groups.
 
 mod links;
 mod metrics;
@@ -20,7 +20,7 @@ use crate::exit::{Exit, Result};
 use crate::output::{Table, bold, green, red, say, say_all, yellow};
 use crate::units::{ByteSize, TimeSpan};
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs status
@@ -41,7 +41,7 @@ pub struct StatusArgs {
     timeout: TimeSpan,
 }
 
-/// What is known of a node.
+/// A node's status, or the reason it is missing.
 struct NodeReport<'a> {
     name: &'a str,
     region: &'a str,
@@ -51,9 +51,9 @@ struct NodeReport<'a> {
 
 /// Why a node has not answered.
 struct StatusError {
-    /// In a few words, for the table.
+    /// A few words, for the table.
     brief: &'static str,
-    /// With all that is known.
+    /// The full message.
     problem: String,
 }
 
@@ -89,7 +89,7 @@ struct GroupView<'a> {
 /// Asks all nodes at once.
 pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     let (cluster, region) = topology::find(globals)?;
-    // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
+    // An emulated cut must not hide nodes from the operator.
     let client_options =
         ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)? };
     let runtime = service::runtime()?;
@@ -264,7 +264,7 @@ fn silences(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
     text
 }
 
-/// Replicas that do nothing because their state is not their group's: the group's name, and why.
+/// The node's quarantined replicas, as group name and reason.
 fn quarantined<'a>(node: &'a NodeReport<'_>) -> Vec<(&'a str, &'a str)> {
     let groups = node.answer.iter().flat_map(|status| &status.groups);
     groups.filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?))).collect()
@@ -288,7 +288,7 @@ fn copies(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
     text
 }
 
-/// What cannot be reached: nodes from here, nodes and regions from each other, buckets.
+/// Reports unreachable nodes, broken links between nodes or regions, and failing buckets.
 fn connectivity(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     if nodes.iter().all(|node| node.answer.is_err()) {
@@ -304,7 +304,7 @@ fn connectivity(nodes: &[NodeReport<'_>]) -> String {
     text
 }
 
-/// What else nodes have to say.
+/// Reports late or quarantined replicas, storage problems and pending garbage.
 fn remarks(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
@@ -427,7 +427,7 @@ fn since(elapsed_ms: u64) -> String {
     TimeSpan(Duration::from_millis(elapsed_ms)).to_string()
 }
 
-/// The client whose command it is, with what it says of itself; else its session.
+/// The command's client with its label or, if unknown, its session.
 fn client_name(command: &UnfinishedStatus) -> String {
     match (&command.client, &command.label) {
         (Some(client), Some(label)) => format!("{client} ({label})"),

@@ -1,4 +1,4 @@
-//! `globalfs sync`: between jobs that follow each other on different machines.
+//! `globalfs sync`: a barrier between consecutive jobs on different machines.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use crate::exit::{Exit, Failure, Result};
 use crate::mounts;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs sync /mnt/globalfs && start-next-job       the job sees earlier changes from other mounts
@@ -22,7 +22,7 @@ pub struct SyncArgs {
     path: PathBuf,
 }
 
-/// Asks the mount's own process, by way of the kernel.
+/// Triggers the sync in the mount's process by reading a special extended attribute.
 pub fn run(args: &SyncArgs) -> Result<Exit> {
     let shown = args.path.display();
     if mounts::holding(&args.path)?.is_none() {

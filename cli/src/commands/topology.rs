@@ -1,4 +1,4 @@
-//! What is common to the cluster's members: asked of the cluster, followed while a process runs, and changed.
+//! Fetches, follows and changes the cluster's [`Topology`].
 
 use std::time::{Duration, Instant};
 
@@ -16,20 +16,20 @@ use crate::config::topology::Topology;
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, Failure, Result};
 
-/// A cluster that does not answer so soon is as good as down for who only wants to know what there is.
+/// A read of the topology gives up after this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a process looks at its configuration's file.
+/// How often a process checks its configuration file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// From here on the cluster keeps a topology.
+/// The first level at which the cluster stores a topology.
 const LEVEL: Level = Level(2);
 
-/// The cluster that a command means, as it is now: see [`find::cluster_and_region`].
+/// As [`find::cluster_and_region`], with the current topology applied.
 pub fn find(globals: &crate::args::Globals) -> Result<(Cluster, Option<String>)> {
     let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
     Ok((current(file), region))
 }
 
-/// The cluster of a file, as it is now. If it does not answer soon, what this machine's nodes knew last counts.
+/// Applies the current topology. If the cluster does not answer in time, uses the newest one saved by a local node.
 pub fn current(file: Cluster) -> Cluster {
     let client_options = ClientOptions::read_only(&file, None, FETCH_TIMEOUT)
         .map(|client_options| ClientOptions { emulated: false, ..client_options });
@@ -44,7 +44,7 @@ pub fn current(file: Cluster) -> Cluster {
     }
 }
 
-/// As [`present`], for who shows that certificate and can do nothing without an answer.
+/// As [`fetch`], with a client and a runtime of its own.
 pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
     let mut found = Topology::default();
     let asking = place::with_client(file, client_options, async |client| {
@@ -55,34 +55,34 @@ pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<
     Ok(found)
 }
 
-/// What the cluster says, if it does so soon.
+/// Reads the topology within [`FETCH_TIMEOUT`].
 pub async fn fetch(client: &Client) -> Result<Topology> {
     let asked = tokio::time::timeout(FETCH_TIMEOUT, latest(client, 0)).await;
     Ok(asked.map_err(|_| Failure::new(Exit::Unavailable, "no answer"))??.unwrap_or_default())
 }
 
-/// What the cluster says, if that is newer.
+/// Reads the topology if its version is newer than `known`.
 async fn latest(client: &Client, known: u64) -> Result<Option<Topology>> {
     let found = client.topology(known).await.map_err(client::client_failure)?;
     let parsed = found.map(|found| Topology::parse(&found)).transpose();
     parsed.map_err(|problem| Failure::new(Exit::Config, problem))
 }
 
-/// Keeps up with the configuration's file and with the cluster, for ever. `changed` hears of each change.
+/// Polls the configuration file and the topology for ever, and calls `changed` after each change.
 pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mut changed: impl FnMut(&LiveConfig)) {
     let (mut asked, mut warned): (Option<Instant>, _) = (None, String::new());
     loop {
         let mut is_new = live.reload();
-        // What is new in the file the cluster may know better.
+        // After a change of the file, fetch at once: the topology may override it.
         if is_new || asked.is_none_or(|asked| asked.elapsed() >= interval) {
             match tokio::time::timeout(interval.max(FETCH_TIMEOUT), latest(&client, live.topology().version)).await {
                 Ok(Ok(Some(topology))) => is_new |= live.learn(topology),
-                // That stays so until somebody does something.
+                // Warn only once: the error persists until an operator acts.
                 Ok(Err(failure)) if failure.exit == Exit::Config && failure.message() != warned => {
                     warned = failure.message();
                     tracing::warn!("{warned}");
                 }
-                // It is asked again.
+                // The next poll tries again.
                 Ok(Ok(None) | Err(_)) | Err(_) => {}
             }
             asked = Some(Instant::now());
@@ -94,8 +94,8 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
     }
 }
 
-/// Changes what is common. `change` gets it with what the file has besides, and the cluster's level; it may be
-/// called again if somebody else was quicker. Answers what there is then.
+/// Updates the topology by compare-and-swap and returns the result. `change` receives it with the file's additions, and
+/// the cluster's level. It is called again after a conflict.
 pub async fn change(
     client: &Client,
     file: &Cluster,
@@ -129,7 +129,7 @@ pub async fn change(
     }
 }
 
-/// True if the cluster keeps a topology, or may be given one.
+/// Whether the cluster's level allows storing a topology.
 pub async fn is_supported(client: &Client) -> Result<bool> {
     Ok(client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? >= LEVEL)
 }

@@ -11,7 +11,7 @@ use crate::mounts;
 /// How long the mount table may take to follow.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs umount /mnt/globalfs

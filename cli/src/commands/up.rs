@@ -29,14 +29,14 @@ use crate::supervise::{NotRestartable, Supervisor, leftovers};
 const REGIONS_DEFAULT: &str = "us,eu,ap";
 /// Mounts wait for all nodes, but not for ever: a majority is enough to work.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often people are told what is still missing.
+/// How often the children that are not ready yet are reported.
 const REMINDER: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
-/// A thread that looks into a mount that hangs is left behind.
+/// At exit, a thread stuck in a hanging mount is abandoned after this time.
 const RUNTIME_END: Duration = Duration::from_millis(100);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs up                                    three regions in ./globalfs-data and below it, mounted
@@ -87,7 +87,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
     let cluster = cluster(&layout, &args)?;
     let is_other = |given: &PathBuf| fs::canonicalize(given).ok().as_ref() != Some(&cluster.file);
     if let Some(given) = globals.config.as_ref().filter(|given| is_other(given)) {
-        // The environment may name it for other commands.
+        // Not an error: `GLOBALFS_CONFIG` may be set for other commands.
         let (given, own) = (given.display(), cluster.file.display());
         tell!("globalfs: {given} is not used: `up` takes the configuration of its data folder, {own}; see --data");
     }
@@ -105,7 +105,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
     ended.map(|()| Exit::Done)
 }
 
-/// What one mount has for itself cannot be said of all.
+/// Validates `-o` and rejects options that must differ per mount.
 fn check_options(options: &[String]) -> Result {
     let mut list = OptionList::default();
     for options in options {
@@ -152,7 +152,7 @@ fn cluster(layout: &Layout, args: &UpArgs) -> Result<Cluster> {
     if args.nodes_per_region.is_some_and(|wanted| known.iter().any(|name| per_region(name) != usize::from(wanted))) {
         return conflict("--nodes-per-region", format!("{} nodes", cluster.nodes.len()));
     }
-    // `globalfs init` has described it, and nothing has ever run here.
+    // `globalfs init` wrote the configuration, and no node has run yet.
     if cluster.nodes.iter().all(|node| !node.data.exists() && !layout.log(&node.name).exists()) {
         init::begin(cluster.nodes.iter().map(|node| node.data.clone()))?;
     }
@@ -191,7 +191,7 @@ fn emulate(cluster: &Cluster, wanted: Option<&str>) -> Result {
     wan::write_file(file, &matrix).or_exit(Exit::Config)
 }
 
-/// Everything that can be wrong is found before anything is started.
+/// Checks FUSE, buckets, certificates and mount points before any child starts.
 async fn check(layout: &Layout, cluster: &Cluster) -> Result {
     if let Err(error) = fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
         let exit =
@@ -267,7 +267,7 @@ fn not_restartable(child: NotRestartable) -> Result {
     Err(Failure::new(child.exit, format!("{}: {}", child.name, child.last_error)))
 }
 
-/// Waits for the children of a kind; answers whether they became ready in time.
+/// Waits for the children of a kind. Returns whether they became ready in time.
 async fn wait_ready(
     supervisor: &mut Supervisor,
     kind: impl Fn(&Kind) -> bool,
@@ -296,7 +296,7 @@ async fn sleep_until(until: Option<Instant>) {
     }
 }
 
-/// Goes on supervising while something else is done.
+/// Keeps supervising until `work` completes.
 async fn pump_until(supervisor: &mut Supervisor, work: impl Future<Output = Result>) -> Result {
     tokio::pin!(work);
     loop {
@@ -331,7 +331,7 @@ async fn place_all(cluster: &Cluster) -> Result {
     }
 }
 
-/// Waits until every mount shows every placed directory. All look at once: each look may take several round trips.
+/// Waits until every mount shows every placed directory. Lookups run in parallel: each may take several round trips.
 async fn await_placements(layout: &Layout, cluster: &Cluster) -> Result {
     let mut looks = JoinSet::new();
     for region in cluster.region_names() {

@@ -1,4 +1,4 @@
-//! `globalfs upgrade`: what a cluster's logs may hold is raised once all its programs know it.
+//! `globalfs upgrade`: raises the groups' level once all nodes support it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,13 +20,13 @@ use crate::config::Group;
 use crate::exit::{Exit, Failure, Result};
 use crate::output::{Table, red, say, say_all, yellow};
 
-/// How long nodes may take to answer one question.
+/// Limit for one request to a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a group may take to do it: an election may be under way.
+/// How long a group may take to raise its level: an election may be in progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs upgrade status
@@ -58,7 +58,7 @@ enum Action {
     },
 }
 
-/// Does one of them.
+/// Runs the subcommand.
 pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
     let cluster = topology::find(globals)?.0;
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
@@ -73,7 +73,7 @@ pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
     runtime.block_on(place::with_client(&cluster, &client_options, work))
 }
 
-/// What is known of the cluster.
+/// The statuses of all nodes that answer.
 struct Survey<'a> {
     operator: &'a Operator<'a>,
     nodes: BTreeMap<ReplicaId, NodeStatus>,
@@ -84,12 +84,12 @@ impl<'a> Survey<'a> {
         Survey { operator, nodes: operator.statuses().await.into_iter().collect() }
     }
 
-    /// What a node's program knows; none if it does not answer.
+    /// The newest level that a node supports, or `None` if it does not answer.
     fn knows(&self, node: ReplicaId) -> Option<u16> {
         self.nodes.get(&node).map(|status| status.newest_level)
     }
 
-    /// By its primary; none if there is none.
+    /// The group's level according to its primary, if it has one.
     fn level(&self, group: &Group) -> Option<u16> {
         let statuses = self.nodes.iter().map(|(&node, status)| (node, status.clone())).collect();
         primary_of(group.id, statuses).map(|primary| primary.status.level)
@@ -181,7 +181,7 @@ async fn finish(operator: &Operator<'_>, json: bool) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Asks the group's primary until its state says that it is done: what was logged may be undone by another primary.
+/// Repeats the request until the primary reports the new level: another primary may discard a logged record.
 async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
     let until = Instant::now() + RETRY_TIMEOUT;
     let mut problem = String::new();

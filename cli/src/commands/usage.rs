@@ -1,4 +1,4 @@
-//! What is stored in one place alone, looked for in the rows of all groups before that place goes.
+//! Finds the files that depend on a bucket or a group before it is removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,31 +14,31 @@ use super::group::operator::Operator;
 use crate::exit::{Exit, Failure, Result};
 use crate::output::say;
 
-/// A node that does not take a connection within this time is as good as down.
+/// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Paths are looked for of so many.
+/// Most inodes whose paths are resolved.
 const PATHS_MAX: usize = 100_000;
 
-/// Where something may be stored.
+/// The bucket or group to examine.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Location {
-    /// Contents, in the bucket of the region of that number.
+    /// File contents in the bucket of the region with this number.
     Bucket(u16),
-    /// Files and directories, in that group.
+    /// Inodes homed in this group.
     Group(GroupId),
 }
 
-/// What is there.
+/// The files and directories that depend on a [`Location`].
 #[derive(Default)]
 pub struct Usage {
-    /// How much.
+    /// Number of inodes.
     pub count: u64,
-    /// Where that is in the tree. What has no name any more, and is open somewhere, is not there.
+    /// Their paths. Files that are unlinked but still open have none.
     pub paths: Vec<String>,
 }
 
 impl Usage {
-    /// Names everything, a line each, and says why nothing was done.
+    /// Prints the paths, one per line, and returns the failure that refuses the removal.
     pub fn refuse(&self, what: &str, remedy: &str) -> Failure {
         self.paths.iter().for_each(|path| say!("{path}"));
         let some = self.paths.iter().take(3).cloned().collect::<Vec<_>>().join(", ");
@@ -53,7 +53,7 @@ impl Usage {
     }
 }
 
-/// Looks through all groups, in the primary of each: others may not know yet what was written last.
+/// Scans every group on its primary: followers may lack the latest writes.
 pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location) -> Result<Usage> {
     let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
     let (mut cross, mut count) = (Cross::new(Spill::default()), 0);
@@ -76,7 +76,7 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
                 Seen::Inode { ino, .. } if location == Location::Group(group.id) => Some(*ino),
                 _ => None,
             };
-            // The pieces of a file come one after the other.
+            // A file's extents arrive consecutively.
             if ino.is_some() && ino != last {
                 last = ino;
                 count += 1;

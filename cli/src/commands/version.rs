@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::exit::{Exit, Result};
 use crate::output::say;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  globalfs version\n  globalfs version --json")]
 pub struct VersionArgs {

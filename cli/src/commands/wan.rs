@@ -13,7 +13,7 @@ use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{Table, red, say, say_all};
 use crate::units::TimeSpan;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs wan show
@@ -133,7 +133,7 @@ fn change(file: &Path, action: &Action) -> Result {
         Action::Loss { a, b, percent } => matrix.set_loss(a, b, read_percent(percent)?),
         Action::Show { .. } => Ok(()),
     });
-    // Everything but the file's own trouble is a wrong region or value on the command line.
+    // Apart from file errors, the cause is a wrong region or value on the command line.
     changed.map(drop).map_err(|error| match error {
         net::Error::Invalid(problem) => Failure::new(Exit::Usage, problem),
         error => Failure { exit: Exit::Config, error: error.into() },
@@ -188,7 +188,7 @@ fn pairs(regions: &[String]) -> impl Iterator<Item = (&String, &String)> {
     regions.iter().enumerate().flat_map(|(at, a)| regions[at..].iter().map(move |b| (a, b)))
 }
 
-/// A round trip between two regions; `None` if a way is cut.
+/// The round-trip time between two regions; `None` if either direction is cut.
 pub fn rtt_ms(matrix: &Matrix, a: &str, b: &str) -> Option<f64> {
     let there = matrix.one_way(a, b)?;
     let back = matrix.one_way(b, a)?;

@@ -1,4 +1,4 @@
-//! From the file as written to the checked type: what keys say together must make sense.
+//! Validates the parsed file, also across keys, and builds a [`Cluster`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
@@ -28,7 +28,7 @@ const CREATED_MAX_S: u64 = 9_000_000_000;
 const PATH_LEN_MAX: usize = 4095;
 
 const NODE_MEMORY: RangeInclusive<u64> = 32 << 20..=1 << 40;
-/// At least what two segments and the next one take.
+/// The minimum holds two log segments and the next one.
 const NODE_LOG: RangeInclusive<u64> = 96 << 20..=1 << 44;
 const RATE_MAX: u32 = 100_000;
 const CLIENT_MEMORY: RangeInclusive<u64> = 16 << 20..=1 << 40;
@@ -98,7 +98,7 @@ fn bucket_in(source: &Source<'_>, base: &Path, raw: Spanned<BucketConfig>) -> Ch
     located(base, raw.into_inner()).map_err(|problem| source.error(span, problem))
 }
 
-/// With paths that count from a folder made absolute.
+/// Resolves a bucket's relative paths against `base`.
 pub fn located(base: &Path, mut bucket: BucketConfig) -> Result<BucketConfig, &'static str> {
     if bucket.url.is_empty() {
         return Err("the bucket's `url` is missing; give a folder, s3://, gs:// or az://");
@@ -127,7 +127,7 @@ fn nodes(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Node>>, region
         names.insert(source, raw.name.get_ref().clone(), raw.name.span())?;
         numbers.insert(source, raw.number.get_ref().to_string(), raw.number.span())?;
         address(source, &raw.address)?;
-        // A machine that comes back under a new name has the address of what it was.
+        // A machine that returns under a new name reuses the address of its removed entry.
         let is_removed = raw.removed;
         if !is_removed {
             addresses.insert(source, raw.address.get_ref().clone(), raw.address.span())?;

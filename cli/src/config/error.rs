@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, and where.
+//! Configuration errors with their positions.
 
 use std::fmt;
 use std::ops::Range;
@@ -25,9 +25,9 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// A configuration file and its text: what positions refer to.
+/// A configuration file with its text, for turning byte offsets into lines and columns.
 pub struct Source<'a> {
-    /// Where it is.
+    /// The file's path.
     pub file: &'a Path,
     /// Its whole text.
     pub text: &'a str,
@@ -44,7 +44,7 @@ impl Source<'_> {
         ConfigError { file: self.file.into(), at: None, problem: problem.into() }
     }
 
-    /// What the TOML reader or serde found.
+    /// Converts an error of the TOML parser or of serde.
     pub fn syntax(&self, error: &toml::de::Error) -> ConfigError {
         let problem = unknown_key(error.message()).unwrap_or_else(|| error.message().trim().replace('\n', "; "));
         match error.span() {

@@ -1,4 +1,4 @@
-//! Which cluster a command means.
+//! Locates the configuration file for a command.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use super::Cluster;
 use crate::exit::{Exit, Failure, Result};
 use crate::mounts;
 
-/// Where `globalfs up` keeps everything unless told otherwise.
+/// The default data folder of `globalfs up`.
 pub const DATA_DEFAULT: &str = "./globalfs-data";
 /// The configuration in such a folder.
 pub const FILE_NAME: &str = "cluster.toml";
@@ -17,7 +17,7 @@ pub fn cluster(config: Option<&Path>, path: Option<&Path>) -> Result<Cluster> {
     cluster_and_region(config, path).map(|(cluster, _)| cluster)
 }
 
-/// As [`cluster`], with the region of the mount that told.
+/// As [`cluster`], plus the mount's region if the file was found through a mount.
 pub fn cluster_and_region(config: Option<&Path>, path: Option<&Path>) -> Result<(Cluster, Option<String>)> {
     if let Some(config) = config {
         return Ok((Cluster::load(config)?, None));

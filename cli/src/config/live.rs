@@ -1,10 +1,10 @@
-//! The configuration of a process that runs: its file and what the cluster says may both change meanwhile.
+//! The configuration of a running process: both the file and the topology can change.
 
 use super::Cluster;
 use super::topology::Topology;
 use super::watched::ConfigWatcher;
 
-/// See the module.
+/// The latest valid file and the newest known topology.
 pub struct LiveConfig {
     file: Cluster,
     watcher: ConfigWatcher,
@@ -12,29 +12,29 @@ pub struct LiveConfig {
 }
 
 impl LiveConfig {
-    /// What a file says, which was read just now, and what the cluster has said last.
+    /// Starts from a freshly read file and the last known topology.
     pub fn new(file: Cluster, topology: Topology) -> LiveConfig {
         LiveConfig { watcher: ConfigWatcher::new(&file.file), file, topology }
     }
 
-    /// As it is now.
+    /// The file with the topology applied.
     pub fn cluster(&self) -> Cluster {
         self.file.clone().with_topology(&self.topology)
     }
 
-    /// What the cluster has said last.
+    /// The newest known topology.
     pub fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// True if the file has changed.
+    /// Reloads the file if it has changed. Returns whether it did.
     pub fn reload(&mut self) -> bool {
         let Some(file) = self.watcher.changed() else { return false };
         self.file = file;
         true
     }
 
-    /// True if that is news.
+    /// Adopts the topology if it is newer. Returns whether it did.
     pub fn learn(&mut self, topology: Topology) -> bool {
         let is_new = topology.version > self.topology.version;
         if is_new {

@@ -33,7 +33,7 @@ use crate::units::ByteSize;
 
 /// Longest `cluster.toml` that is read: a wrong path must not read a disk image.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// The client certificate that `status` and other tools show.
+/// The client certificate that `status` and other tools use.
 pub const TOOL_CLIENT: &str = "admin";
 
 /// A cluster, as its file describes it.
@@ -43,27 +43,27 @@ pub struct Cluster {
     pub file: PathBuf,
     /// The cluster's name: that of its authority.
     pub name: String,
-    /// By number.
+    /// The regions, ordered by number.
     pub regions: Vec<Region>,
-    /// Those that are none any more: blobs may still be named after them.
+    /// Removed regions; blob ids may still contain their numbers.
     pub removed_regions: Vec<Region>,
-    /// In the file's order.
+    /// The nodes, in the file's order.
     pub nodes: Vec<Node>,
-    /// Those that are none any more: groups may have been founded with them, and their names and numbers stay taken.
+    /// Removed nodes. They may be founders of groups, and their names and numbers stay reserved.
     pub removed: Vec<Node>,
-    /// By id; the first is `global`.
+    /// The groups, ordered by id; the first is `global`.
     pub groups: Vec<Group>,
-    /// Those that were deleted.
+    /// The ids of deleted groups.
     pub deleted_groups: Vec<GroupId>,
-    /// What `up` and `init` place at first.
+    /// The directories that `up` and `place apply` create.
     pub placements: Vec<Placement>,
-    /// The volume's root directory, as it is at first.
+    /// The initial attributes of the root directory.
     pub volume: Volume,
     /// Folder of certificates and keys, absolute.
     pub tls: PathBuf,
-    /// Bounds.
+    /// The `[limits]` section.
     pub limits: Limits,
-    /// Times.
+    /// The `[timeouts]` section.
     pub timeouts: Timeouts,
     /// The file that describes an emulated network, absolute.
     pub wan: Option<PathBuf>,
@@ -74,11 +74,11 @@ pub struct Cluster {
 pub struct Region {
     /// Its name.
     pub name: String,
-    /// Its number, which names of blobs have: the place in the file, unless the cluster says otherwise.
+    /// The number used in blob ids: the position in the file, unless the topology overrides it.
     pub number: u16,
     /// Its bucket; folders are absolute.
     pub bucket: BucketConfig,
-    /// It is removed, or about to be: its mounts end.
+    /// The region is removed or being removed, so its mounts unmount.
     pub is_closing: bool,
 }
 
@@ -91,9 +91,9 @@ pub struct Node {
     pub name: String,
     /// Its region's name.
     pub region: String,
-    /// Where others reach it, `HOST:PORT`.
+    /// The address at which other machines reach the node, `HOST:PORT`.
     pub address: String,
-    /// Where it listens, if elsewhere.
+    /// The listen address, if different from `address`.
     pub listen: Option<String>,
     /// Its folder, absolute.
     pub data: PathBuf,
@@ -102,15 +102,15 @@ pub struct Node {
 /// A replica group.
 #[derive(Clone, Debug)]
 pub struct Group {
-    /// Its id: the place in the file, unless the cluster says otherwise.
+    /// The position in the file, unless the topology overrides it.
     pub id: GroupId,
     /// Its name.
     pub name: String,
-    /// Names of the nodes that vote, the preferred primary first.
+    /// Names of the founding voters, the preferred primary first.
     pub voters: Vec<String>,
-    /// Of one that is younger than its cluster.
+    /// The founding disk and level, if the group is in the topology.
     pub founded: Option<Founded>,
-    /// It is about to be deleted: nothing is placed there any more.
+    /// The group is being deleted and accepts no new placements.
     pub is_closing: bool,
 }
 
@@ -126,7 +126,7 @@ pub struct Placement {
 /// The root directory of a new volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// Its birth, in seconds since 1970.
+    /// Creation time, in seconds since 1970.
     pub created_unix_s: u64,
     /// Its owner.
     pub uid: u32,
@@ -138,26 +138,26 @@ pub struct Volume {
     pub level: Level,
 }
 
-/// Bounds. See the comments that `globalfs init` writes.
+/// Resource limits. The file that `globalfs init` writes explains them.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Memory of a node.
     pub node_memory: ByteSize,
-    /// A node's log, beyond which it says that it is too long.
+    /// Size of a node's log beyond which its status warns.
     pub node_log: ByteSize,
     /// Memory of a mount: caches and buffers.
     pub client_memory: ByteSize,
-    /// Longest file whose bytes travel in the metadata.
+    /// Largest file whose content is stored in the metadata.
     pub inline: ByteSize,
-    /// A mount's blobs on local disk.
+    /// Size of a mount's disk cache.
     pub cache: ByteSize,
     /// Unreferenced blobs that a node deletes per second.
     pub collect_rate: u32,
-    /// Objects of its bucket that a region looks at per second for such that nothing ever referred to; 0: none.
+    /// Objects per second that a region checks for never-referenced blobs; 0 disables the sweep.
     pub sweep_rate: u32,
 }
 
-/// Times.
+/// Timeouts and grace periods.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// How long a call on a mount may wait for nodes or buckets.
@@ -168,7 +168,7 @@ pub struct Timeouts {
     pub session: Duration,
     /// How long a blob stays after nothing refers to it any more.
     pub collect: Duration,
-    /// How long a blob stays that nothing has referred to yet.
+    /// How long a blob is kept before its first reference.
     pub stray: Duration,
 }
 
@@ -245,7 +245,7 @@ impl Cluster {
             .ok_or_else(|| self.unknown("group", name, self.groups.iter().map(|group| group.name.as_str()).collect()))
     }
 
-    /// A group's name for people.
+    /// A group's name, or its id if the group is unknown.
     pub fn group_name(&self, id: GroupId) -> String {
         let group = self.groups.iter().find(|group| group.id == id);
         group.map_or_else(|| id.to_string(), |group| group.name.clone())
@@ -261,7 +261,7 @@ impl Cluster {
         self.regions.iter().find(|region| region.name == name).map_or(0, |region| region.number)
     }
 
-    /// The region of that number, also one that is none any more.
+    /// The region with that number, including removed ones.
     pub fn numbered_region(&self, number: u16) -> Option<&Region> {
         self.regions.iter().chain(&self.removed_regions).find(|region| region.number == number)
     }
@@ -271,11 +271,11 @@ impl Cluster {
         self.regions.iter().map(|region| region.name.clone()).collect()
     }
 
-    /// Whose a region's bucket must say that it is.
+    /// The owner that a region's bucket must be marked with.
     pub fn owner_of_bucket(&self, region: &Region) -> Result<Owner> {
-        // What tells clusters of one name apart, also when the authority has been replaced.
+        // The fingerprint distinguishes clusters of the same name, even after the authority is replaced.
         let trust = Trust::load(&self.tls.join("ca.crt")).or_exit_with(Exit::Config, || "the authority")?;
-        // One bucket may do for several regions.
+        // Several regions may share a bucket.
         let place = |bucket: &BucketConfig| {
             let folder = fs::canonicalize(&bucket.url).ok().map(|folder| folder.display().to_string());
             let url = folder.unwrap_or_else(|| bucket.url.clone());
@@ -316,8 +316,8 @@ impl Cluster {
         Ok(identity)
     }
 
-    /// The client certificate that a tool shows which only looks: that of tools where it is, else the region's, else any that can be
-    /// read. Every client may look.
+    /// The certificate for a read-only tool: the admin's if readable, else the region's, else any readable one. Every
+    /// client may read.
     pub fn read_only_identity(&self, region: &str) -> String {
         let is_usable = |name: &str| fs::File::open(self.identity_files(Role::Client, name).1).is_ok();
         if let Some(name) = [TOOL_CLIENT, region].into_iter().find(|name| is_usable(name)) {
@@ -334,7 +334,7 @@ impl Cluster {
         self.tls.join("ca.crt")
     }
 
-    /// Where certificate and key of a member are.
+    /// The paths of a member's certificate and key.
     pub fn identity_files(&self, role: Role, name: &str) -> (PathBuf, PathBuf) {
         (self.tls.join(format!("{role}.{name}.crt")), self.tls.join(format!("{role}.{name}.key")))
     }
@@ -349,12 +349,12 @@ impl Cluster {
 }
 
 impl Node {
-    /// The address as numbers: a host name is looked up.
+    /// Resolves the node's address.
     pub fn resolve(&self) -> Result<SocketAddr> {
         resolve(&self.address).or_exit_with(Exit::Config, || format!("address of node {:?}", self.name))
     }
 
-    /// Where to listen, as numbers.
+    /// Resolves the node's listen address.
     pub fn resolve_listen(&self) -> Result<SocketAddr> {
         match &self.listen {
             Some(listen) => resolve(listen).or_exit_with(Exit::Config, || format!("`listen` of node {:?}", self.name)),

@@ -17,7 +17,7 @@ const EXAMPLE_MINIO: &str =
     r#"{ url = "s3://my-bucket/us", endpoint = "https://minio.example.com:9000", credentials_file = "minio.keys" }"#;
 const EXAMPLE_FOLDER: &str = r#"{ url = "/mnt/shared/us", create = true }"#;
 
-/// What a new cluster is to look like.
+/// The parameters of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Its name.
@@ -26,7 +26,7 @@ pub struct Plan {
     pub regions: Vec<(String, Vec<String>)>,
     /// A description of an emulated network, if there is to be one.
     pub wan_file: Option<String>,
-    /// Bounds.
+    /// The `[limits]` section.
     pub limits: Limits,
     /// The root directory.
     pub volume: Volume,
@@ -41,7 +41,7 @@ impl Plan {
         nodes.collect()
     }
 
-    /// Whether all of it is on this machine, as far as the addresses tell.
+    /// Whether all nodes have loopback addresses.
     pub fn is_on_one_machine(&self) -> bool {
         let is_here = |address: &String| {
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
@@ -52,8 +52,8 @@ impl Plan {
     }
 }
 
-/// The global group's voters: one in every region as far as there may be so many, and an odd number of them: with an
-/// even number of regions the first one has two if it has the nodes, else the last region has none.
+/// The global group's voters: one per region, at most [`VOTERS_MAX`]. To make an even number odd, the first region gets
+/// two if it has the nodes; otherwise the last region gets none.
 fn global_voters(plan: &Plan) -> Vec<String> {
     let mut voters: Vec<String> =
         plan.regions.iter().take(VOTERS_MAX).map(|(region, _)| node_name(region, 1)).collect();

@@ -1,5 +1,5 @@
-//! What is common to a cluster's members, as the cluster itself keeps it: `cluster.toml` tells a process how to find the cluster, and
-//! what holds for its machine alone.
+//! The topology: the regions, nodes and groups, as stored in the cluster itself. `cluster.toml` supplies the addresses
+//! for finding the cluster, and machine-local settings.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -14,19 +14,19 @@ use serde::{Deserialize, Serialize};
 use super::check::{GROUPS_MAX, REGIONS_MAX};
 use super::{Cluster, Group, Node, Placement, Region, located};
 
-/// Where a node keeps what it knew last, in its data folder: it may need it before anybody can be asked.
+/// The copy in a node's data folder, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
 
 /// The document in the state of the global group. Numbers are never used again, so nothing is ever taken out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
-    /// Zero: the cluster keeps none yet, and each member goes by its file.
+    /// Incremented by each change. Zero means that none is stored yet, and each member follows its file.
     pub version: u64,
-    /// By number.
+    /// Indexed by region number.
     pub regions: Vec<RegionEntry>,
-    /// In the order in which they came.
+    /// In the order they were added.
     pub nodes: Vec<NodeEntry>,
-    /// By id.
+    /// Indexed by group id.
     pub groups: Vec<GroupEntry>,
 }
 
@@ -37,10 +37,10 @@ pub struct RegionEntry {
     pub name: String,
     /// Its bucket. Relative paths count from the folder of `cluster.toml`, on every machine.
     pub bucket: BucketConfig,
-    /// It is about to be removed.
+    /// The region is being removed.
     #[serde(default)]
     pub closing: bool,
-    /// It is none any more.
+    /// The region has been removed.
     #[serde(default)]
     pub removed: bool,
 }
@@ -54,14 +54,14 @@ pub struct NodeEntry {
     pub name: String,
     /// Its region's name.
     pub region: String,
-    /// Where others reach it.
+    /// The address at which other machines reach the node.
     pub address: String,
-    /// Where it listens, if elsewhere.
+    /// The listen address, if different from `address`.
     #[serde(default)]
     pub listen: Option<String>,
     /// Its folder.
     pub data: PathBuf,
-    /// It is none any more.
+    /// The node has been removed.
     #[serde(default)]
     pub removed: bool,
 }
@@ -71,23 +71,23 @@ pub struct NodeEntry {
 pub struct GroupEntry {
     /// Its name.
     pub name: String,
-    /// The nodes that it was founded with.
+    /// The founding voters.
     pub voters: Vec<String>,
-    /// If that was one whose disk is younger than the cluster: which, as `NodeStatus::disk` has it.
+    /// The founder's disk, as in `NodeStatus::disk`, if that disk is newer than the cluster.
     #[serde(default)]
     pub disk: Option<String>,
-    /// The level of its log from the beginning.
+    /// The level at which the group was founded.
     pub level: u16,
-    /// It is about to be deleted.
+    /// The group is being deleted.
     #[serde(default)]
     pub closing: bool,
-    /// It is no more.
+    /// The group has been deleted.
     #[serde(default)]
     pub removed: bool,
 }
 
 impl Topology {
-    /// As the cluster has it.
+    /// Decodes the row of the global group.
     pub fn parse(row: &rows::Topology) -> Result<Topology, String> {
         let parsed: Topology = serde_json::from_slice(&row.document).map_err(|error| {
             format!("what the cluster says of its regions, nodes and groups needs a newer program: {error}")
@@ -95,13 +95,13 @@ impl Topology {
         Ok(Topology { version: row.version, ..parsed })
     }
 
-    /// What a node knew last; none if that cannot be read: the node asks anew.
+    /// Reads a node's saved copy. Returns an empty topology if it is unreadable; the node then fetches it again.
     pub fn load(data: &Path) -> Topology {
         let bytes = fs::read(data.join(FILE_NAME)).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    /// Writes that down, in one step.
+    /// Saves a node's copy atomically and durably.
     pub fn save(&self, data: &Path) -> std::io::Result<()> {
         let unfinished = data.join("topology.new");
         let mut file = File::create(&unfinished)?;
@@ -111,7 +111,8 @@ impl Topology {
         File::open(data)?.sync_all()
     }
 
-    /// With what a file has besides, as people add to it by hand. The first topology is all that it has. `level`: the cluster's.
+    /// Adds the entries that only the file has; the first topology thus equals the file. New groups get `level`, the
+    /// cluster's current one.
     pub fn with_file(&self, file: &Cluster, level: Level) -> Result<Topology, String> {
         let mut next = self.clone();
         let base = file.file.parent().unwrap_or(Path::new("/"));
@@ -172,8 +173,8 @@ impl Topology {
 }
 
 impl Cluster {
-    /// The cluster that a file describes, as the cluster itself has it. The file counts for what may differ from machine to machine:
-    /// addresses, folders and how the buckets are reached that it names.
+    /// Applies the topology. The file still decides machine-local settings of its entries: addresses, folders and
+    /// access to buckets.
     #[must_use]
     pub fn with_topology(self, topology: &Topology) -> Cluster {
         let base = self.file.parent().unwrap_or(Path::new("/")).to_owned();
@@ -204,7 +205,7 @@ impl Cluster {
             (node, entry.removed)
         };
         let (removed, mut nodes) = split_removed(topology.nodes.iter().map(node));
-        // One that only the file has as yet can be spoken to all the same.
+        // A node that is only in the file so far can still be contacted.
         let is_known =
             |node: &&Node| topology.nodes.iter().any(|known| known.name == node.name || known.number == node.id.0);
         nodes.extend(self.nodes.iter().filter(|node| !is_known(node)).cloned());
@@ -223,7 +224,7 @@ impl Cluster {
         if topology.version == 0 || regions.is_empty() || nodes.is_empty() || groups.is_empty() {
             return self;
         }
-        // In the file groups have the numbers of their places there.
+        // The file numbers groups by position, so translate ids by name.
         let placement = |placement: &Placement| {
             let name = &self.groups.iter().find(|group| group.id == placement.group)?.name;
             let group = groups.iter().find(|group| group.name == *name)?.id;
@@ -235,14 +236,14 @@ impl Cluster {
     }
 }
 
-/// Those that are none any more, and the others.
+/// Splits entries into removed and current ones.
 fn split_removed<T>(all: impl Iterator<Item = (T, bool)>) -> (Vec<T>, Vec<T>) {
     let (gone, present): (Vec<_>, Vec<_>) = all.partition(|(_, is_gone)| *is_gone);
     let bare = |all: Vec<(T, bool)>| all.into_iter().map(|(one, _)| one).collect();
     (bare(gone), bare(present))
 }
 
-/// As other machines understand it, too: paths below the file's folder count from there.
+/// Makes a bucket's configuration valid on other machines: paths below `base` become relative.
 pub fn portable(base: &Path, bucket: &BucketConfig) -> BucketConfig {
     let relative = |path: &Path| path.strip_prefix(base).unwrap_or(path).to_owned();
     let mut bucket = bucket.clone();
@@ -250,7 +251,7 @@ pub fn portable(base: &Path, bucket: &BucketConfig) -> BucketConfig {
         && let Some(folder) = relative(Path::new(&bucket.url)).to_str()
     {
         bucket.url = folder.to_owned();
-        // On a machine where its disk is not mounted, a folder of that machine's own would take the data.
+        // Otherwise a machine that has not mounted the shared disk would write to a local folder.
         bucket.create = false;
     }
     bucket.credentials_file = bucket.credentials_file.map(|file| relative(&file));

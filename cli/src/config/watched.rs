@@ -1,23 +1,23 @@
-//! The configuration's file, looked at while a process runs: nodes and regions that are added to it are known without a restart.
+//! Watches the configuration file, so that added nodes and regions need no restart.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::Cluster;
 
-/// See the module.
+/// Detects changes of the file by its modification time.
 pub struct ConfigWatcher {
     file: PathBuf,
     seen: Option<SystemTime>,
 }
 
 impl ConfigWatcher {
-    /// As it is now, it has been read already.
+    /// Treats the file's current content as already read.
     pub fn new(file: &Path) -> ConfigWatcher {
         ConfigWatcher { file: file.into(), seen: modified(file) }
     }
 
-    /// As it is now, if it was written since the last call and makes sense.
+    /// Returns the new configuration if the file has changed since the last call and is valid.
     pub fn changed(&mut self) -> Option<Cluster> {
         let now = modified(&self.file);
         if now == self.seen || now.is_none() {

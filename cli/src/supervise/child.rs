@@ -1,4 +1,4 @@
-//! One child process: started, watched, started again after a pause.
+//! Runs one child process and restarts it with backoff.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -19,22 +19,22 @@ use crate::exit::Exit;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// A child that lived so long is not in a loop of failures.
+/// A child that ran this long is not in a crash loop, so its backoff is reset.
 const LIFE_LONG: Duration = Duration::from_secs(20);
-/// A log longer than that at a start makes room for a new one.
+/// A longer log is rotated when the child starts.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 const TAIL_BYTES_MAX: u64 = 8 << 10;
-/// How the program begins its messages.
+/// Prefix of the program's error messages.
 const MESSAGE_PREFIX: &str = "globalfs: ";
 
-/// What a child is.
+/// The role of a child.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Hosts replicas.
     Node,
     /// Mounts the volume.
     Mount {
-        /// Where.
+        /// The mount point.
         point: PathBuf,
     },
 }
@@ -42,64 +42,64 @@ pub enum Kind {
 /// How to start a child.
 #[derive(Clone, Debug)]
 pub struct Spec {
-    /// For people, and for the names of files: `us-1`, `mount-us`.
+    /// The name in messages and file names: `us-1`, `mount-us`.
     pub name: String,
-    /// What it is.
+    /// Node or mount.
     pub kind: Kind,
     /// Its region.
     pub region: String,
     /// Arguments of this program.
     pub args: Vec<OsString>,
-    /// Its stderr.
+    /// The file that receives its stderr.
     pub log: PathBuf,
     /// Where its pid is written.
     pub pid_file: PathBuf,
 }
 
-/// Whether a child shall live.
+/// The supervisor's stop request to a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// Yes.
+    /// Keep running.
     Run,
-    /// It is asked to end.
+    /// Stop with SIGTERM.
     Term,
-    /// It is ended.
+    /// Stop with SIGKILL.
     Kill,
 }
 
-/// What happened to which child.
+/// A change in a child's state.
 #[derive(Debug)]
 pub struct Event {
-    /// Its number at the supervisor.
+    /// The child's index in the supervisor.
     pub child: usize,
-    /// What.
+    /// The change.
     pub kind: EventKind,
 }
 
-/// What happened.
+/// The stages of a child's life.
 #[derive(Debug)]
 pub enum EventKind {
-    /// It has a process.
+    /// The process was spawned.
     Started {
-        /// Which.
+        /// The process id.
         pid: u32,
     },
-    /// It said that it can be used.
+    /// The process printed its ready line.
     Ready,
-    /// Its process ended unasked.
+    /// The process exited without a stop request.
     Ended {
-        /// In words.
+        /// A description of the exit status.
         how: String,
         /// Its exit code, if it is one of ours.
         exit: Option<Exit>,
         /// The last message in its log.
         last_error: String,
-        /// When it is started again.
+        /// The pause before the restart.
         retry_in: Duration,
     },
 }
 
-/// Keeps a child running until it shall stop.
+/// Keeps a child running until a stop is requested.
 pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut stop: watch::Receiver<Stop>) {
     let mut pause = PAUSE_FIRST;
     let mut again = false;
@@ -132,7 +132,7 @@ pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut sto
     }
 }
 
-/// This very program, also if its file has been replaced by another version meanwhile.
+/// A command for the running executable, even if its file has since been replaced.
 pub fn this_program() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("globalfs");
@@ -163,7 +163,7 @@ fn open_log(log: &Path) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).open(log)
 }
 
-/// Until the process has ended.
+/// Forwards the ready line and stop requests until the process exits.
 async fn watch_over(
     child: usize,
     mut process: Child,
@@ -204,7 +204,7 @@ fn signal(pid: Pid, stop_mode: Stop) {
     // The process is our child and not yet waited for: the number is still its own. It may have ended already.
     let _ = match stop_mode {
         Stop::Run => Ok(()),
-        // A stopped process must run to end in order.
+        // A stopped process needs SIGCONT to shut down cleanly.
         Stop::Term => kill_process(pid, Signal::TERM).and_then(|()| kill_process(pid, Signal::CONT)),
         Stop::Kill => kill_process(pid, Signal::KILL),
     };
@@ -218,13 +218,13 @@ fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -
             (None, signal) => (format!("was ended by signal {}", signal.unwrap_or(0)), None),
         },
     };
-    // Who was killed has no last words.
+    // A killed process has printed no error; one in the log would be stale.
     let failed = exit.is_some_and(|exit| exit != Exit::Done);
     let last_error = if failed { stderr_tail(&spec.log).unwrap_or_default() } else { String::new() };
     EventKind::Ended { how, exit, last_error, retry_in }
 }
 
-/// The last message that was meant for people, if it stands near the log's end.
+/// The last message with [`MESSAGE_PREFIX`] near the end of the log.
 fn stderr_tail(log: &Path) -> io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();

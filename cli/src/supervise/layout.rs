@@ -1,4 +1,4 @@
-//! Where an embedded cluster keeps what.
+//! The directory layout of an embedded cluster.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! What a supervisor that was killed may have left: processes and dead mounts.
+//! Cleans up the processes and dead mounts left by a killed supervisor.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use crate::mounts::MountEntry;
 use crate::output::tell;
 use crate::{exit, mounts};
 
-/// Children of a dead supervisor have been told already and end by themselves.
+/// How long to wait before SIGKILL. Children of a dead supervisor have had SIGTERM and are exiting already.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a mount that lives may take to say so.
+/// How long to wait for `statfs` on a mount.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
-/// Ends processes of this configuration and takes off its mounts: those at `points`, and dead ones elsewhere. The data folder's
-/// lock must be held: then nobody else's processes can be meant.
+/// Stops this configuration's processes and removes its mounts: those at `points`, and dead ones elsewhere. The caller
+/// must hold the data folder's lock, so that no other supervisor owns them.
 pub fn clear(run: &Path, points: &[PathBuf], config: &Path) {
     let left: Vec<Pid> = fs::read_dir(run)
         .into_iter()
@@ -42,26 +42,26 @@ pub fn clear(run: &Path, points: &[PathBuf], config: &Path) {
     }
     let stale = mounts::table().unwrap_or_default();
     let is_ours = |entry: &&MountEntry| entry.origin().is_some_and(|(_, file)| file == config);
-    // `globalfs mount` may have mounted the same volume elsewhere: that is to go on when the nodes are back.
+    // Spare live mounts that `globalfs mount` made elsewhere: they resume when the nodes are back.
     for entry in stale.iter().filter(is_ours).filter(|entry| points.contains(&entry.point) || is_dead(&entry.point)) {
         tell!("globalfs: unmounting {}, which somebody has left", entry.point.display());
         detach(&entry.point);
     }
 }
 
-/// Takes off whatever of ours is mounted there, with a message if that fails.
+/// Unmounts all GlobalFS mounts at this point, and prints any error.
 pub fn detach(point: &Path) {
     if let Err(error) = mounts::detach_all(point) {
         tell!("globalfs: {}", exit::message(&error));
     }
 }
 
-/// Nobody serves it any more. One that waits for its nodes may not answer, but lives.
+/// Whether the mount's process is gone. A mount that does not answer may just be waiting for its nodes.
 fn is_dead(point: &Path) -> bool {
     let (sender, answer) = std::sync::mpsc::channel();
     let point = point.to_owned();
     std::thread::spawn(move || {
-        // Attributes the kernel may still have.
+        // Not `stat`, which the kernel may answer from its cache.
         let _nobody_waits = sender.send(statfs(&point).err() == Some(Errno::NOTCONN));
     });
     answer.recv_timeout(SIGN_OF_LIFE).unwrap_or(false)
@@ -85,7 +85,7 @@ fn end(left: &[Pid], config: &Path) {
     }
 }
 
-/// Numbers are used again: it must be this program with this configuration.
+/// Pids are reused, so check that the process is this program with this configuration.
 fn is_ours(pid: Pid, config: &Path) -> bool {
     let Ok(command) = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())) else { return false };
     let mut words = command.split(|&byte| byte == 0);

@@ -17,7 +17,7 @@ pub struct DataLock {
 }
 
 impl DataLock {
-    /// Takes the lock, or tells who has it.
+    /// Takes the lock, or fails with the holder's pid.
     pub fn take(run: &Path, data: &Path) -> Result<DataLock> {
         let path = run.join("up.pid");
         let mut options = OpenOptions::new();

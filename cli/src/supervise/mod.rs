@@ -1,4 +1,4 @@
-//! Child processes of an embedded cluster: started, started again, ended in order.
+//! Starts, restarts and stops the child processes of an embedded cluster.
 
 pub mod child;
 pub mod layout;
@@ -17,28 +17,28 @@ use child::{Event, EventKind, Kind, Spec, Stop};
 
 /// Mounts flush and unmount while the nodes still run.
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Nodes only have to flush; what they do not is in their logs.
+/// Nodes only have to flush; unflushed state is recovered from their logs.
 const NODES_TIMEOUT: Duration = Duration::from_secs(3);
 /// A killed process is gone at once, unless the disk holds it.
 const KILLED_TIMEOUT: Duration = Duration::from_secs(1);
 const EVENTS_MAX: usize = 256;
 
-/// How a child is doing.
+/// The supervisor's view of a child.
 #[derive(Clone, Debug)]
 pub struct ChildState {
-    /// What it is.
+    /// How the child is started.
     pub spec: Spec,
     /// Its process, while it has one.
     pub pid: Option<u32>,
-    /// It has said that it can be used.
+    /// The current process has printed its ready line.
     pub ready: bool,
-    /// It has been ready at some time.
+    /// The child has been ready at least once.
     pub was_ready: bool,
-    /// How it ended the last time, if it has not been ready since: what people know already.
+    /// The last exit reported to the user; cleared when the child is ready again.
     ended: Option<String>,
 }
 
-/// The children and what happens to them.
+/// Owns the children and processes their events.
 pub struct Supervisor {
     children: Vec<ChildState>,
     events: mpsc::Receiver<Event>,
@@ -52,17 +52,17 @@ pub struct Supervisor {
 /// A child that cannot run at all: starting it again would not help.
 #[derive(Clone, Debug)]
 pub struct NotRestartable {
-    /// Which.
+    /// The child's name.
     pub name: String,
     /// Its exit code.
     pub exit: Exit,
-    /// Its last words.
+    /// Its last error message.
     pub last_error: String,
 }
 
 impl Supervisor {
-    /// Nobody yet. Must be used on the thread that lives as long as the process: children die with the thread that
-    /// started them.
+    /// A supervisor without children. Use it on a thread that lives as long as the process: children die with the
+    /// thread that started them.
     pub fn new() -> Supervisor {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         Supervisor {
@@ -98,7 +98,7 @@ impl Supervisor {
         self.children.iter().filter(|child| wanted(&child.spec.kind)).all(|child| child.ready)
     }
 
-    /// Takes part in what happens next: keeps the books and tells people. An error is a child without hope.
+    /// Processes the next event and reports it to the user. Fails if restarting a child cannot help.
     pub async fn next(&mut self) -> Result<(), NotRestartable> {
         let Some(Event { child, kind }) = self.events.recv().await else { return Ok(()) };
         let Some(state) = self.children.get_mut(child) else { return Ok(()) };
@@ -118,7 +118,7 @@ impl Supervisor {
                 }
                 let words = if last_error.is_empty() { String::new() } else { format!(": {last_error}") };
                 let ended = format!("{how}{words}");
-                // A child that fails over and over for one reason is told of once.
+                // Repeated failures for the same reason are reported once.
                 if state.ended.as_ref() != Some(&ended) {
                     let log = state.spec.log.display();
                     tell!("globalfs: {name} {ended} (log: {log}); starting it again in {retry_in:?}, then ever later");
@@ -129,9 +129,9 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Ends everything: mounts first. A second call of people's patience (`hurry`) kills.
+    /// Stops all children, mounts first. When `hurry` completes (another signal), kills instead of waiting.
     pub async fn stop(&mut self, mut hurry: impl AsyncFnMut()) {
-        // Nobody reads events any more; children's tasks must not wait for that.
+        // Events are no longer read, so the children's tasks must not block on sending.
         self.events.close();
         let points: Vec<_> = self
             .children
@@ -152,7 +152,7 @@ impl Supervisor {
     }
 }
 
-/// Asks, waits, then kills.
+/// Sends SIGTERM, waits, then sends SIGKILL.
 async fn end(
     stop: &watch::Sender<Stop>,
     tasks: &mut JoinSet<()>,

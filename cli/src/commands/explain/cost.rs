@@ -1,8 +1,8 @@
-//! The price of reads and updates in round trips between regions.
+//! The cost of reads and updates, in round trips between regions.
 //!
-//! An update of one group: to its primary, and from there to the nearest quorum. An update of several groups, asked for
-//! at the primary of one of them: timestamps cross once, in both directions at the same time, and each group logs three
-//! entries on its quorum; groups work side by side, so the slowest counts.
+//! A single-group update goes to the primary and from there to the nearest quorum. A multi-group update goes to one of
+//! the primaries; timestamps cross once, in both directions at the same time, and each group logs three entries on its
+//! quorum. Groups work in parallel, so the slowest counts.
 
 use multicast::ids::{GroupId, ReplicaId};
 use net::wan::Matrix;
@@ -12,24 +12,24 @@ use crate::commands::members::Members;
 /// Log entries of a multi-group command in each group.
 const ENTRIES: f64 = 3.0;
 
-/// What something costs at least.
+/// A lower bound on the cost of an action.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Cost {
-    /// Round trips between regions, one after the other.
+    /// Sequential round trips between regions.
     pub round_trips: u32,
-    /// The time that they take.
+    /// Their total duration in milliseconds.
     pub ms: f64,
 }
 
-/// Who is where, and how far.
+/// The replicas' locations and the latencies between them.
 pub struct Distances<'a> {
-    /// Who is where.
+    /// The current members of all groups.
     pub members: Members<'a>,
     matrix: Option<Matrix>,
 }
 
 impl<'a> Distances<'a> {
-    /// Without a matrix every way takes no time and is open.
+    /// Without a matrix, every link is up and has no latency.
     pub fn new(members: Members<'a>, matrix: Option<Matrix>) -> Self {
         Distances { members, matrix }
     }
@@ -56,7 +56,7 @@ impl<'a> Distances<'a> {
     /// An update of these groups.
     pub fn update(&self, groups: &[GroupId], from: &str) -> Option<Cost> {
         let primary = |group: &GroupId| self.members.voters(*group).first().map(|node| node.region.clone());
-        // It is asked for at a primary in the client's own region, if there is one.
+        // The client prefers a primary in its own region.
         let mut asked = None;
         for group in groups {
             let region = primary(group)?;
@@ -86,7 +86,7 @@ impl<'a> Distances<'a> {
         left >= self.quorum_size(group)
     }
 
-    /// Whether somebody outside a region can answer reads.
+    /// Whether a replica outside the region can answer reads.
     pub fn readable_without(&self, group: GroupId, lost: &str) -> bool {
         self.members.readable(group).iter().any(|replica| replica.region != lost)
     }
@@ -103,7 +103,7 @@ impl<'a> Distances<'a> {
         }
     }
 
-    /// The rule is the ordering core's own.
+    /// Uses the ordering core's quorum rule.
     fn quorum_size(&self, group: GroupId) -> usize {
         let voters: Vec<ReplicaId> = self.members.voters(group).iter().map(|node| node.id).collect();
         multicast::Membership::genesis(&voters).quorum_size()
@@ -119,7 +119,7 @@ impl<'a> Distances<'a> {
 }
 
 impl Cost {
-    /// One after the other.
+    /// The cost of two steps in sequence.
     pub fn and(self, then: Cost) -> Cost {
         Cost { round_trips: self.round_trips + then.round_trips, ms: self.ms + then.ms }
     }

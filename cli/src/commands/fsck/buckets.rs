@@ -1,4 +1,4 @@
-//! What is in the buckets.
+//! Lists the buckets for the check.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::commands::client::{self, ClientOptions};
 use crate::config::Cluster;
 use crate::exit::Result;
 
-/// Lists every region's bucket. Those that cannot be listed come back as text.
+/// Lists every region's bucket into `scan`. Returns a message for each bucket that cannot be listed.
 pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut Scan<'_>) -> Result<Vec<String>> {
     let store = client::store_unchecked(cluster, client_options, None)?;
     let mut missing = Vec::new();
@@ -35,7 +35,7 @@ async fn list_one(
     let mut listing = store.list(Region(number), None);
     while let Some(listed) = listing.next().await {
         let Listed::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else { continue };
-        // Copies of other regions' blobs are not looked at.
+        // Skip copies of other regions' blobs.
         if id.origin != Region(number) {
             continue;
         }

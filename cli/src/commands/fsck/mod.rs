@@ -1,4 +1,4 @@
-//! `globalfs fsck`: looks at everything that a cluster has, and says what should not be.
+//! `globalfs fsck`: checks a cluster's metadata and blobs and reports inconsistencies.
 
 mod buckets;
 mod offline;
@@ -15,7 +15,7 @@ use crate::commands::topology;
 use crate::exit::{Exit, Failure, Result};
 use crate::units::TimeSpan;
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs fsck --online                                  a running cluster, while in use
@@ -60,7 +60,7 @@ pub struct FsckArgs {
     timeout: TimeSpan,
 }
 
-/// Looks, and says what was found.
+/// Runs the check and prints its report.
 pub fn run(globals: &Globals, args: &FsckArgs) -> Result<Exit> {
     let (cluster, region) = topology::find(globals)?;
     let report = if args.online {

@@ -1,4 +1,4 @@
-//! The folders of nodes that do not run.
+//! Checks the data folders of stopped nodes.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -16,11 +16,11 @@ use crate::commands::{node, service};
 use crate::config::Cluster;
 use crate::exit::{Exit, Failure, Result};
 
-/// For a part of a bucket's listing.
+/// Limit for one page of a bucket's listing.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const WHAT_TO_DO: &str = "see \"A node whose disk is lost or damaged\" in docs/operations.md";
 
-/// Looks at the folders of these nodes; without names, of all whose folder is here.
+/// Checks the named nodes or, without names, all whose folder is on this machine.
 pub fn run(cluster: &Cluster, names: &[String]) -> Result<Report> {
     let mut report = Report { scans: 1, ..Report::default() };
     let mut nodes = Vec::new();
@@ -99,7 +99,7 @@ fn scan(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
     let is_certain = scan.is_of_one_moment();
     let scanned = scan.conclude()?;
     (report.groups, report.buckets) = (scanned.groups, scanned.buckets);
-    // Within one replica nothing is half done. Between groups it may be: their states are of different moments.
+    // A violation within one replica is certain. One across groups may only reflect states of different moments.
     for ((_, _), problem) in scanned.found {
         let list = if is_certain || !problem.on.is_empty() { &mut report.problems } else { &mut report.uncertain };
         list.push(problem);
@@ -107,7 +107,7 @@ fn scan(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
     Ok(())
 }
 
-/// What the replicas say of themselves and of one another.
+/// Reports quarantined replicas, unfinished commands, and digests that differ at the same index.
 fn check_replicas(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Report) {
     for group in &cluster.groups {
         let mut digests: BTreeMap<(u64, u128), Vec<&str>> = BTreeMap::new();

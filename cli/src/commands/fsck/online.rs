@@ -1,5 +1,5 @@
-//! A cluster that runs. Its groups are read at different moments while they go on, so what seems wrong is looked at again, and
-//! only what stays wrong is said; unless all that was read is of one moment, when there is no doubt.
+//! Checks a running cluster. Groups are read at different moments, so the scan is repeated and only persistent
+//! violations are reported. A scan that yields a consistent cut needs no repetition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,18 +27,17 @@ use crate::config::{Cluster, Node};
 use crate::exit::{Exit, Failure, Result};
 use crate::units::{ByteSize, TimeSpan};
 
-/// Looks at most.
 const SCANS_MAX: u32 = 5;
-/// Between two looks.
+/// Pause between scans.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Replicas of one node that are looked through at once: fewer than it allows.
+/// Concurrent inspections on one node; below the node's own limit.
 const INSPECTIONS_PER_NODE: usize = 2;
 /// Blobs deleted together.
 const DELETE_BATCH: usize = 256;
 
-/// Looks at a running cluster.
+/// Checks a running cluster, and repairs it if asked to.
 pub fn run(cluster: &Cluster, region: Option<&str>, args: &FsckArgs) -> Result<Report> {
-    // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
+    // An emulated cut must not hide nodes from the operator.
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, region, args.timeout.0)? };
     let runtime = service::runtime()?;
     let mut report = Report { online: true, ..Report::default() };
@@ -59,7 +58,7 @@ pub(super) struct Check<'a> {
     pub(super) client: &'a Client,
 }
 
-/// A replica to be looked through.
+/// A replica to inspect.
 struct Job<'a> {
     group: GroupId,
     node: &'a Node,
@@ -85,7 +84,7 @@ impl Check<'_> {
             let mut later = Report::default();
             let (is_certain, again) = self.scan(&statuses, &mut later).await?;
             report.scans += 1;
-            // Who has seen less than before cannot say that nothing is wrong any more.
+            // A scan that covered less than the first one cannot clear a violation.
             if first.inspected.is_subset(&later.inspected) && later.missing.len() <= first.missing.len() {
                 (certain, scanned) = (is_certain, still_wrong(&scanned, again));
             } else {
@@ -121,7 +120,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// What the nodes say of themselves, and which say nothing, and why.
+    /// Returns the statuses by node number, and a message for each node that did not answer.
     pub(super) async fn statuses(&self) -> (BTreeMap<u32, NodeStatus>, Vec<String>) {
         let (mut statuses, mut silent) = (BTreeMap::new(), Vec::new());
         let ask = |node: &Node| {
@@ -140,7 +139,7 @@ impl Check<'_> {
         (statuses, silent)
     }
 
-    /// What the nodes say themselves.
+    /// Reports the problems visible in the statuses: quarantines, differing digests and stuck commands.
     fn check_replicas(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) {
         let patience = u64::try_from(self.args.patience.0.as_millis()).unwrap_or(u64::MAX);
         for group in &self.cluster.groups {
@@ -180,7 +179,7 @@ impl Check<'_> {
         }
     }
 
-    /// One look at everything; true if it is of one moment.
+    /// Scans everything once. The flag is true if the states form a consistent cut.
     async fn scan(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) -> Result<(bool, ScanResult)> {
         let (endpoint, _) = client::endpoint(self.cluster, self.client_options)?;
         let jobs = self.jobs(statuses, report);
@@ -213,7 +212,8 @@ impl Check<'_> {
         Ok((is_certain, scan.conclude()?))
     }
 
-    /// All replicas that can be asked; of each group one for the facts, preferably none that leads.
+    /// One job per reachable, sound replica. In each group the most advanced one supplies the facts, preferably a
+    /// follower.
     fn jobs<'c>(&'c self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) -> Vec<Job<'c>> {
         let mut permits: BTreeMap<u32, Arc<Semaphore>> = BTreeMap::new();
         let mut jobs = Vec::new();
@@ -234,7 +234,7 @@ impl Check<'_> {
                 jobs.push(Job { group: group.id, node, facts: status.node == newest, permits });
             }
         }
-        // Those with facts begin together.
+        // The jobs that supply facts start together.
         jobs.sort_by_key(|job| !job.facts);
         jobs
     }
@@ -267,7 +267,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Mends what can be mended, or says that it could.
+    /// Carries out the possible repairs or, without `--yes`, lists them.
     async fn repair(&self, report: &mut Report, runtime: Handle) -> Result<()> {
         if !self.args.repair {
             return Ok(());
@@ -282,7 +282,7 @@ impl Check<'_> {
             report.repairs.push(others.to_owned());
         }
         if of_replicas > 0 && !orphans.is_empty() {
-            // One that has lost rows says of blobs that nothing refers to them.
+            // A replica that has lost rows makes referenced blobs look unreferenced.
             let what = "blobs that nothing refers to are deleted once no replica is wrong: check again";
             report.repairs.push(what.to_owned());
             return Ok(());
@@ -307,7 +307,7 @@ impl Check<'_> {
     }
 }
 
-/// The group's replicas that answered, with what their nodes say.
+/// The group's replicas that answered, each with its node's status.
 pub(super) fn replicas(
     statuses: &BTreeMap<u32, NodeStatus>,
     group: GroupId,
@@ -316,7 +316,7 @@ pub(super) fn replicas(
     statuses.values().filter_map(move |status| Some((status, &status.groups[of_node(status)?])))
 }
 
-/// Whose state is another than that of most voters. Without a majority nobody knows who is right.
+/// The nodes whose state differs from the majority's. Empty without a majority, as either side may be right.
 fn outvoted<'a>(sides: impl Iterator<Item = &'a Vec<&'a str>> + Clone, voters: usize) -> Vec<String> {
     let has_majority = |side: &&Vec<&str>| side.len() > voters / 2;
     match sides.clone().any(|side| has_majority(&side)) {
@@ -325,7 +325,7 @@ fn outvoted<'a>(sides: impl Iterator<Item = &'a Vec<&'a str>> + Clone, voters: u
     }
 }
 
-/// The later look, without what was not wrong in the earlier one.
+/// Keeps the violations of the later scan that the earlier one found too.
 fn still_wrong(before: &ScanResult, mut now: ScanResult) -> ScanResult {
     let known: BTreeSet<&(GroupId, About)> = before.found.iter().map(|(about, _)| about).collect();
     now.found.retain(|(about, _)| known.contains(about));

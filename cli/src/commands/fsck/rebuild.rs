@@ -1,5 +1,5 @@
-//! Replicas whose rows are not their group's give them up, and get a copy of the group's state: one after the other, and only
-//! while the rest of the group is sound and can go on without it.
+//! Rebuilds diverged replicas from a copy of their group's state: one at a time, and only while the rest of the group
+//! is sound and has a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,14 +17,14 @@ use super::report::Report;
 use crate::commands::rebuild::LAG_MAX;
 use crate::config::{Group, Node};
 
-/// A primary has so long to let another lead first.
+/// How long a primary may take to hand over before it is rebuilt.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A copy may be large.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_millis(300);
 
 impl Check<'_> {
-    /// Has all replicas rebuilt that were seen to differ from their groups, or says that it could.
+    /// Rebuilds all diverged replicas or, without `--yes`, reports that it would.
     pub(super) async fn rebuild(&self, report: &mut Report) {
         for group in &self.cluster.groups {
             let of_group = report.problems.iter().filter(|problem| problem.group.as_ref() == Some(&group.name));
@@ -45,7 +45,7 @@ impl Check<'_> {
         }
     }
 
-    /// The primary goes first: copies come from it.
+    /// Picks the next replica to rebuild. The primary goes first, because it is the source of copies.
     async fn next(&self, group: &Group, wrong: &BTreeSet<String>) -> Option<String> {
         let first = wrong.first()?;
         let (statuses, _) = self.statuses().await;
@@ -53,7 +53,7 @@ impl Check<'_> {
         Some(primary.unwrap_or(first).clone())
     }
 
-    /// True if it was done, false if it only could be.
+    /// Returns true if the replica was rebuilt, false in a dry run.
     async fn rebuild_one(
         &self,
         group: &Group,
@@ -119,7 +119,7 @@ fn primary<'s>(group: &Group, statuses: &'s BTreeMap<u32, NodeStatus>) -> Option
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
 }
 
-/// Its disk, if the group goes on without it, from a state that is right; else why not.
+/// Returns the replica's incarnation if the group can continue from a sound state without it, else the obstacle.
 fn may_be_rebuilt(
     group: &Group,
     node: &Node,

@@ -1,4 +1,4 @@
-//! What was found, for people and for programs.
+//! The check's report, as text and as JSON.
 
 use std::collections::BTreeSet;
 
@@ -14,26 +14,26 @@ use crate::units::ByteSize;
 /// Problems shown on a terminal; JSON has all.
 const SHOWN_MAX: usize = 100;
 
-/// Something that is wrong.
+/// An inconsistency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// In which group, if in one.
+    /// The affected group, if any.
     pub group: Option<String>,
-    /// What.
+    /// The description.
     pub what: String,
-    /// Of which file or directory, if one is concerned and has a path.
+    /// The affected file or directory, if there is one and it has a path.
     pub path: Option<String>,
-    /// The nodes whose replicas of the group are wrong, if it is of them that this is said.
+    /// The nodes with an inconsistent replica, if the problem is specific to replicas.
     pub on: Vec<String>,
 }
 
 impl Problem {
-    /// Of no particular group.
+    /// A problem outside any group.
     pub fn new(what: impl Into<String>) -> Problem {
         Problem { group: None, what: what.into(), path: None, on: Vec::new() }
     }
 
-    /// Of a group.
+    /// A problem in a group.
     pub fn of(group: &str, what: impl Into<String>) -> Problem {
         Problem { group: Some(group.to_owned()), ..Problem::new(what) }
     }
@@ -49,27 +49,27 @@ impl Problem {
     }
 }
 
-/// What is in a bucket.
+/// Totals of one bucket.
 #[derive(Clone, Debug, Default)]
 pub struct BucketSummary {
     /// The region's number.
     pub number: u16,
-    /// The region.
+    /// The region's name.
     pub region: String,
-    /// Its blobs.
+    /// Number of blobs.
     pub blobs: u64,
-    /// Their bytes.
+    /// Total size of the blobs.
     pub bytes: u64,
     /// Blobs that nothing refers to, and that are old enough to be sure.
     pub orphans: Vec<BlobId>,
-    /// Their bytes.
+    /// Total size of `orphans`.
     pub orphan_bytes: u64,
-    /// Those that are too new to tell.
+    /// Number of unreferenced blobs that are too new to judge.
     pub undecided: u64,
 }
 
 impl BucketSummary {
-    /// No group knows of it.
+    /// Counts a blob that no group knows.
     pub fn add_orphan(&mut self, orphan: Orphan) {
         if orphan.is_new {
             self.undecided += 1;
@@ -80,38 +80,38 @@ impl BucketSummary {
     }
 }
 
-/// What one look came to.
+/// The result of one scan.
 pub struct ScanResult {
-    /// By group: its name, the node whose replica was looked at, its index, its rows.
+    /// Per group: name, scanned node, log index and number of rows.
     pub groups: Vec<(String, String, u64, u64)>,
-    /// What is wrong, and of what that is said.
+    /// The problems, each with the group and object it concerns.
     pub found: Vec<((GroupId, About), Problem)>,
     /// The buckets.
     pub buckets: Vec<BucketSummary>,
 }
 
-/// What the whole check came to.
+/// The result of the whole check.
 #[derive(Default)]
 pub struct Report {
-    /// The cluster ran.
+    /// Whether the cluster was running.
     pub online: bool,
-    /// How often everything was looked at.
+    /// Number of scans.
     pub scans: u32,
-    /// As in [`Looked`].
+    /// As in [`ScanResult`].
     pub groups: Vec<(String, String, u64, u64)>,
     /// The buckets.
     pub buckets: Vec<BucketSummary>,
-    /// Group and node of each replica of which all rows were looked at.
+    /// Group and node of each fully inspected replica.
     pub inspected: BTreeSet<(String, String)>,
-    /// What is wrong.
+    /// Confirmed problems.
     pub problems: Vec<Problem>,
-    /// What may be wrong, but may as well be an update on its way.
+    /// Findings that an update in progress could also explain.
     pub uncertain: Vec<Problem>,
-    /// What could not be looked at.
+    /// Nodes, groups and buckets that could not be checked.
     pub missing: Vec<String>,
-    /// Worth knowing, and no problem.
+    /// Remarks that are not problems.
     pub notes: Vec<String>,
-    /// What was, or would be, done.
+    /// Repairs carried out or planned.
     pub repairs: Vec<String>,
 }
 
@@ -125,7 +125,7 @@ impl Report {
         }
     }
 
-    /// On stdout.
+    /// Prints the report on stdout.
     pub fn say(&self, as_json: bool) {
         if as_json {
             return say!("{}", self.json());

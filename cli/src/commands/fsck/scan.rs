@@ -1,4 +1,4 @@
-//! One look at all groups and buckets.
+//! One pass over all groups and buckets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,17 +12,17 @@ use super::{failed, spill::Spill};
 use crate::config::Cluster;
 use crate::exit::Result;
 
-/// Paths are looked for of so many inodes.
+/// Most inodes whose paths are resolved for the report.
 const PATHS_MAX: usize = 1000;
 
-/// What was seen so far.
+/// Accumulates the findings of one pass.
 pub struct Scan<'c> {
     cluster: &'c Cluster,
     cross: Cross<Spill>,
-    /// By group: the replica whose facts were taken, and where it stands.
+    /// Per group: the node whose replica supplied the facts, and that replica's position.
     taken: BTreeMap<GroupId, (String, Standing)>,
     rows: BTreeMap<GroupId, u64>,
-    /// Contradictions within a group, by the replicas that have them.
+    /// Violations within a group, each with the nodes whose replicas show it.
     wrong: BTreeMap<Violation, Vec<String>>,
     stored: Vec<BucketSummary>,
 }
@@ -40,7 +40,7 @@ impl<'c> Scan<'c> {
         }
     }
 
-    /// What a node's replica of a group shows; `facts` of one replica of each group only.
+    /// Records an item from a node's replica. `facts` must be true for only one replica per group.
     pub fn see(
         &mut self,
         (group, node): (GroupId, &str),
@@ -58,28 +58,28 @@ impl<'c> Scan<'c> {
         Ok(())
     }
 
-    /// The facts of a group are all there.
+    /// Marks a group's facts as complete.
     pub fn finish_group(&mut self, group: GroupId, node: &str, standing: Standing) {
         self.taken.insert(group, (node.to_owned(), standing));
     }
 
-    /// A blob that is in a bucket.
+    /// Records a blob found in a bucket.
     pub fn add_blob(&mut self, seen: Seen) -> std::result::Result<(), metadata::Error> {
         self.cross.add(GroupId::GLOBAL, seen)
     }
 
-    /// All blobs of a region's bucket are there.
+    /// Marks a bucket's listing as complete.
     pub fn finish_bucket(&mut self, origin: u16, stored: BucketSummary) {
         self.cross.listed(origin);
         self.stored.push(stored);
     }
 
-    /// No command of several groups is half executed in what was seen.
+    /// Whether the scanned states form a consistent cut: no multi-group command is half executed.
     pub fn is_of_one_moment(&self) -> bool {
         Standing::are_of_one_moment(self.taken.iter().map(|(group, (_, standing))| (*group, standing)))
     }
 
-    /// Everything has been seen: what follows from it, and what is wrong.
+    /// Runs the checks across groups, once everything is recorded.
     pub fn conclude(mut self) -> Result<ScanResult> {
         let mut found = self.wrong;
         if self.cluster.groups.iter().any(|group| !self.taken.contains_key(&group.id)) {

@@ -1,4 +1,4 @@
-//! Facts put aside: in memory as long as they are few, else in temporary files.
+//! Storage for the check's facts: in memory up to a limit, then in temporary files.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -6,10 +6,10 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use metadata::Error;
 use metadata::check::{Heap, PARTS};
 
-/// Held in memory; beyond that it goes to files.
+/// Bytes held in memory before spilling to files.
 const BYTES_MAX: usize = 64 << 20;
 
-/// Parts in memory and in files.
+/// A [`Heap`] that spills to one file per part.
 #[derive(Default)]
 pub struct Spill {
     parts: Vec<Part>,

@@ -17,10 +17,10 @@ use crate::config::{Cluster, Group, Node};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{say, tell};
 
-/// Nodes that run hear within this time that a group is gone.
+/// Running nodes learn of a deleted group within this time.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(200);
-/// So deep directories are looked at whose children live elsewhere than they do.
+/// How many directory levels are searched for placements on the group.
 const PLACED_DEPTH: usize = 3;
 
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ pub struct DeleteArgs {
     json: bool,
 }
 
-/// The group begins on the first node alone, and takes the others in. Given again after an interruption, it goes on.
+/// Founds the group on the first node, then adds the others. Resumes if run again after an interruption.
 pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
     net::pki::check_name(&args.group).or_exit(Exit::Usage)?;
     let nodes = args.on.iter().map(|name| operator.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
@@ -59,7 +59,7 @@ pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) 
         .find(|known| known.name == args.group)
     {
         Some(known) if !known.removed && known.voters == [founder.name.clone()] => {
-            // It may have been about to be deleted when that was interrupted.
+            // An interrupted deletion may have left the group closing.
             known.closing = false;
             Ok(())
         }
@@ -94,7 +94,7 @@ pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) 
     conclude(operator, group, &args.options, &summary).await
 }
 
-/// Nothing is placed there from the beginning on, so that nothing can come while it is looked at.
+/// Deletes an empty group. It is closed to placements first, so that nothing arrives while it is checked.
 pub async fn delete(
     operator: &Operator<'_>,
     file: &Cluster,

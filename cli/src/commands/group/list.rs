@@ -12,7 +12,7 @@ use crate::config::Group;
 use crate::exit::{Exit, Result};
 use crate::output::{Table, red, say, say_all, yellow};
 
-/// A member, or a node with a replica that is none.
+/// A member, or a leftover replica of a non-member.
 struct Row {
     node: ReplicaId,
     role: String,
@@ -23,7 +23,7 @@ struct Row {
     is_well: bool,
 }
 
-/// Shows the groups; finds problems if a member is not there.
+/// Shows the groups. Exits with [`Exit::Problems`] if a member is missing or quarantined.
 pub async fn run(operator: &Operator<'_>, only: Option<&str>, json: bool) -> Result<Exit> {
     let groups: Vec<&Group> = match only {
         Some(name) => vec![operator.cluster.group(name)?],
@@ -46,7 +46,7 @@ pub async fn run(operator: &Operator<'_>, only: Option<&str>, json: bool) -> Res
     })
 }
 
-/// The members by the group's most telling replica: its primary, else the one with the latest membership.
+/// The members according to the primary or, without one, the most advanced replica.
 fn rows(group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
     let replicas: BTreeMap<ReplicaId, &GroupStatus> = nodes
         .iter()
@@ -54,7 +54,7 @@ fn rows(group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
         .filter(|(_, replica)| replica.group == group.id.0)
         .collect();
     let is_primary = |status: &GroupStatus| status.role == "primary";
-    // Of one that has not said in time nothing is known.
+    // Nothing is known about a replica that did not report in time.
     let is_late = |node: u32| replicas.get(&ReplicaId(node)).is_some_and(|own| own.role == "late");
     let best = replicas
         .values()
@@ -136,7 +136,7 @@ fn group_json(operator: &Operator<'_>, group: &Group, rows: &[Row]) -> Value {
     json!({ "id": group.id.0, "name": group.name, "members": members })
 }
 
-/// Members, for scripts.
+/// The members, for `--json`.
 pub fn members_json(operator: &Operator<'_>, members: &Membership) -> Vec<Value> {
     let role = |role| match role {
         MemberRole::Voter => "voter",

@@ -1,4 +1,4 @@
-//! `globalfs group`: who belongs to a group, and changes of that while it works.
+//! `globalfs group`: shows and changes the membership of running groups.
 
 mod founding;
 mod list;
@@ -18,10 +18,10 @@ use crate::output::{say, tell};
 use crate::units::TimeSpan;
 use operator::{Operator, TargetRole};
 
-/// How long nodes may take to answer one question.
+/// Limit for one request to a node.
 const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// Options.
+/// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs group list
@@ -119,11 +119,11 @@ struct ChangeOptions {
     json: bool,
 }
 
-/// Does one of them.
+/// Runs the subcommand.
 pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
     let cluster = topology::current(file.clone());
-    // Who looks after a cluster sees it as it is: an emulated cut does not hide nodes.
+    // An emulated cut must not hide nodes from the operator.
     let client_options = match args.action {
         Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
         _ => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
@@ -200,7 +200,7 @@ async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> R
         }
         (Some(_), _) => {}
         (None, _) => {
-            // What an earlier command has left.
+            // An earlier command may have left a replica behind.
             if operator.replica(group.id, node.id).await.is_none() {
                 let problem = format!("{} is no member of group {}", node.name, group.name);
                 return Err(Failure::new(Exit::Exists, problem));
@@ -235,7 +235,7 @@ async fn replace(
         return Err(Failure::new(Exit::Usage, "a node cannot take its own place"));
     }
     let members = operator.members(group).await?;
-    // Given again after it was interrupted, it may be half done.
+    // An interrupted run may have done half of the work.
     let known = members.member(new.id);
     if members.member(old.id).is_none() && known.is_none() {
         return Err(Failure::new(Exit::Exists, format!("{} is no member of group {}", old.name, group.name)));
@@ -264,7 +264,7 @@ async fn replace(
         .await
 }
 
-/// Says what was done, and who the members are now.
+/// Prints the summary and, with `--json`, the current members.
 async fn conclude(operator: &Operator<'_>, group: &Group, options: &ChangeOptions, summary: &str) -> Result<Exit> {
     if !options.json {
         say!("{summary}");

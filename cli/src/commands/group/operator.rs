@@ -1,5 +1,4 @@
-//! What operators' commands do, one step after the other: each is found done, or is done again, after whatever interrupted the
-//! command before.
+//! The steps of membership changes. After an interruption, each step is either found done or safely repeated.
 
 use std::time::Duration;
 
@@ -18,34 +17,34 @@ use crate::output::tell;
 use crate::units::ByteSize;
 
 const PAUSE: Duration = Duration::from_millis(200);
-/// A node that does not say how it is within this time is as good as down.
+/// A node that does not report its status within this time counts as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// What can pass by itself is waited for so long: an election, another change.
+/// How long to wait out transient obstacles: an election, another membership change.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-/// By then every node that runs has heard of what is new.
+/// Every running node learns of a new group within this time.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// If no node at all answers for so long, none will.
+/// A command gives up when no node has answered for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
-/// A learner that lacks no more entries than that has caught up: some are always on their way.
+/// A learner at most this many entries behind has caught up: some are always in flight.
 const LAG_MAX: u64 = 100;
 
-/// A command at work.
+/// Carries out an operator's command against the cluster.
 pub struct Operator<'a> {
     pub cluster: &'a Cluster,
     pub client: &'a Client,
-    /// How long to wait for what takes long: copies of states.
+    /// How long to wait for a new member to catch up, which may need a copy of the state.
     pub timeout: Duration,
-    /// Tell how far it is.
+    /// Whether to print progress on stderr.
     pub shows_progress: bool,
 }
 
-/// A group, as its primary has it.
+/// A group's primary and its status.
 pub struct Primary {
     pub node: ReplicaId,
     pub status: GroupStatus,
 }
 
-/// How a member shall be added.
+/// The role of a member to add or remove.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum TargetRole {
     Learner,
@@ -59,13 +58,13 @@ impl Operator<'_> {
         found.map_or_else(|| node.to_string(), |node| node.name.clone())
     }
 
-    /// How a node is; none if it does not answer.
+    /// A node's status, or `None` if it does not answer.
     pub async fn node_status(&self, node: ReplicaId) -> Option<NodeStatus> {
         let asked = tokio::time::timeout(STATUS_TIMEOUT, self.client.node_status(node)).await;
         serde_json::from_slice(&asked.ok()?.ok()?).ok()
     }
 
-    /// How all nodes are that answer.
+    /// The statuses of all nodes that answer.
     pub async fn statuses(&self) -> Vec<(ReplicaId, NodeStatus)> {
         let asked: Vec<_> = self
             .cluster
@@ -87,7 +86,7 @@ impl Operator<'_> {
         found
     }
 
-    /// A replica, as its own node has it.
+    /// A replica's status, as its own node reports it.
     pub async fn replica(&self, group: GroupId, node: ReplicaId) -> Option<GroupStatus> {
         self.node_status(node).await?.groups.into_iter().find(|found| found.group == group.0)
     }
@@ -105,7 +104,7 @@ impl Operator<'_> {
                 return Ok(primary);
             }
             if heard.elapsed() >= SILENCE_MAX {
-                // Of the group nothing is known then.
+                // This says nothing about the group itself.
                 let problem = "no node answers: they cannot be reached from here, or none runs; see `globalfs status`";
                 return Err(Failure::new(Exit::Unavailable, problem));
             }
@@ -121,7 +120,7 @@ impl Operator<'_> {
         }
     }
 
-    /// The group's members, committed, as its primary tells them.
+    /// The group's committed membership, according to its primary.
     pub async fn members(&self, group: &Group) -> Result<Membership> {
         let until = Instant::now() + RETRY_TIMEOUT;
         loop {
@@ -136,7 +135,7 @@ impl Operator<'_> {
         }
     }
 
-    /// Changes the members, once nothing stands in the way that passes by itself, and waits until `is_done` of the committed ones.
+    /// Submits a change, retrying on transient refusals, and waits until the committed membership satisfies `is_done`.
     pub async fn change(
         &self,
         group: &Group,
@@ -157,7 +156,7 @@ impl Operator<'_> {
                 Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
                     refused.to_string()
                 }
-                // As a rule by this command, whose answer was lost.
+                // The change may be in effect already, usually from an earlier attempt whose reply was lost.
                 Ok(Reply::Operated(Operated::Refused(refusal))) => {
                     let members = self.members(group).await?;
                     return if is_done(&members) { Ok(members) } else { Err(self.refused(group, change, &refusal)) };
@@ -173,7 +172,7 @@ impl Operator<'_> {
         }
     }
 
-    /// None if what was logged has not been committed for long.
+    /// Returns `None` if the logged change is not committed in time.
     async fn await_members(&self, group: &Group, is_done: impl Fn(&Membership) -> bool) -> Result<Option<Membership>> {
         let until = Instant::now() + RETRY_TIMEOUT / 3;
         while Instant::now() < until {
@@ -208,14 +207,14 @@ impl Operator<'_> {
         Failure::new(exit, format!("group {group}: {problem}; nothing was changed"))
     }
 
-    /// A replica of the group begins on the node, if there is none; its incarnation.
+    /// Starts a replica of the group on the node unless there is one. Returns its incarnation.
     pub async fn host(&self, group: &Group, node: &Node) -> Result<Incarnation> {
         let until = Instant::now() + PROPAGATION_TIMEOUT;
         loop {
             let answer = self.client.operate(node.id, Operation::Host { group: group.id }).await;
             match answer.map_err(|error| self.unreachable(node, &error))? {
                 Reply::Operated(Operated::Hosted(incarnation)) => return Ok(incarnation),
-                // It may have been founded just now.
+                // The group may have been founded just now.
                 Reply::Operated(Operated::Refused(Refusal::UnknownGroup)) if Instant::now() < until => {}
                 other => return Err(self.not_done(node, other)),
             }
@@ -223,8 +222,8 @@ impl Operator<'_> {
         }
     }
 
-    /// The node's replica of the group ends, and its data are deleted. `members`: the group's, committed, without the node: it has
-    /// not heard of them, as a rule. False if the node cannot be reached.
+    /// Stops the node's replica and deletes its data. `members` is the committed membership without the node, which
+    /// usually has not received it. Returns false if the node is unreachable.
     pub async fn unhost(&self, group: &Group, node: ReplicaId, members: Membership) -> Result<bool> {
         match self.client.operate(node, Operation::Unhost { group: group.id, members }).await {
             Ok(Reply::Operated(Operated::Unhosted)) => Ok(true),
@@ -251,7 +250,7 @@ impl Operator<'_> {
         }
     }
 
-    /// The node is, or is to be, a member of that kind.
+    /// Adds the node in the given role, without waiting for it to catch up.
     pub async fn add(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
         let members = self.members(group).await?;
         let incarnation = self.host(group, node).await?;
@@ -276,7 +275,7 @@ impl Operator<'_> {
         };
         let changed = self.change(group, change, is_in).await;
         if changed.is_err() && known.is_none() {
-            // It has begun for nothing, unless the change came through after all.
+            // Remove the new replica again; the node refuses if the change took effect after all.
             if let Ok(members) = self.members(group).await {
                 let _ = self.unhost(group, node.id, members).await;
             }
@@ -291,7 +290,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Waits until the new member is what it is to be: has caught up, and votes if it is to.
+    /// Waits until the new member has caught up and has its role.
     pub async fn await_member(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
         let until = Instant::now() + self.timeout;
         let mut goal = None;
@@ -325,11 +324,11 @@ impl Operator<'_> {
         }
     }
 
-    /// A node votes in the place of another. Gives whether the other's replica could be ended.
+    /// Replaces voter `old` with `new`. Returns whether the old replica could be deleted.
     ///
-    /// In a group that has as many voters as there can be the new one follows at first, and votes when the other has gone. There
-    /// is a voter less in between, no longer than it takes to promote one that has caught up; the group's primary does not let
-    /// the other go unless a quorum of those that are left answers.
+    /// If the group has the maximum number of voters, `new` joins as a learner and is promoted after `old` has left.
+    /// The group is one voter short only for the promotion of a learner that has caught up, and the primary refuses to
+    /// remove `old` unless a quorum of the remaining voters answers.
     pub async fn replace(&self, group: &Group, old: ReplicaId, new: &Node) -> Result<bool> {
         let members = self.members(group).await?;
         let known = members.member(new.id);
@@ -352,24 +351,25 @@ impl Operator<'_> {
         }
     }
 
-    /// The node is no member any more, and its replica has ended: false if that one cannot be reached.
+    /// Removes the member and deletes its replica. Returns false if the node is unreachable, so that the replica
+    /// remains.
     pub async fn remove(&self, group: &Group, node: ReplicaId) -> Result<bool> {
         let mut members = self.members(group).await?;
         if members.member(node).is_some() {
             let change = MemberChange::Remove { replica: node };
-            // Not asked for once more: a primary that has just been elected may still tell older ones.
+            // Do not query the membership again: a newly elected primary may still report an older one.
             members = self.change(group, change, |members| members.member(node).is_none()).await?;
         }
         self.unhost(group, node, members).await
     }
 }
 
-/// What passes by itself.
+/// Whether a refusal goes away without the operator's help.
 pub fn is_transient(refused: ChangeRefused) -> bool {
     matches!(refused, ChangeRefused::NotPrimary { .. } | ChangeRefused::NotReady | ChangeRefused::UnderWay)
 }
 
-/// A group's primary, among what nodes say.
+/// Finds a group's primary in the statuses. If there are several, the highest ballot wins.
 pub fn primary_of(group: GroupId, statuses: Vec<(ReplicaId, NodeStatus)>) -> Option<Primary> {
     let replicas = statuses.into_iter().flat_map(|(node, status)| {
         status.groups.into_iter().filter(move |found| found.group == group.0).map(move |found| (node, found))

@@ -1,4 +1,4 @@
-//! `globalfs group recover`: what is left of a group goes on, at the price of what did not reach it.
+//! `globalfs group recover`: restarts a group from one surviving replica, losing the updates that did not reach it.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub struct RecoverArgs {
     json: bool,
 }
 
-/// Says what may be lost, asks, does it.
+/// Warns of possible losses, asks for confirmation, and forces the new membership.
 pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
     let (group, from) = (operator.cluster.group(&args.group)?, operator.cluster.node(&args.from)?);
     let statuses = complete_statuses(operator, group).await?;
@@ -88,7 +88,7 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// How all nodes are that answer, once each knows how its replica of the group is: one that is busy may have the longest log.
+/// The statuses of all nodes that answer, once none reports its replica as late: a busy one may have the longest log.
 async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
     let until = Instant::now() + RETRY_TIMEOUT;
     loop {
@@ -131,7 +131,7 @@ fn keep<'a>(
     if !args.keep.is_empty() {
         for name in &args.keep {
             let node = operator.cluster.node(name)?;
-            // It would be passed over, and the operator believe that it follows.
+            // A non-member would be ignored silently, while the operator believes that it follows.
             if survivor.members.iter().all(|member| member.node != node.id.0) {
                 let problem = format!(
                     "{name} is no member of group {}: it can be added once the group goes on; nothing was changed",
@@ -191,8 +191,8 @@ what they have on them and {from} has not is lost to the group."
     )
 }
 
-/// Of two logs the one whose end is greater has everything that is committed in the other. A longer one of an earlier ballot may
-/// end in what was given up.
+/// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
+/// abandoned entries.
 fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
     (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
 }

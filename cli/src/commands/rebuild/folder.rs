@@ -1,11 +1,11 @@
-//! The folder of a node that begins anew, which comes to that in steps. Where it is, a file in the folder says, and whoever starts
-//! the node goes on from there: the power may go off between any two steps, and in the middle of one.
+//! Resets a node's data folder in crash-safe phases. A file in the folder records the phase, and the next start resumes
+//! there: power may fail between phases or within one.
 //!
-//! 1. Everything that the replicas had is moved into a folder beside it. That is decided once, before the first file moves:
-//!    nothing runs here until all are gone, so what made them dispensable stays true.
-//! 2. The disk is a new one. It is formatted, and the node runs; but of what it is to its groups it knows only what the
-//!    configuration says, until the other nodes have been asked.
-//! 3. The file is gone. What had moved lies there for people to look at.
+//! 1. The replicas' files move into a subfolder. This is decided once, before the first file moves. No replica runs
+//!    until all have moved, so they stay dispensable.
+//! 2. The folder counts as a new disk. It is formatted and the node runs, but knows its groups only from the
+//!    configuration until it has asked the other nodes.
+//! 3. The phase file is removed. The moved files remain for inspection.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -18,24 +18,24 @@ use serde::{Deserialize, Serialize};
 use super::MARKER;
 use crate::exit::{Exit, Failure, Result};
 
-/// The file.
+/// Name of the phase file.
 const NAME: &str = "anew";
-/// What moves. The stamp first: data without it are refused by who does not know of all this, whereas an empty log under the old
-/// stamp would pass for one that has promised nothing.
+/// The files to move, the stamp first: any version refuses data without a stamp, whereas an empty log under the old
+/// stamp would pass for a voter that has promised nothing.
 const MOVED: [&str; 5] = ["stamp", "log", "state", "replicas", MARKER];
 const ASIDE: &str = "damaged-";
 
-/// Where a folder is on its way.
+/// The progress of a reset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// What it holds is moved into this folder in it.
+    /// The files are being moved into this subfolder.
     SetAside(String),
-    /// It is a new disk, whose groups have not all said what it is to them.
+    /// The disk is new, and the node's membership is not yet known for every group.
     NewDisk,
 }
 
-/// Where it is, if it is on that way.
+/// The current phase, or `None` if no reset is in progress.
 pub fn phase(data: &Path) -> Result<Option<Phase>> {
     let path = data.join(NAME);
     let text = match fs::read(&path) {
@@ -55,12 +55,12 @@ pub fn phase(data: &Path) -> Result<Option<Phase>> {
     })
 }
 
-/// True if nothing that replicas have is there.
+/// Whether the folder holds no replica data.
 pub fn is_empty(data: &Path) -> bool {
     MOVED.iter().all(|name| !data.join(name).exists())
 }
 
-/// The first step: from now on all that the folder holds is to be moved away. Gives where to.
+/// Durably decides to set the folder's contents aside. Returns the subfolder's name.
 pub fn begin_set_aside(data: &Path) -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let into = format!("{ASIDE}{now}");
@@ -68,7 +68,7 @@ pub fn begin_set_aside(data: &Path) -> Result<String> {
     Ok(into)
 }
 
-/// Moves all that is still there, after which the disk is a new one.
+/// Moves the remaining files and enters [`Phase::NewDisk`].
 pub fn set_aside(data: &Path, into: &str) -> Result<PathBuf> {
     let aside = data.join(into);
     let doing = || format!("setting damaged files aside in {}", aside.display());
@@ -84,20 +84,20 @@ pub fn set_aside(data: &Path, into: &str) -> Result<PathBuf> {
     Ok(aside)
 }
 
-/// An empty folder becomes a new disk's.
+/// Marks an empty folder as a new disk.
 pub fn prepare(data: &Path) -> Result {
     fs::create_dir_all(data).with_context(|| data.display().to_string())?;
     save_phase(data, &Phase::NewDisk)
 }
 
-/// The groups have all said what the node is to them.
+/// Ends the reset, once the node's membership is known for every group.
 pub fn finish(data: &Path) -> Result {
     let path = data.join(NAME);
     fs::remove_file(&path).and_then(|()| sync(data)).with_context(|| path.display().to_string())?;
     Ok(())
 }
 
-/// Durable on return: whoever starts the node next must know, also after a power loss.
+/// Marks the folder as damaged. Durable on return: the next start must know, even after a power loss.
 pub fn mark(data: &Path, failure: &str) -> std::io::Result<()> {
     let mut file = File::create(data.join(MARKER))?;
     file.write_all(failure.as_bytes())?;
@@ -105,7 +105,7 @@ pub fn mark(data: &Path, failure: &str) -> std::io::Result<()> {
     sync(data)
 }
 
-/// Durable on return; a crash leaves the old one or the new one.
+/// Durable on return; a crash leaves the old phase or the new one.
 fn save_phase(data: &Path, phase: &Phase) -> Result {
     let (path, unfinished) = (data.join(NAME), data.join("anew.new"));
     let text = serde_json::to_vec(phase).context("saying how far it is")?;

@@ -1,12 +1,12 @@
-//! A node whose log or state is damaged begins anew by itself where its groups can do without what it had: as another member, as on
-//! a new disk. The damaged files are kept aside.
+//! Automatic recovery from a damaged log or state. If the node's groups can do without its data, it sets the files
+//! aside and rejoins as a new member, as on a new disk.
 //!
-//! Why nothing acknowledged is lost by that: each of the node's groups has a primary elsewhere that works with a quorum in which
-//! this node is not. What was committed is in the log of such a primary. And what this node has promised binds nobody any more:
-//! its disk's incarnation never answers again.
+//! No acknowledged update is lost: each of the node's groups has a primary elsewhere with a quorum that excludes this
+//! node, and that primary's log holds everything committed. The node's promises no longer matter, because its old
+//! incarnation never answers again.
 //!
-//! Which groups those are, the configuration alone does not tell, for members come and go: the node's own folder does, as long
-//! as that can be read, and the other nodes name groups that count on it. Who is a member now, each group's primary says.
+//! Members change, so the configuration does not tell which groups those are. They are taken from the node's folder, as
+//! far as it is readable, and from the other nodes. Each group's primary reports the current members.
 
 mod folder;
 mod rejoin;
@@ -31,20 +31,20 @@ use folder::Phase;
 pub use rejoin::{LAG_MAX, Rejoin};
 use rejoin::{PeerReport, ask, replicas};
 
-/// A node that has found its state damaged while it ran notes that in a file of this name, and why.
+/// The file in which a running node records that its state is damaged, and how.
 const MARKER: &str = "damaged";
-/// The other nodes may be starting, too.
+/// How long to wait for the other nodes, which may be starting too.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// A node that runs.
+/// A node that has started.
 pub struct RunningNode {
     pub node: partition_replica::Node,
-    /// It began on a new disk, and the groups have not all said what it is to them.
+    /// Set while a node on a new disk is still finding out which groups it belongs to.
     pub rejoin: Option<Rejoin>,
 }
 
-/// Starts the node. If its files are damaged, and nothing that was acknowledged needs them, it begins anew.
+/// Starts the node. Sets damaged files aside if no acknowledged update depends on them.
 pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime) -> Result<RunningNode> {
     let data = &config.data_dir;
     let mut phase = folder::phase(data)?;
@@ -85,7 +85,7 @@ pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime
     }
 }
 
-/// Reads all that is in the folder; true if it is what was written.
+/// Reads the whole folder and returns whether it is undamaged.
 fn is_intact(config: &NodeConfig) -> bool {
     tell!("globalfs: reading all that is in {}, as others need it", config.data_dir.display());
     let read = || -> std::result::Result<(), String> {
@@ -115,7 +115,7 @@ fn started(
     Ok(RunningNode { node, rejoin })
 }
 
-/// Empties the folder, which was at this `step`, if the node's groups can do without what is in it.
+/// Empties the folder if it is still in `phase` and the node's groups can do without its data.
 fn discard_state(
     cluster: &Cluster,
     me: &Node,
@@ -124,7 +124,7 @@ fn discard_state(
     (phase, problem): (Option<Phase>, &str),
 ) -> Result {
     let data = &config.data_dir;
-    // Until the folder is empty: another process would decide the same, and empty it again when this one's replicas are in it.
+    // Hold the lock until the folder is empty: another process would decide the same, and discard the new replicas.
     let _lock = FolderLock::take(data).map_err(start_failure)?;
     if folder::phase(data)? != phase {
         return Err(Failure::new(Exit::Exists, "another process has begun the node anew"));
@@ -144,7 +144,7 @@ fn discard_state(
     Ok(())
 }
 
-/// The node has ended by itself: if its files are damaged, the next start must know.
+/// Records for the next start that the node failed because of damaged files, if it did.
 pub fn note_failure(data: &Path, failure: &str) {
     if failure.contains(partition_replica::STATE_IS_DAMAGED)
         && let Err(error) = folder::mark(data, failure)
@@ -157,7 +157,7 @@ fn is_damage(error: &Error) -> bool {
     matches!(error, Error::Corrupt { .. } | Error::CorruptState(_) | Error::DamagedState { .. })
 }
 
-/// The code for a node that does not start.
+/// Maps a node's start error to its exit code.
 pub fn start_failure(error: Error) -> Failure {
     let exit = match error.class() {
         ErrorClass::Caller => Exit::Config,
@@ -168,7 +168,7 @@ pub fn start_failure(error: Error) -> Failure {
     Failure { exit, error: error.into() }
 }
 
-/// Until each group of this node works without it; says why not if it does not in time.
+/// Waits until each of the node's groups works without it. On timeout, returns the obstacle.
 async fn wait_until_dispensable(cluster: &Cluster, me: &Node, config: &NodeConfig) -> std::result::Result<(), String> {
     let inventory = DiskInventory::of(config);
     let groups = groups_on_disk(cluster, me, &inventory);
@@ -196,7 +196,7 @@ fn groups_on_disk(cluster: &Cluster, me: &Node, inventory: &DiskInventory) -> BT
         let members = inventory.members.get(&group.id);
         let is_here = match &inventory.hosted {
             Ok(hosted) => hosted.contains(&group.id) || members.is_some_and(|known| known.member(me.id).is_some()),
-            // It may be any.
+            // The list is unreadable, so assume every group.
             Err(_) => true,
         };
         let is_alone = match members {
@@ -214,12 +214,12 @@ fn groups_on_disk(cluster: &Cluster, me: &Node, inventory: &DiskInventory) -> BT
 #[derive(Clone, Debug)]
 struct HostedGroup {
     name: String,
-    /// It is the only voter, as far as it knew.
+    /// The node is the only voter, according to its last known membership.
     is_alone: bool,
 }
 
-/// Says which group needs this node, if one does, by what the other nodes say. `mine`: the groups that it may have a replica of;
-/// of those no other node may speak, as all their other members may be down.
+/// Fails if the other nodes' reports show that a group needs this node. `groups` are those it may host: no report
+/// mentions a group whose other members are all down.
 fn is_dispensable(
     me: &Node,
     groups: &BTreeMap<u16, HostedGroup>,
@@ -253,7 +253,7 @@ fn alone(groups: &BTreeMap<u16, HostedGroup>) -> Option<String> {
     groups.values().find(|groups| groups.is_alone).map(|groups| only_voter(&groups.name))
 }
 
-/// Says why not if the group has no primary that works with a quorum in which this node is not.
+/// Fails unless the group has a primary with a quorum that excludes this node.
 fn works_without(
     me: &Node,
     (group, name): (u16, &str),
@@ -269,7 +269,7 @@ fn works_without(
                 node == voter.node
                     && replica.incarnation == voter.incarnation
                     && replica.quarantine.is_none()
-                    // Else it has promised something to a later primary, which may have worked with this node.
+                    // A higher ballot is a promise to a later primary, whose quorum may have included this node.
                     && replica.ballot_round <= primary.ballot_round
                     && primary.lag.get(&node).is_none_or(|lag| *lag <= LAG_MAX)
             })

@@ -1,4 +1,4 @@
-//! What a node is to its groups, by what the other nodes say: they remember what it has lost.
+//! A node that has lost its disk learns from the other nodes which groups it belongs to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,37 +19,37 @@ use crate::config::{Cluster, Node};
 use crate::exit::{Exit, Result};
 use crate::output::tell;
 
-/// For one node's answer.
+/// Limit for one node's answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two rounds of questions, at first and later.
+/// The first and the longest pause between polls.
 const PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(15);
 
-/// What a node is to a group.
+/// Whether the node belongs to a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberState {
-    /// A member: of the configuration's making, or an operator's.
+    /// A member, founding or added later.
     Member,
-    /// None, or none any more: these are.
+    /// Not a member; holds the committed membership that shows it.
     Outside(Membership),
 }
 
-/// What another node says.
+/// Another node's status and directory.
 #[derive(Clone, Debug, Default)]
 pub struct PeerReport {
     pub status: NodeStatus,
-    /// Also of groups of which it has no replica.
+    /// Also covers groups that the node does not host.
     pub directory: Directory,
 }
 
-/// A voter that lacks more entries of its group's log may need the node that has them.
+/// A voter more entries behind than this may depend on the node that has them.
 pub const LAG_MAX: u64 = 1000;
 
-/// Of a node that asks the others.
+/// Options for the client with which a starting node queries the others.
 pub fn client_options(me: &Node) -> ClientOptions {
     ClientOptions::of_node(me, "start", TIMEOUT)
 }
 
-/// What these nodes say, by number; who does not answer is missing.
+/// The reports of the nodes that answer, by node number.
 pub async fn ask(client: &Client, nodes: impl Iterator<Item = &Node>) -> BTreeMap<u32, PeerReport> {
     let ask = nodes.map(|node| async move {
         let document = tokio::time::timeout(TIMEOUT, client.node_status(node.id)).await.ok()?.ok()?;
@@ -67,16 +67,16 @@ pub fn replicas(group: u16, reports: &BTreeMap<u32, PeerReport>) -> impl Iterato
     reports.iter().filter_map(move |(node, report)| Some((*node, &report.status.groups[of_group(report)?])))
 }
 
-/// The group's primary, the latest if several think so.
+/// The group's primary. If there are several, the highest ballot wins.
 pub fn primary(group: u16, reports: &BTreeMap<u32, PeerReport>) -> Option<&GroupStatus> {
     let primaries = replicas(group, reports).map(|(_, replica)| replica).filter(|replica| replica.role == "primary");
     primaries.max_by_key(|replica| replica.ballot_round)
 }
 
-/// What the node is to a group, if that has a primary.
+/// Whether the node belongs to the group; `None` while the group has no primary.
 fn member_state(me: &Node, group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option<MemberState> {
     let is_logged = primary(group.0, reports)?.members.iter().any(|member| member.node == me.id.0);
-    // What the primary's log says may not be committed yet, and be void.
+    // The membership in the primary's log may be uncommitted, so the committed one must agree.
     match newest_members(group, reports)? {
         members if !is_logged && members.member(me.id).is_none() => Some(MemberState::Outside(members.clone())),
         _ => Some(MemberState::Member),
@@ -88,8 +88,8 @@ fn newest_members(group: GroupId, reports: &BTreeMap<u32, PeerReport>) -> Option
     known.map(|known| &known.members).max_by_key(|members| members.version)
 }
 
-/// A node that has begun on a new disk. Which replicas it is to have, beyond what the configuration says, it asks the others while
-/// it runs: they may be on their way up, too, and what is right of the configuration must not wait for them.
+/// Finds out which replicas a node on a new disk should host. Runs in the background: the other nodes may be starting
+/// too, and the configured replicas must not wait for them.
 #[derive(Debug)]
 pub struct Rejoin {
     data: PathBuf,
@@ -100,12 +100,12 @@ pub struct Rejoin {
 #[derive(Debug)]
 enum Discovery {
     Group(GroupId, MemberState),
-    /// All groups have spoken.
+    /// All groups have answered.
     Done,
 }
 
 impl Rejoin {
-    /// Begins to ask.
+    /// Starts polling on a thread of its own.
     pub fn begin(cluster: &Cluster, me: &Node, data: &Path, runtime: Handle) -> std::io::Result<Rejoin> {
         let (sender, discovered) = mpsc::channel();
         let (cluster, me) = (cluster.clone(), me.clone());
@@ -122,14 +122,14 @@ impl Rejoin {
         Ok(Rejoin { data: data.into(), discovered, has_failed: false })
     }
 
-    /// Begins and ends replicas as the groups have said since. True once there is nothing left to do.
+    /// Starts and removes replicas according to new answers. Returns true once nothing is left to do.
     pub fn settle(&mut self, name: &str, node: &partition_replica::Node) -> Result<bool> {
         while let Ok(discovered) = self.discovered.try_recv() {
             let (group, done) = match discovered {
                 Discovery::Group(group, MemberState::Member) => (group, node.host(group).map(drop)),
-                // Not one that an operator has wanted here while the question was under way.
+                // Spares a replica that an operator has requested in the meantime.
                 Discovery::Group(group, MemberState::Outside(members)) => (group, node.unhost_unwanted(group, members)),
-                // What has failed is missing as if its node were down; the next start tries again.
+                // A replica that failed stays missing, as if its node were down; the next start tries again.
                 Discovery::Done if self.has_failed => return Ok(true),
                 Discovery::Done => return folder::finish(&self.data).map(|()| true),
             };
@@ -142,12 +142,12 @@ impl Rejoin {
     }
 }
 
-/// Until every group has spoken, or nobody listens any more.
+/// Polls until every group has answered or the receiver is dropped.
 async fn ask_all(client: &Client, cluster: &Cluster, me: &Node, sender: &mpsc::Sender<Discovery>) {
     let mut left: BTreeSet<GroupId> = cluster.groups.iter().map(|group| group.id).collect();
     let mut pause = *PAUSES.start();
     loop {
-        // The node itself, too: it may be the primary that is to speak, once its group has taken it in.
+        // Include this node: once readmitted, it may be the primary whose answer is needed.
         let reports = ask(client, cluster.nodes.iter()).await;
         let states: Vec<_> =
             left.iter().filter_map(|&group| Some((group, member_state(me, group, &reports)?))).collect();

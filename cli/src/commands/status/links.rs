@@ -7,19 +7,19 @@ use serde_json::{Value, json};
 
 use super::NodeReport;
 
-/// Nodes need a moment to find each other.
+/// Links of a node that started more recently are ignored: connecting takes a moment.
 const UPTIME_MIN_MS: u64 = 5000;
 
-/// Two nodes that both answer here, and not each other.
+/// Two nodes that answer this tool but are not connected to each other.
 #[derive(Debug, PartialEq, Eq)]
 pub struct BrokenLink<'a> {
     nodes: (&'a str, &'a str),
     regions: (&'a str, &'a str),
-    /// What one of them says about it.
+    /// The error that one of them reports.
     problem: Option<String>,
 }
 
-/// All of them.
+/// Finds all broken links.
 pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
     let mut broken = Vec::new();
     for (at, one) in nodes.iter().enumerate() {
@@ -63,7 +63,7 @@ pub fn describe(broken: &[BrokenLink<'_>], nodes: &[NodeReport<'_>]) -> Vec<Stri
     sentences
 }
 
-/// For scripts.
+/// The broken links, for `--json`.
 pub fn as_json(broken: &[BrokenLink<'_>]) -> Vec<Value> {
     let one = |link: &BrokenLink<'_>| json!({ "nodes": [link.nodes.0, link.nodes.1], "regions": [link.regions.0, link.regions.1], "problem": link.problem });
     broken.iter().map(one).collect()

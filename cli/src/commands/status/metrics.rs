@@ -1,4 +1,4 @@
-//! The same for a monitoring system, in the text format of Prometheus.
+//! The status in the Prometheus text format.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -8,13 +8,13 @@ use multicast::ids::GroupId;
 use super::{GroupView, NodeReport, lag};
 use crate::config::Cluster;
 
-/// One figure of one thing.
+/// One labelled value of a metric.
 struct Sample {
     labels: String,
     value: f64,
 }
 
-/// All that can be told in numbers.
+/// Renders all metrics.
 pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
     let mut text = String::new();
     let up = nodes.iter().map(|node| {
@@ -44,7 +44,7 @@ pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
     text
 }
 
-/// Commands that wait for other groups: how many, and for how long the oldest, by group, whom they wait for, and client.
+/// Count and greatest age of the commands that wait for other groups, by group, awaited group and client.
 fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
     let mut waiting: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut silent = Vec::new();
@@ -73,7 +73,7 @@ fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
     put(text, "group_silent_seconds", "For how long a group has not answered another one", silent.into_iter());
 }
 
-/// Between nodes, and to buckets.
+/// Metrics of the links between nodes, and of buckets.
 fn connectivity(text: &mut String, nodes: &[NodeReport<'_>]) {
     let up = || nodes.iter().filter_map(|node| Some((node, node.answer.as_ref().ok()?)));
     let links = || up().flat_map(|(node, status)| status.peers.iter().map(|(peer, link)| (node.name, peer, link)));
