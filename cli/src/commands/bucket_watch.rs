@@ -37,7 +37,11 @@ async fn probe_forever(region: &Region, sender: &SyncSender<BucketStatus>) {
         let status = probe(region).await;
         if status.problem != known {
             match &status.problem {
-                Some(problem) => tracing::warn!(region = region.name, problem, "the bucket does not work"),
+                Some(problem) => tracing::warn!(
+                    region = region.name,
+                    problem,
+                    "the bucket does not work; check its service and credentials"
+                ),
                 None => tracing::info!(region = region.name, "the bucket works again"),
             }
             known = status.problem.clone();

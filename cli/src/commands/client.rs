@@ -199,7 +199,7 @@ fn store_with(
         match bucket {
             Ok(bucket) => buckets.push((Region(region.number), bucket)),
             Err(error) => {
-                tracing::warn!(region = region.name, %error, "bucket not usable from here");
+                tracing::warn!(region = region.name, %error, "bucket not usable from here; check its configuration and credentials");
                 unusable.push(Region(region.number));
             }
         }
@@ -249,14 +249,18 @@ pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
         match configure(cluster, region) {
             Ok(Ok(bucket)) => {
                 store.add(Region(region.number), bucket);
-                tracing::info!(region = region.name, "there is a region more");
+                tracing::info!(region = region.name, "added the bucket of a new region");
             }
             Ok(Err(error)) => {
-                tracing::warn!(region = region.name, %error, "bucket not usable from here");
+                tracing::warn!(region = region.name, %error, "bucket not usable from here; check its configuration and credentials");
                 store.note_unusable(Region(region.number));
             }
             Err(failure) => {
-                tracing::warn!(region = region.name, problem = failure.message(), "bucket not usable from here");
+                tracing::warn!(
+                    region = region.name,
+                    problem = failure.message(),
+                    "bucket not usable from here; check its configuration and credentials"
+                );
             }
         }
     }

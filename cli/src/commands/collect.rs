@@ -304,15 +304,15 @@ impl Sweep {
             let from = fs::read_to_string(&self.progress).ok().and_then(|text| text.trim().parse().ok());
             for shard in from.filter(|shard| *shard < SHARDS).unwrap_or(0)..SHARDS {
                 while let Err(failure) = self.sweep_shard(shard as u8).await {
-                    tracing::info!(shard, why = failure.message(), "sweeping the bucket is put off");
+                    tracing::info!(shard, why = failure.message(), "sweeping the bucket failed; retrying later");
                     tokio::time::sleep(SWEEP_PAUSE).await;
                 }
                 if let Err(error) = fs::write(&self.progress, (shard + 1).to_string()) {
-                    tracing::warn!(%error, "how far the bucket was swept is not noted");
+                    tracing::warn!(%error, path = %self.progress.display(), "cannot save the sweep's position; check the disk");
                 }
             }
             if let Err(error) = fs::write(&self.progress, "0") {
-                tracing::warn!(%error, "how far the bucket was swept is not noted");
+                tracing::warn!(%error, path = %self.progress.display(), "cannot save the sweep's position; check the disk");
             }
             tokio::time::sleep(SWEEP_PAUSE).await;
         }
@@ -331,7 +331,7 @@ impl Sweep {
                     old.push(BlobId { origin: id.origin.0, writer: id.writer, sequence: id.sequence });
                 }
                 Listed::Blob { .. } => {}
-                Listed::Foreign { path } => tracing::debug!(path, "no blob"),
+                Listed::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
             }
             if old.len() == SWEEP_BATCH {
                 self.delete(std::mem::take(&mut old)).await?;
@@ -358,7 +358,7 @@ impl Sweep {
         let Outcome { gone, problem, .. } = self.deleter.delete_free(None, &blobs).await?;
         if !gone.is_empty() {
             self.deleter.strays.fetch_add(gone.len() as u64, Ordering::Relaxed);
-            tracing::info!(count = gone.len(), "blobs deleted that nothing ever referred to");
+            tracing::info!(count = gone.len(), "the sweep deleted blobs that were never referenced");
         }
         problem.map_or(Ok(()), |problem| Err(Failure::new(Exit::Failed, problem)))
     }

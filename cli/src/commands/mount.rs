@@ -157,7 +157,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let deadline = settings.deadline.map_or(cluster.timeouts.deadline, |span| span.0);
     if deadline < DEADLINE_MIN {
-        return Err(Failure::new(Exit::Usage, format!("a deadline of at least {DEADLINE_MIN:?} is possible")));
+        return Err(Failure::new(Exit::Usage, format!("a deadline of at least {DEADLINE_MIN:?} is required")));
     }
     let client_options = ClientOptions {
         role: net::Role::Client,
@@ -236,11 +236,11 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         tokio::select! {
             signal = ended => tracing::info!(signal, "unmounting"),
             () = is_removed.notified() => {
-                tracing::error!(region, "the region is removed from the cluster: unmounting");
+                tracing::error!(region, "the region is removed from the cluster: unmounting; mount from another region");
             }
             waited = mount.wait() => match waited {
                 Ok(()) => tracing::info!("unmounted"),
-                Err(error) => tracing::warn!(%error, "the mount has ended"),
+                Err(error) => tracing::warn!(%error, point, "the mount has ended with an error; mount it again"),
             },
         }
         service::end_within(STOP_TIMEOUT, Exit::Failed);
@@ -296,7 +296,9 @@ impl Log {
         let Some(path) = &self.path else { return };
         match open_log(path).and_then(|file| Ok(rustix::stdio::dup2_stderr(&file)?)) {
             Ok(()) => self.is_used.set(true),
-            Err(error) => tracing::warn!(%error, path = %path.display(), "the log cannot be opened"),
+            Err(error) => {
+                tracing::warn!(%error, path = %path.display(), "cannot open the log; check its path and permissions")
+            }
         }
     }
 }
@@ -316,7 +318,7 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
         let failure = client::diagnose_silence(mount.client(), client::client_failure(error));
         let unmounted = mount.unmount().await;
         if let Err(error) = unmounted {
-            tracing::warn!(%error, "unmounting after a failed start");
+            tracing::warn!(%error, "cannot unmount after a failed start; run `globalfs umount --force`");
         }
         return Err(failure);
     }

@@ -92,7 +92,7 @@ impl NodeArgs {
     }
 
     fn name(&self) -> Result<&str> {
-        self.name.as_deref().ok_or_else(|| Failure::new(Exit::Usage, "which node is not said: give --name"))
+        self.name.as_deref().ok_or_else(|| Failure::new(Exit::Usage, "no node is named: give --name"))
     }
 }
 
@@ -172,7 +172,7 @@ fn configuration(file: Cluster, args: &NodeArgs) -> Result<LiveConfig> {
         Err(failure) => {
             tracing::warn!(
                 problem = failure.message(),
-                "the cluster cannot be asked for what the configuration does not say"
+                "cannot fetch the topology; using the local configuration. Check that other nodes are reachable"
             );
             Ok(LiveConfig::new(file, kept))
         }
@@ -204,7 +204,7 @@ fn learn(node: &Node, cluster: &Cluster, topology: &Topology, data: &Path) -> pa
         return Ok(());
     }
     if let Err(error) = topology.save(data) {
-        tracing::warn!(%error, "what the cluster says of its regions, nodes and groups could not be written down");
+        tracing::warn!(%error, data = %data.display(), "cannot save the topology; check the disk");
     }
     node.learn_groups(group_infos(cluster), &cluster.deleted_groups)
 }

@@ -145,7 +145,7 @@ pub async fn with_client(
     let client = client::connect(cluster, client_options)?;
     let done = work(&client).await.map_err(|failure| client::diagnose_silence(&client, failure));
     if let Err(error) = client.close().await {
-        tracing::debug!(%error, "closing the client");
+        tracing::debug!(%error, "cannot close the client's sessions");
     }
     done
 }

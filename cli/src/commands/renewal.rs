@@ -49,7 +49,7 @@ impl CertificateWatcher {
                 let problem = failure.message();
                 tracing::warn!(
                     problem,
-                    "the certificates have changed, and cannot be used; those before still count here"
+                    "cannot load the changed certificates; keeping the old ones. Check `globalfs identity list`"
                 );
                 None
             }
@@ -74,8 +74,10 @@ impl CertificateWatcher {
 /// Logs the result of a reload.
 pub fn note<E: std::fmt::Display>(renewed: std::result::Result<(), E>) {
     match renewed {
-        Ok(()) => tracing::info!("new certificates, or others that count no more"),
-        Err(error) => tracing::warn!(%error, "the new certificates cannot be used; those before still count here"),
+        Ok(()) => tracing::info!("reloaded the certificates and the revocation list"),
+        Err(error) => {
+            tracing::warn!(%error, "cannot use the new certificates; keeping the old ones. Check `globalfs identity list`")
+        }
     }
 }
 

@@ -33,7 +33,7 @@ impl Parent {
     /// From now on this process gets SIGTERM when its parent dies, however that happens.
     pub fn bind(&self) -> Result {
         let Some(parent) = self.die_with else { return Ok(()) };
-        set_parent_process_death_signal(Some(Signal::TERM)).context("asking to be told of the parent's death")?;
+        set_parent_process_death_signal(Some(Signal::TERM)).context("setting the parent-death signal")?;
         // The parent may have died before the call.
         if getppid().map(Pid::as_raw_pid) != Some(parent) {
             return Err(Failure::new(Exit::Interrupted, "the process that started this one has ended"));
@@ -104,7 +104,7 @@ fn allow_open_files() {
     if allowed.current != allowed.maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: allowed.maximum, ..allowed })
     {
-        tracing::warn!(%error, allowed = allowed.current, "no more open files are allowed");
+        tracing::warn!(%error, allowed = allowed.current, "cannot raise the limit on open files; use `ulimit -n`");
     }
 }
 
@@ -127,11 +127,11 @@ pub fn detach_stdio() -> Result {
 pub fn end_within(timeout: Duration, exit: Exit) {
     let ended = std::thread::Builder::new().name("end-within".into()).spawn(move || {
         std::thread::sleep(timeout);
-        tracing::warn!("a clean end took too long");
+        tracing::warn!(?timeout, "shutdown timed out; exiting now. Check the disk and the network");
         std::process::exit(exit as i32);
     });
     if let Err(error) = ended {
-        tracing::warn!(%error, "no watch over the end");
+        tracing::warn!(%error, "cannot start the shutdown timer; kill the process if it does not exit");
     }
 }
 

@@ -36,7 +36,7 @@ pub fn current(file: Cluster) -> Cluster {
     match client_options.and_then(|client_options| fetch_blocking(&file, &client_options)) {
         Ok(topology) => file.with_topology(&topology),
         Err(failure) => {
-            tracing::debug!(problem = failure.message(), "the cluster does not say what there is");
+            tracing::debug!(problem = failure.message(), "cannot fetch the topology; using the saved one");
             let kept = file.nodes.iter().map(|node| Topology::load(&node.data));
             let newest = kept.max_by_key(|kept| kept.version).unwrap_or_default();
             file.with_topology(&newest)

@@ -144,12 +144,9 @@ fn regions(out: &mut String, plan: &Plan) {
 fn nodes(out: &mut String, plan: &Plan) {
     put!(
         out,
-        "# Nodes: processes that host replicas (globalfs node --name NAME). One that has lost its disk must stay down: it"
+        "# Nodes: processes that host replicas (globalfs node --name NAME). One that has lost its disk restarts with"
     );
-    put!(
-        out,
-        "# has forgotten what it promised. `listen` is where it listens if not at `address`, such as \"0.0.0.0:4400\"."
-    );
+    put!(out, "# --initialise. `listen` is the listen address if it differs from `address`, such as \"0.0.0.0:4400\".");
     let mut number = 0;
     for (region, addresses) in &plan.regions {
         for (at, address) in addresses.iter().enumerate() {

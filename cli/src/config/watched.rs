@@ -27,7 +27,10 @@ impl ConfigWatcher {
         match Cluster::load(&self.file) {
             Ok(cluster) => Some(cluster),
             Err(failure) => {
-                tracing::warn!(problem = failure.message(), "the configuration has changed, and makes no sense");
+                tracing::warn!(
+                    problem = failure.message(),
+                    "the changed configuration is invalid; keeping the old one until the file is fixed"
+                );
                 None
             }
         }

@@ -108,7 +108,7 @@ pub fn mark(data: &Path, failure: &str) -> std::io::Result<()> {
 /// Durable on return; a crash leaves the old phase or the new one.
 fn save_phase(data: &Path, phase: &Phase) -> Result {
     let (path, unfinished) = (data.join(NAME), data.join("anew.new"));
-    let text = serde_json::to_vec(phase).context("saying how far it is")?;
+    let text = serde_json::to_vec(phase).context("encoding the phase of the reset")?;
     let write = || {
         let mut file = File::create(&unfinished)?;
         file.write_all(&text)?;

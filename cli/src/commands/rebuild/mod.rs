@@ -101,7 +101,7 @@ fn is_intact(config: &NodeConfig) -> bool {
         }
         Ok(())
     };
-    read().inspect_err(|why| tracing::warn!(why, "what is damaged stays so")).is_ok()
+    read().inspect_err(|why| tracing::warn!(why, "the data folder is still damaged; check the disk")).is_ok()
 }
 
 fn started(
@@ -149,7 +149,7 @@ pub fn note_failure(data: &Path, failure: &str) {
     if failure.contains(partition_replica::STATE_IS_DAMAGED)
         && let Err(error) = folder::mark(data, failure)
     {
-        tracing::error!(%error, "that the state is damaged could not be noted");
+        tracing::error!(%error, data = %data.display(), "cannot mark the state as damaged; check the disk and run `globalfs fsck` before restarting");
     }
 }
 

@@ -115,7 +115,10 @@ impl Rejoin {
                 Ok(Exit::Done)
             }));
             if let Err(failure) = asked {
-                tracing::error!(why = failure.message(), "the other nodes cannot be asked which replicas belong here");
+                tracing::error!(
+                    why = failure.message(),
+                    "cannot ask the other nodes which replicas belong here; fix the cause and restart this node"
+                );
             }
         };
         std::thread::Builder::new().name("newcomer".into()).spawn(ask)?;
