@@ -18,8 +18,9 @@ const COMMON: &str = "Options of every command";
     about,
     long_about = "One POSIX file system over many regions: every region mounts the same tree, updates are strongly \
                   consistent, and a subtree is fast where it is placed.",
-    after_help = format!("Start here:\n  globalfs up                       an embedded cluster of three regions, mounted\n  \
-                          globalfs up --wan geo3-fast       the same with distances between the regions\n\n{EXIT_CODES}"),
+    after_help = format!("Start here:\n  globalfs up                       an embedded cluster of three regions, \
+                          mounted\n  globalfs up --wan geo3-fast       the same with distances between the \
+                          regions\n\n{EXIT_CODES}"),
     max_term_width = 110,
     subcommand_required = true,
     arg_required_else_help = true
@@ -38,7 +39,14 @@ pub struct Cli {
 pub struct Globals {
     /// The cluster's configuration file [default: that of the mount containing the current directory, else
     /// ./globalfs-data/cluster.toml]
-    #[arg(long, global = true, value_name = "FILE", env = "GLOBALFS_CONFIG", hide_env_values = true, help_heading = COMMON)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "FILE",
+        env = "GLOBALFS_CONFIG",
+        hide_env_values = true,
+        help_heading = COMMON
+    )]
     pub config: Option<PathBuf>,
     /// Disable colours, as NO_COLOR does
     #[arg(long, global = true, help_heading = COMMON)]

@@ -199,7 +199,11 @@ fn store_with(
         match bucket {
             Ok(bucket) => buckets.push((Region(region.number), bucket)),
             Err(error) => {
-                tracing::warn!(region = region.name, %error, "bucket not usable from here; check its configuration and credentials");
+                tracing::warn!(
+                    region = region.name,
+                    %error,
+                    "bucket not usable from here; check its configuration and credentials"
+                );
                 unusable.push(Region(region.number));
             }
         }
@@ -236,8 +240,8 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
     if failure.exit != Exit::Unavailable || client.has_heard() {
         return failure;
     }
-    let problem = "no node can be reached from here: nothing has come back from any. Do they run, and does UDP pass to their ports, both \
-                   ways? `globalfs status` lists them";
+    let problem = "no node can be reached from here: nothing has come back from any. Do they run, and does UDP pass \
+                   to their ports, both ways? `globalfs status` lists them";
     Failure::new(Exit::Unavailable, problem)
 }
 
@@ -252,7 +256,11 @@ pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
                 tracing::info!(region = region.name, "added the bucket of a new region");
             }
             Ok(Err(error)) => {
-                tracing::warn!(region = region.name, %error, "bucket not usable from here; check its configuration and credentials");
+                tracing::warn!(
+                    region = region.name,
+                    %error,
+                    "bucket not usable from here; check its configuration and credentials"
+                );
                 store.note_unusable(Region(region.number));
             }
             Err(failure) => {
@@ -303,8 +311,8 @@ fn posix_failure(errno: fs_client::Errno, error: fs_client::Error) -> Failure {
         libc::EPERM | libc::EACCES | libc::EROFS => Exit::NotPermitted,
         libc::EEXIST | libc::EBUSY | libc::ENOTEMPTY => Exit::Exists,
         libc::ETIMEDOUT | libc::EHOSTUNREACH => {
-            let problem = "no answer before the deadline: the nodes that are needed cannot be reached, or a quorum of them is \
-                           missing; `globalfs status` tells which";
+            let problem = "no answer before the deadline: the nodes that are needed cannot be reached, or a quorum \
+                           of them is missing; `globalfs status` tells which";
             return Failure::new(Exit::Unavailable, problem);
         }
         _ => Exit::Failed,

@@ -308,11 +308,19 @@ impl Sweep {
                     tokio::time::sleep(SWEEP_PAUSE).await;
                 }
                 if let Err(error) = fs::write(&self.progress, (shard + 1).to_string()) {
-                    tracing::warn!(%error, path = %self.progress.display(), "cannot save the sweep's position; check the disk");
+                    tracing::warn!(
+                        %error,
+                        path = %self.progress.display(),
+                        "cannot save the sweep's position; check the disk"
+                    );
                 }
             }
             if let Err(error) = fs::write(&self.progress, "0") {
-                tracing::warn!(%error, path = %self.progress.display(), "cannot save the sweep's position; check the disk");
+                tracing::warn!(
+                    %error,
+                    path = %self.progress.display(),
+                    "cannot save the sweep's position; check the disk"
+                );
             }
             tokio::time::sleep(SWEEP_PAUSE).await;
         }

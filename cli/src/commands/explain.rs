@@ -179,9 +179,12 @@ impl<'a> Report<'a> {
         }
         text.push_str(&losses.render());
         text.push_str(&match self.buckets()[..] {
-            [] => "\nContent beyond the inline limit is in the bucket of its writer's region, wherever the file lives.\n".into(),
+            [] => "\nContent beyond the inline limit is in the bucket of its writer's region, wherever the file \
+                   lives.\n"
+                .into(),
             ref buckets => format!(
-                "\nIts content is in the bucket of {}, and there only: it stays there if the file is moved. Mounts that have read it may have a copy.\n",
+                "\nIts content is in the bucket of {}, and there only: it stays there if the file is moved. Mounts \
+                 that have read it may have a copy.\n",
                 buckets.join(" and of ")
             ),
         });

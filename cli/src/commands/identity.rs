@@ -312,7 +312,8 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
     match json {
         true => say!("{}", json!({ "schema": 1, "renewed": made })),
         false => say!(
-            "copy them, with their keys, to the machines that use them; then `globalfs identity revoke --replaced` ends the old ones"
+            "copy them, with their keys, to the machines that use them; then `globalfs identity revoke --replaced` \
+             ends the old ones"
         ),
     }
     Ok(Exit::Done)

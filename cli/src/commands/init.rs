@@ -121,7 +121,7 @@ pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
         }
     }
     let text = template::render(plan);
-    // What is written must be readable: names and addresses from the command line are checked here.
+    // Parse before writing: this validates the names and addresses from the command line.
     Cluster::parse(&file, &text).map_err(|error| {
         let message = error.to_string();
         let problem = message.split_once(": ").map_or(message.as_str(), |(_, problem)| problem);

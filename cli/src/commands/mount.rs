@@ -236,7 +236,10 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         tokio::select! {
             signal = ended => tracing::info!(signal, "unmounting"),
             () = is_removed.notified() => {
-                tracing::error!(region, "the region is removed from the cluster: unmounting; mount from another region");
+                tracing::error!(
+                    region,
+                    "the region is removed from the cluster: unmounting; mount from another region"
+                );
             }
             waited = mount.wait() => match waited {
                 Ok(()) => tracing::info!("unmounted"),

@@ -38,7 +38,8 @@ fn updatedb_warning(conf: &str) -> Option<String> {
     let is_known = types.any(|fs_type| fs_type.eq_ignore_ascii_case(FS_TYPE));
     (!is_known).then(|| {
         format!(
-            "updatedb goes through all regions each night, from this machine too: add {FS_TYPE} to PRUNEFS in {UPDATEDB_CONF} if it should not"
+            "updatedb goes through all regions each night, from this machine too: add {FS_TYPE} to PRUNEFS in \
+             {UPDATEDB_CONF} if it should not"
         )
     })
 }

@@ -381,8 +381,9 @@ mod tests {
             "region=eu,config=/c,identity=eu,deadline=1s,on_cut=error,consistency=causal,create=deferred,memory=1MiB";
         let more = "cache_dir=/d,cache_size=1GiB,log=/l,threads=2,kernel_cache=on";
         let flags = "ro,rw,dev,nodev,suid,nosuid,exec,noexec,allow_other,private,defaults";
-        let ignored = "auto,noauto,user,nouser,users,owner,group,_netdev,nofail,async,sync,dirsync,atime,noatime,relatime,norelatime,\
-                       strictatime,lazytime,nolazytime,silent,loud,diratime,nodiratime,x-systemd.automount";
+        let ignored = "auto,noauto,user,nouser,users,owner,group,_netdev,nofail,async,sync,dirsync,atime,noatime,\
+                       relatime,norelatime,strictatime,lazytime,nolazytime,silent,loud,diratime,nodiratime,\
+                       x-systemd.automount";
         for option in [valued, more, flags, ignored].into_iter().flat_map(|list| list.split(',')) {
             parse(option).unwrap_or_else(|problem| panic!("{option}: {problem}"));
         }

@@ -295,8 +295,8 @@ async fn drain_group(
             return Ok(Some(format!("{}: goes on with one voter less", group.name)));
         }
         let problem = format!(
-            "group {}: no node can take the place of {}: name one with --to, or let the group go on with fewer voters with \
-             --shrink",
+            "group {}: no node can take the place of {}: name one with --to, or let the group go on with fewer \
+             voters with --shrink",
             group.name, node.name
         );
         return Err(Failure::new(Exit::Unavailable, problem));
@@ -343,7 +343,8 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
         None if args.lost => {}
         None => {
             let problem = format!(
-                "{} does not answer, so whether it hosts anything is not known: start it, or give --lost if it never comes back",
+                "{} does not answer, so whether it hosts anything is not known: start it, or give --lost if it \
+                 never comes back",
                 node.name
             );
             return Err(Failure::new(Exit::Unavailable, problem));

@@ -93,8 +93,8 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             }
             let is_root = target.path.split('/').all(|name| matches!(name, "" | "."));
             if is_root && !no_move {
-                let problem = "the root stays where it is, and so do the subtrees placed below it; with --no-move what is \
-                               created in it from now on lives on that group";
+                let problem = "the root stays where it is, and so do the subtrees placed below it; with --no-move \
+                               what is created in it from now on lives on that group";
                 return Err(Failure::new(Exit::Usage, problem));
             }
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
@@ -173,7 +173,8 @@ impl Target {
             let is_other = |given: &Path| recorded.is_some() && fs::canonicalize(given).ok() != recorded;
             if let Some(given) = globals.config.as_deref().filter(|given| is_other(given)) {
                 let problem = format!(
-                    "{} is in a mount of {}, but --config or GLOBALFS_CONFIG names {}: leave that out, or give a path in the volume",
+                    "{} is in a mount of {}, but --config or GLOBALFS_CONFIG names {}: leave that out, or give a \
+                     path in the volume",
                     path.display(),
                     config.display(),
                     given.display()

@@ -48,7 +48,8 @@ enum Action {
     #[command(after_help = "Examples:
   globalfs region add sa --bucket s3://my-bucket/sa
   globalfs region add sa --bucket /mnt/shared/sa
-  globalfs region add sa --bucket '{ url = \"s3://sa\", endpoint = \"https://minio.example.com:9000\", credentials_file = \"minio.keys\" }'
+  globalfs region add sa --bucket '{ url = \"s3://sa\", endpoint = \"https://minio.example.com:9000\", \
+  credentials_file = \"minio.keys\" }'
 
 Then, on the machine with ca.key, run `globalfs identity issue sa` for the region's mounts, and `globalfs node add` \
 for any nodes.")]
@@ -110,7 +111,10 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
     if json {
         let region = |region: &Region| {
             let (name, number, closing) = (&region.name, region.number, region.is_closing);
-            json!({ "name": name, "number": number, "bucket": region.bucket, "nodes": nodes(region), "closing": closing })
+            json!({
+                "name": name, "number": number, "bucket": region.bucket, "nodes": nodes(region),
+                "closing": closing,
+            })
         };
         say!("{}", json!({ "schema": 1, "regions": cluster.regions.iter().map(region).collect::<Vec<_>>() }));
         return Exit::Done;

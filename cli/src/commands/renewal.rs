@@ -76,7 +76,10 @@ pub fn note<E: std::fmt::Display>(renewed: std::result::Result<(), E>) {
     match renewed {
         Ok(()) => tracing::info!("reloaded the certificates and the revocation list"),
         Err(error) => {
-            tracing::warn!(%error, "cannot use the new certificates; keeping the old ones. Check `globalfs identity list`")
+            tracing::warn!(
+                %error,
+                "cannot use the new certificates; keeping the old ones. Check `globalfs identity list`"
+            )
         }
     }
 }

@@ -279,7 +279,8 @@ fn copies(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
                 let (name, from) = (&group.name, node_name(cluster, copy.peer));
                 let (size, percent) = (ByteSize(copy.bytes), copy.percent);
                 text.push_str(&format!(
-                    "\n{}: its replica of group {name} gets a copy of the state from {from}: {size}, about {percent} %\n",
+                    "\n{}: its replica of group {name} gets a copy of the state from {from}: {size}, about \
+                     {percent} %\n",
                     node.name
                 ));
             }

@@ -35,8 +35,8 @@ pub fn run(args: &SyncArgs) -> Result<Exit> {
             Err(Failure::new(Exit::Failed, problem))
         }
         Err(Errno::TIMEDOUT | Errno::HOSTUNREACH) => {
-            let problem = "not every group has answered, so what was done there may not be seen yet; `globalfs status` tells \
-                           which have no quorum";
+            let problem = "not every group has answered, so what was done there may not be seen yet; `globalfs \
+                           status` tells which have no quorum";
             Err(Failure::new(Exit::Unavailable, problem))
         }
         Err(error) => Err(anyhow::Error::from(error).context(format!("sync {shown}")).into()),

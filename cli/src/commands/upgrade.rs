@@ -100,13 +100,15 @@ impl<'a> Survey<'a> {
         self.operator.cluster.nodes.iter().find_map(|node| match self.knows(node.id) {
             None => {
                 let problem = format!(
-                    "node {} does not answer, so nobody knows what its program can do: start it, or remove it from the cluster",
+                    "node {} does not answer, so nobody knows what its program can do: start it, or remove it from \
+                     the cluster",
                     node.name
                 );
                 Some(Failure::new(Exit::Unavailable, problem))
             }
             Some(known) if known < Level::NEWEST.0 => {
-                let problem = format!("node {} still runs an older program: install the new one and restart it", node.name);
+                let problem =
+                    format!("node {} still runs an older program: install the new one and restart it", node.name);
                 Some(Failure::new(Exit::Exists, problem))
             }
             Some(_) => None,

@@ -111,7 +111,8 @@ fn regions(out: &mut String, plan: &Plan) {
     put!(out, "#   allow_http = true               allow an endpoint without TLS");
     put!(
         out,
-        "#   credentials_file = \"FILE\"       instead of the environment (AWS_ACCESS_KEY_ID, ...); `profile` chooses a section"
+        "#   credentials_file = \"FILE\"       instead of the environment (AWS_ACCESS_KEY_ID, ...); `profile` \
+         chooses a section"
     );
     put!(out, "#   credentials = \"machine\"         this machine's role, also with an endpoint of one's own");
     put!(out, "#   anonymous = true                requests without a signature");
@@ -167,11 +168,13 @@ fn nodes(out: &mut String, plan: &Plan) {
 fn groups(out: &mut String, plan: &Plan) {
     put!(
         out,
-        "# Replica groups, numbered by their order here: add new ones at the end. The first is \"global\" and holds the root."
+        "# Replica groups, numbered by their order here: add new ones at the end. The first is \"global\" and holds \
+         the root."
     );
     put!(
         out,
-        "# A later one begins on nodes that the cluster was founded with: `globalfs group replace` moves it to newer ones."
+        "# A later one begins on nodes that the cluster was founded with: `globalfs group replace` moves it to \
+         newer ones."
     );
     put!(out, "# 1, 3 or 5 voters; a majority of them must be up for updates. The first one is the preferred primary.");
     put!(out, "");
@@ -187,7 +190,8 @@ fn groups(out: &mut String, plan: &Plan) {
     put!(out, "");
     put!(
         out,
-        "# Top-level directories that `globalfs up` creates on a group of their own. Afterwards placement belongs to the"
+        "# Top-level directories that `globalfs up` creates on a group of their own. Afterwards placement belongs \
+         to the"
     );
     put!(out, "# directory and is changed with `globalfs place set`.");
     for (region, _) in &plan.regions {
@@ -203,7 +207,8 @@ fn rest(out: &mut String, plan: &Plan) {
     let (limits, times) = (plan.limits, Timeouts::default());
     put!(
         out,
-        "# The root directory of the volume when it is started for the first time; later changes here count for nothing."
+        "# The root directory of the volume when it is started for the first time; later changes here count for \
+         nothing."
     );
     put!(out, "[volume]");
     put!(out, "created_unix_s = {}", plan.volume.created_unix_s);
@@ -212,14 +217,16 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "mode = \"{:04o}\"", plan.volume.mode);
     put!(
         out,
-        "# What the groups' logs may hold from their beginning: the programs of all nodes must know it. It is raised later with"
+        "# What the groups' logs may hold from their beginning: the programs of all nodes must know it. It is \
+         raised later with"
     );
     put!(out, "# `globalfs upgrade`, not here.");
     put!(out, "level = {}", plan.volume.level);
     put!(out, "");
     put!(
         out,
-        "# Certificates and keys: ca.crt, node.NAME.crt and .key, client.NAME.crt and .key. A machine needs ca.crt and its"
+        "# Certificates and keys: ca.crt, node.NAME.crt and .key, client.NAME.crt and .key. A machine needs ca.crt \
+         and its"
     );
     put!(out, "# own; ca.key signs new ones and is best kept elsewhere.");
     put!(out, "[tls]");
@@ -246,7 +253,8 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "collect_rate = {}", limits.collect_rate);
     put!(
         out,
-        "# Objects of its bucket that a region looks at per second, to find those that were uploaded and never referred to;"
+        "# Objects of its bucket that a region looks at per second, to find those that were uploaded and never \
+         referred to;"
     );
     put!(out, "# 0 turns it off.");
     put!(out, "sweep_rate = {}", limits.sweep_rate);

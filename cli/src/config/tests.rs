@@ -117,7 +117,8 @@ fn two_nodes_with_one_address_are_refused() {
 fn machine_of_a_removed_node_can_be_added_again() {
     let node = |name: &str, number: u32, address: &str| {
         format!(
-            "\n[[node]]\nname = {name:?}\nnumber = {number}\nregion = \"us\"\naddress = {address:?}\ndata = \"/var/lib/globalfs\"\n"
+            "\n[[node]]\nname = {name:?}\nnumber = {number}\nregion = \"us\"\naddress = {address:?}\ndata = \
+             \"/var/lib/globalfs\"\n"
         )
     };
     let removed = node("us-2", 4, "192.0.2.7:4400").replace("number", "removed = true\nnumber");

@@ -195,7 +195,8 @@ impl Check<'_> {
                 Ok(()) => drop(report.inspected.insert((group, node.clone()))),
                 Err(failure) if failure.is_damage => {
                     let what = format!(
-                        "the replica of {node} cannot be read: {}; see \"A node whose disk is lost or damaged\" in docs/operations.md",
+                        "the replica of {node} cannot be read: {}; see \"A node whose disk is lost or damaged\" in \
+                         docs/operations.md",
                         failure.why
                     );
                     report.problems.push(Problem::of(&group, what));
@@ -277,8 +278,8 @@ impl Check<'_> {
         let with_orphans = report.buckets.iter().filter(|bucket| !bucket.orphans.is_empty()).count();
         let of_replicas = report.problems.iter().filter(|problem| !problem.on.is_empty()).count();
         if with_orphans + of_replicas < report.problems.len() {
-            let others = "only blobs that nothing refers to, and replicas that differ from their groups, can be mended from here; \
-                          docs/operations.md tells what to do about the rest";
+            let others = "only blobs that nothing refers to, and replicas that differ from their groups, can be \
+                          mended from here; docs/operations.md tells what to do about the rest";
             report.repairs.push(others.to_owned());
         }
         if of_replicas > 0 && !orphans.is_empty() {

@@ -143,6 +143,11 @@ pub fn members_json(operator: &Operator<'_>, members: &Membership) -> Vec<Value>
         MemberRole::Learner => "learner",
         MemberRole::Joining => "joining",
     };
-    let member = |member: &multicast::Member| json!({ "node": operator.name(member.replica), "role": role(member.role), "incarnation": member.incarnation.to_string() });
+    let member = |member: &multicast::Member| {
+        json!({
+            "node": operator.name(member.replica), "role": role(member.role),
+            "incarnation": member.incarnation.to_string(),
+        })
+    };
     members.members.iter().map(member).collect()
 }

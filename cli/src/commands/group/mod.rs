@@ -216,8 +216,8 @@ async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> R
 fn note_left(operator: &Operator<'_>, group: &Group, node: &Node, is_deleted: bool) {
     if !is_deleted && operator.shows_progress {
         tell!(
-            "{} does not answer: its copy of group {} is still there, and does nothing; give the command again when it is \
-             back, to have it deleted",
+            "{} does not answer: its copy of group {} is still there, and does nothing; give the command again when \
+             it is back, to have it deleted",
             node.name,
             group.name
         );
@@ -242,8 +242,8 @@ async fn replace(
     }
     if options.no_wait && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
         let problem = format!(
-            "group {} has as many voters as there can be: {} has to go before {} can vote, so this cannot be begun and left; nothing \
-             was changed",
+            "group {} has as many voters as there can be: {} has to go before {} can vote, so this cannot be begun \
+             and left; nothing was changed",
             group.name, old.name, new.name
         );
         return Err(Failure::new(Exit::Exists, problem));

@@ -110,8 +110,8 @@ impl Operator<'_> {
             }
             if Instant::now() >= until {
                 let problem = format!(
-                    "group {} has no primary: start its nodes; if a quorum of its disks is lost for good, see `globalfs \
-                     group recover --help`",
+                    "group {} has no primary: start its nodes; if a quorum of its disks is lost for good, see \
+                     `globalfs group recover --help`",
                     group.name
                 );
                 return Err(Failure::new(Exit::Unavailable, problem));
@@ -310,7 +310,8 @@ impl Operator<'_> {
             }
             if Instant::now() >= until {
                 let problem = format!(
-                    "{} has not caught up with group {} in time: it goes on by itself, `globalfs group list` shows how far",
+                    "{} has not caught up with group {} in time: it goes on by itself, `globalfs group list` shows \
+                     how far",
                     node.name, group.name
                 );
                 return Err(Failure::new(Exit::TimedOut, problem));

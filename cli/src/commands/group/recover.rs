@@ -57,7 +57,8 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
     let warning = warning(operator, (group, from), &survivor, &keep, &statuses);
     if primary_of(group.id, statuses).is_some() {
         let problem = format!(
-            "group {} has a primary: it lives. Lost voters are replaced with `globalfs group replace`; nothing was changed",
+            "group {} has a primary: it lives. Lost voters are replaced with `globalfs group replace`; nothing was \
+             changed",
             group.name
         );
         return Err(Failure::new(Exit::Exists, problem));
@@ -101,7 +102,8 @@ async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result<Vec
         };
         if Instant::now() >= until {
             let problem = format!(
-                "{} does not say how long its log of group {} is, and it may be the longest: wait, or stop that node; nothing was changed",
+                "{} does not say how long its log of group {} is, and it may be the longest: wait, or stop that \
+                 node; nothing was changed",
                 operator.name(late),
                 group.name
             );
@@ -179,10 +181,11 @@ fn warning(
     let further: String = further.collect();
     let (group, from) = (&group.name, &from.name);
     format!(
-        "Group {group} goes on from the replica on {from}, whose log ends at entry {last_index} (it knows {committed_index} to be \
-         committed).{further}
+        "Group {group} goes on from the replica on {from}, whose log ends at entry {last_index} (it knows \
+         {committed_index} to be committed).{further}
 What may be lost:
-  - every update of group {group} that was acknowledged and did not reach {from}: of a voter's log that may be some, of a
+  - every update of group {group} that was acknowledged and did not reach {from}: of a voter's log that may be \
+    some, of a
     learner's all that was committed within its lag;
   - the other half of updates of several groups that other groups have executed: they end there and not here;
   - mounts that have seen what is lost wait for it until they are mounted anew.

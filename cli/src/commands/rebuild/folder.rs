@@ -49,8 +49,8 @@ pub fn phase(data: &Path) -> Result<Option<Phase>> {
         Phase::NewDisk => true,
     };
     phase.filter(is_sane).map(Some).ok_or_else(|| {
-        let problem = "this file says how far the node has come that begins anew; it is damaged. Start the node with an empty \
-                       folder and --initialise";
+        let problem = "this file says how far the node has come that begins anew; it is damaged. Start the node \
+                       with an empty folder and --initialise";
         Failure::new(Exit::Problems, format!("{}: {problem}", path.display()))
     })
 }

@@ -136,8 +136,8 @@ fn discard_state(
     let into = folder::begin_set_aside(data)?;
     let aside = folder::set_aside(data, &into)?;
     tell!(
-        "globalfs: node {}: {problem}. All its groups go on without it, so it begins anew, as on a new disk; what is damaged is \
-         kept in {}",
+        "globalfs: node {}: {problem}. All its groups go on without it, so it begins anew, as on a new disk; what \
+         is damaged is kept in {}",
         me.name,
         aside.display()
     );
@@ -149,7 +149,11 @@ pub fn note_failure(data: &Path, failure: &str) {
     if failure.contains(partition_replica::STATE_IS_DAMAGED)
         && let Err(error) = folder::mark(data, failure)
     {
-        tracing::error!(%error, data = %data.display(), "cannot mark the state as damaged; check the disk and run `globalfs fsck` before restarting");
+        tracing::error!(
+            %error,
+            data = %data.display(),
+            "cannot mark the state as damaged; check the disk and run `globalfs fsck` before restarting"
+        );
     }
 }
 
@@ -250,7 +254,7 @@ fn only_voter(group: &str) -> String {
 }
 
 fn alone(groups: &BTreeMap<u16, HostedGroup>) -> Option<String> {
-    groups.values().find(|groups| groups.is_alone).map(|groups| only_voter(&groups.name))
+    groups.values().find(|group| group.is_alone).map(|group| only_voter(&group.name))
 }
 
 /// Fails unless the group has a primary with a quorum that excludes this node.

@@ -65,7 +65,12 @@ pub fn describe(broken: &[BrokenLink<'_>], nodes: &[NodeReport<'_>]) -> Vec<Stri
 
 /// The broken links, for `--json`.
 pub fn as_json(broken: &[BrokenLink<'_>]) -> Vec<Value> {
-    let one = |link: &BrokenLink<'_>| json!({ "nodes": [link.nodes.0, link.nodes.1], "regions": [link.regions.0, link.regions.1], "problem": link.problem });
+    let one = |link: &BrokenLink<'_>| {
+        json!({
+            "nodes": [link.nodes.0, link.nodes.1], "regions": [link.regions.0, link.regions.1],
+            "problem": link.problem,
+        })
+    };
     broken.iter().map(one).collect()
 }
 
