@@ -129,7 +129,7 @@ fn failed(error: impl std::fmt::Display) -> Error {
 fn cores() -> Result<Cores> {
     let group = GroupId::GLOBAL;
     let groups = BTreeMap::from([(group, vec![ReplicaId(1)])]);
-    let mut now = Time(1_700_000_000_000_000_000);
+    let mut now = Time(sim_engine::EPOCH_NS);
     let mut member = Member::new(now, Config::new(group, ReplicaId(1), groups))?;
     let mut found = Cores::default();
     let settle = |member: &mut Member, now: Time, found: &mut Cores| -> Result<()> {

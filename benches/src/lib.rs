@@ -11,7 +11,6 @@ pub mod experiments;
 pub mod merge;
 pub mod multicast;
 pub mod pace;
-pub mod random;
 pub mod report;
 pub mod spec;
 pub mod stats;
@@ -19,3 +18,4 @@ pub mod sweep;
 pub mod world;
 
 pub use error::{Error, Result};
+pub use sim_engine::rng;

@@ -8,7 +8,7 @@
 use crate::costs::Calibration;
 use crate::distances::Distances;
 use crate::error::Result;
-use crate::random::Random;
+use crate::rng::Rnd;
 use crate::spec::{Op, Point, Scope};
 use crate::stats::{Outcome, Recorder};
 
@@ -36,7 +36,7 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
     let quorum_ms = answers[acceptors / 2].max(rtt(0, 0)) + flush_ms + work_ms;
     let decided_ms = |region: usize| quorum_ms + one_way(0, region);
     let local_ms = |region: usize| rtt(region, region) * 2.0 + flush_ms + work_ms;
-    let mut random = Random::new(seed, 7);
+    let mut random = Rnd::new(seed, 7);
     let mut recorder = Recorder::new(point.regions, false);
     recorder.since = Some(0);
     for draw in 0..DRAWS {
@@ -44,7 +44,7 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
         let wait_ms = random.unit() * SKIP_MS;
         let merged_ms = wait_ms + decided_ms(region);
         let op = point.ops.first().copied().unwrap_or(Op::Write);
-        let (kind, latency_ms) = if random.chance(point.multi_group) {
+        let (kind, latency_ms) = if random.bernoulli(point.multi_group) {
             ((Op::Move, Scope::Cross), (one_way(region, 0) + decided_ms(region)).max(merged_ms))
         } else {
             ((op, Scope::Local), local_ms(region).max(merged_ms))

@@ -84,7 +84,7 @@ fn local_updates_wait_for_others_in_classic_order_only() {
 
 #[test]
 fn others_go_on_while_a_region_is_cut_and_a_primary_is_replaced() {
-    let base = Point { clients: 2, think_ms: 50.0, duration_ms: 36_000, ..calm() };
+    let base = Point { clients: 8, think_ms: 50.0, duration_ms: 36_000, ..calm() };
     let late = |outcome: &Outcome, region: usize, from: f64, to: f64| {
         let moments = outcome.timeline.iter().filter(|moment| moment.region == region);
         moments.filter(|moment| (from..to).contains(&moment.at_s)).map(|moment| moment.per_second).sum::<f64>()
@@ -142,7 +142,7 @@ fn senseless_points_are_refused() {
 #[test]
 fn changes_of_names_in_one_folder_wait_for_each_other_and_writes_do_not() {
     let apart = Point { clients: 8, locality: 0.0, ops: vec![Op::Mkdir], ..calm() };
-    let together = Point { one_folder: true, ..apart.clone() };
+    let together = Point { one_folder: true, duration_ms: 30_000, ..apart.clone() };
     let found = |point: &Point, op| played(point, 1).of(op, Scope::Remote).unwrap().clone();
     assert!((80.0..90.0).contains(&found(&apart, Op::Mkdir).latency.p50_ms));
     // One after the other, in each of two folders per mount.

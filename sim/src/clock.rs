@@ -1,9 +1,7 @@
 //! A node's clock: an offset, a drift, jumps forward. Monotonic while the process lives, as the node's own is.
 
 use multicast::Time;
-
-/// Where every node's clock starts, about.
-const EPOCH_NS: u64 = 1_700_000_000_000_000_000;
+use sim_engine::EPOCH_NS;
 
 /// Maps the world's time to what a node believes.
 #[derive(Clone, Copy, Debug)]

@@ -23,7 +23,6 @@ mod operator;
 pub mod options;
 pub mod planted;
 mod replica;
-mod rng;
 mod row_store;
 pub mod run;
 mod task_queue;
@@ -31,3 +30,5 @@ mod trace;
 mod view;
 mod workload;
 mod world;
+
+use sim_engine::rng;

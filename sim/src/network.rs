@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use multicast::ids::ReplicaId;
+use sim_engine::FifoLinks;
 
 use crate::options::{Options, US};
 use crate::rng::Rnd;
@@ -30,8 +31,7 @@ impl std::fmt::Display for End {
 pub struct Network {
     cuts: BTreeSet<(End, End)>,
     slow: BTreeMap<(End, End), u64>,
-    /// When the newest message of an ordered link arrives.
-    last_arrival: BTreeMap<(End, End), u64>,
+    ordered: FifoLinks<End>,
 }
 
 impl Network {
@@ -117,8 +117,6 @@ impl Network {
     }
 
     fn in_order(&mut self, now: u64, delay: u64, from: End, to: End) -> u64 {
-        let last = self.last_arrival.entry((from, to)).or_default();
-        *last = (*last).max(now + delay);
-        *last - now
+        self.ordered.arrival(from, to, now + delay) - now
     }
 }

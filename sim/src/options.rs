@@ -4,13 +4,9 @@ use std::collections::BTreeMap;
 
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use multicast::{Level, Limits, Timing};
+pub use sim_engine::{MS, US};
 
 use crate::rng::Rnd;
-
-/// A millisecond.
-pub const MS: u64 = 1_000_000;
-/// A microsecond.
-pub const US: u64 = 1_000;
 
 /// No run has so many entries: logs are cut only below what all members have.
 const LOG_ENTRIES_MAX: u64 = 1 << 24;

@@ -1,10 +1,10 @@
 //! The cluster in virtual time: one queue of events, one thread, one seed.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId, SessionId};
+use sim_engine::EventQueue;
 
 use crate::checks::ledger::Ledger;
 use crate::client::Client;
@@ -120,33 +120,6 @@ pub enum FaultKind {
     Stop,
 }
 
-struct Scheduled {
-    at: u64,
-    number: u64,
-    event: Event,
-}
-
-impl PartialEq for Scheduled {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for Scheduled {}
-
-impl PartialOrd for Scheduled {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Scheduled {
-    /// The earliest is the greatest: the heap gives out its greatest.
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.number).cmp(&(self.at, self.number))
-    }
-}
-
 /// One node: a process with its replicas, its disk and its clock.
 pub struct Node {
     /// Its number.
@@ -181,8 +154,7 @@ pub struct Node {
 pub struct World {
     /// Now, in nanoseconds.
     pub now: u64,
-    queue: BinaryHeap<Scheduled>,
-    scheduled: u64,
+    queue: EventQueue<Event>,
     /// The world's chance.
     pub rnd: Rnd,
     /// What this run is like.
@@ -217,8 +189,7 @@ impl World {
         let operator = Operator { hosts: options.groups.clone(), ..Operator::default() };
         let mut world = World {
             now: 0,
-            queue: BinaryHeap::new(),
-            scheduled: 0,
+            queue: EventQueue::default(),
             rnd,
             options,
             nodes,
@@ -277,17 +248,15 @@ impl World {
 
     /// Lets something happen later.
     pub fn after(&mut self, delay: u64, event: Event) {
-        self.scheduled += 1;
-        self.queue.push(Scheduled { at: self.now + delay, number: self.scheduled, event });
+        self.queue.push(self.now + delay, event);
     }
 
     /// Runs until a time, or until something is wrong.
     ///
     /// # Errors
     /// What is wrong.
-    pub fn run_until(&mut self, at: u64) -> Result<(), Failure> {
-        while self.queue.peek().is_some_and(|scheduled| scheduled.at <= at) {
-            let Some(Scheduled { at, event, .. }) = self.queue.pop() else { break };
+    pub fn run_until(&mut self, deadline: u64) -> Result<(), Failure> {
+        while let Some((at, event)) = self.queue.pop_until(deadline) {
             self.now = at;
             if let Some(until) = self.frozen(&event) {
                 self.after(until - at, event);
@@ -298,7 +267,7 @@ impl World {
                 return Err(Failure::Safety(violation.clone()));
             }
         }
-        self.now = self.now.max(at);
+        self.now = self.now.max(deadline);
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use partition_replica::ordering_only::Clients;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{Point, Report};
-use crate::random::Random;
+use crate::rng::Rnd;
 
 /// Open loop: more than so many under way are not asked for; a group keeps as many replies for a session.
 const UNDER_WAY_MAX: usize = 3_500;
@@ -32,7 +32,7 @@ enum Stage {
 pub(super) struct Load {
     point: Point,
     group: u16,
-    random: Random,
+    random: Rnd,
     /// Says when to begin; hung up: the end.
     go: Receiver<()>,
     /// Told once when the replica takes commands, and at the end.
@@ -58,7 +58,7 @@ impl Load {
     pub(super) fn new(point: Point, group: u16, go: Receiver<()>, tell: Box<dyn FnMut(Told) + Send>) -> Load {
         let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("these bounds are possible");
         Load {
-            random: Random::new(u64::from(group), 1),
+            random: Rnd::new(u64::from(group), 1),
             point,
             group,
             go,

@@ -11,12 +11,12 @@ mod nodes;
 mod setup;
 mod traffic;
 
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use multicast::Time;
 use multicast::ids::{GroupId, ReplicaId};
+use sim_engine::{EPOCH_NS, EventQueue, FifoLinks, MS, US};
 
 use self::cpu::{Machines, ThreadId, Wake};
 use self::member::Round;
@@ -26,16 +26,10 @@ use self::mount::{Client, Dirs, Lock, Mount};
 use crate::costs::Calibration;
 use crate::distances::Distances;
 use crate::error::{Error, Result};
-use crate::random::Random;
+use crate::rng::Rnd;
 use crate::spec::{Fault, Point};
 use crate::stats::{Outcome, Part, Recorder};
 
-/// A microsecond.
-const US: u64 = 1_000;
-/// A millisecond.
-const MS: u64 = 1_000_000;
-/// Where clocks start.
-const EPOCH_NS: u64 = 1_700_000_000_000_000_000;
 /// How long the cluster may take until all directories are made.
 const SETUP_MS_MAX: u64 = 600_000;
 /// After a sleep the end of one operation and the beginning of the next one find nothing in the processor's caches.
@@ -141,33 +135,6 @@ pub(crate) enum Event {
     Measure,
 }
 
-struct Scheduled {
-    at: u64,
-    number: u64,
-    event: Event,
-}
-
-impl PartialEq for Scheduled {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for Scheduled {}
-
-impl PartialOrd for Scheduled {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Scheduled {
-    /// The earliest is the greatest: the heap gives out its greatest.
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.number).cmp(&(self.at, self.number))
-    }
-}
-
 /// A node's process.
 pub(crate) struct Node {
     id: ReplicaId,
@@ -209,9 +176,8 @@ pub struct World<'a> {
     costs: &'a Calibration,
     distances: Distances,
     now: u64,
-    queue: BinaryHeap<Scheduled>,
-    scheduled: u64,
-    random: Random,
+    queue: EventQueue<Event>,
+    random: Rnd,
     machines: Machines<Job>,
     nodes: Vec<Node>,
     /// Flushes that each is at.
@@ -239,7 +205,7 @@ pub struct World<'a> {
     sent_until: BTreeMap<End, u64>,
     /// Jobs that a thread towards the kernel has done since it slept.
     runs: BTreeMap<ThreadId, u32>,
-    arrived: BTreeMap<(End, End), u64>,
+    links: FifoLinks<End>,
     /// Since when a region is cut off, and since when it works again.
     cut: Option<(usize, u64)>,
     stopped: Vec<bool>,
@@ -263,7 +229,7 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64, stop: &dyn Fn() -> bo
 
 impl World<'_> {
     fn run(mut self, stop: &dyn Fn() -> bool) -> Result<Option<Outcome>> {
-        while let Some(Scheduled { at, event, .. }) = self.queue.pop() {
+        while let Some((at, event)) = self.queue.pop() {
             self.now = at;
             self.happen(event);
             if let Some(failure) = self.failure.take() {
@@ -271,12 +237,12 @@ impl World<'_> {
             }
             if self.finished {
                 let measured = self.point.duration_ms * MS;
-                return Ok(Some(self.recorder.outcome(self.point, measured, self.scheduled)));
+                return Ok(Some(self.recorder.outcome(self.point, measured, self.queue.pushed())));
             }
             if self.recorder.since.is_none() && self.now > SETUP_MS_MAX * MS {
                 return Err(Error::Broken("the cluster did not come up".into()));
             }
-            if self.scheduled.is_multiple_of(4096) && stop() {
+            if self.queue.pushed().is_multiple_of(4096) && stop() {
                 return Ok(None);
             }
         }
@@ -288,8 +254,7 @@ impl World<'_> {
     }
 
     pub(crate) fn after(&mut self, delay: u64, event: Event) {
-        self.scheduled += 1;
-        self.queue.push(Scheduled { at: self.now + delay, number: self.scheduled, event });
+        self.queue.push(self.now + delay, event);
     }
 
     fn broke(&mut self, why: Error) {
@@ -487,9 +452,7 @@ impl World<'_> {
         if jitter > 0 {
             at += self.random.below(jitter);
         }
-        let last = self.arrived.entry((from, to)).or_default();
-        *last = at.max(*last);
-        let delay = *last - self.now;
+        let delay = self.links.arrival(from, to, at) - self.now;
         self.after(delay, Event::Arrive(Box::new(Frame { from, to, load })));
     }
 

@@ -13,7 +13,7 @@ use multicast::ids::{GroupId, ReplicaId, SessionId, VectorClock};
 
 use super::Load;
 use super::cpu::ThreadId;
-use crate::random::Random;
+use crate::rng::Rnd;
 use crate::spec::{Op, Scope};
 
 /// More inode numbers are asked for when a mount has no more than these, as [`FsOp::ReserveNumbers`] gives twice as many.
@@ -285,7 +285,7 @@ pub struct Client {
     /// The kernel's and the mount's thread that serves it.
     pub fuse: ThreadId,
     /// Its chance.
-    pub random: Random,
+    pub random: Rnd,
     /// What it does.
     pub doing: Option<Doing>,
     /// What it wants to do when what it needs is there.
@@ -315,7 +315,7 @@ pub type Dirs = BTreeMap<(usize, GroupId), NodeRef>;
 impl Client {
     /// An application.
     #[must_use]
-    pub fn new(number: usize, mount: usize, fuse: ThreadId, random: Random) -> Client {
+    pub fn new(number: usize, mount: usize, fuse: ThreadId, random: Rnd) -> Client {
         Client {
             mount,
             fuse,

@@ -281,7 +281,7 @@ impl World<'_> {
         let transfer_us = bytes as f64 / (costs.mib_per_s * 1.048_576);
         let found = &mut self.nodes[node];
         let since = self.now - std::mem::replace(&mut found.flushed, self.now);
-        let stamp_us = if self.random.chance(since as f64 / TICK_NS) { costs.flush_stamp_us } else { 0.0 };
+        let stamp_us = if self.random.bernoulli(since as f64 / TICK_NS) { costs.flush_stamp_us } else { 0.0 };
         let others = &mut self.disks[found.disk];
         let beside_us = *others as f64 * costs.flush_beside_us;
         *others += 1;

@@ -1,12 +1,13 @@
 //! Builds the cluster: machines, nodes, groups, mounts, and the directories in which applications work.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use metadata::op::{FsOp, NewNode};
 use metadata::types::NodeRef;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{ChangeRefused, Config, MemberChange, Timing};
+use sim_engine::{EventQueue, FifoLinks};
 
 use super::cpu::Machines;
 use super::member::Member;
@@ -15,7 +16,7 @@ use super::{EPOCH_NS, Event, HOUSEKEEP_NS, MS, MemberThread, Node, World};
 use crate::costs::Calibration;
 use crate::distances::Distances;
 use crate::error::{Error, Result};
-use crate::random::Random;
+use crate::rng::Rnd;
 use crate::spec::{Fault, Op, Ordering, Point};
 use crate::stats::Recorder;
 
@@ -90,9 +91,8 @@ impl<'a> World<'a> {
             costs,
             distances: Distances::load(&point.rtt, point.regions)?,
             now: 0,
-            queue: BinaryHeap::new(),
-            scheduled: 0,
-            random: Random::new(seed, 1),
+            queue: EventQueue::default(),
+            random: Rnd::new(seed, 1),
             machines: Machines::default(),
             nodes: Vec::new(),
             disks: Vec::new(),
@@ -113,7 +113,7 @@ impl<'a> World<'a> {
             script: Script::default(),
             sent_until: BTreeMap::new(),
             runs: BTreeMap::new(),
-            arrived: BTreeMap::new(),
+            links: FifoLinks::default(),
             cut: None,
             stopped: vec![false; point.regions],
             down_since: 0,
@@ -153,7 +153,7 @@ impl<'a> World<'a> {
                     if hosts(&group, &learners) {
                         config.incarnation = ADDED;
                     }
-                    config.seed = Random::new(seed, 1_000 + member as u64).draw();
+                    config.seed = Rnd::new(seed, 1_000 + member as u64).next();
                     config.classic = self.point.ordering == Ordering::Classic;
                     // As nodes have it by default.
                     (config.timing.election_timeout_ms, config.timing.heartbeat_ms) = (600, 120);
@@ -220,7 +220,7 @@ impl<'a> World<'a> {
             self.applications.push(count);
             for at in 0..count {
                 let client = self.clients.len();
-                let random = Random::new(seed, 1_000_000 + client as u64);
+                let random = Rnd::new(seed, 1_000_000 + client as u64);
                 let mut client = Client::new(client, number, fuse[at % FUSE_THREADS], random);
                 client.far_reader = far;
                 if number > 0 {
@@ -236,7 +236,7 @@ impl<'a> World<'a> {
                 let client = self.clients.len();
                 self.mounts[mount].keepers.insert(group, (client, false));
                 // It has nothing to do with the kernel.
-                let (thread, random) = (self.mounts[mount].net, Random::new(seed, 1_000_000 + client as u64));
+                let (thread, random) = (self.mounts[mount].net, Rnd::new(seed, 1_000_000 + client as u64));
                 let mut keeper = Client::new(client, mount, thread, random);
                 keeper.keeps = Some(group);
                 self.clients.push(keeper);

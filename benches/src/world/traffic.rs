@@ -89,12 +89,12 @@ impl World<'_> {
         }
         let others = point.regions as u64 - 1;
         let other = |draw: u64| group_of((region + 1 + draw as usize) % point.regions);
-        if point.ops == [Op::Move] || client.random.chance(point.multi_group) {
+        if point.ops == [Op::Move] || client.random.bernoulli(point.multi_group) {
             // Always the same one: the file wanders between two directories.
             return (Op::Move, Scope::Cross, other(client.in_region as u64 % others.max(1)));
         }
         let op = point.ops[client.random.below(point.ops.len() as u64) as usize];
-        if client.random.chance(point.locality) || (others == 0 && point.elsewhere != Scope::Global) {
+        if client.random.bernoulli(point.locality) || (others == 0 && point.elsewhere != Scope::Global) {
             return (op, Scope::Local, group_of(region));
         }
         match point.elsewhere {

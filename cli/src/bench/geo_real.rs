@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use geo_bench::costs::Calibration;
-use geo_bench::random::Random;
 use geo_bench::report::{Checked, Report};
+use geo_bench::rng::Rnd;
 use geo_bench::spec::{Op, Scope};
 use geo_bench::stats::Ways;
 
@@ -324,7 +324,7 @@ struct Worker {
     files: Vec<PathBuf>,
     /// The other end of moves.
     other: PathBuf,
-    chance: Random,
+    chance: Rnd,
     /// How many operations it has done.
     done: usize,
     /// What they took, but for those that do not count …
@@ -344,7 +344,7 @@ impl Worker {
         let other = Some((region + 1 + number / regions % (regions - 1).max(1)) % regions);
         let other = site.folder_of(work, region, region, other);
         let size = site.plan.size;
-        let chance = Random::new(site.plan.seed, number as u64);
+        let chance = Rnd::new(site.plan.seed, number as u64);
         let (files, latencies) = (Vec::new(), Ways::default());
         let mut worker =
             Worker { region, op, size, folders, name, files, other, chance, done: 0, latencies, took: Duration::ZERO };

@@ -17,6 +17,7 @@ impl Rnd {
     }
 
     /// Any number.
+    #[allow(clippy::should_implement_trait, reason = "the stream never ends, so there is no `None`")]
     pub fn next(&mut self) -> u64 {
         self.0.next_u64()
     }
@@ -40,6 +41,21 @@ impl Rnd {
     /// True so many times of a thousand.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
+    }
+
+    /// A uniform number in `[0, 1)`.
+    pub fn unit(&mut self) -> f64 {
+        (self.next() >> 11) as f64 / (1_u64 << 53) as f64
+    }
+
+    /// True with a probability from 0 to 1.
+    pub fn bernoulli(&mut self, probability: f64) -> bool {
+        self.unit() < probability
+    }
+
+    /// An exponentially distributed number with this mean.
+    pub fn exponential(&mut self, mean: f64) -> f64 {
+        -mean * (1.0 - self.unit()).ln()
     }
 
     /// One of these, which are not none.
