@@ -15,28 +15,21 @@ use multicast::command::Command;
 use multicast::core::{Core, Durable, SessionChange, Unhurried};
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::{Applied, Change, Config, Entry, Message, OrderState, Time, Writes};
+use partition_replica::Limits;
 use replica::{
-    Apply, Connection, DIGEST_INTERVAL, Note, Output, Parked, PendingRead, ReplicaConfig, ReplicaCore, StateHeader,
-    Subscriptions, Tell, Verdict,
+    Apply, Connection, Note, Output, Parked, PendingRead, ReplicaConfig, ReplicaCore, StateHeader, Subscriptions, Tell,
+    Verdict,
 };
 
+use super::limits::{APPLY_BATCH_MAX, COLLECT_PATIENCE, WAITING_MAX};
 use crate::costs::Cpu;
 use crate::error::{Error, Result};
 use crate::spec::Op;
 
-/// Entries applied in one write of the store, as in the node.
-const APPLY_BATCH_MAX: usize = 512;
 /// Bytes of a file that live in the metadata, as in a new volume.
 const INLINE_BYTES_MAX: u32 = 4096;
-/// As in a node.
-const INTEREST_KEYS_MAX: usize = 1_000_000;
-const PARKED_READS_MAX: usize = 10_000;
 /// Longer than any run: sessions of the lab live as long as their world, and its reads wait for as long as it takes.
 const FOREVER_MS: u64 = 24 * 3_600_000;
-/// Inputs that could wait do so until there are that many, as in the node's mailbox.
-const WAITING_MAX: usize = 64;
-/// So long an update waits for others if lately more came together, as in the node's mailbox.
-const COLLECT_NS: u64 = 400_000;
 
 /// A mount's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +103,7 @@ impl Mailbox {
     fn updates_due(&self) -> Option<u64> {
         let (since, count) = (self.since?, self.updates.len());
         let is_few = 16 * count < 3 * self.expected && count < WAITING_MAX;
-        Some(if is_few { since + COLLECT_NS } else { since })
+        Some(if is_few { since + COLLECT_PATIENCE.as_nanos() as u64 } else { since })
     }
 
     fn due(&self, now: u64, unhurried: Unhurried) -> Option<u64> {
@@ -231,19 +224,20 @@ impl Member {
         store.apply(rows);
         let core = Core::new(now, config, Durable::default(), OrderState::new(group));
         let core = core.map_err(|error| broken(error.to_string()))?;
+        let limits = Limits::default();
         let config = ReplicaConfig {
             group,
             session_lease_ms: FOREVER_MS,
             batch_entries_max: APPLY_BATCH_MAX,
-            digest_interval: DIGEST_INTERVAL,
+            digest_interval: limits.digest_interval,
         };
         Ok(Member {
             group,
             header: StateHeader::of(core.order()),
             core: ReplicaCore::new(config, core),
             store,
-            subscriptions: Subscriptions::new(group, INTEREST_KEYS_MAX),
-            parked: Parked::new(PARKED_READS_MAX),
+            subscriptions: Subscriptions::new(group, limits.interest_keys_max),
+            parked: Parked::new(limits.parked_reads_max),
             log: VecDeque::new(),
             mailbox: Mailbox::default(),
             out: Round::default(),
@@ -431,7 +425,7 @@ impl Member {
         self.store.apply(std::mem::take(&mut step.writes));
         self.core.publish(step, &mut self.header, &mut self.subscriptions);
         self.tell();
-        let ready = self.parked.take_ready(now, self.header.applied, &mut |told| say(&mut self.out, told));
+        let ready = self.parked.take_ready(now, self.header.applied, &mut |told| self.out.tells.push(addressed(told)));
         for read in ready {
             self.serve(read)?;
         }
@@ -441,7 +435,7 @@ impl Member {
 
     fn tell(&mut self) {
         while let Some(told) = self.core.poll_tell() {
-            say(&mut self.out, told);
+            self.out.tells.push(addressed(told));
         }
     }
 
@@ -481,8 +475,8 @@ impl Member {
             read.conclude(self.group, (&self.header, &self.header), |_| false, keys, result)
         };
         let Verdict::Answer(body, noted) = verdict else {
-            let behind = self.parked.park(read, &self.header);
-            return behind.map_or(Ok(()), |_| Err(Error::Broken("too many reads wait".into())));
+            out.extend(self.parked.park(read, &self.header).map(addressed));
+            return Ok(());
         };
         if let Some(keys) = noted {
             let tell = &mut |link: &Link, event: Event| out.push((link.0, ToClient::Event(event)));
@@ -515,9 +509,10 @@ fn reply(ticket: Ticket, body: Reply) -> ToClient {
     ToClient::Reply { request: ticket.request, body }
 }
 
-fn say(out: &mut Round, told: Tell<Ticket>) {
-    out.tells.push(match told {
+/// A message for a client, with the index of its mount.
+fn addressed(message: Tell<Ticket>) -> (usize, ToClient) {
+    match message {
         Tell::Reply(ticket, body) => (ticket.mount.0, reply(ticket, body)),
         Tell::Event(link, event) => (link.0, ToClient::Event(event)),
-    });
+    }
 }

@@ -5,6 +5,7 @@
 //! node, on as many CPUs as the machine has; one disk flush at a time, and what is written meanwhile rides on the next.
 
 mod cpu;
+mod limits;
 mod member;
 mod mount;
 mod nodes;

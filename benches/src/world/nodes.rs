@@ -7,12 +7,11 @@ use metadata::protocol::{Request, ToClient};
 use multicast::Message;
 use multicast::ids::{GroupId, ReplicaId};
 
+use super::limits::ROUNDS_MAX;
 use super::member::{Executed, Input, Link, Round, Ticket};
 use super::{End, Event, Frame, Job, Load, MS, World, ns};
 use crate::error::Error;
 
-/// Rounds of one turn, as in the node.
-const ROUNDS_MAX: usize = 8;
 /// Linux counts the time of files in these steps, by default (`CONFIG_HZ=250`).
 const TICK_NS: f64 = 4e6;
 

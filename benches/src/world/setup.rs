@@ -10,6 +10,7 @@ use multicast::{ChangeRefused, Config, MemberChange, Timing};
 use sim_engine::{EventQueue, FifoLinks};
 
 use super::cpu::Machines;
+use super::limits::apply_node_defaults;
 use super::member::Member;
 use super::mount::{Client, Doing, Mount, root};
 use super::{EPOCH_NS, Event, HOUSEKEEP_NS, MS, MemberThread, Node, World};
@@ -155,11 +156,8 @@ impl<'a> World<'a> {
                     }
                     config.seed = Rnd::new(seed, 1_000 + member as u64).next();
                     config.classic = self.point.ordering == Ordering::Classic;
-                    // As nodes have it by default.
-                    (config.timing.election_timeout_ms, config.timing.heartbeat_ms) = (600, 120);
-                    if groups.get(&group).is_some_and(|voters| voters.iter().all(|voter| region_of(*voter) == region)) {
-                        config.timing.spare_ms = 20;
-                    }
+                    let has_one_region = groups[&group].iter().all(|voter| region_of(*voter) == region);
+                    apply_node_defaults(&mut config, has_one_region);
                     // The preferred primary takes over at once, else experiments begin with chance's choice.
                     config.timing.return_ms = 500;
                     self.members.push(Member::new(multicast::Time(EPOCH_NS), config)?);
