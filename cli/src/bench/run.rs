@@ -46,14 +46,22 @@ pub fn run(plan: &Plan) -> Result<Report> {
         let mut homes = Vec::new();
         for &at in together {
             let (dir, next) = (&plan.dirs[at], &plan.dirs[(at + 1) % plan.dirs.len()]);
-            match Home::make(dir).and_then(|home| Ok((home, Home::make(next)?))) {
+            match ScratchDir::create_in(dir).and_then(|home| Ok((home, ScratchDir::create_in(next)?))) {
                 Ok((home, across)) => homes.push((dir, home, across)),
                 Err(error) => report.problems.push(format!("{error:#}")),
             }
         }
-        let site = |(dir, home, across)| Site { plan, dir, home, across, interrupted: &interrupted, bar: &bar };
-        let sites: Vec<Site<'_>> =
-            homes.iter().map(|(dir, home, across)| site((dir, &home.path, &across.path))).collect();
+        let sites: Vec<Site<'_>> = homes
+            .iter()
+            .map(|(dir, home, across)| Site {
+                plan,
+                dir,
+                home: &home.0,
+                across: &across.0,
+                interrupted: &interrupted,
+                bar: &bar,
+            })
+            .collect();
         for &workload in &plan.workloads {
             for (turn, &threads) in plan.threads.iter().enumerate() {
                 let threads = if workload.single_threaded() { 1 } else { threads };
@@ -81,25 +89,19 @@ pub fn run(plan: &Plan) -> Result<Report> {
 
 /// All at the same time; results in their order.
 fn measure(sites: &[Site<'_>], workload: Workload, threads: usize) -> Vec<io::Result<Row>> {
-    let prepared: Vec<_> = sites.iter().map(|site| site.prepare(workload, threads)).collect();
-    let workers = prepared.iter().flatten().map(|(_, workers)| workers.len()).sum();
-    // Nobody begins before all are ready.
-    let ready = Barrier::new(workers);
+    // Removed only when all sites are done: one site's cleanup must not load another's measurement.
+    let mut folders = Vec::new();
+    let prepared: Vec<_> = sites.iter().map(|site| site.prepare(workload, threads, &mut folders)).collect();
+    let ready = &Barrier::new(prepared.iter().flatten().map(Vec::len).sum());
     std::thread::scope(|scope| {
-        let ready = &ready;
-        let begin = |(site, prepared): (_, io::Result<(Vec<Cleaned>, Vec<Worker>)>)| {
-            let site: &Site<'_> = site;
-            prepared.map(|(folders, workers)| {
-                scope.spawn(move || {
-                    let measured = site.on_threads(workload, workers, ready);
-                    drop(folders);
-                    merge(site.dir, workload, threads, &measured?)
-                })
-            })
-        };
-        let running: Vec<_> = sites.iter().zip(prepared).map(begin).collect();
+        let mut running = Vec::new();
+        for (site, workers) in sites.iter().zip(prepared) {
+            running.push(scope.spawn(move || -> io::Result<Row> {
+                merge(site.dir, workload, threads, &site.on_threads(workload, workers?, ready)?)
+            }));
+        }
         let died = |_| Err(io::Error::other("a thread panicked"));
-        running.into_iter().map(|one| one.and_then(|thread| thread.join().unwrap_or_else(died))).collect()
+        running.into_iter().map(|thread| thread.join().unwrap_or_else(died)).collect()
     })
 }
 
@@ -122,22 +124,22 @@ struct Site<'a> {
 
 impl Site<'_> {
     /// The folders of a workload's threads, and their work there.
-    fn prepare(&self, workload: Workload, threads: usize) -> io::Result<(Vec<Cleaned>, Vec<Worker>)> {
+    fn prepare(&self, workload: Workload, threads: usize, folders: &mut Vec<ScratchDir>) -> io::Result<Vec<Worker>> {
         self.bar.set_message(format!("{} {} x{threads}", self.dir.display(), workload.name()));
-        let (mut folders, mut workers) = (Vec::new(), Vec::new());
+        let mut workers = Vec::new();
         for thread in 0..threads {
             let folder = self.home.join(format!("{}-{thread}", workload.name()));
             let other = self.across.join(format!("{}-{thread}-across", workload.name()));
             fs::create_dir(&folder)?;
-            folders.push(Cleaned(folder.clone()));
+            folders.push(ScratchDir(folder.clone()));
             if workload == Workload::RenameAcross {
                 fs::create_dir(&other)?;
-                folders.push(Cleaned(other.clone()));
+                folders.push(ScratchDir(other.clone()));
             }
             let count = if workload.moves_bytes() { u64::MAX } else { self.plan.count };
             workers.push(Worker::new(workload, folder, other, count, self.plan.size));
         }
-        Ok((folders, workers))
+        Ok(workers)
     }
 
     fn on_threads(&self, workload: Workload, workers: Vec<Worker>, ready: &Barrier) -> io::Result<Vec<Measured>> {
@@ -213,39 +215,25 @@ fn merge(dir: &Path, workload: Workload, threads: usize, measured: &[Measured]) 
     })
 }
 
-/// A folder of our own in a directory under test.
-struct Home {
-    path: PathBuf,
-}
+/// Removed when the workload is done, also after an error.
+struct ScratchDir(PathBuf);
 
-impl Home {
-    fn make(dir: &Path) -> anyhow::Result<Home> {
+impl ScratchDir {
+    /// Creates a directory with a unique name in `dir`.
+    fn create_in(dir: &Path) -> anyhow::Result<ScratchDir> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("{FOLDER}-{}-{number}", std::process::id()));
         fs::create_dir(&path).with_context(|| path.display().to_string())?;
-        Ok(Home { path })
+        Ok(ScratchDir(path))
     }
 }
 
-impl Drop for Home {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
-        remove(&self.path);
-    }
-}
-
-/// Removed when the workload is done, also after an error.
-struct Cleaned(PathBuf);
-
-impl Drop for Cleaned {
-    fn drop(&mut self) {
-        remove(&self.0);
-    }
-}
-
-fn remove(path: &Path) {
-    if let Err(error) = fs::remove_dir_all(path) {
-        tell!("globalfs: {} is left behind: {error}", path.display());
+        if let Err(error) = fs::remove_dir_all(&self.0) {
+            tell!("globalfs: {} is left behind: {error}; remove it by hand", self.0.display());
+        }
     }
 }
 
