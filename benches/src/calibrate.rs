@@ -22,6 +22,7 @@ use multicast::{Config, Time};
 use net::{ChannelKind, ClusterCa, Endpoint, EndpointConfig, Role};
 use partition_replica::{Disk, RealDisk};
 use rustix::thread::{CpuSet, sched_getcpu as getcpu, sched_setaffinity};
+use serde::{Deserialize, Serialize};
 
 use crate::costs::Calibration;
 use crate::error::{Error, Result};
@@ -41,7 +42,7 @@ const FLUSH_LEN: usize = 4096;
 const KIND: ChannelKind = ChannelKind::new(200, 1);
 
 /// What one round has shown.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Sample {
     cores: Cores,
     messages: Messages,
@@ -51,7 +52,7 @@ pub struct Sample {
 }
 
 /// Per piece of work, in microseconds.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Cores {
     /// Ordering, at a primary.
     order: f64,
@@ -66,7 +67,7 @@ struct Cores {
 }
 
 /// Messages over the transport.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Messages {
     /// CPU of a lone frame at one end.
     lone_us: f64,
@@ -77,7 +78,7 @@ struct Messages {
 }
 
 /// Flushes of a log, in microseconds beside the log's thread's CPU.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Flushes {
     /// What each takes at least, …
     least_us: f64,
@@ -94,9 +95,11 @@ impl Sample {
         Ok(Sample { cores: cores()?, messages: messages()?, wake: wake()?, flushes: flushes(folder)? })
     }
 
-    /// A table of costs, by the medians of several rounds. Whoever calls this says what machine it is.
-    #[must_use]
-    pub fn costs(samples: &[Sample]) -> Calibration {
+    /// Builds a cost table from the medians of the samples. The caller fills in the machine.
+    ///
+    /// # Errors
+    /// If a cost is out of range, as samples from a file may be.
+    pub fn costs(samples: &[Sample]) -> Result<Calibration> {
         let of = |what: fn(&Sample) -> f64| median(samples.iter().map(what));
         let mut costs = Calibration::checked_in();
         let cpu = &mut costs.cpu_us;
@@ -107,17 +110,19 @@ impl Sample {
         cpu.message = of(|one| one.cores.message);
         cpu.execute = of(|one| one.cores.execute);
         cpu.read = of(|one| one.cores.read);
-        cpu.request = of(|one| one.cores.request);
         cpu.wake = of(|one| one.wake.0);
         cpu.switch = of(|one| one.wake.1).min(cpu.wake);
         cpu.frame = of(|one| one.messages.frame_us);
-        cpu.packet = of(|one| (one.messages.lone_us - one.messages.frame_us).max(0.0));
+        // Inside a node these two cost several times what they do in a tight loop, which only gives a lower bound.
+        cpu.request = cpu.request.max(of(|one| one.cores.request));
+        cpu.packet = cpu.packet.max(of(|one| one.messages.lone_us - one.messages.frame_us));
         // What a lone frame takes on its way beside the CPU of both ends and the receiver's waking.
         costs.network.path_us = of(|one| (one.messages.one_way_us - 2.0 * one.messages.lone_us - one.wake.0).max(0.0));
         costs.disk.flush_us = of(|one| one.flushes.least_us);
         costs.disk.flush_tail_us = of(|one| one.flushes.tail_us);
         costs.round();
-        costs
+        costs.check().map_err(Error::Invalid)?;
+        Ok(costs)
     }
 }
 
@@ -332,7 +337,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let samples = [Sample::take(folder.path()).unwrap()];
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
-        let costs = Sample::costs(&samples);
+        let costs = Sample::costs(&samples).unwrap();
         let cpu = &costs.cpu_us;
         let measured = [cpu.order, cpu.execute, cpu.read, cpu.request, cpu.wake, cpu.switch, cpu.frame, cpu.packet];
         assert!(measured.iter().all(|&cost| cost > 0.0), "{cpu:?}");

@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 use crate::spec::Op;
 
 /// More than this share of the work cannot come last: it would be done by nobody.
-pub const AHEAD_MAX: f64 = 0.9;
+const AHEAD_MAX: f64 = 0.9;
 
 /// Applications of a mount that count as many.
-pub const AMONG: usize = 16;
+const AMONG: usize = 16;
 /// A weight beyond this, or below its inverse, is no detail any more.
-pub const WEIGHT_MAX: f64 = 4.0;
+const WEIGHT_MAX: f64 = 4.0;
 
 /// Costs of a machine. Everything in microseconds of one CPU unless the name says otherwise.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -32,6 +33,7 @@ pub struct Calibration {
 
 /// Where and when it was measured. Files of older versions say more of the machine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(from = "MachineSection")]
 pub struct Machine {
     /// Processor, system, memory.
     pub name: String,
@@ -40,8 +42,32 @@ pub struct Machine {
     /// CPUs of each machine, as many as the measured one had.
     pub cpus: usize,
     /// The share of its work that a thread of a node or a mount does after it has handed on what others wait for.
-    #[serde(default)]
     pub ahead: f64,
+}
+
+/// [`Machine`] as read from a file: the factors that older versions wrote are ignored, other unknown keys refused.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MachineSection {
+    name: String,
+    date: String,
+    cpus: usize,
+    #[serde(default)]
+    ahead: f64,
+    #[serde(default, rename = "packs")]
+    _packs: IgnoredAny,
+    #[serde(default, rename = "pace")]
+    _pace: IgnoredAny,
+    #[serde(default, rename = "beside")]
+    _beside: IgnoredAny,
+    #[serde(default, rename = "beside_replicas")]
+    _beside_replicas: IgnoredAny,
+}
+
+impl From<MachineSection> for Machine {
+    fn from(MachineSection { name, date, cpus, ahead, .. }: MachineSection) -> Machine {
+        Machine { name, date, cpus, ahead }
+    }
 }
 
 /// CPU time per piece of work.
@@ -213,7 +239,7 @@ impl Calibration {
         Ok(costs)
     }
 
-    fn check(&self) -> std::result::Result<(), String> {
+    pub(crate) fn check(&self) -> std::result::Result<(), String> {
         let mut cpu = self.cpu_us.clone();
         let others = [
             self.disk.flush_us,
@@ -244,9 +270,8 @@ impl Calibration {
     }
 
     /// Two digits behind the point are more than anybody can measure.
-    pub fn round(&mut self) {
+    pub(crate) fn round(&mut self) {
         let rounded = |value: f64| (value * 100.0).round() / 100.0;
-        self.machine.ahead = rounded(self.machine.ahead);
         let (cpu, disk, network) = (&mut self.cpu_us, &mut self.disk, &mut self.network);
         let others = [
             &mut disk.flush_us,
@@ -258,9 +283,6 @@ impl Calibration {
         ];
         others.into_iter().for_each(|value| *value = rounded(*value));
         cpu.each_mut(|value| *value = rounded(*value));
-        for weight in cpu.weights.values_mut() {
-            *weight = Weight { alone: rounded(weight.alone), among: rounded(weight.among) };
-        }
     }
 
     /// As a file, with a word on units.
@@ -300,9 +322,11 @@ mod tests {
         let text = Calibration::checked_in().to_text().unwrap();
         let older = text.replace(
             "[cpu_us]",
-            "packs = 0.9\npace = 136.42\n\n[machine.beside]\nalone = 1.21\namong = 0.97\n\n[cpu_us]",
+            "packs = 0.9\npace = 136.42\n\n[machine.beside]\nalone = 1.21\namong = 0.97\n\
+             [machine.beside_replicas]\nalone = 1.57\namong = 0.25\n\n[cpu_us]",
         );
         assert_ne!(older, text);
+        assert!(toml::from_str::<Calibration>(&text.replace("ahead", "ahed")).is_err());
         assert_eq!(toml::from_str::<Calibration>(&older).unwrap(), Calibration::checked_in());
     }
 }

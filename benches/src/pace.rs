@@ -6,7 +6,7 @@
 
 use std::hint::black_box;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -25,9 +25,6 @@ const ADDITIONS: u64 = 20_000;
 const CALLS: usize = 60;
 /// Pieces that take so many times the usual were interrupted by something.
 const INTERRUPTED: f64 = 3.0;
-
-/// CPU that all watches have used so far, in nanoseconds.
-static USED_NS: AtomicU64 = AtomicU64::new(0);
 
 /// Watches processors until its end, or until it is dropped.
 #[derive(Debug)]
@@ -93,12 +90,8 @@ fn watch(processor: usize, over: &AtomicBool) -> Vec<f64> {
         return pieces;
     }
     // Even what is over at once has a pace.
-    let mut used = 0.0;
     loop {
         pieces.push(piece());
-        let now = thread_cpu_us();
-        USED_NS.fetch_add(((now - used) * 1e3) as u64, Ordering::Relaxed);
-        used = now;
         if over.load(Ordering::Relaxed) {
             return pieces;
         }
@@ -138,7 +131,7 @@ fn piece() -> f64 {
 /// This process's CPU so far, but for that of watches, in microseconds.
 #[must_use]
 pub fn process_cpu_us() -> f64 {
-    in_us(ClockId::ProcessCPUTime) - USED_NS.load(Ordering::Relaxed) as f64 / 1e3
+    in_us(ClockId::ProcessCPUTime)
 }
 
 /// The calling thread's CPU so far, in microseconds.
@@ -165,15 +158,5 @@ mod tests {
             assert!(noise.pace_us.is_some_and(|pace| (1.0..100_000.0).contains(&pace)), "{noise:?}");
             assert!((0.0..=1.0).contains(&noise.taken), "{noise:?}");
         }
-    }
-
-    #[test]
-    fn what_watches_use_is_no_work_of_the_process() {
-        let (all, others) = (in_us(ClockId::ProcessCPUTime), process_cpu_us());
-        let watch = Watch::start();
-        std::thread::sleep(30 * INTERVAL);
-        assert!(watch.end().pace_us.is_some());
-        let (all, others) = (in_us(ClockId::ProcessCPUTime) - all, process_cpu_us() - others);
-        assert!(others < all / 2.0, "{others} of {all}");
     }
 }

@@ -245,12 +245,6 @@ impl Point {
         Ok(())
     }
 
-    /// How long to warm up where something is to be compared with a cluster: what is removed is made meanwhile, and takes longer to make.
-    #[must_use]
-    pub fn warmup_ms_of(op: Op) -> u64 {
-        if op == Op::Unlink { 5_000 } else { 1_000 }
-    }
-
     /// The point in a few words.
     #[must_use]
     pub fn label(&self) -> String {

@@ -10,9 +10,9 @@ use hdrhistogram::Histogram;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
 use partition_replica::ordering_only::Clients;
-use rustix::time::{ClockId, clock_gettime};
 
 use super::{Point, Report};
+use crate::pace::process_cpu_us;
 use crate::rng::Rnd;
 
 /// Open loop: more than so many under way are not asked for; a group keeps as many replies for a session.
@@ -147,7 +147,7 @@ impl Load {
     fn end(&mut self) {
         self.stage = Stage::Reported;
         let mut report = std::mem::take(&mut self.report);
-        report.cpu_us = cpu_us() - self.cpu_before_us.unwrap_or_default();
+        report.cpu_us = process_cpu_us() - self.cpu_before_us.unwrap_or_default();
         let counts = |histogram: &Histogram<u64>| {
             histogram.iter_recorded().map(|value| (value.value_iterated_to(), value.count_at_value())).collect()
         };
@@ -179,7 +179,7 @@ impl Clients for Load {
         let is_measured = (self.point.warm_up_ms..end_ms).contains(&elapsed_ms);
         self.settle(settled, now, is_measured);
         if elapsed_ms >= self.point.warm_up_ms && self.cpu_before_us.is_none() {
-            self.cpu_before_us = Some(cpu_us());
+            self.cpu_before_us = Some(process_cpu_us());
             self.report = Report::default();
         }
         if elapsed_ms >= end_ms {
@@ -188,10 +188,4 @@ impl Clients for Load {
         }
         Some(if is_ready { self.ask(since, now, commands) } else { WAIT_MAX })
     }
-}
-
-/// What this process has used so far, all threads.
-fn cpu_us() -> f64 {
-    let used = clock_gettime(ClockId::ProcessCPUTime);
-    used.tv_sec as f64 * 1e6 + used.tv_nsec as f64 / 1e3
 }

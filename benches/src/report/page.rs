@@ -151,9 +151,10 @@ fn validation(out: &mut String, report: &Report) {
     out.push_str(
         "<section id=\"validation\"><h2>Simulator against reality</h2><p>The same workloads through the kernel, on the \
          mounts of a cluster that ran on one machine, and simulated on one machine. Times are means of \
-         the medians of all ways, from each region to each subtree, and should agree within 15 %, throughput within 25 %; what \
-         does not is marked. Of several rounds the median counts; how far the real ones were apart stands beside it, marked if \
-         it is more than that.</p><div class=\"scroll\"><table><thead><tr><th>network</th>\
+         the medians of all routes, from each region to each subtree. They should agree where distance dominates; \
+         where CPU time does, they depend on the machine. Times more than 15 % apart and throughputs more than 25 % \
+         apart are marked. Of several rounds the median counts, with their range beside it.\
+         </p><div class=\"scroll\"><table><thead><tr><th>network</th>\
          <th>operation</th><th>applications</th><th>rounds</th><th>real ms</th><th>least–most</th><th>simulated</th><th>ratio</th><th>real ops/s</th>\
          <th>simulated</th><th>ratio</th></tr></thead><tbody>",
     );

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, anyhow};
+use geo_bench::calibrate::Sample;
 use geo_bench::costs::Calibration;
 use geo_bench::report::Checked;
 use geo_bench::spec::{Op, Point, Scope};
@@ -14,7 +15,7 @@ use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::tell;
 
 /// The file beside the report.
-pub const FILE: &str = "measured.json";
+const FILE: &str = "measured.json";
 /// Of that file.
 const SCHEMA: u32 = 1;
 
@@ -32,6 +33,15 @@ pub struct Measurements {
     pub size: usize,
     /// All workloads, round after round.
     pub rounds: Vec<Vec<Real>>,
+    /// The samples of `bench calibrate --keep`; empty for a run on mounts.
+    pub samples: CostSamples,
+}
+
+/// Cost samples as stored in [`Measurements`].
+#[derive(Default, Serialize, Deserialize)]
+pub struct CostSamples {
+    /// One sample per round.
+    pub parts: Vec<Sample>,
 }
 
 /// What a workload took on the mounts.
@@ -61,7 +71,20 @@ pub struct Work {
 impl Measurements {
     /// Nothing yet, on mounts of so many regions at these distances; groups have so many voters, and files so many bytes.
     pub fn new(regions: usize, rtt: &str, voters: usize, size: usize) -> Measurements {
-        Measurements { schema: SCHEMA, regions, rtt: rtt.to_owned(), voters, size, rounds: Vec::new() }
+        Measurements {
+            schema: SCHEMA,
+            regions,
+            rtt: rtt.to_owned(),
+            voters,
+            size,
+            rounds: Vec::new(),
+            samples: CostSamples::default(),
+        }
+    }
+
+    /// Cost samples alone: no regions and no workloads.
+    pub fn of_costs(parts: Vec<Sample>) -> Measurements {
+        Measurements { samples: CostSamples { parts }, ..Measurements::new(0, "", 0, 0) }
     }
 
     /// From the folder of a report, or from the file itself.
@@ -138,7 +161,8 @@ impl Measurements {
             locality: if scope == Scope::Local { 1.0 } else { 0.0 },
             elsewhere: scope,
             size: self.size,
-            warmup_ms: Point::warmup_ms_of(op),
+            // The files to unlink are created during the warm-up, which takes longer than removing them.
+            warmup_ms: if op == Op::Unlink { 5_000 } else { 1_000 },
             duration_ms: 2_000,
             one_machine: true,
             one_folder: true,
@@ -180,9 +204,25 @@ mod tests {
     #[test]
     fn file_of_an_older_version_is_read() {
         let folder = tempfile::tempdir().unwrap();
-        let text = r#"{"schema":1,"regions":3,"rtt":"geo3","voters":1,"size":1024,"samples":{"parts":[],"runs":[],"problem":null},
-            "rounds":[[{"work":{"number":0,"op":"write","scope":"local","clients":8},"typical_ms":1.5,"per_second":900.0,"pace":120.0}]]}"#;
+        let text = r#"{"schema":1,"regions":3,"rtt":"geo3","voters":1,"size":1024,
+            "samples":{"parts":[],"runs":[],"problem":null},
+            "rounds":[[{"work":{"number":0,"op":"write","scope":"local","clients":8},
+            "typical_ms":1.5,"per_second":900.0,"pace":120.0}]]}"#;
         std::fs::write(folder.path().join(FILE), text).unwrap();
         assert_eq!(Measurements::load(folder.path()).unwrap().rounds[0][0].per_second, 900.0);
+    }
+
+    #[test]
+    fn cost_samples_of_an_older_version_make_a_table() {
+        let text = r#"{"schema":1,"regions":0,"rtt":"","voters":0,"size":0,"rounds":[],"samples":{"parts":[{
+            "pace":99.9,"packs":0.24,"wake":[4.33,4.32],
+            "cores":{"order":2.44,"message":3.44,"execute":9.5,"read":2.64,"request":2.0},
+            "messages":{"lone_us":19.1,"frame_us":0.43,"one_way_us":36.2,"hold_us":188.9,"hold_late_us":170.5},
+            "flushes":{"least_us":3510.0,"tail_us":541.8,"stamp_us":577.8,"beside_us":0.0}}],
+            "runs":[],"problem":"no cluster was started"}}"#;
+        let costs = |text: &str| Sample::costs(&serde_json::from_str::<Measurements>(text).unwrap().samples.parts);
+        let table = costs(text).unwrap();
+        assert_eq!((table.cpu_us.execute, table.disk.flush_us), (9.5, 3510.0));
+        assert!(costs(&text.replace("3510.0", "-1.0")).is_err());
     }
 }

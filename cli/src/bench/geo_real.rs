@@ -96,28 +96,37 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
     }
     // Who had enough meanwhile still gets what was measured.
     let interrupted = stop.swap(false, Ordering::Relaxed);
-    let mut report = simulate(&[found], &plan.calibration, plan.seed, &stop)?;
+    let mut report = simulate(&[found], &plan.calibration, plan.seed, &stop, plan.progress)?;
     report.conditions.interrupted |= interrupted;
     report.conditions.took_s = begun.elapsed().as_secs_f64();
     Ok(report)
 }
 
 /// Simulates once more what several runs have measured.
-pub fn again(found: &[Measurements], calibration: &Calibration, seed: u64) -> Result<Report> {
+pub fn again(found: &[Measurements], calibration: &Calibration, seed: u64, progress: bool) -> Result<Report> {
     let how = |run: &Measurements| (run.regions, run.voters, run.size);
     if found.iter().any(|run| how(run) != how(&found[0])) {
         return Err(Failure::new(Exit::Usage, "--measured: runs with other regions, voters or sizes"));
     }
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = super::run::watch_interrupt(stop.clone())?;
-    simulate(found, calibration, seed, &stop)
+    simulate(found, calibration, seed, &stop, progress)
 }
 
-fn simulate(found: &[Measurements], calibration: &Calibration, seed: u64, stop: &AtomicBool) -> Result<Report> {
+fn simulate(
+    found: &[Measurements],
+    calibration: &Calibration,
+    seed: u64,
+    stop: &AtomicBool,
+    progress: bool,
+) -> Result<Report> {
     let begun = Instant::now();
     let mut report = geo::empty(calibration.clone(), seed, false);
     let mut checked = Vec::new();
     for run in found {
+        if progress {
+            tell!("simulating the workloads measured under {}", run.rtt);
+        }
         checked.extend(run.compared(calibration, seed, stop)?);
     }
     report.validation = Checked::medians(&checked);
@@ -231,7 +240,7 @@ impl Drop for Site<'_> {
             if let Err(error) = removed
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tell!("globalfs: {} is left behind: {error}", folder.display());
+                tell!("globalfs: {} is left behind: {error}; remove it by hand", folder.display());
             }
         };
         // Where it is near; and all at once, as what the global group has is near nobody.
@@ -402,7 +411,7 @@ impl Worker {
             };
             self.latencies.record((self.region, place), since.elapsed().as_nanos() as u64);
         }
-        self.took += begun.elapsed();
+        self.took = begun.elapsed();
         Ok(())
     }
 

@@ -13,7 +13,7 @@ use geo_bench::report::{Checked, MEDIAN_TOLERANCE, Report, compare};
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 
 use crate::bench::geo::{self, GeoPlan};
-use crate::bench::geo_checked::{FILE, Measurements};
+use crate::bench::geo_checked::Measurements;
 use crate::bench::{geo_real, watch_interrupt};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::hint;
@@ -21,7 +21,7 @@ use crate::output::{Table, say, say_all, tell};
 use crate::units::{ByteSize, TimeSpan};
 
 /// What an experiment has settings of its own for.
-const EXPERIMENTS_SAY: [&str; 12] = [
+const SET_BY_EXPERIMENTS: [&str; 12] = [
     "regions",
     "rtt",
     "ops",
@@ -35,8 +35,6 @@ const EXPERIMENTS_SAY: [&str; 12] = [
     "duration",
     "real",
 ];
-/// What `bench calibrate --keep` writes into its folder.
-const COSTS: &str = "calibration.toml";
 /// What mounts have no use for.
 const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_group", "classic", "clients", "threads"];
 
@@ -57,7 +55,7 @@ gives the same numbers. With --real the workloads run on mounts of a cluster, on
 report compares them with the simulation. Operations: read, reread, stat, create, write, mkdir, chmod, rename, unlink, move.")]
 pub struct GeoArgs {
     /// Experiments that come with the program, or files
-    #[arg(long, value_delimiter = ',', value_name = "NAMES|FILES", conflicts_with_all = EXPERIMENTS_SAY)]
+    #[arg(long, value_delimiter = ',', value_name = "NAMES|FILES", conflicts_with_all = SET_BY_EXPERIMENTS)]
     experiment: Vec<String>,
     /// How many regions
     #[arg(long, value_delimiter = ',', value_name = "N,N", default_value = "1,3")]
@@ -109,7 +107,7 @@ pub struct GeoArgs {
     rounds: u16,
     /// Simulate again what earlier runs with --real have measured: their folders, and that of `globalfs bench calibrate --keep` if its costs
     /// are to be used
-    #[arg(long, value_delimiter = ',', value_name = "DIR,DIR", conflicts_with_all = EXPERIMENTS_SAY, conflicts_with_all = ["experiment", "threads"])]
+    #[arg(long, value_delimiter = ',', value_name = "DIR,DIR", conflicts_with_all = SET_BY_EXPERIMENTS, conflicts_with_all = ["experiment", "threads"])]
     measured: Vec<PathBuf>,
     /// Where report.html, report.json and report.csv go, and with --real what was measured
     #[arg(long, value_name = "DIR")]
@@ -124,8 +122,8 @@ pub struct GeoArgs {
 #[command(
     after_help = "Examples:\n  globalfs bench calibrate --out calibration.toml\n  globalfs bench calibrate --rounds 1 --keep costs
 
-Measures the cores, the codecs, messages and disk flushes. Costs of mounts and stores are those that come with the program, \
-made as much longer or shorter as the cores are here. Takes a few seconds. The machine should be idle."
+Measures the cores, the codecs, messages and disk flushes. The other costs come from the built-in table; \
+CPU times are scaled by the speed of the cores here. Takes a few seconds. The machine should be idle."
 )]
 pub struct CalibrateArgs {
     /// Where the figures go
@@ -140,7 +138,7 @@ pub struct CalibrateArgs {
     /// Everything so often; medians count
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Write calibration.toml into this folder, for `globalfs bench geo --measured`
+    /// Save the samples in this folder, for `globalfs bench geo --measured`, instead of writing a cost table
     #[arg(long, value_name = "DIR", conflicts_with = "out")]
     keep: Option<PathBuf>,
 }
@@ -160,26 +158,21 @@ pub struct ReportArgs {
 
 /// Runs experiments and writes the report.
 pub fn run(args: &GeoArgs) -> Result<Exit> {
-    let kept = args.measured.iter().map(|folder| folder.join(COSTS)).rfind(|file| file.is_file());
-    let calibration = match args.calibration.clone().or(kept) {
-        Some(path) => Calibration::load(&path).or_exit(Exit::Config)?,
-        None => Calibration::checked_in(),
+    let given = args.calibration.as_deref().map(Calibration::load).transpose().or_exit(Exit::Config)?;
+    let mut found = args.measured.iter().map(|path| Measurements::load(path)).collect::<Result<Vec<_>>>()?;
+    let samples: Vec<Sample> = found.iter().flat_map(|run| &run.samples.parts).copied().collect();
+    let calibration = match given {
+        Some(calibration) => calibration,
+        None if samples.is_empty() => Calibration::checked_in(),
+        None => cost_table(&samples).or_exit(Exit::Usage)?,
     };
     let progress = !args.quiet && std::io::stderr().is_terminal();
     let report = if !args.measured.is_empty() {
-        // Folders that `bench calibrate --keep` has written may have nothing else.
-        let measured = args.measured.iter().filter(|at| at.join(FILE).is_file() || !at.join(COSTS).is_file());
-        let found = measured.map(|at| Measurements::load(at)).collect::<Result<Vec<_>>>()?;
-        let (found, of_costs): (Vec<_>, Vec<_>) = found.into_iter().partition(|run| run.regions > 0);
-        if !of_costs.is_empty() {
-            tell!(
-                "globalfs: costs that an older version has kept are not used: measure them again with `globalfs bench calibrate`"
-            );
-        }
+        found.retain(|run| run.regions > 0);
         if found.is_empty() {
             return Err(Failure::new(Exit::Usage, "--measured: only costs, and nothing to compare with them"));
         }
-        let report = geo_real::again(&found, &calibration, args.seed)?;
+        let report = geo_real::again(&found, &calibration, args.seed, progress)?;
         geo::save(&report, &args.out)?;
         report
     } else if args.real.is_empty() {
@@ -349,21 +342,24 @@ pub fn calibrate(args: &CalibrateArgs) -> Result<Exit> {
             return Err(Failure::new(Exit::Interrupted, "interrupted"));
         }
     }
-    let mut costs = Sample::costs(&samples);
+    if let Some(folder) = &args.keep {
+        geo::make_folder(folder)?;
+        Measurements::of_costs(samples).save(folder)?;
+        return Ok(Exit::Done);
+    }
+    let text = cost_table(&samples).and_then(|costs| costs.to_text()).or_exit(Exit::Failed)?;
+    std::fs::write(&args.out, &text).map_err(|error| anyhow::anyhow!("{}: {error}", args.out.display()))?;
+    say_all(&text);
+    Ok(Exit::Done)
+}
+
+/// The cost table for these samples, labelled with this machine and today's date.
+fn cost_table(samples: &[Sample]) -> geo_bench::Result<Calibration> {
+    let mut costs = Sample::costs(samples)?;
     costs.machine.name = geo::machine();
     costs.machine.date = geo::now();
     costs.machine.cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    let text = costs.to_text().or_exit(Exit::Failed)?;
-    let out = match &args.keep {
-        Some(folder) => {
-            geo::make_folder(folder)?;
-            folder.join(COSTS)
-        }
-        None => args.out.clone(),
-    };
-    std::fs::write(&out, &text).map_err(|error| anyhow::anyhow!("{}: {error}", out.display()))?;
-    say_all(&text);
-    Ok(Exit::Done)
+    Ok(costs)
 }
 
 /// Compares two runs.
