@@ -13,12 +13,12 @@ const LOCAL_RTT_MS: f64 = 0.2;
 #[derive(Clone, Debug)]
 pub struct Distances {
     names: Vec<String>,
-    one_way: Vec<Vec<Way>>,
+    one_way: Vec<Vec<LinkDelay>>,
 }
 
 /// One direction.
 #[derive(Clone, Copy, Debug)]
-struct Way {
+struct LinkDelay {
     delay_ns: u64,
     jitter_ns: u64,
     /// What an emulation adds to the real path; nothing if it sends at once.
@@ -57,7 +57,7 @@ impl Distances {
         let names: Vec<String> = names.into_iter().take(regions).collect();
         let shape = |a: &String, b: &String| {
             let delay = matrix.one_way(a, b).unwrap_or(Duration::ZERO);
-            Way {
+            LinkDelay {
                 delay_ns: delay.as_nanos() as u64,
                 jitter_ns: matrix.jitter(a, b).as_nanos() as u64,
                 hold_ns: matrix.hold(delay).as_nanos() as u64,
@@ -74,7 +74,7 @@ impl Distances {
         let half = |rtt_ms: f64| (rtt_ms * 500_000.0) as u64;
         let delay = |a: usize, b: usize| {
             let delay_ns = if a == b { half(LOCAL_RTT_MS) } else { half(rtt_ms) };
-            Way { delay_ns, jitter_ns: 0, hold_ns: if a == b { 0 } else { delay_ns } }
+            LinkDelay { delay_ns, jitter_ns: 0, hold_ns: if a == b { 0 } else { delay_ns } }
         };
         let one_way = (0..regions).map(|a| (0..regions).map(|b| delay(a, b)).collect()).collect();
         Ok(Distances { names: (1..=regions).map(|region| format!("region-{region}")).collect(), one_way })

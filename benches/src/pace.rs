@@ -28,7 +28,7 @@ const INTERRUPTED: f64 = 3.0;
 
 /// Watches processors until its end, or until it is dropped.
 #[derive(Debug)]
-pub struct Watch {
+pub struct NoiseMonitor {
     over: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Vec<f64>>>,
     /// See [`cpu_times_us`].
@@ -44,10 +44,10 @@ pub struct HostNoise {
     pub taken: f64,
 }
 
-impl Watch {
+impl NoiseMonitor {
     /// Begins. Where threads cannot be had there is nothing to tell in the end.
     #[must_use]
-    pub fn start() -> Watch {
+    pub fn start() -> NoiseMonitor {
         let over = Arc::new(AtomicBool::new(false));
         let allowed = sched_getaffinity(None).unwrap_or_else(|_| CpuSet::new());
         let processors = (0..CpuSet::MAX_CPU).filter(|&at| allowed.is_set(at)).take(WATCHED_MAX);
@@ -56,7 +56,7 @@ impl Watch {
             std::thread::Builder::new().name("pace".into()).spawn(move || watch(processor, &over)).ok()
         };
         let threads = processors.filter_map(watch).collect();
-        Watch { over, threads, times_before: cpu_times_us() }
+        NoiseMonitor { over, threads, times_before: cpu_times_us() }
     }
 
     /// What was seen.
@@ -75,7 +75,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for NoiseMonitor {
     fn drop(&mut self) {
         self.over.store(true, Ordering::Relaxed);
     }
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn processors_are_watched_until_the_end() {
         for lasts in [0, 10] {
-            let watch = Watch::start();
+            let watch = NoiseMonitor::start();
             std::thread::sleep(lasts * INTERVAL);
             let noise = watch.end();
             assert!(noise.pace_us.is_some_and(|pace| (1.0..100_000.0).contains(&pace)), "{noise:?}");

@@ -83,17 +83,17 @@ impl Latencies {
 /// Where ways differ in length, the median of all together is that of one of them, and jumps to another one's when a few more operations
 /// get done here or there.
 #[derive(Clone, Debug, Default)]
-pub struct Ways(BTreeMap<(usize, usize), Latencies>);
+pub struct RouteLatencies(BTreeMap<(usize, usize), Latencies>);
 
-impl Ways {
+impl RouteLatencies {
     /// One more from a region to a subtree.
-    pub fn record(&mut self, way: (usize, usize), latency_ns: u64) {
-        self.0.entry(way).or_default().record(latency_ns);
+    pub fn record(&mut self, route: (usize, usize), latency_ns: u64) {
+        self.0.entry(route).or_default().record(latency_ns);
     }
 
     /// All of another one's.
-    pub fn add(&mut self, other: &Ways) {
-        other.0.iter().for_each(|(&way, latencies)| self.0.entry(way).or_default().add(latencies));
+    pub fn add(&mut self, other: &RouteLatencies) {
+        other.0.iter().for_each(|(&route, latencies)| self.0.entry(route).or_default().add(latencies));
     }
 
     /// How many.
@@ -151,7 +151,7 @@ pub struct OpResult {
 
 /// One step of a timeline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Moment {
+pub struct TimelineSample {
     /// Since the measurement began.
     pub at_s: f64,
     /// Which region's applications.
@@ -166,7 +166,7 @@ pub struct Moment {
 
 /// What crossed between regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Wide {
+pub struct WanTraffic {
     /// Frames per operation.
     pub messages_per_op: f64,
     /// Bytes of frames per operation, without the transport's own.
@@ -187,7 +187,7 @@ pub struct Lag {
 /// Threads of one kind, on all machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Part {
+pub enum ThreadKind {
     /// Programs, and the mounts' threads towards the kernel.
     Kernel,
     /// The mounts' network threads.
@@ -213,19 +213,19 @@ pub struct Outcome {
     pub regions: Vec<f64>,
     /// If there is something to see.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub timeline: Vec<Moment>,
+    pub timeline: Vec<TimelineSample>,
     /// What crossed between regions.
-    pub wide: Wide,
+    pub wide: WanTraffic,
     /// If there are far readers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<Lag>,
     /// CPU per operation in microseconds, by the kind of thread.
     #[serde(default)]
-    pub cpu_us_per_op: BTreeMap<Part, f64>,
+    pub cpu_us_per_op: BTreeMap<ThreadKind, f64>,
     /// How often threads were woken per operation, by their kind. A real thread towards the kernel also sleeps between the requests of an
     /// operation, and a real log's thread while it flushes: these wakings are in no count here.
     #[serde(default)]
-    pub wakes_per_op: BTreeMap<Part, f64>,
+    pub wakes_per_op: BTreeMap<ThreadKind, f64>,
     /// Events that the simulation went through; zero if it was measured.
     pub events: u64,
 }
@@ -257,8 +257,8 @@ pub struct Recorder {
     pub since: Option<u64>,
     latencies: BTreeMap<(Op, Scope), Latencies>,
     /// The same by way, if that is wanted.
-    ways: BTreeMap<(Op, Scope), Ways>,
-    with_ways: bool,
+    routes: BTreeMap<(Op, Scope), RouteLatencies>,
+    with_routes: bool,
     regions: Vec<u64>,
     timeline: BTreeMap<(u64, usize), (u64, Latencies)>,
     with_timeline: bool,
@@ -275,8 +275,8 @@ pub struct Recorder {
     /// … and those that carry none.
     pub plain_reads: Latencies,
     far_reads: u64,
-    used_us: BTreeMap<Part, f64>,
-    woken: BTreeMap<Part, u64>,
+    used_us: BTreeMap<ThreadKind, f64>,
+    woken: BTreeMap<ThreadKind, u64>,
     /// Time that applications spent on what their operations need to be there.
     prepared_ns: u64,
 }
@@ -290,17 +290,17 @@ impl Recorder {
 
     /// Keeps latencies apart by way, too.
     #[must_use]
-    pub fn with_ways(self, with_ways: bool) -> Recorder {
-        Recorder { with_ways, ..self }
+    pub fn with_routes(self, with_routes: bool) -> Recorder {
+        Recorder { with_routes, ..self }
     }
 
     /// An operation of an application is done: from its region to a subtree.
-    pub fn done(&mut self, now: u64, way: (usize, usize), (op, scope): (Op, Scope), latency_ns: u64) {
+    pub fn done(&mut self, now: u64, route: (usize, usize), (op, scope): (Op, Scope), latency_ns: u64) {
         let Some(since) = self.since else { return };
-        let region = way.0;
+        let region = route.0;
         self.latencies.entry((op, scope)).or_default().record(latency_ns);
-        if self.with_ways {
-            self.ways.entry((op, scope)).or_default().record(way, latency_ns);
+        if self.with_routes {
+            self.routes.entry((op, scope)).or_default().record(route, latency_ns);
         }
         self.regions[region] += 1;
         if self.with_timeline {
@@ -321,14 +321,14 @@ impl Recorder {
     }
 
     /// A thread was at work.
-    pub fn used(&mut self, part: Part, cpu_us: f64) {
+    pub fn used(&mut self, part: ThreadKind, cpu_us: f64) {
         if self.since.is_some() {
             *self.used_us.entry(part).or_default() += cpu_us;
         }
     }
 
     /// A thread that slept has been woken.
-    pub fn woke(&mut self, part: Part) {
+    pub fn woke(&mut self, part: ThreadKind) {
         if self.since.is_some() {
             *self.woken.entry(part).or_default() += 1;
         }
@@ -365,7 +365,7 @@ impl Recorder {
             scope,
             per_second: rate(latencies.count()),
             latency: latencies.summary(),
-            typical_ms: self.ways.get(&(op, scope)).map(Ways::typical_ms),
+            typical_ms: self.routes.get(&(op, scope)).map(RouteLatencies::typical_ms),
         });
         let step_s = TIMELINE_STEP_MS as f64 / 1_000.0;
         let mut timeline = Vec::new();
@@ -375,7 +375,7 @@ impl Recorder {
             for step in 0..steps {
                 for region in 0..self.regions.len() {
                     let (count, latencies) = self.timeline.get(&(step, region)).unwrap_or(&empty);
-                    timeline.push(Moment {
+                    timeline.push(TimelineSample {
                         at_s: (step as f64 + 0.5) * step_s,
                         region,
                         per_second: *count as f64 / step_s,
@@ -399,7 +399,7 @@ impl Recorder {
             ops: ops.collect(),
             regions: self.regions.iter().map(|&count| rate(count)).collect(),
             timeline,
-            wide: Wide { messages_per_op: each(self.wide_messages), bytes_per_op: each(self.wide_bytes) },
+            wide: WanTraffic { messages_per_op: each(self.wide_messages), bytes_per_op: each(self.wide_bytes) },
             lag,
             cpu_us_per_op: self.used_us.iter().map(|(&part, &used)| (part, each_us(used))).collect(),
             wakes_per_op: self.woken.iter().map(|(&part, &woken)| (part, each(woken))).collect(),
@@ -415,13 +415,13 @@ mod tests {
     #[test]
     fn few_more_operations_on_one_way_do_not_move_what_is_typical() {
         let typical = |near: usize| {
-            let mut ways = Ways::default();
-            (0..near).for_each(|_| ways.record((0, 0), 9_000_000));
-            (0..50).for_each(|_| ways.record((1, 0), 17_000_000));
-            assert_eq!(ways.count(), near as u64 + 50);
-            ways.typical_ms()
+            let mut routes = RouteLatencies::default();
+            (0..near).for_each(|_| routes.record((0, 0), 9_000_000));
+            (0..50).for_each(|_| routes.record((1, 0), 17_000_000));
+            assert_eq!(routes.count(), near as u64 + 50);
+            routes.typical_ms()
         };
         assert!((typical(48) - 13.0).abs() < 0.1 && (typical(48) - typical(52)).abs() < 1e-9);
-        assert!(Ways::default().typical_ms().abs() < 1e-9);
+        assert!(RouteLatencies::default().typical_ms().abs() < 1e-9);
     }
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::AtomicBool;
 
 use geo_bench::costs::Calibration;
-use geo_bench::report::{Checked, Conditions, Part, Report, SCHEMA};
+use geo_bench::report::{Conditions, Report, SCHEMA, Section, Validation};
 use geo_bench::spec::{Op, Point, Scope, Sweep};
 use geo_bench::sweep::{Settings, run};
 
@@ -76,7 +76,7 @@ fn report() -> Report {
         let settings = Settings { costs: &costs, seed: 1, threads: 2 };
         let outcomes =
             run(&points, settings, &stop, &|_| {}).into_iter().filter_map(|played| played.unwrap()).collect();
-        parts.push(Part { experiment, outcomes });
+        parts.push(Section { experiment, outcomes });
     }
     let conditions = Conditions {
         simulated: true,
@@ -88,7 +88,7 @@ fn report() -> Report {
         calibration,
         interrupted: false,
     };
-    let validation = Checked {
+    let validation = Validation {
         rtt: "geo3".into(),
         op: Op::Create,
         scope: Scope::Local,

@@ -159,5 +159,8 @@ fn making_what_an_operation_needs_is_no_part_of_its_rate() {
     let found = outcome.of(Op::Unlink, Scope::Remote).unwrap();
     assert!((found.per_second * found.latency.mean_ms / 1_000.0 - 2.0).abs() < 0.1, "{found:?}");
     let used = &outcome.cpu_us_per_op;
-    assert!(used.values().all(|&used| used > 0.0) && used.contains_key(&geo_bench::stats::Part::Replica), "{used:?}");
+    assert!(
+        used.values().all(|&used| used > 0.0) && used.contains_key(&geo_bench::stats::ThreadKind::Replica),
+        "{used:?}"
+    );
 }

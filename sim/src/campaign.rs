@@ -28,7 +28,7 @@ pub struct Plan {
 
 /// A run that failed.
 #[derive(Clone, Debug, Serialize)]
-pub struct Failed {
+pub struct FailedRun {
     /// The seed.
     pub seed: u64,
     /// `safety`, `liveness` or `crash`.
@@ -47,7 +47,7 @@ pub struct Summary {
     /// The last one.
     pub last: u64,
     /// Failed runs, by seed.
-    pub failed: Vec<Failed>,
+    pub failed: Vec<FailedRun>,
     /// Events.
     pub events: u64,
     /// Commands executed.
@@ -102,7 +102,7 @@ impl Summary {
         self.pieces_too_big += outcome.searched.too_big;
         self.simulated_hours += outcome.simulated_ms as f64 / 3_600_000.0;
         if let Some((kind, what)) = outcome.verdict.failure() {
-            self.failed.push(Failed { seed: outcome.seed, kind, what: what.to_owned() });
+            self.failed.push(FailedRun { seed: outcome.seed, kind, what: what.to_owned() });
         }
     }
 
@@ -115,7 +115,7 @@ impl Summary {
     /// 0: all is well; 10: a safety failure; 11: a liveness failure; 12: a panic. The worst one counts.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
-        let code = |failed: &Failed| match failed.kind {
+        let code = |failed: &FailedRun| match failed.kind {
             "safety" => 10,
             "liveness" => 11,
             _ => 12,

@@ -13,13 +13,13 @@ use crate::checks::ledger::Ledger;
 use crate::network::End;
 use crate::options::MS;
 use crate::planted::Bug;
-use crate::replica::{Act, Replica};
+use crate::replica::{Action, Replica};
 use crate::row_store::RowStore;
 use crate::world::{Address, Event, World};
 
 /// A state on its way.
 #[derive(Debug)]
-pub struct Copy {
+pub struct StateCopy {
     snapshot: Bytes,
     store: MemStore,
     order: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -33,14 +33,14 @@ pub struct StateTransfer {
     /// To that node.
     pub to: ReplicaId,
     incarnation: Incarnation,
-    copy: Copy,
+    copy: StateCopy,
 }
 
 impl Replica {
     /// The state as it is now; none if it cannot be read, or another one is on its way.
-    fn copy(&mut self) -> Option<Copy> {
+    fn copy(&mut self) -> Option<StateCopy> {
         // What has become another state must not become a quorum's.
-        if self.is_rotten() {
+        if self.has_diverged() {
             return None;
         }
         let live = self.live.as_mut().filter(|live| !live.is_sending)?;
@@ -53,15 +53,15 @@ impl Replica {
             };
         }
         live.is_sending = true;
-        Some(Copy { snapshot, store: live.store.rows.clone(), order })
+        Some(StateCopy { snapshot, store: live.store.rows.clone(), order })
     }
 
     /// Another replica's state in the place of the own one. `Err`: refused, and why. A crash in the middle leaves the old
     /// state, or the new one without its log.
-    fn install(&mut self, copy: Copy, ledger: &mut Ledger) -> Result<OrderState, String> {
+    fn install(&mut self, copy: StateCopy, ledger: &mut Ledger) -> Result<OrderState, String> {
         let group = self.config.group;
         let live = self.live.as_mut().ok_or("it is down")?;
-        let Copy { snapshot, store, mut order } = copy;
+        let StateCopy { snapshot, store, mut order } = copy;
         let snapshot = Snapshot::decode(&snapshot).map_err(|error| error.to_string())?;
         live.ordering().check_snapshot(snapshot.entry.index).map_err(|refused| refused.to_string())?;
         if self.bug == Some(Bug::CopyWithoutOrder) {
@@ -79,11 +79,11 @@ impl Replica {
         if self.bug != Some(Bug::Diverge) {
             ledger.installed(group, loaded.applied(), digest, loaded.digest());
         }
-        let mut shelf = RowStore::default();
-        shelf.rows = store;
+        let mut row_store = RowStore::default();
+        row_store.rows = store;
         // The step: from here on a start begins with the copy.
-        self.saved.place(shelf, order);
-        self.rot_at = None;
+        self.saved.place(row_store, order);
+        self.diverges_at = None;
         Ok(loaded)
     }
 
@@ -95,13 +95,13 @@ impl Replica {
         live.unflushed.clear();
         live.unflushed_order.clear();
         live.flushed = index;
-        live.view.cut_off(&mut live.acts);
+        live.view.cut_off(&mut live.actions);
         if let Err(refused) = live.core.install_snapshot(time, order, &mut live.view.header) {
             // The disk has it already.
-            live.acts.push(Act::Violation(format!("a copy took the place of the state, but {refused}")));
+            live.actions.push(Action::Violation(format!("a copy took the place of the state, but {refused}")));
         }
         live.is_outsider = false;
-        live.look_at_members(&self.config);
+        live.update_membership(&self.config);
     }
 }
 
@@ -139,7 +139,7 @@ impl World {
         self.after(delay, Event::CopySent { from, life, to, installed });
     }
 
-    fn install_copy(&mut self, to: Address, incarnation: Incarnation, copy: Copy) -> Option<LogIndex> {
+    fn install_copy(&mut self, to: Address, incarnation: Incarnation, copy: StateCopy) -> Option<LogIndex> {
         let now = self.now;
         let target = self.nodes.get(&to.1).filter(|node| node.up).and_then(|node| node.replicas.get(&to.0));
         let is_there = target.is_some_and(|replica| replica.config.incarnation == incarnation);

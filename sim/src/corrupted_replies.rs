@@ -16,7 +16,7 @@ impl World {
     pub(crate) fn forge(&self, from: Address, to: Address, message: Message) -> Vec<(Address, Address, Message)> {
         let mut sent = match self.bug {
             Some(Bug::LearnerVotes) => self.let_learners_vote(from, to, &message),
-            Some(Bug::PromoteUnready) => self.let_joining_boast(from, to, &message),
+            Some(Bug::PromoteUnready) => self.fake_catch_up(from, to, &message),
             _ => Vec::new(),
         };
         if sent.is_empty() || matches!(message, Message::Campaign { .. } | Message::Probe { .. }) {
@@ -56,7 +56,7 @@ impl World {
     }
 
     /// Whoever is about to become a voter passes for one that has all.
-    fn let_joining_boast(&self, from: Address, to: Address, message: &Message) -> Vec<(Address, Address, Message)> {
+    fn fake_catch_up(&self, from: Address, to: Address, message: &Message) -> Vec<(Address, Address, Message)> {
         let Message::Appended { ballot, incarnation, .. } = message else { return Vec::new() };
         let Some(members) = self.members_at(to).filter(|_| from.0 == to.0) else { return Vec::new() };
         let is_joining = members.member(from.1).is_some_and(|member| member.role == MemberRole::Joining);

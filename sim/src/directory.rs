@@ -77,7 +77,7 @@ impl World {
     }
 
     /// Somebody looks for a replica that is not here, or not any more.
-    pub(crate) fn send_on(&mut self, from: Address, to: Address, message: &Message) {
+    pub(crate) fn redirect(&mut self, from: Address, to: Address, message: &Message) {
         let known = self.nodes.get(&to.1).and_then(|node| node.directory.known.get(&to.0));
         if let Some(members) = known.filter(|_| message.looks_for_members()).cloned() {
             self.send(to, from, &Message::Members(members));

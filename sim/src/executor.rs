@@ -18,7 +18,7 @@ const ORDER_DIGEST_INTERVAL: u64 = 8;
 const STEP_ROWS: usize = 3;
 
 /// How a simulated replica applies entries: as any other, looked at from outside.
-pub struct Watched<'a> {
+pub struct RecordingApplier<'a> {
     /// Its group.
     pub group: GroupId,
     /// Its log.
@@ -30,10 +30,10 @@ pub struct Watched<'a> {
     /// The planted bug: this replica's executions go another way, and nobody looks on.
     pub odd: bool,
     /// The fault: this replica's digests are others'.
-    pub is_rotten: bool,
+    pub has_diverged: bool,
 }
 
-impl Apply for Watched<'_> {
+impl Apply for RecordingApplier<'_> {
     fn apply_next<B: Store>(
         &mut self,
         core: &mut Core,
@@ -52,7 +52,7 @@ impl Apply for Watched<'_> {
             group,
             index,
             record: self.disk.record(group, index).map(|record| xxh3_64(&record)),
-            digest: (!self.is_rotten).then(|| namespace.store().digest()),
+            digest: (!self.has_diverged).then(|| namespace.store().digest()),
             order_digest: index.0.is_multiple_of(ORDER_DIGEST_INTERVAL).then(|| core.order().digest()),
             applied: &applied,
         };

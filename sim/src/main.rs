@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
-use sim::campaign::{Failed, Plan, Summary, play};
+use sim::campaign::{FailedRun, Plan, Summary, play};
 use sim::planted::Bug;
 use sim::run::run;
 
@@ -146,7 +146,7 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
 }
 
 /// One line that reproduces a failure; the run is played again for its trace.
-fn tell(arguments: &Arguments, failed: &Failed) -> anyhow::Result<()> {
+fn tell(arguments: &Arguments, failed: &FailedRun) -> anyhow::Result<()> {
     let bug = arguments.bug.map(|bug| format!(" --bug {}", bug.name())).unwrap_or_default();
     let outcome = run(failed.seed, arguments.bug, true);
     let path = write_trace(&arguments.traces, failed.seed, &outcome.lines)?;

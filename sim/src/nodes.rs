@@ -8,7 +8,7 @@ use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use crate::network::End;
 use crate::options::{MS, US};
 use crate::planted::Bug;
-use crate::replica::{Act, Broken, Ticket, tell};
+use crate::replica::{Action, StartError, Ticket, tell};
 use crate::view::Link;
 use crate::world::{Address, Event, Node, World};
 
@@ -35,7 +35,7 @@ impl World {
         }
         let bad =
             node.disk.first_bad().map(|(group, index)| format!("entry {index} of {group} does not fit its checksum"));
-        let mut broken = bad.map(Broken::Damaged);
+        let mut broken = bad.map(StartError::Damaged);
         for replica in node.replicas.values_mut() {
             if broken.is_none() {
                 broken = replica.start(time, &node.disk).err();
@@ -45,8 +45,8 @@ impl World {
         self.trace.line(now, || format!("{id} starts, life {life}"));
         self.trace.event(now, 1, u64::from(id.0), &[]);
         match broken {
-            Some(Broken::Damaged(why)) => return self.break_down(id, &why),
-            Some(Broken::Senseless(why)) => return self.violate(format!("{id} cannot start: {why}")),
+            Some(StartError::Damaged(why)) => return self.break_down(id, &why),
+            Some(StartError::Inconsistent(why)) => return self.violate(format!("{id} cannot start: {why}")),
             None => {}
         }
         for group in groups {
@@ -114,13 +114,13 @@ impl World {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&to.1).filter(|node| node.up) else { return };
         if !node.replicas.contains_key(&to.0) {
-            return self.send_on(from, to, &message);
+            return self.redirect(from, to, &message);
         }
         let time = node.clock.time(now);
         if let Some(live) = node.replicas.get_mut(&to.0).and_then(|replica| replica.live.as_mut()) {
             live.core.handle_message(time, from, message);
         }
-        self.look_at_quorums(to);
+        self.check_quorums(to);
         self.wake(to);
     }
 
@@ -145,11 +145,11 @@ impl World {
             let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.life == life) else { return };
             let time = node.clock.time(now);
             let Some(replica) = node.replicas.get_mut(&group) else { return };
-            let Some(acts) = replica.step(time, &node.disk, &mut self.ledger) else {
+            let Some(actions) = replica.step(time, &node.disk, &mut self.ledger) else {
                 return self.set_timer((group, id), life);
             };
             self.share_members((group, id));
-            for act in acts {
+            for act in actions {
                 if self.faulty && self.rnd.below(1_000_000) < self.options.faults.crash_in_turn {
                     return self.crash_for_a_while(id, "in the middle of a turn");
                 }
@@ -162,7 +162,7 @@ impl World {
         self.wake((group, id));
     }
 
-    fn live(&mut self, (group, id): Address, life: u64) -> Option<&mut crate::replica::Live> {
+    fn live(&mut self, (group, id): Address, life: u64) -> Option<&mut crate::replica::VolatileState> {
         self.alive(id, life)?.replicas.get_mut(&group)?.live.as_mut()
     }
 
@@ -187,10 +187,10 @@ impl World {
         self.turn(id, life, group);
     }
 
-    fn act(&mut self, address: Address, life: u64, act: Act) {
+    fn act(&mut self, address: Address, life: u64, act: Action) {
         let (group, id) = address;
         match act {
-            Act::Persist(token, mut writes) => {
+            Action::Persist(token, mut writes) => {
                 match self.bug {
                     Some(Bug::ChangeUncommitted) => self.believe_change(address, &writes),
                     Some(Bug::KeepOldLog) => writes.begin_at = None,
@@ -203,41 +203,41 @@ impl World {
                 }
                 let Some(node) = self.nodes.get_mut(&id) else { return };
                 node.disk.write(group, token, writes);
-                self.look_at_log(group, id);
+                self.check_log(group, id);
                 if self.bug == Some(Bug::AcknowledgeBeforeFlush)
                     && let Some(time) = self.nodes.get(&id).map(|node| node.clock.time(self.now))
                 {
                     if let Some(live) = self.live(address, life) {
                         live.core.handle_persisted(time, token);
                     }
-                    self.look_at_quorums(address);
+                    self.check_quorums(address);
                 }
                 self.flush(id, life);
             }
-            Act::Send(to, message) => {
+            Action::Send(to, message) => {
                 for (from, to, message) in self.forge(address, to, message) {
                     self.send(from, to, &message);
                 }
             }
-            Act::Tell(client, connection, message) => self.tell(id, client, connection, &message),
+            Action::Tell(client, connection, message) => self.tell(id, client, connection, &message),
             // At once, as the node does: trimming does not come in between.
-            Act::ReadLog(from, bytes_max) => self.log_read(address, life, from, bytes_max),
-            Act::SendCopy(to, incarnation) => self.send_copy(address, life, to, incarnation),
-            Act::CutOff(link) => self.break_connection(id, link.client, link.connection),
-            Act::Damaged(why) => self.break_down(id, &why),
-            Act::BeyondHelp(replica, from) => {
+            Action::ReadLog(from, bytes_max) => self.log_read(address, life, from, bytes_max),
+            Action::SendCopy(to, incarnation) => self.send_copy(address, life, to, incarnation),
+            Action::CutOff(link) => self.break_connection(id, link.client, link.connection),
+            Action::Damaged(why) => self.break_down(id, &why),
+            Action::BeyondHelp(replica, from) => {
                 // Whoever began with a copy has no log from before, as primary too. A follower says only what it was told.
                 let has_reason = replica == id || self.is_newcomer(group, replica) || self.is_newcomer(group, id);
                 if !self.options.cuts_logs() && !has_reason {
                     self.violate(format!("{replica} of {group} needs entry {from}, which is gone"));
                 }
             }
-            Act::Quarantined(why) => {
+            Action::Quarantined(why) => {
                 self.operator.quarantined += 1;
                 self.trace.line(self.now, || format!("{group}/{id} is quarantined: {why}"));
             }
-            Act::Note(what) => self.trace.line(self.now, || format!("{group}/{id}: {what}")),
-            Act::Violation(what) => self.violate(what),
+            Action::Note(what) => self.trace.line(self.now, || format!("{group}/{id}: {what}")),
+            Action::Violation(what) => self.violate(what),
         }
     }
 
@@ -271,7 +271,7 @@ impl World {
             {
                 live.core.handle_persisted(time, token);
             }
-            self.look_at_quorums((group, id));
+            self.check_quorums((group, id));
             self.wake((group, id));
         }
         self.flush(id, life);

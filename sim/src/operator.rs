@@ -11,7 +11,7 @@ use crate::directory::Directory;
 use crate::disk::Disk;
 use crate::options::MS;
 use crate::planted::Bug;
-use crate::replica::{Live, Replica};
+use crate::replica::{Replica, VolatileState};
 use crate::world::{Event, Node, World};
 
 /// A node that stops waits for so long until others lead.
@@ -64,7 +64,7 @@ impl World {
             return self.is_newest(group, core);
         }
         let is_needed = members.member(id).is_some_and(multicast::Member::is_voter) && members.voters().count() < 3;
-        let agrees = |live: &Live| live.ordering().membership().version == members.version;
+        let agrees = |live: &VolatileState| live.ordering().membership().version == members.version;
         let has_newer = |node: &Node| {
             let live = node.replicas.get(&group).and_then(|replica| replica.live.as_ref());
             live.is_some_and(|live| live.ordering().membership().version > members.version)

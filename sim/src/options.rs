@@ -226,9 +226,9 @@ fn draw_delays(rnd: &mut Rnd, regions: usize) -> Vec<Vec<u64>> {
     delays
 }
 
-type Placed = (BTreeMap<ReplicaId, usize>, BTreeMap<GroupId, Vec<ReplicaId>>);
+type Topology = (BTreeMap<ReplicaId, usize>, BTreeMap<GroupId, Vec<ReplicaId>>);
 
-fn draw_groups(rnd: &mut Rnd, regions: usize) -> Placed {
+fn draw_groups(rnd: &mut Rnd, regions: usize) -> Topology {
     let count = *rnd.pick(&[1, 2, 2, 3, 3, 4, 5]);
     let spare = rnd.range(0, 2) as usize;
     let largest = if regions > 3 { 5 } else { 3 + 2 * usize::from(rnd.chance(250)) };

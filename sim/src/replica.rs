@@ -17,13 +17,13 @@ use multicast::ids::{CommandId, GroupId, Incarnation, LogIndex, ReplicaId, Sessi
 use multicast::{Config, Contributions, Event, Message, OrderState, Record, Time, Writes};
 
 use crate::checks::ledger::Ledger;
-use crate::checks::quorum::Seen;
+use crate::checks::quorum::QuorumCursor;
 use crate::disk::Disk;
-use crate::executor::Watched;
+use crate::executor::RecordingApplier;
 use crate::options::Options;
 use crate::planted::Bug;
 use crate::row_store::RowStore;
-use crate::view::{Link, View, said};
+use crate::view::{Link, View, client_action};
 
 /// Entries applied in one write of the store.
 const APPLY_BATCH_MAX: usize = 64;
@@ -42,7 +42,7 @@ pub struct Ticket {
 
 /// Something for the world to do, in this order.
 #[derive(Debug)]
-pub enum Act {
+pub enum Action {
     /// Write to the log; tell the token once it is durable.
     Persist(u64, Writes),
     /// Send to another replica.
@@ -69,7 +69,7 @@ pub enum Act {
 
 /// What survives the process, beside the log.
 #[derive(Debug, Default)]
-pub struct Saved {
+pub struct DurableState {
     /// The namespace's rows.
     pub store: RowStore,
     /// The ordering's.
@@ -79,11 +79,11 @@ pub struct Saved {
 
 /// Why a replica does not start.
 #[derive(Debug)]
-pub enum Broken {
+pub enum StartError {
     /// Its disk has gone bad, and it says so.
     Damaged(String),
     /// What is there makes no sense: a violation.
-    Senseless(String),
+    Inconsistent(String),
 }
 
 /// One replica of one group.
@@ -93,17 +93,17 @@ pub struct Replica {
     lease_ms: u64,
     parked_ms: u64,
     /// Behind this index its state becomes another one.
-    pub rot_at: Option<LogIndex>,
+    pub diverges_at: Option<LogIndex>,
     /// What is on disk.
-    pub saved: Saved,
+    pub saved: DurableState,
     /// While its process lives.
-    pub live: Option<Live>,
+    pub live: Option<VolatileState>,
     /// The planted bug.
     pub bug: Option<Bug>,
 }
 
 /// What only lives in memory.
-pub struct Live {
+pub struct VolatileState {
     /// What decides.
     pub core: ReplicaCore<Ticket>,
     /// The state.
@@ -119,7 +119,7 @@ pub struct Live {
     /// A copy of its state is on its way.
     pub is_sending: bool,
     /// How far it was looked at as primary.
-    pub seen: Seen,
+    pub checked: QuorumCursor,
     /// What readers see.
     pub view: View,
     leases: Leases,
@@ -132,13 +132,13 @@ pub struct Live {
     /// When the timer that is set goes off.
     pub timer: Option<u64>,
     /// What is to be done next.
-    pub acts: Vec<Act>,
+    pub actions: Vec<Action>,
 }
 
-impl Saved {
+impl DurableState {
     /// Another state takes the place of this one, in one step.
     pub fn place(&mut self, store: RowStore, order: BTreeMap<Vec<u8>, Vec<u8>>) {
-        *self = Saved { store, order, quarantine: None };
+        *self = DurableState { store, order, quarantine: None };
     }
 }
 
@@ -148,8 +148,8 @@ impl Replica {
     pub fn new(config: Config, options: &Options, bug: Option<Bug>) -> Replica {
         let (lease_ms, parked_ms) = (options.session_lease_ms, options.parked_read_ms);
         let rot = options.faults.rot.filter(|&(group, id, _)| (group, id) == (config.group, config.replica));
-        let rot_at = rot.map(|(_, _, at)| at);
-        Replica { config, lease_ms, parked_ms, rot_at, saved: Saved::default(), live: None, bug }
+        let diverges_at = rot.map(|(_, _, at)| at);
+        Replica { config, lease_ms, parked_ms, diverges_at, saved: DurableState::default(), live: None, bug }
     }
 
     /// True if its group has found out that its state is another one.
@@ -160,15 +160,15 @@ impl Replica {
 
     /// True if its state has become another one.
     #[must_use]
-    pub fn is_rotten(&self) -> bool {
+    pub fn has_diverged(&self) -> bool {
         let applied = self.live.as_ref().map(|live| live.ordering().order().applied());
-        self.rot_at.is_some_and(|at| applied.is_some_and(|applied| applied >= at))
+        self.diverges_at.is_some_and(|at| applied.is_some_and(|applied| applied >= at))
     }
 
     /// True if nothing is wrong with its state, nor will be.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        !self.is_quarantined() && self.rot_at.is_none() && !self.saved.store.is_bad()
+        !self.is_quarantined() && self.diverges_at.is_none() && !self.saved.store.is_bad()
     }
 
     /// A bit flips in a row on disk. What was written since is not there yet.
@@ -188,8 +188,8 @@ impl Replica {
     /// Its disk is an empty one from now on.
     pub fn wipe(&mut self, incarnation: Incarnation) {
         self.live = None;
-        self.saved = Saved::default();
-        self.rot_at = None;
+        self.saved = DurableState::default();
+        self.diverges_at = None;
         self.config.incarnation = incarnation;
     }
 
@@ -197,9 +197,9 @@ impl Replica {
     ///
     /// # Errors
     /// If what is there is damaged, or makes no sense.
-    pub fn start(&mut self, now: Time, disk: &Disk) -> Result<(), Broken> {
+    pub fn start(&mut self, now: Time, disk: &Disk) -> Result<(), StartError> {
         let group = self.group();
-        let senseless = |error: &dyn std::fmt::Display| Broken::Senseless(error.to_string());
+        let senseless = |error: &dyn std::fmt::Display| StartError::Inconsistent(error.to_string());
         let mut store = self.saved.store.clone();
         if store.rows.rows().next().is_none() {
             // The founding is durable before anything is logged.
@@ -208,7 +208,7 @@ impl Replica {
             self.saved.store = store.clone();
         }
         if let Err(error) = metadata::namespace::volume(&store) {
-            let damaged = store.is_bad().then(|| Broken::Damaged(error.to_string()));
+            let damaged = store.is_bad().then(|| StartError::Damaged(error.to_string()));
             return Err(damaged.unwrap_or_else(|| senseless(&error)));
         }
         let lost = |key: &[u8]| match self.bug {
@@ -243,7 +243,7 @@ impl Replica {
             core.restore_quarantine(why.clone());
             view.header.is_quarantined = true;
         }
-        self.live = Some(Live {
+        self.live = Some(VolatileState {
             core,
             store,
             unflushed: WriteSet::new(),
@@ -251,14 +251,14 @@ impl Replica {
             flushed,
             is_outsider,
             is_sending: false,
-            seen: Seen::default(),
+            checked: QuorumCursor::default(),
             view,
             leases: Leases::default(),
             early: BTreeMap::new(),
             late: BTreeMap::new(),
             woken: false,
             timer: None,
-            acts: Vec::new(),
+            actions: Vec::new(),
         });
         Ok(())
     }
@@ -293,7 +293,7 @@ impl Replica {
             Request::CloseSession { session, .. } => {
                 live.core.handle_session(time, SessionChange::Close(session), ticket);
             }
-            Request::Subscribe { session, .. } => live.view.subscribe(session, ticket, &mut live.acts),
+            Request::Subscribe { session, .. } => live.view.subscribe(session, ticket, &mut live.actions),
             Request::Update { command, .. } => {
                 live.leases.note(command.id.session, time);
                 if bug == Some(Bug::ReplyBeforeCommit) {
@@ -308,7 +308,7 @@ impl Replica {
                 if linearizable {
                     live.core.handle_linearize(read);
                 } else {
-                    live.view.serve(&live.store, read, &mut live.acts);
+                    live.view.serve(&live.store, read, &mut live.actions);
                 }
             }
             Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Operate(_) => {}
@@ -323,30 +323,30 @@ impl Replica {
     }
 
     /// A step of what remains to be done: outputs, else one batch of committed entries. `None` if nothing was left.
-    pub fn step(&mut self, time: Time, disk: &Disk, ledger: &mut Ledger) -> Option<Vec<Act>> {
-        let (bug, group, is_rotten) = (self.bug, self.group(), self.is_rotten());
+    pub fn step(&mut self, time: Time, disk: &Disk, ledger: &mut Ledger) -> Option<Vec<Action>> {
+        let (bug, group, has_diverged) = (self.bug, self.group(), self.has_diverged());
         let is_last = self.config.voters().iter().max() == Some(&self.config.replica);
         let odd = bug == Some(Bug::Diverge) && self.config.voters().len() > 2 && is_last;
-        let rot_at = self.rot_at.filter(|_| !is_rotten);
+        let diverges_at = self.diverges_at.filter(|_| !has_diverged);
         let live = self.live.as_mut()?;
         if let Err(error) = live.core.handle_turn(time, &live.store) {
             live.fail(format!("the state of {group} cannot be read: {error}"));
         }
         if let Some(why) = live.do_outputs(group, time, bug) {
-            if is_rotten {
-                live.view.close(&mut live.acts);
-                live.acts.push(Act::Quarantined(why.clone()));
+            if has_diverged {
+                live.view.close(&mut live.actions);
+                live.actions.push(Action::Quarantined(why.clone()));
                 self.saved.quarantine = Some(why);
             } else {
                 // No healthy replica differs.
-                live.acts.push(Act::Violation(format!("{group}: quarantined: {why}")));
+                live.actions.push(Action::Violation(format!("{group}: quarantined: {why}")));
             }
         }
-        let mut watched = Watched { group, disk, ledger, bug, odd, is_rotten };
-        let applied = live.acts.is_empty() && live.apply(time, &mut watched, rot_at);
-        live.look_at_members(&self.config);
-        let acts = std::mem::take(&mut live.acts);
-        (applied || !acts.is_empty()).then_some(acts)
+        let mut applier = RecordingApplier { group, disk, ledger, bug, odd, has_diverged };
+        let applied = live.actions.is_empty() && live.apply(time, &mut applier, diverges_at);
+        live.update_membership(&self.config);
+        let actions = std::mem::take(&mut live.actions);
+        (applied || !actions.is_empty()).then_some(actions)
     }
 
     /// Requests that are too old, sessions that are silent, log that nobody needs. Returns where to trim the log.
@@ -354,7 +354,7 @@ impl Replica {
         let (bug, group) = (self.bug, self.group());
         let live = self.live.as_mut()?;
         live.core.handle_housekeeping(time, &live.leases);
-        live.view.serve_parked(time, &live.store, &mut live.acts);
+        live.view.serve_parked(time, &live.store, &mut live.actions);
         let keep = match bug {
             Some(Bug::TrimTooEarly) => live.flushed,
             Some(Bug::TrimUnflushed) => live.core.log_needed_from(live.ordering().order().applied(), false),
@@ -395,7 +395,7 @@ fn strip(mut command: Command, bug: Option<Bug>) -> Command {
     command
 }
 
-impl Live {
+impl VolatileState {
     /// The ordering core.
     #[must_use]
     pub fn ordering(&self) -> &Core {
@@ -403,18 +403,18 @@ impl Live {
     }
 
     /// The group may have taken this replica in, or removed it.
-    pub fn look_at_members(&mut self, config: &Config) {
+    pub fn update_membership(&mut self, config: &Config) {
         let core = self.core.ordering();
         let is_outsider = !is_member(config, core.order()) || core.is_expelled();
         if is_outsider == std::mem::replace(&mut self.is_outsider, is_outsider) || self.core.quarantine().is_some() {
             return;
         }
         if is_outsider {
-            self.view.close(&mut self.acts);
+            self.view.close(&mut self.actions);
         } else {
             self.view.header.is_quarantined = false;
         }
-        self.acts.push(Act::Note(format!("is a member: {}", !is_outsider)));
+        self.actions.push(Action::Note(format!("is a member: {}", !is_outsider)));
     }
 
     /// Says why the replica is quarantined, if it is now.
@@ -426,12 +426,12 @@ impl Live {
                     if bug == Some(Bug::ReplyBeforeCommit) {
                         self.reply_early(group, &writes);
                     }
-                    self.acts.push(Act::Persist(token, writes));
+                    self.actions.push(Action::Persist(token, writes));
                 }
-                Output::Send { to, message } => self.acts.push(Act::Send(to, message)),
-                Output::ReadLog { from, bytes_max } => self.acts.push(Act::ReadLog(from, bytes_max)),
-                Output::SendSnapshot { to, incarnation } => self.acts.push(Act::SendCopy(to, incarnation)),
-                Output::Serve(read) => self.view.serve(&self.store, read, &mut self.acts),
+                Output::Send { to, message } => self.actions.push(Action::Send(to, message)),
+                Output::ReadLog { from, bytes_max } => self.actions.push(Action::ReadLog(from, bytes_max)),
+                Output::SendSnapshot { to, incarnation } => self.actions.push(Action::SendCopy(to, incarnation)),
+                Output::Serve(read) => self.view.serve(&self.store, read, &mut self.actions),
                 Output::Primary(primary) => self.view.header.primary = primary,
                 Output::Progress => self.core.tell_progress(&self.view.header, &mut self.view.subscriptions),
                 Output::Quarantine(why) => quarantine = Some(why),
@@ -444,20 +444,20 @@ impl Live {
 
     /// The state cannot be read: the process ends.
     fn fail(&mut self, why: String) {
-        self.acts.push(if self.store.is_bad() { Act::Damaged(why) } else { Act::Violation(why) });
+        self.actions.push(if self.store.is_bad() { Action::Damaged(why) } else { Action::Violation(why) });
     }
 
     fn note(&mut self, group: GroupId, note: &Note) {
         match note {
             // Honest replicas may be late, never wrong.
             Note::Ordering(Event::IgnoredMessage { from, reason }) => {
-                self.acts.push(Act::Violation(format!("{group} ignored a message from {from:?}: {reason}")));
+                self.actions.push(Action::Violation(format!("{group} ignored a message from {from:?}: {reason}")));
             }
             Note::Ordering(Event::Contradicted { index }) => {
-                self.acts.push(Act::Violation(format!("{group} has something else committed at {index}")));
+                self.actions.push(Action::Violation(format!("{group} has something else committed at {index}")));
             }
             Note::Ordering(Event::FollowerBeyondHelp { replica, from }) => {
-                self.acts.push(Act::BeyondHelp(*replica, *from));
+                self.actions.push(Action::BeyondHelp(*replica, *from));
             }
             Note::Ordering(
                 Event::BecamePrimary { .. }
@@ -470,12 +470,12 @@ impl Live {
             )
             | Note::SessionExpired(_) => {}
         }
-        self.acts.push(Act::Note(format!("{note:?}")));
+        self.actions.push(Action::Note(format!("{note:?}")));
     }
 
-    fn apply(&mut self, time: Time, watched: &mut Watched<'_>, rot_at: Option<LogIndex>) -> bool {
-        let group = watched.group;
-        let mut step = match self.core.execute(time, &self.store, watched) {
+    fn apply(&mut self, time: Time, applier: &mut RecordingApplier<'_>, diverges_at: Option<LogIndex>) -> bool {
+        let group = applier.group;
+        let mut step = match self.core.execute(time, &self.store, applier) {
             Ok(Some(step)) => step,
             Ok(None) => return false,
             Err(error) => {
@@ -484,7 +484,7 @@ impl Live {
             }
         };
         let mut writes = std::mem::take(&mut step.writes);
-        if rot_at.is_some_and(|at| step.applied >= at) {
+        if diverges_at.is_some_and(|at| step.applied >= at) {
             let digest = match writes.get(&keys::digest()) {
                 Some(Some(row)) => row.iter().fold(0, |digest, byte| digest << 8 | u128::from(*byte)),
                 _ => stored_digest(&self.store).unwrap_or_default(),
@@ -495,8 +495,8 @@ impl Live {
         self.store.apply(writes);
         self.unflushed_order.extend(std::mem::take(&mut step.order_rows));
         self.core.publish(step, &mut self.view.header, &mut self.view.subscriptions);
-        self.tell(watched.bug);
-        self.view.serve_parked(time, &self.store, &mut self.acts);
+        self.tell(applier.bug);
+        self.view.serve_parked(time, &self.store, &mut self.actions);
         true
     }
 
@@ -505,7 +505,7 @@ impl Live {
             if let (Some(Bug::InvalidateLate), Tell::Event(link, event)) = (bug, &mut told) {
                 std::mem::swap(self.late.entry(link.connection).or_default(), &mut event.invalidated);
             }
-            self.acts.push(said(told));
+            self.actions.push(client_action(told));
         }
     }
 
@@ -522,14 +522,14 @@ impl Live {
                 let dependencies = self.core.ordering().order().depends_on().clone();
                 let position = Position { index: entry.index, dependencies, settled: LogIndex::ZERO };
                 let body = Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() };
-                self.acts.push(tell(ticket, body));
+                self.actions.push(tell(ticket, body));
             }
         }
     }
 }
 
 /// A reply to a client.
-pub fn tell(ticket: Ticket, body: Reply) -> Act {
+pub fn tell(ticket: Ticket, body: Reply) -> Action {
     let Link { client, connection } = ticket.link;
-    Act::Tell(client, connection, ToClient::Reply { request: ticket.request, body })
+    Action::Tell(client, connection, ToClient::Reply { request: ticket.request, body })
 }

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use multicast::MemberRole;
 use multicast::ids::{GroupId, ReplicaId};
 
-use crate::checks::linear::Searched;
+use crate::checks::linear::SearchStats;
 use crate::options::{MS, Options};
 use crate::planted::Bug;
 use crate::replica::Replica;
@@ -54,7 +54,7 @@ pub struct Outcome {
     /// Copies of states that were put in place.
     pub copies: u64,
     /// What the black-box search has decided.
-    pub searched: Searched,
+    pub searched: SearchStats,
     /// The trace, if it was asked for.
     pub lines: Vec<String>,
 }
@@ -101,7 +101,7 @@ fn words(panic: &(dyn std::any::Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_else(|| "panic".to_owned())
 }
 
-fn play(world: &mut World) -> Result<Searched, Failure> {
+fn play(world: &mut World) -> Result<SearchStats, Failure> {
     world.run_until(world.options.faults_until_ms * MS)?;
     let limit = world.now + LIVENESS_MS * MS;
     while !world.is_quiet() {

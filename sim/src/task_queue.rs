@@ -95,12 +95,12 @@ pub struct TaskContext {
 }
 
 impl TaskContext {
-    fn ask(&self, ask: Ask) -> Asking {
+    fn ask(&self, ask: Ask) -> AnswerFuture {
         let mut task_queue = self.task_queue.borrow_mut();
         let id = task_queue.next;
         task_queue.next += 1;
         task_queue.asked.push_back((id, ask));
-        Asking { task_queue: Rc::clone(&self.task_queue), id }
+        AnswerFuture { task_queue: Rc::clone(&self.task_queue), id }
     }
 
     /// Reads.
@@ -153,12 +153,12 @@ impl TaskContext {
     }
 }
 
-struct Asking {
+struct AnswerFuture {
     task_queue: Rc<RefCell<TaskQueue>>,
     id: AskId,
 }
 
-impl Future for Asking {
+impl Future for AnswerFuture {
     type Output = Answer;
 
     fn poll(self: Pin<&mut Self>, _context: &mut Context<'_>) -> Poll<Answer> {

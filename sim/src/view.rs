@@ -10,11 +10,11 @@ use multicast::ids::{GroupId, LogIndex, SessionId};
 use multicast::{OrderState, Time};
 
 use crate::planted::Bug;
-use crate::replica::{Act, Ticket, tell};
+use crate::replica::{Action, Ticket, tell};
 use crate::row_store::RowStore;
 
 /// Keys noted of all sessions; few enough that some runs come to the bound.
-const INTEREST_KEYS_MAX: usize = 40;
+const SUBSCRIBED_KEYS_MAX: usize = 40;
 const PARKED_READS_MAX: usize = 64;
 
 /// A client's connection.
@@ -60,12 +60,12 @@ impl View {
     /// Of a replica that starts.
     #[must_use]
     pub fn new(group: GroupId, order: &OrderState, bug: Option<Bug>) -> View {
-        let subscriptions = Subscriptions::new(group, INTEREST_KEYS_MAX);
+        let subscriptions = Subscriptions::new(group, SUBSCRIBED_KEYS_MAX);
         View { group, header: StateHeader::of(order), subscriptions, parked: Parked::new(PARKED_READS_MAX), bug }
     }
 
     /// Starts a session's stream.
-    pub fn subscribe(&mut self, session: SessionId, ticket: Ticket, acts: &mut Vec<Act>) {
+    pub fn subscribe(&mut self, session: SessionId, ticket: Ticket, actions: &mut Vec<Action>) {
         let body = if let Some(refusal) = self.header.refusal(self.group) {
             refusal
         } else if self.subscriptions.subscribe(session, ticket.link) {
@@ -73,35 +73,36 @@ impl View {
         } else {
             Reply::Unavailable { group: self.group, why: "the connection has too many streams".into() }
         };
-        acts.push(tell(ticket, body));
+        actions.push(tell(ticket, body));
     }
 
     /// Nobody may read the state any more.
-    pub fn close(&mut self, acts: &mut Vec<Act>) {
+    pub fn close(&mut self, actions: &mut Vec<Action>) {
         (self.header.is_quarantined, self.header.primary) = (true, None);
-        self.subscriptions.end(self.header.applied, &mut |link, event| acts.push(said(Tell::Event(*link, event))));
+        self.subscriptions
+            .end(self.header.applied, &mut |link, event| actions.push(client_action(Tell::Event(*link, event))));
     }
 
     /// Another state takes this one's place: clients that follow it come back later.
-    pub fn cut_off(&mut self, acts: &mut Vec<Act>) {
-        self.subscriptions.end(self.header.applied, &mut |link, _| acts.push(Act::CutOff(*link)));
+    pub fn cut_off(&mut self, actions: &mut Vec<Action>) {
+        self.subscriptions.end(self.header.applied, &mut |link, _| actions.push(Action::CutOff(*link)));
     }
 
     /// Answers a read, or parks it.
-    pub fn serve(&mut self, store: &RowStore, mut read: PendingRead<Ticket>, acts: &mut Vec<Act>) {
+    pub fn serve(&mut self, store: &RowStore, mut read: PendingRead<Ticket>, actions: &mut Vec<Action>) {
         if self.bug == Some(Bug::ReadBehindClock) {
             read.index = LogIndex::ZERO;
         }
-        if let Some(read) = self.answer(store, read, acts) {
-            acts.extend(self.parked.park(read, &self.header).map(said));
+        if let Some(read) = self.answer(store, read, actions) {
+            actions.extend(self.parked.park(read, &self.header).map(client_action));
         }
     }
 
     /// Answers what can be answered now, and what has waited for too long.
-    pub fn serve_parked(&mut self, time: Time, store: &RowStore, acts: &mut Vec<Act>) {
-        let ready = self.parked.take_ready(time, self.header.applied, &mut |told| acts.push(said(told)));
+    pub fn serve_parked(&mut self, time: Time, store: &RowStore, actions: &mut Vec<Action>) {
+        let ready = self.parked.take_ready(time, self.header.applied, &mut |told| actions.push(client_action(told)));
         for read in ready {
-            self.serve(store, read, acts);
+            self.serve(store, read, actions);
         }
     }
 
@@ -109,10 +110,10 @@ impl View {
         &mut self,
         store: &RowStore,
         read: PendingRead<Ticket>,
-        acts: &mut Vec<Act>,
+        actions: &mut Vec<Action>,
     ) -> Option<PendingRead<Ticket>> {
         if let Some(refusal) = self.header.refusal(self.group) {
-            acts.push(tell(read.ticket, refusal));
+            actions.push(tell(read.ticket, refusal));
             return None;
         }
         let header = self.shown();
@@ -125,7 +126,7 @@ impl View {
             Ok(result) => result,
             Err(error) => {
                 let why = format!("{}: a read failed: {error}", self.group);
-                acts.push(if store.is_bad() { Act::Damaged(why) } else { Act::Violation(why) });
+                actions.push(if store.is_bad() { Action::Damaged(why) } else { Action::Violation(why) });
                 return None;
             }
         };
@@ -133,9 +134,9 @@ impl View {
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
         let keys = noted.unwrap_or_default();
         self.subscriptions.note(read.session, &read.ticket.link, &keys, header.applied, &mut |link, event| {
-            acts.push(said(Tell::Event(*link, event)));
+            actions.push(client_action(Tell::Event(*link, event)));
         });
-        acts.push(tell(read.ticket, body));
+        actions.push(tell(read.ticket, body));
         None
     }
 
@@ -163,9 +164,9 @@ impl View {
 }
 
 /// What the rules tell a client.
-pub fn said(told: Tell<Ticket>) -> Act {
+pub fn client_action(told: Tell<Ticket>) -> Action {
     match told {
         Tell::Reply(ticket, body) => tell(ticket, body),
-        Tell::Event(link, event) => Act::Tell(link.client, link.connection, ToClient::Event(event)),
+        Tell::Event(link, event) => Action::Tell(link.client, link.connection, ToClient::Event(event)),
     }
 }

@@ -30,20 +30,20 @@ pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Director
 
 /// What a client has come across.
 #[derive(Debug)]
-pub struct Memory {
+pub struct KnownInodes {
     dirs: Vec<NodeRef>,
     others: Vec<NodeRef>,
     homes: BTreeMap<InodeId, GroupId>,
     placements: BTreeMap<InodeId, GroupId>,
 }
 
-impl Default for Memory {
+impl Default for KnownInodes {
     fn default() -> Self {
-        Memory { dirs: vec![ROOT], others: Vec::new(), homes: BTreeMap::new(), placements: BTreeMap::new() }
+        KnownInodes { dirs: vec![ROOT], others: Vec::new(), homes: BTreeMap::new(), placements: BTreeMap::new() }
     }
 }
 
-impl Memory {
+impl KnownInodes {
     fn remember(&mut self, node: NodeRef) {
         self.homes.insert(node.ino, node.home);
         let list = if node.kind == FileKind::Directory { &mut self.dirs } else { &mut self.others };
@@ -77,8 +77,8 @@ impl Memory {
 /// A client's applications.
 #[derive(Clone, Debug)]
 pub struct Application {
-    hands: TaskContext,
-    memory: Rc<RefCell<Memory>>,
+    context: TaskContext,
+    memory: Rc<RefCell<KnownInodes>>,
     mix: Mix,
     groups: u16,
     /// What the groups were founded with: nobody tells these clients of more.
@@ -88,8 +88,8 @@ pub struct Application {
 impl Application {
     /// With nothing known but the root.
     #[must_use]
-    pub fn new(hands: TaskContext, mix: Mix, groups: u16, level: Level) -> Application {
-        Application { hands, memory: Rc::default(), mix, groups, level }
+    pub fn new(context: TaskContext, mix: Mix, groups: u16, level: Level) -> Application {
+        Application { context, memory: Rc::default(), mix, groups, level }
     }
 
     /// One operation, whatever comes of it.
@@ -126,23 +126,23 @@ impl Application {
 
     /// Deletes garbage of a group, as a primary's collector does.
     pub async fn collect(self, group: GroupId, wrongly: bool) {
-        let read = self.hands.read(group, ReadOp::Garbage { limit: 16 }, false).await;
+        let read = self.context.read(group, ReadOp::Garbage { limit: 16 }, false).await;
         let Ok(ReadAnswer::Garbage(blobs)) = read else { return };
         if blobs.is_empty() {
             return;
         }
-        self.hands.delete(blobs.clone()).await;
+        self.context.delete(blobs.clone()).await;
         if !wrongly {
-            self.hands.update(FsOp::Collected { home: group, blobs }).await;
+            self.context.update(FsOp::Collected { home: group, blobs }).await;
         }
     }
 
     fn below(&self, end: u64) -> u64 {
-        self.hands.draw(|rnd| rnd.below(end))
+        self.context.draw(|rnd| rnd.below(end))
     }
 
     fn chance(&self, per_mille: u64) -> bool {
-        self.hands.draw(|rnd| rnd.chance(per_mille))
+        self.context.draw(|rnd| rnd.chance(per_mille))
     }
 
     fn name(&self) -> Bytes {
@@ -151,14 +151,14 @@ impl Application {
 
     fn some_dir(&self) -> NodeRef {
         let memory = self.memory.borrow();
-        self.hands.draw(|rnd| if rnd.chance(250) { ROOT } else { *rnd.pick(&memory.dirs) })
+        self.context.draw(|rnd| if rnd.chance(250) { ROOT } else { *rnd.pick(&memory.dirs) })
     }
 
     fn some_node(&self, files_only: bool) -> Option<NodeRef> {
         let memory = self.memory.borrow();
         let files = memory.others.iter().copied().filter(|node| !files_only || node.kind == FileKind::File);
         let dirs = memory.dirs.iter().copied().filter(|_| !files_only);
-        self.hands.draw(|rnd| rnd.choose(files.chain(dirs)))
+        self.context.draw(|rnd| rnd.choose(files.chain(dirs)))
     }
 
     fn some_group(&self) -> GroupId {
@@ -170,7 +170,7 @@ impl Application {
         let linearizable = self.chance(self.mix.linearizable);
         let mut home = self.memory.borrow().at_home(node).home;
         for _ in 0..TRIES_MAX {
-            let result = self.hands.read(home, op.clone(), linearizable).await;
+            let result = self.context.read(home, op.clone(), linearizable).await;
             let Err(OpError::Moved { ino, home: elsewhere }) = result else { return result };
             self.memory.borrow_mut().homes.insert(ino, elsewhere);
             home = elsewhere;
@@ -229,14 +229,14 @@ impl Application {
         let mut pieces = Vec::new();
         for _ in 0..4 * TRIES_MAX {
             let op = ReadOp::ReadDir { dir: dir.ino, after, limit, plus };
-            match self.hands.read_numbered(home, op, false).await {
+            match self.context.read_numbered(home, op, false).await {
                 (ask, Ok(ReadAnswer::Entries { entries, end })) => {
                     entries.iter().for_each(|entry| self.memory.borrow_mut().remember(entry.dirent));
                     after = entries.last().map_or(after, |entry| entry.cookie);
                     let is_end = end || entries.is_empty();
                     pieces.push((ask, entries));
                     if is_end {
-                        return self.hands.listed(Listed { group: home, dir: dir.ino, pieces }).await;
+                        return self.context.listed(Listed { group: home, dir: dir.ino, pieces }).await;
                     }
                 }
                 (_, Err(OpError::Moved { ino, home: elsewhere })) => {
@@ -260,8 +260,8 @@ impl Application {
     }
 
     /// Updates until an outcome is final: `build` names what it touches anew each time, from what refusals have taught.
-    async fn update(&self, learned: &mut Learned, op: FsOp) -> Step {
-        let Some(outcome) = self.hands.update(op).await else { return Step::Over };
+    async fn update(&self, hints: &mut RetryHints, op: FsOp) -> Attempt {
+        let Some(outcome) = self.context.update(op).await else { return Attempt::Over };
         match outcome {
             Ok(done) => {
                 if let Done::Node { attr, .. } | Done::Renamed { attr, .. } = &done {
@@ -270,22 +270,22 @@ impl Application {
                 if let Done::Removed { attr, .. } = &done {
                     self.memory.borrow_mut().forget(attr.ino);
                 }
-                Step::Over
+                Attempt::Over
             }
             Err(OpError::Stale(facts)) => {
-                learned.learn(facts, &mut self.memory.borrow_mut());
-                Step::Again
+                hints.learn(facts, &mut self.memory.borrow_mut());
+                Attempt::Again
             }
             Err(OpError::Moved { ino, home }) => {
                 self.memory.borrow_mut().homes.insert(ino, home);
-                learned.moved(ino, home);
-                Step::Again
+                hints.moved(ino, home);
+                Attempt::Again
             }
             Err(OpError::Exists(dirent)) => {
                 self.memory.borrow_mut().remember(dirent);
-                Step::Over
+                Attempt::Over
             }
-            Err(OpError::Errno(_) | OpError::LockHeld { .. }) => Step::Over,
+            Err(OpError::Errno(_) | OpError::LockHeld { .. }) => Attempt::Over,
         }
     }
 
@@ -305,7 +305,7 @@ impl Application {
         if self.chance(300) && self.lookup(dir, &name).await.is_none() {
             return;
         }
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
             let (parent, inherited) = {
                 let memory = self.memory.borrow();
@@ -317,7 +317,7 @@ impl Application {
                 _ => inherited,
             };
             let op = FsOp::Create { parent, name: name.clone(), node: node.clone(), mode: 0o755, uid: 1, gid: 1, home };
-            if let Step::Over = self.update(&mut learned, op).await {
+            if let Attempt::Over = self.update(&mut hints, op).await {
                 return;
             }
         }
@@ -326,14 +326,14 @@ impl Application {
     async fn link(&self) {
         let Some(node) = self.some_node(true) else { return };
         let (dir, name) = (self.some_dir(), self.name());
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
             let (node, parent) = {
                 let memory = self.memory.borrow();
                 (memory.at_home(node), memory.at_home(dir))
             };
             let op = FsOp::Link { node, parent, name: name.clone() };
-            if let Step::Over = self.update(&mut learned, op).await {
+            if let Attempt::Over = self.update(&mut hints, op).await {
                 return;
             }
         }
@@ -342,12 +342,12 @@ impl Application {
     async fn remove(&self) {
         let (dir, name) = (self.some_dir(), self.name());
         let keep_open = self.chance(200);
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
-            let Some(Some(target)) = self.found(&learned, dir, &name).await else { return };
+            let Some(Some(target)) = self.found(&hints, dir, &name).await else { return };
             let (target, parent) = {
                 let memory = self.memory.borrow();
-                (learned.at_home(target), memory.at_home(dir))
+                (hints.at_home(target), memory.at_home(dir))
             };
             let name = name.clone();
             let op = if target.kind == FileKind::Directory {
@@ -355,15 +355,15 @@ impl Application {
             } else {
                 FsOp::Unlink { parent, name, target, keep_open }
             };
-            if let Step::Over = self.update(&mut learned, op).await {
+            if let Attempt::Over = self.update(&mut hints, op).await {
                 return;
             }
         }
     }
 
     /// What a name stands for, as a refusal told or as a read tells.
-    async fn found(&self, learned: &Learned, dir: NodeRef, name: &Bytes) -> Option<Option<Dirent>> {
-        match learned.names.get(&(dir.ino, name.clone())) {
+    async fn found(&self, hints: &RetryHints, dir: NodeRef, name: &Bytes) -> Option<Option<Dirent>> {
+        match hints.names.get(&(dir.ino, name.clone())) {
             Some(dirent) => Some(*dirent),
             None => self.lookup(dir, name).await,
         }
@@ -372,18 +372,18 @@ impl Application {
     async fn rename(&self) {
         let (from, to) = (self.some_dir(), self.some_dir());
         let (from_name, to_name) = (self.name(), self.name());
-        let mode = self.hands.draw(|rnd| {
+        let mode = self.context.draw(|rnd| {
             *rnd.pick(&[RenameMode::Replace, RenameMode::Replace, RenameMode::NoReplace, RenameMode::Exchange])
         });
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
-            let Some(Some(source)) = self.found(&learned, from, &from_name).await else { return };
-            let Some(target) = self.found(&learned, to, &to_name).await else { return };
+            let Some(Some(source)) = self.found(&hints, from, &from_name).await else { return };
+            let Some(target) = self.found(&hints, to, &to_name).await else { return };
             if mode == RenameMode::Exchange && target.is_none() {
                 return;
             }
-            let (source, target) = (learned.at_home(source), target.map(|target| learned.at_home(target)));
-            let Some(ancestors) = self.ancestors(&learned, (from, source), (to, target), mode).await else { return };
+            let (source, target) = (hints.at_home(source), target.map(|target| hints.at_home(target)));
+            let Some(ancestors) = self.ancestors(&hints, (from, source), (to, target), mode).await else { return };
             let (from_parent, to_parent) = {
                 let memory = self.memory.borrow();
                 (memory.at_home(from), memory.at_home(to))
@@ -399,7 +399,7 @@ impl Application {
                 ancestors,
                 keep_open: false,
             };
-            if let Step::Over = self.update(&mut learned, op).await {
+            if let Attempt::Over = self.update(&mut hints, op).await {
                 return;
             }
         }
@@ -407,7 +407,7 @@ impl Application {
 
     async fn ancestors(
         &self,
-        learned: &Learned,
+        hints: &RetryHints,
         (from, source): (NodeRef, NodeRef),
         (to, target): (NodeRef, Option<NodeRef>),
         mode: RenameMode,
@@ -417,11 +417,11 @@ impl Application {
             return Some(ancestors);
         }
         if source.kind == FileKind::Directory {
-            ancestors = self.chain(learned, to).await?;
+            ancestors = self.chain(hints, to).await?;
         }
         let back = target.is_some_and(|target| target.kind == FileKind::Directory) && mode == RenameMode::Exchange;
         if back {
-            let other = self.chain(learned, from).await?;
+            let other = self.chain(hints, from).await?;
             // From the first that both have on, the way is the same; another look may have found it otherwise.
             let is_new = |step: &Ancestor| ancestors.iter().all(|known| known.dir.ino != step.dir.ino);
             let own: Vec<Ancestor> = other.into_iter().take_while(is_new).collect();
@@ -431,7 +431,7 @@ impl Application {
     }
 
     /// The chain from a directory up to the root, group by group.
-    async fn chain(&self, learned: &Learned, dir: NodeRef) -> Option<Vec<Ancestor>> {
+    async fn chain(&self, hints: &RetryHints, dir: NodeRef) -> Option<Vec<Ancestor>> {
         let mut chain: Vec<Ancestor> = Vec::new();
         let mut at = dir.ino;
         for _ in 0..32 {
@@ -452,7 +452,7 @@ impl Application {
                     return None;
                 }
                 self.memory.borrow_mut().homes.insert(dir.ino, dir.home);
-                let parent = learned.parents.get(&dir.ino).copied().unwrap_or(parent);
+                let parent = hints.parents.get(&dir.ino).copied().unwrap_or(parent);
                 chain.push(Ancestor { dir, parent });
                 at = parent;
             }
@@ -462,10 +462,10 @@ impl Application {
 
     async fn place(&self) {
         let (dir, placement) = (self.some_dir(), self.some_group());
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
             let dir = self.memory.borrow().at_home(dir);
-            if let Step::Over = self.update(&mut learned, FsOp::SetPlacement { dir, placement }).await {
+            if let Attempt::Over = self.update(&mut hints, FsOp::SetPlacement { dir, placement }).await {
                 return;
             }
         }
@@ -473,32 +473,32 @@ impl Application {
 
     async fn move_inode(&self) {
         let (dir, name, to) = (self.some_dir(), self.name(), self.some_group());
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
-            let Some(Some(node)) = self.found(&learned, dir, &name).await else { return };
-            let node = learned.at_home(node);
+            let Some(Some(node)) = self.found(&hints, dir, &name).await else { return };
+            let node = hints.at_home(node);
             if node.home == to {
                 return;
             }
             let parent = self.memory.borrow().at_home(dir);
             let op = FsOp::MoveInode { parent, name: name.clone(), node, to };
-            match self.update(&mut learned, op).await {
-                Step::Over => return,
+            match self.update(&mut hints, op).await {
+                Attempt::Over => return,
                 // It has other names, or is held: it stays.
-                Step::Again if learned.attr_refused => return,
-                Step::Again => {}
+                Attempt::Again if hints.attr_refused => return,
+                Attempt::Again => {}
             }
         }
     }
 
     async fn write(&self) {
         let Some(node) = self.some_node(true) else { return };
-        let blob = if self.chance(500) { Some(self.hands.upload().await) } else { None };
+        let blob = if self.chance(500) { Some(self.context.upload().await) } else { None };
         let at = if self.chance(400) { WriteAt::End } else { WriteAt::Offsets };
         let offset = if at == WriteAt::End { 0 } else { self.below(40) };
         let len = 1 + self.below(20);
         let byte = b'a' + self.below(26) as u8;
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
             let change = match blob {
                 Some(blob) => {
@@ -509,11 +509,11 @@ impl Application {
             };
             let node = self.memory.borrow().at_home(node);
             let op = FsOp::Write { node, at, changes: vec![change], size_min: 0, mtime: None, kill_privileges: false };
-            match self.update(&mut learned, op).await {
-                Step::Over => return,
+            match self.update(&mut hints, op).await {
+                Attempt::Over => return,
                 // Too much for the metadata; others write blobs.
-                Step::Again if learned.attr_refused => return,
-                Step::Again => {}
+                Attempt::Again if hints.attr_refused => return,
+                Attempt::Again => {}
             }
         }
     }
@@ -526,10 +526,10 @@ impl Application {
             1 => set.mode = Some(self.below(0o1000) as u16),
             _ => set.mtime = Some(SetTime::At(TimeNs(self.below(1 << 40) as i64))),
         }
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
             let node = self.memory.borrow().at_home(node);
-            if let Step::Over = self.update(&mut learned, FsOp::SetAttr { node, set: set.clone() }).await {
+            if let Attempt::Over = self.update(&mut hints, FsOp::SetAttr { node, set: set.clone() }).await {
                 return;
             }
         }
@@ -541,7 +541,7 @@ impl Application {
         if let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await {
             let op = FsOp::Accessed { home: attr.home, files: vec![(attr.ino, attr.mtime)] };
             if op.level() <= self.level {
-                self.hands.update(op).await;
+                self.context.update(op).await;
             }
         }
     }
@@ -549,34 +549,34 @@ impl Application {
     async fn set_xattr(&self) {
         let Some(node) = self.some_node(false) else { return };
         let value = Bytes::from(vec![b'v'; self.below(4) as usize]);
-        let mut learned = Learned::default();
+        let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
             let node = self.memory.borrow().at_home(node);
             let name = Bytes::from_static(b"user.x");
             let op = FsOp::SetXattr { node, name, value: value.clone(), condition: XattrCondition::Any };
-            if let Step::Over = self.update(&mut learned, op).await {
+            if let Attempt::Over = self.update(&mut hints, op).await {
                 return;
             }
         }
     }
 }
 
-enum Step {
+enum Attempt {
     Over,
     Again,
 }
 
 /// What refusals have taught one operation.
 #[derive(Debug, Default)]
-struct Learned {
+struct RetryHints {
     names: BTreeMap<(InodeId, Bytes), Option<Dirent>>,
     parents: BTreeMap<InodeId, InodeId>,
     homes: BTreeMap<InodeId, GroupId>,
     attr_refused: bool,
 }
 
-impl Learned {
-    fn learn(&mut self, facts: Vec<Fact>, memory: &mut Memory) {
+impl RetryHints {
+    fn learn(&mut self, facts: Vec<Fact>, memory: &mut KnownInodes) {
         for fact in facts {
             match fact {
                 Fact::Name { parent, name, dirent } => {

@@ -262,7 +262,7 @@ impl World {
                 self.after(until - at, event);
                 continue;
             }
-            self.happen(event);
+            self.handle_event(event);
             if let Some(violation) = self.ledger.violations.first() {
                 return Err(Failure::Safety(violation.clone()));
             }
@@ -303,7 +303,7 @@ impl World {
         self.nodes.get(&node).map(|node| node.paused_until).filter(|&until| until > self.now)
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Deliver { from, to, bytes } => self.deliver(from, to, &bytes),
             Event::Connect { client, node, connection } => self.connect(client, node, connection),
@@ -385,8 +385,8 @@ fn clients(seed: u64, options: &Options, bug: Option<Bug>) -> Vec<Client> {
         let session = SessionId(rnd.next());
         let operations = if number + 1 == count { 0 } else { options.operations };
         let mix = options.mix.clone();
-        Client::new(number, session, rnd, operations, (&all, bug), |hands| {
-            Application::new(hands, mix.clone(), groups, level)
+        Client::new(number, session, rnd, operations, (&all, bug), |context| {
+            Application::new(context, mix.clone(), groups, level)
         })
     };
     (0..count).map(client).collect()

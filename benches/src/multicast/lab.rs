@@ -28,19 +28,19 @@ pub fn run_point(point: &Point, program: &Path, arguments: &[&str], dir: &Path) 
     let count = u32::from(point.groups) * point.voters;
     let ports = free_ports(count as usize)?;
     prepare(count, &folder.0)?;
-    let (said, hear) = mpsc::channel();
+    let (said, output) = mpsc::channel();
     let mut members = Vec::new();
     for number in 1..=count {
         let plan = Plan { point: point.clone(), number, ports: ports.clone(), dir: dir_of(&folder.0, number) };
         members.push(Member::start(&plan, program, arguments, said.clone())?);
     }
     drop(said);
-    wait_ready(point, &hear)?;
+    wait_ready(point, &output)?;
     for member in &mut members {
-        member.say("go")?;
+        member.send_line("go")?;
     }
     let patience = Duration::from_millis(point.warm_up_ms + point.measure_ms) + END_TIMEOUT;
-    let reports = gather(count as usize, &hear, Instant::now() + patience)?;
+    let reports = gather(count as usize, &output, Instant::now() + patience)?;
     drop(members);
     Ok(figures(point, &reports))
 }
@@ -112,7 +112,7 @@ fn prepare(count: u32, dir: &Path) -> Result<()> {
 }
 
 /// What a member has said.
-enum Said {
+enum MemberOutput {
     Line(String),
     Ended(u32),
 }
@@ -124,7 +124,7 @@ struct Member {
 }
 
 impl Member {
-    fn start(plan: &Plan, program: &Path, arguments: &[&str], said: mpsc::Sender<Said>) -> Result<Member> {
+    fn start(plan: &Plan, program: &Path, arguments: &[&str], said: mpsc::Sender<MemberOutput>) -> Result<Member> {
         let failed = |error: std::io::Error| Error::File { path: program.to_owned(), problem: error.to_string() };
         let mut command = Command::new(program);
         command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -136,18 +136,18 @@ impl Member {
             for line in
                 stdout.into_iter().flat_map(|stdout| BufReader::new(stdout).lines().map_while(std::io::Result::ok))
             {
-                if said.send(Said::Line(line)).is_err() {
+                if said.send(MemberOutput::Line(line)).is_err() {
                     return;
                 }
             }
-            let _ = said.send(Said::Ended(number));
+            let _ = said.send(MemberOutput::Ended(number));
         });
         let plan = serde_json::to_string(plan).map_err(|error| Error::Invalid(error.to_string()))?;
-        member.say(&plan)?;
+        member.send_line(&plan)?;
         Ok(member)
     }
 
-    fn say(&mut self, line: &str) -> Result<()> {
+    fn send_line(&mut self, line: &str) -> Result<()> {
         let stdin = self.stdin.as_mut().ok_or_else(|| Error::Invalid("a member hears nothing".into()))?;
         let said = writeln!(stdin, "{line}").and_then(|()| stdin.flush());
         said.map_err(|error| Error::Invalid(format!("a member has ended: {error}")))
@@ -168,26 +168,26 @@ impl Drop for Member {
     }
 }
 
-fn hear_one(hear: &mpsc::Receiver<Said>, deadline: Instant) -> Result<String> {
-    match hear.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-        Ok(Said::Line(line)) => Ok(line),
-        Ok(Said::Ended(number)) => Err(Error::Invalid(format!("member {number} has ended"))),
+fn next_line(output: &mpsc::Receiver<MemberOutput>, deadline: Instant) -> Result<String> {
+    match output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        Ok(MemberOutput::Line(line)) => Ok(line),
+        Ok(MemberOutput::Ended(number)) => Err(Error::Invalid(format!("member {number} has ended"))),
         Err(_) => Err(Error::Invalid("the members do not answer in time".into())),
     }
 }
 
-fn wait_ready(point: &Point, hear: &mpsc::Receiver<Said>) -> Result<()> {
+fn wait_ready(point: &Point, output: &mpsc::Receiver<MemberOutput>) -> Result<()> {
     let deadline = Instant::now() + START_TIMEOUT;
     for _ in 0..point.groups {
-        hear_one(hear, deadline)?;
+        next_line(output, deadline)?;
     }
     Ok(())
 }
 
-fn gather(count: usize, hear: &mpsc::Receiver<Said>, deadline: Instant) -> Result<Vec<Report>> {
+fn gather(count: usize, output: &mpsc::Receiver<MemberOutput>, deadline: Instant) -> Result<Vec<Report>> {
     let mut reports = Vec::new();
     while reports.len() < count {
-        let line = hear_one(hear, deadline)?;
+        let line = next_line(output, deadline)?;
         // A group that has changed its primary says again that it is ready.
         if line != "ready" {
             reports.push(serde_json::from_str(&line).map_err(|error| Error::Invalid(format!("a report: {error}")))?);

@@ -36,8 +36,8 @@ pub(super) struct Load {
     /// Says when to begin; hung up: the end.
     go: Receiver<()>,
     /// Told once when the replica takes commands, and at the end.
-    tell: Box<dyn FnMut(Told) + Send>,
-    is_ready_told: bool,
+    notify: Box<dyn FnMut(Notice) + Send>,
+    has_reported_ready: bool,
     stage: Stage,
     next: u64,
     asked: u64,
@@ -49,21 +49,21 @@ pub(super) struct Load {
 }
 
 /// What the lab hears.
-pub(super) enum Told {
+pub(super) enum Notice {
     Ready,
     Report(Report),
 }
 
 impl Load {
-    pub(super) fn new(point: Point, group: u16, go: Receiver<()>, tell: Box<dyn FnMut(Told) + Send>) -> Load {
+    pub(super) fn new(point: Point, group: u16, go: Receiver<()>, notify: Box<dyn FnMut(Notice) + Send>) -> Load {
         let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("these bounds are possible");
         Load {
             random: Rnd::new(u64::from(group), 1),
             point,
             group,
             go,
-            tell,
-            is_ready_told: false,
+            notify,
+            has_reported_ready: false,
             stage: Stage::Waiting,
             next: 1,
             asked: 0,
@@ -152,7 +152,7 @@ impl Load {
             histogram.iter_recorded().map(|value| (value.value_iterated_to(), value.count_at_value())).collect()
         };
         (report.local, report.multi) = (counts(&self.local), counts(&self.multi));
-        (self.tell)(Told::Report(report));
+        (self.notify)(Notice::Report(report));
     }
 }
 
@@ -169,9 +169,9 @@ impl Clients for Load {
             Err(TryRecvError::Empty) => {}
             Err(TryRecvError::Disconnected) => return None,
         }
-        if is_ready && !self.is_ready_told {
-            self.is_ready_told = true;
-            (self.tell)(Told::Ready);
+        if is_ready && !self.has_reported_ready {
+            self.has_reported_ready = true;
+            (self.notify)(Notice::Ready);
         }
         let Stage::Running { since } = self.stage else { return Some(WAIT_MAX) };
         let elapsed_ms = now.duration_since(since).as_millis() as u64;

@@ -14,7 +14,7 @@ use net::wan::{Matrix, Wan};
 use partition_replica::ordering_only::{OrderingConfig, run_ordering};
 use partition_replica::{FirstStart, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
 
-use super::load::{Load, Told};
+use super::load::{Load, Notice};
 use super::{Plan, Point};
 use crate::error::{Error, Result};
 
@@ -35,10 +35,10 @@ pub fn run_member() -> Result<()> {
             }
         }
     });
-    let tell = Box::new(|told| {
+    let notify = Box::new(|told| {
         let line = match told {
-            Told::Ready => Ok("ready".to_owned()),
-            Told::Report(report) => serde_json::to_string(&report),
+            Notice::Ready => Ok("ready".to_owned()),
+            Notice::Report(report) => serde_json::to_string(&report),
         };
         if let Ok(line) = line {
             // Without a lab there is nobody to tell.
@@ -49,7 +49,7 @@ pub fn run_member() -> Result<()> {
     let node = node_config(&plan)?;
     let sessions = (0..plan.point.groups).map(Load::session).collect();
     let config = OrderingConfig { node, flush: plan.point.flush, contributions: plan.point.contributions, sessions };
-    let load = Load::new(plan.point.clone(), group_of(&plan.point, plan.number), go, tell);
+    let load = Load::new(plan.point.clone(), group_of(&plan.point, plan.number), go, notify);
     run_ordering(config, load).map_err(|error| Error::Invalid(error.to_string()))
 }
 

@@ -3,26 +3,26 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use super::Part;
+use super::Section;
 use super::svg::{Axis, Band, Scale, Series, bars, escape, lines};
 use crate::spec::{Experiment, Fault, Figure, Op, Ordering, Point, Scope, percent};
 use crate::stats::Outcome;
 use crate::world::{CUT_MS, FAULT_AT_MS};
 
 /// A plot with its caption.
-pub struct Drawn {
+pub struct Plot {
     /// What it shows.
     pub caption: String,
     /// The plot.
     pub html: String,
 }
 
-fn drawn(caption: impl Into<String>, html: String) -> Drawn {
-    Drawn { caption: caption.into(), html }
+fn drawn(caption: impl Into<String>, html: String) -> Plot {
+    Plot { caption: caption.into(), html }
 }
 
 /// All plots of an experiment.
-pub fn draw(part: &Part) -> Vec<Drawn> {
+pub fn draw(part: &Section) -> Vec<Plot> {
     if part.outcomes.is_empty() {
         return Vec::new();
     }
@@ -84,7 +84,7 @@ fn distinct<T: PartialEq>(values: impl Iterator<Item = T>) -> Vec<T> {
     found
 }
 
-fn throughput(part: &Part) -> Vec<Drawn> {
+fn throughput(part: &Section) -> Vec<Plot> {
     let outcomes = &part.outcomes;
     let ops = distinct(outcomes.iter().map(|outcome| main_op(outcome).0));
     let places = distinct(outcomes.iter().map(|outcome| place(outcome, outcomes)));
@@ -111,7 +111,7 @@ fn throughput(part: &Part) -> Vec<Drawn> {
     found
 }
 
-fn distribution(caption: &str, outcomes: &[Outcome]) -> Drawn {
+fn distribution(caption: &str, outcomes: &[Outcome]) -> Plot {
     let lines_of = |outcome: &Outcome| {
         let each = outcome.ops.iter().map(|op| Series {
             name: format!("{} {}", op.op.name(), op.scope.name()),
@@ -126,12 +126,12 @@ fn distribution(caption: &str, outcomes: &[Outcome]) -> Drawn {
     drawn(caption, lines(caption, &x, &y, &series, &[]))
 }
 
-fn normalised(part: &Part) -> Vec<Drawn> {
+fn normalised(part: &Section) -> Vec<Plot> {
     let ops = distinct(part.outcomes.iter().map(|outcome| main_op(outcome).0));
     ops.into_iter().map(|op| normalised_op(part, op)).collect()
 }
 
-fn normalised_op(part: &Part, op: Op) -> Drawn {
+fn normalised_op(part: &Section, op: Op) -> Plot {
     let of_op: Vec<&Outcome> = part.outcomes.iter().filter(|outcome| main_op(outcome).0 == op).collect();
     let regions: BTreeSet<usize> = of_op.iter().map(|outcome| outcome.point.regions).collect();
     let regions: Vec<usize> = regions.into_iter().collect();
@@ -168,7 +168,7 @@ fn round_trip_ms(rtt: &str) -> f64 {
     rtt.strip_suffix("ms").and_then(|number| number.parse().ok()).unwrap_or(0.0)
 }
 
-fn heat(part: &Part) -> Vec<Drawn> {
+fn heat(part: &Section) -> Vec<Plot> {
     let mut found = Vec::new();
     let regions = distinct(part.outcomes.iter().map(|outcome| outcome.point.regions));
     for count in regions {
@@ -233,7 +233,7 @@ fn digits(ms: f64) -> String {
     }
 }
 
-fn convoy(part: &Part) -> Vec<Drawn> {
+fn convoy(part: &Section) -> Vec<Plot> {
     let orderings = distinct(part.outcomes.iter().map(|outcome| outcome.point.ordering));
     let shares = distinct(part.outcomes.iter().map(|outcome| outcome.point.multi_group));
     let place = |share: f64| shares.iter().position(|&found| found == share).unwrap_or(0) as f64;
@@ -258,7 +258,7 @@ fn convoy(part: &Part) -> Vec<Drawn> {
     ]
 }
 
-fn timelines(part: &Part) -> Vec<Drawn> {
+fn timelines(part: &Section) -> Vec<Plot> {
     let mut found = Vec::new();
     for outcome in &part.outcomes {
         let at = FAULT_AT_MS as f64 / 1_000.0;
@@ -271,7 +271,7 @@ fn timelines(part: &Part) -> Vec<Drawn> {
         };
         let bands = [Band { from: at, to: to.min(end), name: name.into() }];
         let x = Axis::new("time, s", Scale::Linear);
-        let plot = |label: &str, scale: Scale, of: &dyn Fn(&crate::stats::Moment) -> f64| {
+        let plot = |label: &str, scale: Scale, of: &dyn Fn(&crate::stats::TimelineSample) -> f64| {
             let line = |region: usize| {
                 let own = outcome.timeline.iter().filter(|moment| moment.region == region);
                 let points =
@@ -296,7 +296,7 @@ fn timelines(part: &Part) -> Vec<Drawn> {
     found
 }
 
-fn lag(part: &Part) -> Vec<Drawn> {
+fn lag(part: &Section) -> Vec<Plot> {
     let with = |of: &dyn Fn(&crate::stats::Lag) -> f64| {
         let found = part.outcomes.iter().filter_map(|outcome| Some((outcome.per_second(), of(outcome.lag.as_ref()?))));
         let mut points: Vec<(f64, f64)> = found.collect();
@@ -322,7 +322,7 @@ fn lag(part: &Part) -> Vec<Drawn> {
     ]
 }
 
-fn cost(part: &Part) -> Vec<Drawn> {
+fn cost(part: &Section) -> Vec<Plot> {
     let ops = distinct(part.outcomes.iter().map(|outcome| main_op(outcome).0));
     let places = distinct(part.outcomes.iter().map(|outcome| place(outcome, &part.outcomes)));
     let plot = |label: &str, of: &dyn Fn(&Outcome) -> f64| {
@@ -393,13 +393,13 @@ pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, Str
 fn cut_verdict(cut: &Outcome) -> (bool, String) {
     let last = cut.point.regions - 1;
     let (from, to) = (FAULT_AT_MS as f64 / 1_000.0, (FAULT_AT_MS + CUT_MS) as f64 / 1_000.0);
-    let mean = |inside: bool, of: &dyn Fn(&crate::stats::Moment) -> Option<f64>| {
+    let mean = |inside: bool, of: &dyn Fn(&crate::stats::TimelineSample) -> Option<f64>| {
         let others = cut.timeline.iter().filter(|moment| moment.region != last);
         let those = others.filter(|moment| (moment.at_s > from) == inside && moment.at_s < to);
         let values: Vec<f64> = those.filter_map(of).collect();
         values.iter().sum::<f64>() / values.len().max(1) as f64
     };
-    let ratio = |of: &dyn Fn(&crate::stats::Moment) -> Option<f64>| mean(true, of) / mean(false, of).max(1e-9);
+    let ratio = |of: &dyn Fn(&crate::stats::TimelineSample) -> Option<f64>| mean(true, of) / mean(false, of).max(1e-9);
     // Where nothing was done there is no median, but a rate: none.
     let rate = ratio(&|moment| Some(moment.per_second));
     let median = ratio(&|moment| Some(moment.p50_ms).filter(|ms| *ms > 0.0));
@@ -417,7 +417,7 @@ fn cut_verdict(cut: &Outcome) -> (bool, String) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stats::{Moment, Wide};
+    use crate::stats::{TimelineSample, WanTraffic};
 
     fn outcome(point: Point, per_region: f64) -> Outcome {
         Outcome {
@@ -425,7 +425,7 @@ mod tests {
             point,
             ops: Vec::new(),
             timeline: Vec::new(),
-            wide: Wide::default(),
+            wide: WanTraffic::default(),
             lag: None,
             cpu_us_per_op: Default::default(),
             wakes_per_op: Default::default(),
@@ -433,7 +433,7 @@ mod tests {
         }
     }
 
-    fn part(figure: Figure, outcomes: Vec<Outcome>) -> Part {
+    fn part(figure: Figure, outcomes: Vec<Outcome>) -> Section {
         let experiment = Experiment {
             name: "x".into(),
             title: String::new(),
@@ -443,7 +443,7 @@ mod tests {
             base: Point::default(),
             sweep: crate::spec::Sweep::default(),
         };
-        Part { experiment, outcomes }
+        Section { experiment, outcomes }
     }
 
     #[test]
@@ -475,7 +475,7 @@ mod tests {
         let (from, to) = (FAULT_AT_MS / 1_000, (FAULT_AT_MS + CUT_MS) / 1_000);
         let moment = |at: u64, per_second| {
             let p50_ms = if per_second > 0.0 { 1.0 } else { 0.0 };
-            Moment { at_s: at as f64 + 0.5, region: 0, per_second, p50_ms, p99_ms: p50_ms }
+            TimelineSample { at_s: at as f64 + 0.5, region: 0, per_second, p50_ms, p99_ms: p50_ms }
         };
         cut.timeline = (0..to).map(|at| moment(at, 100.0)).collect();
         assert!(cut_verdict(&cut).0);

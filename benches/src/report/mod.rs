@@ -46,7 +46,7 @@ pub struct Conditions {
 
 /// One experiment's results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Part {
+pub struct Section {
     /// The question.
     pub experiment: Experiment,
     /// Its answers, in the order of the points.
@@ -55,7 +55,7 @@ pub struct Part {
 
 /// One line of simulator against reality.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Checked {
+pub struct Validation {
     /// Distances.
     pub rtt: String,
     /// Which operation.
@@ -84,13 +84,13 @@ fn once() -> usize {
     1
 }
 
-impl Checked {
+impl Validation {
     /// One line for each workload of several rounds: medians of what each round has.
     #[must_use]
-    pub fn medians(rounds: &[Checked]) -> Vec<Checked> {
-        let mut lines: Vec<Vec<&Checked>> = Vec::new();
+    pub fn medians(rounds: &[Validation]) -> Vec<Validation> {
+        let mut lines: Vec<Vec<&Validation>> = Vec::new();
         for found in rounds {
-            let is_same = |line: &&mut Vec<&Checked>| {
+            let is_same = |line: &&mut Vec<&Validation>| {
                 let first = line[0];
                 (&first.rtt, first.op, first.scope, first.clients) == (&found.rtt, found.op, found.scope, found.clients)
             };
@@ -99,11 +99,11 @@ impl Checked {
                 None => lines.push(vec![found]),
             }
         }
-        let merged = |line: Vec<&Checked>| {
-            let all = |of: fn(&Checked) -> f64| median(line.iter().map(move |found| of(found)));
+        let merged = |line: Vec<&Validation>| {
+            let all = |of: fn(&Validation) -> f64| median(line.iter().map(move |found| of(found)));
             let real = || line.iter().map(|found| found.real_ms);
             let range = (real().fold(f64::INFINITY, f64::min), real().fold(0.0, f64::max));
-            Checked {
+            Validation {
                 rounds: line.len(),
                 real_ms: all(|found| found.real_ms),
                 real_ms_range: range,
@@ -150,10 +150,10 @@ pub struct Report {
     /// Under which conditions.
     pub conditions: Conditions,
     /// By experiment.
-    pub parts: Vec<Part>,
+    pub parts: Vec<Section>,
     /// Simulator against reality, if that was compared.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub validation: Vec<Checked>,
+    pub validation: Vec<Validation>,
 }
 
 impl Report {
@@ -243,7 +243,7 @@ pub fn csv(report: &Report) -> String {
 
 /// One line of two runs.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Compared {
+pub struct Comparison {
     /// Which experiment, settings, operation.
     pub what: String,
     /// Throughput of the first, of the second.
@@ -256,7 +256,7 @@ pub struct Compared {
 
 /// What two runs have in common, line by line.
 #[must_use]
-pub fn compare(a: &Report, b: &Report) -> Vec<Compared> {
+pub fn compare(a: &Report, b: &Report) -> Vec<Comparison> {
     let lines = |report: &Report| {
         let mut found: BTreeMap<Key, (String, f64, f64, f64)> = BTreeMap::new();
         for part in &report.parts {
@@ -280,15 +280,16 @@ pub fn compare(a: &Report, b: &Report) -> Vec<Compared> {
     };
     let (first, second) = (lines(a), lines(b));
     let both = first.into_iter().filter_map(|(key, a)| second.get(&key).map(|b| (a, b.clone())));
-    both.map(|(a, b)| Compared { what: a.0, per_second: (a.1, b.1), p50_ms: (a.2, b.2), p99_ms: (a.3, b.3) }).collect()
+    both.map(|(a, b)| Comparison { what: a.0, per_second: (a.1, b.1), p50_ms: (a.2, b.2), p99_ms: (a.3, b.3) })
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn found(op: Op, (real_ms, simulated_ms): (f64, f64)) -> Checked {
-        Checked {
+    fn found(op: Op, (real_ms, simulated_ms): (f64, f64)) -> Validation {
+        Validation {
             rtt: "geo3".into(),
             op,
             scope: Scope::Local,
@@ -305,24 +306,24 @@ mod tests {
     #[test]
     fn figures_are_read_back_to_the_last_digit() {
         // Without exact parsing about one in ten comes back as its neighbour.
-        let written: Vec<Checked> =
+        let written: Vec<Validation> =
             (1..2_000).map(|n| found(Op::Chmod, (f64::from(n) / 7_919.0, f64::from(n) * 0.1))).collect();
         let json = serde_json::to_vec(&written).expect("figures are numbers");
-        assert_eq!(serde_json::from_slice::<Vec<Checked>>(&json).expect("that was just written"), written);
+        assert_eq!(serde_json::from_slice::<Vec<Validation>>(&json).expect("that was just written"), written);
     }
 
     #[test]
     fn rounds_become_medians_with_the_range_of_what_was_measured() {
         let rounds = [(2.0, 1.0), (8.0, 3.0), (4.0, 2.0)].map(|times| found(Op::Chmod, times));
         let other = [(1.0, 1.0), (2.0, 1.0)].map(|times| found(Op::Mkdir, times));
-        let lines = Checked::medians(&[&rounds[..1], &other[..], &rounds[1..]].concat());
+        let lines = Validation::medians(&[&rounds[..1], &other[..], &rounds[1..]].concat());
         assert_eq!(lines.len(), 2);
         let (chmod, mkdir) = (&lines[0], &lines[1]);
         assert_eq!((chmod.op, chmod.rounds, chmod.real_ms, chmod.real_ms_range), (Op::Chmod, 3, 4.0, (2.0, 8.0)));
         assert_eq!((chmod.simulated_ms, chmod.real_per_second, chmod.simulated_per_second), (2.0, 250.0, 500.0));
         assert_eq!((mkdir.op, mkdir.rounds, mkdir.real_ms, mkdir.real_ms_range), (Op::Mkdir, 2, 1.5, (1.0, 2.0)));
-        let is_among = |simulated_ms| Checked { simulated_ms, ..chmod.clone() }.is_among_rounds();
+        let is_among = |simulated_ms| Validation { simulated_ms, ..chmod.clone() }.is_among_rounds();
         assert_eq!([1.6, 1.8, 6.0, 9.1, 9.3].map(is_among), [false, true, true, true, false]);
-        assert!(!mkdir.is_steady() && Checked { real_ms_range: (1.0, 1.1), ..mkdir.clone() }.is_steady());
+        assert!(!mkdir.is_steady() && Validation { real_ms_range: (1.0, 1.1), ..mkdir.clone() }.is_steady());
     }
 }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::figures::{draw, verdicts};
 use super::svg::{escape, hatches};
-use super::{MEDIAN_TOLERANCE, Part, Report};
+use super::{MEDIAN_TOLERANCE, Report, Section};
 
 // Writing to a string cannot fail.
 macro_rules! put {
@@ -69,7 +69,7 @@ fn head(out: &mut String, report: &Report) {
     out.push_str("</header>");
 }
 
-fn section(out: &mut String, part: &Part) {
+fn section(out: &mut String, part: &Section) {
     let experiment = &part.experiment;
     put!(out, "<section id=\"{}\"><h2>{}</h2>", escape(&experiment.name), escape(&experiment.title));
     put!(out, "<p>{}</p>", escape(&experiment.question));
@@ -97,7 +97,7 @@ fn section(out: &mut String, part: &Part) {
     out.push_str("</section>");
 }
 
-fn base(out: &mut String, part: &Part) {
+fn base(out: &mut String, part: &Section) {
     let Some(point) = part.outcomes.first().map(|outcome| &outcome.point) else { return };
     let clients = part.outcomes.iter().map(|outcome| outcome.point.clients);
     let (least, most) = (clients.clone().min().unwrap_or(0), clients.max().unwrap_or(0));
@@ -116,7 +116,7 @@ fn base(out: &mut String, part: &Part) {
     );
 }
 
-fn numbers(out: &mut String, part: &Part) {
+fn numbers(out: &mut String, part: &Section) {
     out.push_str(
         "<details><summary>All numbers</summary><div class=\"scroll\"><table><thead><tr><th>settings</th><th>operation</th>\
          <th>ops/s</th><th>p50 ms</th><th>p95 ms</th><th>p99 ms</th><th>max ms</th><th>WAN messages/op</th>\

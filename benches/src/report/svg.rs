@@ -75,19 +75,19 @@ pub struct Band {
     pub name: String,
 }
 
-struct Mapped {
+struct AxisMap {
     low: f64,
     high: f64,
     scale: Scale,
     ticks: Vec<(f64, String)>,
 }
 
-impl Mapped {
-    fn of(axis: &Axis, values: impl Iterator<Item = f64>) -> Mapped {
+impl AxisMap {
+    fn of(axis: &Axis, values: impl Iterator<Item = f64>) -> AxisMap {
         if !axis.names.is_empty() {
             let ticks = axis.names.iter().enumerate().map(|(at, name)| (at as f64, name.clone())).collect();
             let high = axis.names.len() as f64 - 0.5;
-            return Mapped { low: -0.5, high, scale: Scale::Linear, ticks };
+            return AxisMap { low: -0.5, high, scale: Scale::Linear, ticks };
         }
         let values: Vec<f64> = values.chain(axis.at_least).filter(|value| value.is_finite()).collect();
         let most = values.iter().copied().fold(0.0_f64, f64::max);
@@ -96,7 +96,7 @@ impl Mapped {
                 let step = nice_step(most);
                 let count = (most / step).ceil().max(1.0) as usize;
                 let ticks = (0..=count).map(|at| (at as f64 * step, number(at as f64 * step))).collect();
-                Mapped { low: 0.0, high: count as f64 * step, scale: Scale::Linear, ticks }
+                AxisMap { low: 0.0, high: count as f64 * step, scale: Scale::Linear, ticks }
             }
             Scale::Log => {
                 let positive = values.iter().copied().filter(|value| *value > 0.0);
@@ -104,7 +104,7 @@ impl Mapped {
                 let (first, last) = (least.log10().floor(), most.max(1e-3).log10().ceil());
                 let last = if last <= first { first + 1.0 } else { last };
                 let ticks = (first as i32..=last as i32).map(|power| (f64::from(power), number(10_f64.powi(power))));
-                Mapped { low: first, high: last, scale: Scale::Log, ticks: ticks.collect() }
+                AxisMap { low: first, high: last, scale: Scale::Log, ticks: ticks.collect() }
             }
         }
     }
@@ -146,11 +146,11 @@ pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-fn x_at(map: &Mapped, value: f64) -> f64 {
+fn x_at(map: &AxisMap, value: f64) -> f64 {
     LEFT + map.share(value) * (WIDTH - LEFT - RIGHT)
 }
 
-fn y_at(map: &Mapped, value: f64) -> f64 {
+fn y_at(map: &AxisMap, value: f64) -> f64 {
     HEIGHT - BOTTOM - map.share(value) * (HEIGHT - TOP - BOTTOM)
 }
 
@@ -159,7 +159,7 @@ fn open(title: &str) -> String {
     format!("<svg viewBox=\"0 0 {WIDTH} {HEIGHT}\" role=\"img\" aria-label=\"{title}\"><title>{title}</title>")
 }
 
-fn frame(out: &mut String, x: (&Axis, &Mapped), y: (&Axis, &Mapped)) {
+fn frame(out: &mut String, x: (&Axis, &AxisMap), y: (&Axis, &AxisMap)) {
     let (right, floor) = (WIDTH - RIGHT, HEIGHT - BOTTOM);
     for (tick, name) in &y.1.ticks {
         let at = floor - y.1.tick_share(*tick) * (floor - TOP);
@@ -204,7 +204,7 @@ fn marker(out: &mut String, style: usize, x: f64, y: f64, tip: &str) {
 #[must_use]
 pub fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series], bands: &[Band]) -> String {
     let all = || series.iter().flat_map(|one| one.points.iter().copied());
-    let (mx, my) = (Mapped::of(x, all().map(|point| point.0)), Mapped::of(y, all().map(|point| point.1)));
+    let (mx, my) = (AxisMap::of(x, all().map(|point| point.0)), AxisMap::of(y, all().map(|point| point.1)));
     let mut out = open(title);
     for band in bands {
         let (from, to) = (x_at(&mx, band.from), x_at(&mx, band.to));
@@ -240,7 +240,7 @@ pub fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series], bands: &[Band])
 #[must_use]
 pub fn bars(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<Option<f64>>)]) -> String {
     let values = || series.iter().flat_map(|(_, values)| values.iter().flatten().copied());
-    let (mx, my) = (Mapped::of(x, std::iter::empty()), Mapped::of(y, values()));
+    let (mx, my) = (AxisMap::of(x, std::iter::empty()), AxisMap::of(y, values()));
     let mut out = open(title);
     frame(&mut out, (x, &mx), (y, &my));
     let slot = (WIDTH - LEFT - RIGHT) / x.names.len().max(1) as f64;
@@ -326,14 +326,14 @@ mod tests {
 
     #[test]
     fn axes_begin_and_end_at_round_numbers() {
-        let linear = Mapped::of(&Axis::new("ops/s", Scale::Linear), [3.0, 47_000.0].into_iter());
+        let linear = AxisMap::of(&Axis::new("ops/s", Scale::Linear), [3.0, 47_000.0].into_iter());
         assert_eq!((linear.low, linear.high), (0.0, 50_000.0));
         assert_eq!(linear.ticks.last().map(|tick| tick.1.as_str()), Some("50 k"));
-        let log = Mapped::of(&Axis::new("ms", Scale::Log), [0.3, 140.0].into_iter());
+        let log = AxisMap::of(&Axis::new("ms", Scale::Log), [0.3, 140.0].into_iter());
         assert_eq!((log.low, log.high), (-1.0, 3.0));
         assert_eq!(log.ticks[0].1, "0.1");
         // Nothing to show is no reason to divide by zero.
-        let empty = Mapped::of(&Axis::new("ms", Scale::Log), std::iter::empty());
+        let empty = AxisMap::of(&Axis::new("ms", Scale::Log), std::iter::empty());
         assert!(empty.share(1.0).is_finite());
     }
 

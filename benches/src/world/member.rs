@@ -125,13 +125,13 @@ impl Mailbox {
 
 /// Entries that were executed together, and of what kind those are that change something.
 #[derive(Debug, Default)]
-pub struct Executed {
+pub struct AppliedBatch {
     /// All.
     pub entries: usize,
     updates: Vec<Arc<Command>>,
 }
 
-impl Executed {
+impl AppliedBatch {
     /// What writing them to the state store takes beyond [`Cpu::store_update`] for each. They are looked at here, as no replica does that when
     /// it executes them.
     pub fn store_more(&self, cpu: &Cpu) -> f64 {
@@ -145,7 +145,7 @@ impl Executed {
     }
 }
 
-impl Apply for Executed {
+impl Apply for AppliedBatch {
     fn apply_next<B: Store>(
         &mut self,
         core: &mut Core,
@@ -174,7 +174,7 @@ fn kind(update: &FsOp) -> Op {
 
 /// What leaves a replica at one moment.
 #[derive(Debug, Default)]
-pub struct Round {
+pub struct Outputs {
     /// Whose words these are: the replica's place in the world's list.
     pub from: usize,
     /// For the disk: the newest token and how many bytes.
@@ -182,14 +182,14 @@ pub struct Round {
     /// For other replicas.
     pub sends: Vec<((GroupId, ReplicaId), Message)>,
     /// For mounts, in order.
-    pub tells: Vec<(usize, ToClient)>,
+    pub to_clients: Vec<(usize, ToClient)>,
 }
 
-impl Round {
+impl Outputs {
     /// Nothing leaves.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.persist.is_none() && self.sends.is_empty() && self.tells.is_empty()
+        self.persist.is_none() && self.sends.is_empty() && self.to_clients.is_empty()
     }
 }
 
@@ -205,7 +205,7 @@ pub struct Member {
     parked: Parked<Ticket>,
     log: VecDeque<Entry>,
     mailbox: Mailbox,
-    out: Round,
+    out: Outputs,
 }
 
 impl Member {
@@ -240,7 +240,7 @@ impl Member {
             parked: Parked::new(limits.parked_reads_max),
             log: VecDeque::new(),
             mailbox: Mailbox::default(),
-            out: Round::default(),
+            out: Outputs::default(),
         })
     }
 
@@ -325,7 +325,7 @@ impl Member {
     ///
     /// # Errors
     /// If it says what it never may.
-    pub fn outputs(&mut self, now: Time) -> Result<Round> {
+    pub fn outputs(&mut self, now: Time) -> Result<Outputs> {
         while let Some(output) = self.core.poll_output(now) {
             match output {
                 Output::Persist { token, writes } => {
@@ -348,12 +348,12 @@ impl Member {
                 Output::Note(note) => self.note(note)?,
             }
         }
-        self.tell();
+        self.drain_client_messages();
         Ok(std::mem::take(&mut self.out))
     }
 
     /// What clients were told since the last outputs.
-    pub fn told(&mut self) -> Round {
+    pub fn take_outputs(&mut self) -> Outputs {
         std::mem::take(&mut self.out)
     }
 
@@ -417,15 +417,16 @@ impl Member {
     ///
     /// # Errors
     /// If the state is damaged.
-    pub fn apply(&mut self, now: Time) -> Result<Executed> {
-        let mut executed = Executed::default();
+    pub fn apply(&mut self, now: Time) -> Result<AppliedBatch> {
+        let mut executed = AppliedBatch::default();
         let step = self.core.execute(now, &self.store, &mut executed);
         let Some(mut step) = step.map_err(|error| Error::Broken(error.to_string()))? else { return Ok(executed) };
         let before = self.header.applied;
         self.store.apply(std::mem::take(&mut step.writes));
         self.core.publish(step, &mut self.header, &mut self.subscriptions);
-        self.tell();
-        let ready = self.parked.take_ready(now, self.header.applied, &mut |told| self.out.tells.push(addressed(told)));
+        self.drain_client_messages();
+        let ready =
+            self.parked.take_ready(now, self.header.applied, &mut |told| self.out.to_clients.push(addressed(told)));
         for read in ready {
             self.serve(read)?;
         }
@@ -433,16 +434,16 @@ impl Member {
         Ok(executed)
     }
 
-    fn tell(&mut self) {
+    fn drain_client_messages(&mut self) {
         while let Some(told) = self.core.poll_tell() {
-            self.out.tells.push(addressed(told));
+            self.out.to_clients.push(addressed(told));
         }
     }
 
     fn serve(&mut self, read: PendingRead<Ticket>) -> Result<()> {
-        let mut out = std::mem::take(&mut self.out.tells);
+        let mut out = std::mem::take(&mut self.out.to_clients);
         let served = self.answer(read, &mut out);
-        self.out.tells = out;
+        self.out.to_clients = out;
         served
     }
 

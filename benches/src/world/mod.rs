@@ -20,7 +20,7 @@ use multicast::ids::{GroupId, ReplicaId};
 use sim_engine::{EPOCH_NS, EventQueue, FifoLinks, MS, US};
 
 use self::cpu::{Machines, ThreadId, Wake};
-use self::member::Round;
+use self::member::Outputs;
 pub(crate) use self::member::{Input, Link, Member, Ticket};
 pub(crate) use self::mount::root;
 use self::mount::{Client, Dirs, Lock, Mount};
@@ -29,7 +29,7 @@ use crate::distances::Distances;
 use crate::error::{Error, Result};
 use crate::rng::Rnd;
 use crate::spec::{Fault, Point};
-use crate::stats::{Outcome, Part, Recorder};
+use crate::stats::{Outcome, Recorder, ThreadKind};
 
 /// How long the cluster may take until all directories are made.
 const SETUP_MS_MAX: u64 = 600_000;
@@ -44,7 +44,7 @@ pub const CUT_MS: u64 = 30_000;
 
 /// Either end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum End {
+pub(crate) enum Endpoint {
     /// A node, by its place in the list.
     Node(usize),
     /// A mount.
@@ -52,19 +52,19 @@ pub(crate) enum End {
 }
 
 /// What one frame batch carries.
-pub(crate) enum Load {
+pub(crate) enum Payload {
     /// From replica to replica: sender, receiver, message.
     Peer(Vec<((GroupId, ReplicaId), usize, Bytes)>),
     /// A request, and whether it only reads.
     Request(Bytes, bool),
     /// Replies and events.
-    Told(Vec<Bytes>),
+    ToClient(Vec<Bytes>),
 }
 
 pub(crate) struct Frame {
-    from: End,
-    to: End,
-    load: Load,
+    from: Endpoint,
+    to: Endpoint,
+    load: Payload,
 }
 
 /// What a thread does.
@@ -72,7 +72,7 @@ pub(crate) enum Job {
     /// Takes a batch of frames in.
     Arrived(Box<Frame>),
     /// Sends what a replica said.
-    Post(usize, Box<Round>),
+    Post(usize, Box<Outputs>),
     /// A replica's turn.
     Turn(usize),
     /// A node's log is written; then it is flushed.
@@ -97,18 +97,18 @@ impl Job {
     }
 
     /// Whose CPU it takes.
-    fn part(&self) -> Part {
+    fn thread_kind(&self) -> ThreadKind {
         match self {
             Job::Arrived(frame) => match frame.to {
-                End::Node(_) => Part::NodeNetwork,
-                End::Mount(_) => Part::MountNetwork,
+                Endpoint::Node(_) => ThreadKind::NodeNetwork,
+                Endpoint::Mount(_) => ThreadKind::MountNetwork,
             },
-            Job::Post(..) => Part::NodeNetwork,
-            Job::Turn(_) => Part::Replica,
-            Job::Log(_) | Job::Logged(_) => Part::Log,
-            Job::Fuse(_) | Job::Late(..) => Part::Kernel,
-            Job::Call(_) => Part::MountNetwork,
-            Job::Hold => Part::Emulation,
+            Job::Post(..) => ThreadKind::NodeNetwork,
+            Job::Turn(_) => ThreadKind::Replica,
+            Job::Log(_) | Job::Logged(_) => ThreadKind::Log,
+            Job::Fuse(_) | Job::Late(..) => ThreadKind::Kernel,
+            Job::Call(_) => ThreadKind::MountNetwork,
+            Job::Hold => ThreadKind::Emulation,
         }
     }
 }
@@ -122,7 +122,7 @@ pub(crate) enum Event {
         stays: bool,
     },
     Arrive(Box<Frame>),
-    Leave(usize, Box<Round>),
+    Leave(usize, Box<Outputs>),
     Flushed(usize),
     /// A replica's thread has flushed by itself.
     FlushedHere(usize),
@@ -203,10 +203,10 @@ pub struct World<'a> {
     locks: BTreeMap<(usize, Lock), VecDeque<usize>>,
     dirs: Dirs,
     script: setup::Script,
-    sent_until: BTreeMap<End, u64>,
+    sent_until: BTreeMap<Endpoint, u64>,
     /// Jobs that a thread towards the kernel has done since it slept.
     runs: BTreeMap<ThreadId, u32>,
-    links: FifoLinks<End>,
+    links: FifoLinks<Endpoint>,
     /// Since when a region is cut off, and since when it works again.
     cut: Option<(usize, u64)>,
     stopped: Vec<bool>,
@@ -232,7 +232,7 @@ impl World<'_> {
     fn run(mut self, stop: &dyn Fn() -> bool) -> Result<Option<Outcome>> {
         while let Some((at, event)) = self.queue.pop() {
             self.now = at;
-            self.happen(event);
+            self.handle_event(event);
             if let Some(failure) = self.failure.take() {
                 return Err(failure);
             }
@@ -258,11 +258,11 @@ impl World<'_> {
         self.queue.push(self.now + delay, event);
     }
 
-    fn broke(&mut self, why: Error) {
+    fn fail(&mut self, why: Error) {
         self.failure.get_or_insert(why);
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Done(thread, job) => {
                 let end = self.network_of(&job);
@@ -285,7 +285,7 @@ impl World<'_> {
             Event::Begin(client) => self.begin(client),
             Event::Again(client, attempt) => {
                 if self.clients[client].attempt == attempt {
-                    self.ask(client);
+                    self.next_step(client);
                 }
             }
             Event::Sweep => self.sweep(),
@@ -309,9 +309,9 @@ impl World<'_> {
         while let Some((thread, job, wake)) = self.machines.begin(self.now, thread) {
             let is_idle = self.machines.has_idle(thread);
             let (cost_us, job) = self.start(job, wake, is_idle);
-            self.recorder.used(job.part(), cost_us);
+            self.recorder.used(job.thread_kind(), cost_us);
             if wake != Wake::Awake && !matches!(job, Job::Logged(_)) {
-                self.recorder.woke(job.part());
+                self.recorder.woke(job.thread_kind());
             }
             let stays = job.is_alone();
             let after = if stays { self.costs.machine.ahead } else { 0.0 };
@@ -333,20 +333,20 @@ impl World<'_> {
                 let packet = if wake == Wake::Awake { 0.0 } else { cpu.packet };
                 packet
                     + match &frame.load {
-                        Load::Peer(messages) => messages.len() as f64 * cpu.frame,
-                        Load::Request(_, false) => cpu.frame + cpu.request,
+                        Payload::Peer(messages) => messages.len() as f64 * cpu.frame,
+                        Payload::Request(_, false) => cpu.frame + cpu.request,
                         // Answered in the same go.
-                        Load::Request(_, true) => 2.0 * (cpu.frame + cpu.request) + cpu.read,
-                        Load::Told(messages) => messages.len() as f64 * (cpu.frame + cpu.request),
+                        Payload::Request(_, true) => 2.0 * (cpu.frame + cpu.request) + cpu.read,
+                        Payload::ToClient(messages) => messages.len() as f64 * (cpu.frame + cpu.request),
                     }
             }
             Job::Post(_, round) => {
                 let peers: BTreeSet<_> = round.sends.iter().map(|((_, id), _)| id).collect();
-                let mounts: BTreeSet<_> = round.tells.iter().map(|(mount, _)| mount).collect();
-                let tells = round.tells.len() as f64;
+                let mounts: BTreeSet<_> = round.to_clients.iter().map(|(mount, _)| mount).collect();
+                let to_clients = round.to_clients.len() as f64;
                 (peers.len() + mounts.len()) as f64 * cpu.packet
-                    + (round.sends.len() as f64 + tells) * cpu.frame
-                    + tells * cpu.request / 2.0
+                    + (round.sends.len() as f64 + to_clients) * cpu.frame
+                    + to_clients * cpu.request / 2.0
             }
             Job::Turn(member) => {
                 let member = *member;
@@ -363,7 +363,9 @@ impl World<'_> {
                 let is_cold = *run <= COLD_JOBS;
                 return (self.fuse_cost(*client, waking, is_idle, is_cold), job);
             }
-            Job::Late(requests, is_told) => f64::from(*requests) * cpu.fuse + if *is_told { cpu.lent } else { 0.0 },
+            Job::Late(requests, invalidates) => {
+                f64::from(*requests) * cpu.fuse + if *invalidates { cpu.lent } else { 0.0 }
+            }
             // What is asked while the thread is awake goes with the rest.
             Job::Call(client) => {
                 let packet = if wake == Wake::Awake { 0.0 } else { cpu.packet };
@@ -389,35 +391,35 @@ impl World<'_> {
     }
 
     /// Whose network's thread does this.
-    fn network_of(&self, job: &Job) -> Option<End> {
+    fn network_of(&self, job: &Job) -> Option<Endpoint> {
         match job {
             Job::Arrived(frame) => Some(frame.to),
-            Job::Post(node, _) => Some(End::Node(*node)),
-            Job::Call(client) => Some(End::Mount(self.clients[*client].mount)),
+            Job::Post(node, _) => Some(Endpoint::Node(*node)),
+            Job::Call(client) => Some(Endpoint::Mount(self.clients[*client].mount)),
             _ => None,
         }
     }
 
     /// The network's thread of a process has nothing to do any more: what it has taken in is looked at, what it has is sent. A node's wakes
     /// its replicas after so many frames of one connection already.
-    fn end_burst(&mut self, end: End) {
+    fn end_burst(&mut self, end: Endpoint) {
         match end {
-            End::Node(node) => {
+            Endpoint::Node(node) => {
                 let members = std::mem::take(&mut self.nodes[node].burst);
-                members.into_iter().for_each(|member| self.rest(member));
+                members.into_iter().for_each(|member| self.schedule_wake(member));
             }
-            End::Mount(mount) => {
+            Endpoint::Mount(mount) => {
                 for (to, bytes, load) in std::mem::take(&mut self.mounts[mount].outbox) {
-                    self.transmit(end, End::Node(to), bytes, load);
+                    self.transmit(end, Endpoint::Node(to), bytes, load);
                 }
             }
         }
     }
 
-    fn region(&self, end: End) -> usize {
+    fn region(&self, end: Endpoint) -> usize {
         match end {
-            End::Node(node) => self.nodes[node].region,
-            End::Mount(mount) => self.mounts[mount].region,
+            Endpoint::Node(node) => self.nodes[node].region,
+            Endpoint::Mount(mount) => self.mounts[mount].region,
         }
     }
 
@@ -427,7 +429,7 @@ impl World<'_> {
     }
 
     /// Puts a batch of frames on the way.
-    pub(crate) fn transmit(&mut self, from: End, to: End, bytes: usize, load: Load) {
+    pub(crate) fn transmit(&mut self, from: Endpoint, to: Endpoint, bytes: usize, load: Payload) {
         let (a, b) = (self.region(from), self.region(to));
         if a != b {
             self.recorder.crosses(bytes);
@@ -459,9 +461,9 @@ impl World<'_> {
 
     fn arrive(&mut self, frame: Box<Frame>) {
         let thread = match frame.to {
-            End::Node(node) if !self.nodes[node].up => return,
-            End::Node(node) => self.nodes[node].net,
-            End::Mount(mount) => self.mounts[mount].net,
+            Endpoint::Node(node) if !self.nodes[node].up => return,
+            Endpoint::Node(node) => self.nodes[node].net,
+            Endpoint::Mount(mount) => self.mounts[mount].net,
         };
         self.submit(thread, Job::Arrived(frame));
     }

@@ -11,7 +11,7 @@ use metadata::types::{FileKind, InodeId, NodeRef};
 use multicast::command::Command;
 use multicast::ids::{GroupId, ReplicaId, SessionId, VectorClock};
 
-use super::Load;
+use super::Payload;
 use super::cpu::ThreadId;
 use crate::rng::Rnd;
 use crate::spec::{Op, Scope};
@@ -21,7 +21,7 @@ const NUMBERS_LOW: usize = 256;
 
 /// A request that has no answer yet.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct PendingRequest {
     /// Who waits.
     pub client: usize,
     /// Which of its attempts.
@@ -53,9 +53,9 @@ pub(crate) struct Mount {
     /// How many applications are in the kernel and in the mount's threads towards it.
     pub in_kernel: usize,
     /// What its network's thread is about to send: the node, how many bytes, what.
-    pub outbox: Vec<(usize, usize, Load)>,
+    pub outbox: Vec<(usize, usize, Payload)>,
     /// Requests under way.
-    pub requests: BTreeMap<u64, Asked>,
+    pub requests: BTreeMap<u64, PendingRequest>,
     next_request: u64,
     next_sequence: u64,
     open: BTreeSet<u64>,
@@ -98,10 +98,10 @@ impl Mount {
     }
 
     /// A request's number.
-    pub fn note(&mut self, asked: Asked) -> u64 {
+    pub fn note(&mut self, pending: PendingRequest) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
-        self.requests.insert(request, asked);
+        self.requests.insert(request, pending);
         request
     }
 
@@ -140,7 +140,7 @@ impl Mount {
     }
 
     /// Files of a group have lost their last name.
-    pub fn hear_of_orphans(&mut self, home: GroupId, mut inodes: Vec<InodeId>) {
+    pub fn note_orphans(&mut self, home: GroupId, mut inodes: Vec<InodeId>) {
         inodes.retain(|ino| !self.removes.remove(ino));
         if !inodes.is_empty() {
             self.orphans.entry(home).or_default().append(&mut inodes);
@@ -164,7 +164,7 @@ pub enum Lock {
 
 /// One thing that an operation asks for.
 #[derive(Clone, Debug)]
-pub enum Step {
+pub enum OpStep {
     /// Requests of the kernel that the mount's memory answers.
     Kernel {
         /// How many.
@@ -193,16 +193,16 @@ pub enum Step {
 
 impl Mount {
     /// What [`Step::Make`] comes to: a file of so many bytes.
-    pub fn make(&mut self, parent: NodeRef, name: Bytes, size: usize) -> Vec<Step> {
+    pub fn make(&mut self, parent: NodeRef, name: Bytes, size: usize) -> Vec<OpStep> {
         let (mode, uid, gid) = (0o644, 0, 0);
         match self.numbers.get_mut(&parent.home).and_then(VecDeque::pop_front) {
             Some(ino) => {
                 let changes = content(size);
-                vec![Step::Update(FsOp::CreateWritten { parent, name, ino, mode, uid, gid, changes })]
+                vec![OpStep::Update(FsOp::CreateWritten { parent, name, ino, mode, uid, gid, changes })]
             }
             None => {
                 let (node, home) = (NewNode::File, parent.home);
-                vec![Step::Update(FsOp::Create { parent, name, node, mode, uid, gid, home }), Step::Fill]
+                vec![OpStep::Update(FsOp::Create { parent, name, node, mode, uid, gid, home }), OpStep::Fill]
             }
         }
     }
@@ -221,28 +221,28 @@ pub struct File {
 
 /// What a finished operation leaves.
 #[derive(Clone, Debug)]
-pub enum Leaves {
+pub enum FileEffect {
     /// Nothing to remember.
     Nothing,
     /// A new file, to be used in that group's subtree.
     New(GroupId, NodeRef, Bytes),
     /// A file has another name.
-    Named(GroupId, Bytes),
+    Renamed(GroupId, Bytes),
     /// A file is gone.
     Gone(GroupId),
     /// The file that wanders has this directory and name now.
-    Wandered(NodeRef, Bytes),
+    Moved(NodeRef, Bytes),
 }
 
 /// An operation under way.
 #[derive(Clone, Debug)]
-pub struct Doing {
+pub struct Operation {
     /// Which.
     pub op: Op,
     /// Where.
     pub scope: Scope,
     /// What is left to ask for.
-    pub steps: VecDeque<Step>,
+    pub steps: VecDeque<OpStep>,
     /// When it began.
     pub since: u64,
     /// Not an operation of the experiment: it makes a file that the next one needs.
@@ -250,28 +250,28 @@ pub struct Doing {
     /// The command under way.
     pub command: Option<Command>,
     /// What it leaves.
-    pub leaves: Leaves,
+    pub effect: FileEffect,
     /// The newest inode that an update has told of.
-    pub told: Option<NodeRef>,
+    pub inode: Option<NodeRef>,
     /// Requests of the kernel for whose answers the program does not wait.
     pub late: u32,
     /// It has slept until a lock was free.
     pub was_locked_out: bool,
 }
 
-impl Doing {
+impl Operation {
     /// Updates that are no operation of the experiment.
     #[must_use]
-    pub fn beside(op: Op, updates: impl IntoIterator<Item = FsOp>, now: u64) -> Doing {
-        Doing {
+    pub fn auxiliary(op: Op, updates: impl IntoIterator<Item = FsOp>, now: u64) -> Operation {
+        Operation {
             op,
             scope: Scope::Global,
-            steps: updates.into_iter().map(Step::Update).collect(),
+            steps: updates.into_iter().map(OpStep::Update).collect(),
             since: now,
             prepares: true,
             command: None,
-            leaves: Leaves::Nothing,
-            told: None,
+            effect: FileEffect::Nothing,
+            inode: None,
             late: 0,
             was_locked_out: false,
         }
@@ -287,7 +287,7 @@ pub struct Client {
     /// Its chance.
     pub random: Rnd,
     /// What it does.
-    pub doing: Option<Doing>,
+    pub operation: Option<Operation>,
     /// What it wants to do when what it needs is there.
     pub wants: Option<(Op, Scope, GroupId)>,
     /// Counts attempts; answers to earlier ones come too late.
@@ -304,7 +304,7 @@ pub struct Client {
     pub keeps: Option<GroupId>,
     /// The last one is in use.
     files: BTreeMap<GroupId, Vec<File>>,
-    wanderer: Option<File>,
+    moving_file: Option<File>,
     number: usize,
     names: u64,
 }
@@ -320,7 +320,7 @@ impl Client {
             mount,
             fuse,
             random,
-            doing: None,
+            operation: None,
             wants: None,
             attempt: 0,
             failures: 0,
@@ -329,7 +329,7 @@ impl Client {
             in_one_folder: false,
             keeps: None,
             files: BTreeMap::new(),
-            wanderer: None,
+            moving_file: None,
             number,
             names: 0,
         }
@@ -342,26 +342,26 @@ impl Client {
 
     /// Begins what it wants, or what must be there before: `own` and `dir` are the directories at both ends. `warms_up`: it is not
     /// measured yet, and makes what it will remove then.
-    pub fn plan(&mut self, now: u64, size: usize, (own, dir): (NodeRef, NodeRef), warms_up: bool) -> Option<Doing> {
+    pub fn plan(&mut self, now: u64, size: usize, (own, dir): (NodeRef, NodeRef), warms_up: bool) -> Option<Operation> {
         let (op, scope, group) = self.wants?;
         let in_one_folder = self.in_one_folder;
-        let doing = |op, steps: Vec<Step>, leaves, prepares| {
+        let operation = |op, steps: Vec<OpStep>, effect, prepares| {
             let locks = locks(steps.first(), in_one_folder);
             let (steps, late) = through_the_kernel(op, group, steps, &locks);
-            let (command, told, was_locked_out) = (None, None, false);
-            Doing { op, scope, steps, since: now, prepares, command, leaves, told, late, was_locked_out }
+            let (command, inode, was_locked_out) = (None, None, false);
+            Operation { op, scope, steps, since: now, prepares, command, effect, inode, late, was_locked_out }
         };
-        let make = |name: &Bytes, dir: NodeRef| vec![Step::Make { dir, name: name.clone() }];
+        let make = |name: &Bytes, dir: NodeRef| vec![OpStep::Make { dir, name: name.clone() }];
         if op == Op::Move {
-            let Some(file) = self.wanderer.clone() else {
+            let Some(file) = self.moving_file.clone() else {
                 let name = self.name();
-                let leaves = Leaves::Wandered(own, name.clone());
-                return Some(doing(Op::Create, make(&name, own), leaves, true));
+                let effect = FileEffect::Moved(own, name.clone());
+                return Some(operation(Op::Create, make(&name, own), effect, true));
             };
             let to_name = self.name();
             let to_parent = if file.dir == own { dir } else { own };
             let steps = vec![rename(&file, to_parent, to_name.clone())];
-            return Some(doing(op, steps, Leaves::Wandered(to_parent, to_name), false));
+            return Some(operation(op, steps, FileEffect::Moved(to_parent, to_name), false));
         }
         let needs_file = !matches!(op, Op::Create | Op::Mkdir);
         let is_there = needs_file && !(op == Op::Unlink && warms_up);
@@ -372,37 +372,37 @@ impl Client {
                 let node = NewNode::Directory { placement: None };
                 let home = dir.home;
                 let step = FsOp::Create { parent: dir, name, node, mode: 0o755, uid: 0, gid: 0, home };
-                return Some(doing(op, vec![Step::Update(step)], Leaves::Nothing, false));
+                return Some(operation(op, vec![OpStep::Update(step)], FileEffect::Nothing, false));
             }
             let steps = make(&name, dir);
-            let leaves = if needs_file { Leaves::New(group, dir, name) } else { Leaves::Nothing };
-            return Some(doing(Op::Create, steps, leaves, needs_file));
+            let effect = if needs_file { FileEffect::New(group, dir, name) } else { FileEffect::Nothing };
+            return Some(operation(Op::Create, steps, effect, needs_file));
         };
-        let (steps, leaves) = with_file(op, group, &file, name, size);
-        Some(doing(op, steps, leaves, false))
+        let (steps, effect) = with_file(op, group, &file, name, size);
+        Some(operation(op, steps, effect, false))
     }
 
     /// The operation is done.
-    pub fn finish(&mut self, doing: &Doing) {
-        let told = doing.told;
-        match &doing.leaves {
-            Leaves::Nothing => {}
-            Leaves::New(group, dir, name) => {
-                if let Some(node) = told {
+    pub fn finish(&mut self, operation: &Operation) {
+        let inode = operation.inode;
+        match &operation.effect {
+            FileEffect::Nothing => {}
+            FileEffect::New(group, dir, name) => {
+                if let Some(node) = inode {
                     self.files.entry(*group).or_default().push(File { dir: *dir, name: name.clone(), node });
                 }
             }
-            Leaves::Named(group, name) => {
+            FileEffect::Renamed(group, name) => {
                 if let Some(file) = self.files.get_mut(group).and_then(|files| files.last_mut()) {
                     file.name.clone_from(name);
                 }
             }
-            Leaves::Gone(group) => {
+            FileEffect::Gone(group) => {
                 self.files.get_mut(group).and_then(Vec::pop);
             }
-            Leaves::Wandered(dir, name) => {
-                if let Some(node) = told {
-                    self.wanderer = Some(File { dir: *dir, name: name.clone(), node });
+            FileEffect::Moved(dir, name) => {
+                if let Some(node) = inode {
+                    self.moving_file = Some(File { dir: *dir, name: name.clone(), node });
                 }
             }
         }
@@ -410,15 +410,15 @@ impl Client {
 }
 
 /// What the kernel locks around the first step of an operation, in this order.
-fn locks(step: Option<&Step>, in_one_folder: bool) -> Vec<Lock> {
+fn locks(step: Option<&OpStep>, in_one_folder: bool) -> Vec<Lock> {
     let mut locks = match step {
-        Some(Step::Update(FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. })) => {
+        Some(OpStep::Update(FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. })) => {
             vec![Lock::Directory(parent.ino)]
         }
-        Some(Step::Update(FsOp::Rename { from_parent, to_parent, .. })) if from_parent.ino != to_parent.ino => {
+        Some(OpStep::Update(FsOp::Rename { from_parent, to_parent, .. })) if from_parent.ino != to_parent.ino => {
             vec![Lock::Renames, Lock::Directory(from_parent.ino), Lock::Directory(to_parent.ino)]
         }
-        Some(Step::Update(FsOp::Rename { to_parent, .. })) => vec![Lock::Directory(to_parent.ino)],
+        Some(OpStep::Update(FsOp::Rename { to_parent, .. })) => vec![Lock::Directory(to_parent.ino)],
         _ => Vec::new(),
     };
     locks.retain(|lock| in_one_folder || *lock == Lock::Renames);
@@ -429,7 +429,7 @@ fn locks(step: Option<&Step>, in_one_folder: bool) -> Vec<Lock> {
 /// What the kernel asks of the mount around the steps that need a node: as counted on a mount, with files two directories
 /// below it, or one in the global subtree. Each name of a path is looked up each time; the last one under the directory's
 /// lock, if the operation takes that.
-fn through_the_kernel(op: Op, group: GroupId, steps: Vec<Step>, locks: &[Lock]) -> (VecDeque<Step>, u32) {
+fn through_the_kernel(op: Op, group: GroupId, steps: Vec<OpStep>, locks: &[Lock]) -> (VecDeque<OpStep>, u32) {
     let names = if group == GroupId::GLOBAL { 2 } else { 3 };
     // Requests before the first step and after each step, and those that nobody waits for.
     let (before, after, late): (u32, &[u32], u32) = match op {
@@ -456,14 +456,14 @@ fn through_the_kernel(op: Op, group: GroupId, steps: Vec<Step>, locks: &[Lock]) 
         Op::Rename | Op::Move => 2,
         _ => 1,
     };
-    let kernel = |requests, returns| Step::Kernel { requests, returns };
+    let kernel = |requests, returns| OpStep::Kernel { requests, returns };
     let mut all = VecDeque::from([kernel(before - locked, false)]);
     for (at, step) in steps.into_iter().enumerate() {
         let then = after.get(at).copied().unwrap_or(0);
         if at == 0 && locked > 0 {
-            all.extend(locks.iter().copied().map(Step::Lock));
+            all.extend(locks.iter().copied().map(OpStep::Lock));
             all.extend([kernel(locked, false), step, kernel(0, true)]);
-            all.extend(locks.iter().rev().copied().map(Step::Unlock));
+            all.extend(locks.iter().rev().copied().map(OpStep::Unlock));
             all.extend((then > 0).then(|| kernel(then, false)));
         } else {
             all.extend([step, kernel(then, true)]);
@@ -472,8 +472,8 @@ fn through_the_kernel(op: Op, group: GroupId, steps: Vec<Step>, locks: &[Lock]) 
     (all, late)
 }
 
-fn rename(file: &File, to_parent: NodeRef, to_name: Bytes) -> Step {
-    Step::Update(FsOp::Rename {
+fn rename(file: &File, to_parent: NodeRef, to_name: Bytes) -> OpStep {
+    OpStep::Update(FsOp::Rename {
         from_parent: file.dir,
         from_name: file.name.clone(),
         source: file.node,
@@ -486,26 +486,26 @@ fn rename(file: &File, to_parent: NodeRef, to_name: Bytes) -> Step {
     })
 }
 
-fn with_file(op: Op, group: GroupId, file: &File, name: Bytes, size: usize) -> (Vec<Step>, Leaves) {
-    let lookup = Step::Read(file.dir.home, ReadOp::Lookup { parent: file.dir.ino, name: file.name.clone() });
-    let nothing = Leaves::Nothing;
+fn with_file(op: Op, group: GroupId, file: &File, name: Bytes, size: usize) -> (Vec<OpStep>, FileEffect) {
+    let lookup = OpStep::Read(file.dir.home, ReadOp::Lookup { parent: file.dir.ino, name: file.name.clone() });
+    let nothing = FileEffect::Nothing;
     match op {
         Op::Read => {
             let content = ReadOp::Content { ino: file.node.ino, offset: 0, len: size as u64 };
-            (vec![lookup, Step::Read(file.node.home, content)], nothing)
+            (vec![lookup, OpStep::Read(file.node.home, content)], nothing)
         }
         Op::Stat => (vec![lookup], nothing),
         Op::Reread => (Vec::new(), nothing),
         Op::Write => (vec![write(file.node, size)], nothing),
         Op::Chmod => {
             let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-            (vec![Step::Update(FsOp::SetAttr { node: file.node, set })], nothing)
+            (vec![OpStep::Update(FsOp::SetAttr { node: file.node, set })], nothing)
         }
-        Op::Rename => (vec![rename(file, file.dir, name.clone())], Leaves::Named(group, name)),
+        Op::Rename => (vec![rename(file, file.dir, name.clone())], FileEffect::Renamed(group, name)),
         Op::Unlink => {
             let (parent, name, target) = (file.dir, file.name.clone(), file.node);
             let unlink = FsOp::Unlink { parent, name, target, keep_open: false };
-            (vec![Step::Update(unlink)], Leaves::Gone(group))
+            (vec![OpStep::Update(unlink)], FileEffect::Gone(group))
         }
         // They need no file.
         Op::Create | Op::Mkdir | Op::Move => (Vec::new(), nothing),
@@ -514,8 +514,8 @@ fn with_file(op: Op, group: GroupId, file: &File, name: Bytes, size: usize) -> (
 
 /// The content of a small file.
 #[must_use]
-pub fn write(node: NodeRef, size: usize) -> Step {
-    Step::Update(FsOp::Write {
+pub fn write(node: NodeRef, size: usize) -> OpStep {
+    OpStep::Update(FsOp::Write {
         node,
         at: WriteAt::Offsets,
         changes: content(size),
@@ -531,7 +531,7 @@ fn content(size: usize) -> Vec<Change> {
 
 /// The inode that an outcome tells of.
 #[must_use]
-pub fn told(done: &Done) -> Option<NodeRef> {
+pub fn inode_of(done: &Done) -> Option<NodeRef> {
     match done {
         Done::Node { attr, .. } | Done::Renamed { attr, .. } => {
             Some(NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home })
@@ -556,9 +556,9 @@ mod tests {
         let (home, dir) = (GroupId(1), root());
         let target = NodeRef { ino: InodeId(7), kind: FileKind::File, home };
         mount.command(&FsOp::Unlink { parent: dir, name: "own".into(), target, keep_open: false });
-        mount.hear_of_orphans(home, vec![InodeId(7)]);
+        mount.note_orphans(home, vec![InodeId(7)]);
         assert_eq!(mount.orphans, BTreeMap::new());
-        mount.hear_of_orphans(home, vec![InodeId(7), InodeId(8)]);
+        mount.note_orphans(home, vec![InodeId(7), InodeId(8)]);
         assert_eq!(mount.orphans, [(home, vec![InodeId(7), InodeId(8)])].into());
     }
 }

@@ -8,8 +8,8 @@ use multicast::Message;
 use multicast::ids::{GroupId, ReplicaId};
 
 use super::limits::ROUNDS_MAX;
-use super::member::{Executed, Input, Link, Round, Ticket};
-use super::{End, Event, Frame, Job, Load, MS, World, ns};
+use super::member::{AppliedBatch, Input, Link, Outputs, Ticket};
+use super::{Endpoint, Event, Frame, Job, MS, Payload, World, ns};
 use crate::error::Error;
 
 /// Linux counts the time of files in these steps, by default (`CONFIG_HZ=250`).
@@ -19,26 +19,28 @@ impl World<'_> {
     /// A batch of frames has been taken apart.
     pub(crate) fn take_in(&mut self, frame: Frame) {
         match (frame.load, frame.from, frame.to) {
-            (Load::Peer(messages), ..) => {
+            (Payload::Peer(messages), ..) => {
                 for (from, member, bytes) in messages {
                     match Message::decode(&bytes) {
                         Ok(message) => self.gather(member, Input::Message(from, message)),
-                        Err(error) => self.broke(Error::Broken(error.to_string())),
+                        Err(error) => self.fail(Error::Broken(error.to_string())),
                     }
                 }
             }
-            (Load::Request(bytes, _), End::Mount(mount), End::Node(node)) => self.requested(mount, node, &bytes),
-            (Load::Told(messages), End::Node(_), End::Mount(mount)) => {
+            (Payload::Request(bytes, _), Endpoint::Mount(mount), Endpoint::Node(node)) => {
+                self.requested(mount, node, &bytes)
+            }
+            (Payload::ToClient(messages), Endpoint::Node(_), Endpoint::Mount(mount)) => {
                 for bytes in messages {
                     match codec::decode_to_client(&bytes) {
                         Ok(ToClient::Reply { request, body }) => self.replied(mount, request, body),
-                        Ok(ToClient::Event(event)) => self.told_of_orphans(mount, event.group, event.orphans),
+                        Ok(ToClient::Event(event)) => self.handle_orphans(mount, event.group, event.orphans),
                         Ok(ToClient::Levels(_)) => {}
-                        Err(error) => self.broke(Error::Broken(error.to_string())),
+                        Err(error) => self.fail(Error::Broken(error.to_string())),
                     }
                 }
             }
-            (Load::Request(..) | Load::Told(_), ..) => {}
+            (Payload::Request(..) | Payload::ToClient(_), ..) => {}
         }
     }
 
@@ -48,7 +50,7 @@ impl World<'_> {
             return;
         }
         self.members[member].put(self.now, input);
-        self.rest(member);
+        self.schedule_wake(member);
     }
 
     /// … when the network's thread has taken in what there is.
@@ -68,7 +70,7 @@ impl World<'_> {
     }
 
     /// Lets a thread that has nothing to do sleep until something is worth waking it.
-    pub(crate) fn rest(&mut self, at: usize) {
+    pub(crate) fn schedule_wake(&mut self, at: usize) {
         if self.threads[at].woken {
             return;
         }
@@ -89,7 +91,7 @@ impl World<'_> {
     fn requested(&mut self, mount: usize, node: usize, bytes: &[u8]) {
         let request = match codec::decode_to_node(bytes) {
             Ok(request) => request,
-            Err(error) => return self.broke(Error::Broken(error.to_string())),
+            Err(error) => return self.fail(Error::Broken(error.to_string())),
         };
         if !self.nodes[node].up {
             return;
@@ -105,7 +107,7 @@ impl World<'_> {
             Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Operate(_) => return,
         };
         let Some(&member) = self.member_of.get(&(group, id)) else {
-            return self.broke(Error::Broken(format!("{id} was asked for {group}")));
+            return self.fail(Error::Broken(format!("{id} was asked for {group}")));
         };
         match request.body {
             Request::Subscribe { session, .. } => self.members[member].subscribe(session, mount),
@@ -113,7 +115,7 @@ impl World<'_> {
                 let time = self.time();
                 match self.members[member].read(time, ticket, session, &clock, op) {
                     Ok(answer) => self.answer(node, mount, &answer),
-                    Err(error) => self.broke(error),
+                    Err(error) => self.fail(error),
                 }
             }
             body => self.gather(member, Input::Request(ticket, body)),
@@ -126,7 +128,7 @@ impl World<'_> {
         }
         let messages: Vec<_> = answer.iter().map(codec::encode_to_client).collect();
         let bytes = messages.iter().map(bytes::Bytes::len).sum();
-        self.transmit(End::Node(node), End::Mount(mount), bytes, Load::Told(messages));
+        self.transmit(Endpoint::Node(node), Endpoint::Mount(mount), bytes, Payload::ToClient(messages));
     }
 
     /// A replica's turn: all that waits, then what the core says, then what is committed; returns what it costs. What
@@ -146,7 +148,7 @@ impl World<'_> {
             cost += if is_command { cpu.order } else { cpu.message };
         }
         if let Err(error) = self.members[at].begin_turn(time) {
-            self.broke(error);
+            self.fail(error);
         }
         let mut more = true;
         for _ in 0..ROUNDS_MAX {
@@ -159,14 +161,14 @@ impl World<'_> {
             let applied = match self.members[at].apply(time) {
                 Ok(applied) => applied,
                 Err(error) => {
-                    self.broke(error);
-                    Executed::default()
+                    self.fail(error);
+                    AppliedBatch::default()
                 }
             };
             if applied.entries > 0 {
                 cost += applied.entries as f64 * cpu.execute;
                 // Clients are told before the state is written.
-                let told = self.members[at].told();
+                let told = self.members[at].take_outputs();
                 self.release(node, at, Ok(told), cost);
                 cost += cpu.store_batch + applied.entries as f64 * cpu.store_update + applied.store_more(&cpu);
                 self.note_progress(at, ns(cost));
@@ -180,11 +182,11 @@ impl World<'_> {
         cost
     }
 
-    fn release(&mut self, node: usize, at: usize, round: Result<Round, Error>, cost: f64) -> bool {
+    fn release(&mut self, node: usize, at: usize, round: Result<Outputs, Error>, cost: f64) -> bool {
         let mut round = match round {
             Ok(round) => round,
             Err(error) => {
-                self.broke(error);
+                self.fail(error);
                 return false;
             }
         };
@@ -216,7 +218,7 @@ impl World<'_> {
         if std::mem::take(&mut self.threads[at].more) {
             return self.wake(at);
         }
-        self.rest(at);
+        self.schedule_wake(at);
     }
 
     /// A replica's thread goes on behind its own flush.
@@ -242,7 +244,7 @@ impl World<'_> {
     }
 
     /// What a replica said is handed to the log's and the network's thread.
-    pub(crate) fn leave(&mut self, node: usize, round: Box<Round>) {
+    pub(crate) fn leave(&mut self, node: usize, round: Box<Outputs>) {
         if !self.nodes[node].up {
             return;
         }
@@ -251,7 +253,7 @@ impl World<'_> {
             self.nodes[node].unflushed.push((round.from, token, bytes));
         }
         self.log_on(node);
-        if !round.sends.is_empty() || !round.tells.is_empty() {
+        if !round.sends.is_empty() || !round.to_clients.is_empty() {
             let net = self.nodes[node].net;
             self.submit(net, Job::Post(node, round));
         }
@@ -310,7 +312,7 @@ impl World<'_> {
     }
 
     /// The network's thread has put it together: it goes out, one batch to each receiver.
-    pub(crate) fn post(&mut self, node: usize, round: Round) {
+    pub(crate) fn post(&mut self, node: usize, round: Outputs) {
         if !self.nodes[node].up {
             return;
         }
@@ -328,18 +330,18 @@ impl World<'_> {
             messages.push((from, member, bytes));
         }
         for (to, (bytes, messages)) in peers {
-            let to = End::Node(self.node_of[&to]);
-            self.transmit(End::Node(node), to, bytes, Load::Peer(messages));
+            let to = Endpoint::Node(self.node_of[&to]);
+            self.transmit(Endpoint::Node(node), to, bytes, Payload::Peer(messages));
         }
         let mut mounts: BTreeMap<usize, (usize, Vec<_>)> = BTreeMap::new();
-        for (mount, message) in round.tells {
+        for (mount, message) in round.to_clients {
             let bytes = codec::encode_to_client(&message);
             let (total, messages) = mounts.entry(mount).or_default();
             *total += bytes.len();
             messages.push(bytes);
         }
         for (mount, (bytes, messages)) in mounts {
-            self.transmit(End::Node(node), End::Mount(mount), bytes, Load::Told(messages));
+            self.transmit(Endpoint::Node(node), Endpoint::Mount(mount), bytes, Payload::ToClient(messages));
         }
     }
 

@@ -12,7 +12,7 @@ use sim_engine::{EventQueue, FifoLinks};
 use super::cpu::Machines;
 use super::limits::apply_node_defaults;
 use super::member::Member;
-use super::mount::{Client, Doing, Mount, root};
+use super::mount::{Client, Mount, Operation, root};
 use super::{EPOCH_NS, Event, HOUSEKEEP_NS, MS, MemberThread, Node, World};
 use crate::costs::Calibration;
 use crate::distances::Distances;
@@ -118,7 +118,7 @@ impl<'a> World<'a> {
             cut: None,
             stopped: vec![false; point.regions],
             down_since: 0,
-            recorder: Recorder::new(point.regions, with_timeline).with_ways(point.one_machine),
+            recorder: Recorder::new(point.regions, with_timeline).with_routes(point.one_machine),
             failure: None,
             tokens: VecDeque::new(),
             token: 0,
@@ -185,7 +185,7 @@ impl<'a> World<'a> {
             }
         }
         for member in self.nodes.iter().flat_map(|node| node.members.clone()).collect::<Vec<_>>() {
-            self.rest(member);
+            self.schedule_wake(member);
         }
         Ok(())
     }
@@ -279,7 +279,7 @@ impl<'a> World<'a> {
         match self.add_learner() {
             Ok(false) => {}
             Ok(true) => return self.after(LEARN_NS, Event::Begin(0)),
-            Err(error) => return self.broke(error),
+            Err(error) => return self.fail(error),
         }
         let Some(next) = self.script.left.pop_front() else { return self.begin_all() };
         self.script.now = Some(next);
@@ -299,14 +299,14 @@ impl<'a> World<'a> {
         let before = std::mem::replace(&mut self.clients[0].mount, mount);
         let seen = self.mounts[before].clock.clone();
         self.mounts[mount].clock.merge(&seen);
-        self.clients[0].doing = Some(Doing::beside(Op::Mkdir, [op], self.now));
-        self.ask(0);
+        self.clients[0].operation = Some(Operation::auxiliary(Op::Mkdir, [op], self.now));
+        self.next_step(0);
     }
 
     /// A directory is there.
     pub(super) fn made_dir(&mut self, made: Option<NodeRef>) {
         let Some((asks, _, group)) = self.script.now.take() else { return };
-        let Some(node) = made else { return self.broke(Error::Broken("a directory was not made".into())) };
+        let Some(node) = made else { return self.fail(Error::Broken("a directory was not made".into())) };
         match asks {
             None => self.script.subtrees.push(node),
             Some(asks) => drop(self.dirs.insert((asks, group), node)),

@@ -8,9 +8,9 @@ use metadata::types::InodeId;
 use metadata::validate::BATCH_MAX;
 use multicast::ids::{GroupId, ReplicaId};
 
-use super::mount::{Asked, Doing, Lock, Step, told, write};
+use super::mount::{Lock, OpStep, Operation, PendingRequest, inode_of, write};
 use super::setup::group_of;
-use super::{End, Event, Job, Load, MS, SWEEP_NS, World};
+use super::{Endpoint, Event, Job, MS, Payload, SWEEP_NS, World};
 use crate::error::Error;
 use crate::spec::{Op, Scope};
 
@@ -45,25 +45,27 @@ impl World<'_> {
         let Some((op, _, group)) = self.clients[at].wants else { return };
         // Real mounts ask beside their work, for some hundred files at a time.
         if matches!(op, Op::Create | Op::Unlink) && self.mounts[self.clients[at].mount].begins_to_ask_numbers(group) {
-            self.clients[at].doing = Some(Doing::beside(op, [FsOp::ReserveNumbers { home: group }], self.now));
-            return self.ask(at);
+            self.clients[at].operation =
+                Some(Operation::auxiliary(op, [FsOp::ReserveNumbers { home: group }], self.now));
+            return self.next_step(at);
         }
         let (Some(&own), Some(&dir)) = (self.dirs.get(&(region, group_of(region))), self.dirs.get(&(region, group)))
         else {
-            return self.broke(Error::Broken("there is no such directory".into()));
+            return self.fail(Error::Broken("there is no such directory".into()));
         };
         let (now, size, warms_up) = (self.now, self.point.size, self.recorder.since.is_none());
         let client = &mut self.clients[at];
-        client.doing = client
-            .plan(now, size, (own, dir), warms_up)
-            .map(|doing| Doing { scope: client.wants.map_or(Scope::Local, |(_, scope, _)| scope), ..doing });
-        self.ask(at);
+        client.operation = client.plan(now, size, (own, dir), warms_up).map(|operation| Operation {
+            scope: client.wants.map_or(Scope::Local, |(_, scope, _)| scope),
+            ..operation
+        });
+        self.next_step(at);
     }
 
     /// A mount is told of files that have lost their last name. It waits for more before it says anything.
-    pub(crate) fn told_of_orphans(&mut self, mount: usize, home: GroupId, orphans: Vec<InodeId>) {
+    pub(crate) fn handle_orphans(&mut self, mount: usize, home: GroupId, orphans: Vec<InodeId>) {
         let mount = &mut self.mounts[mount];
-        mount.hear_of_orphans(home, orphans);
+        mount.note_orphans(home, orphans);
         if let Some((keeper, is_busy)) = mount.keepers.get_mut(&home)
             && mount.orphans.contains_key(&home)
             && !std::mem::replace(is_busy, true)
@@ -78,8 +80,8 @@ impl World<'_> {
         let orphans = self.mounts[self.clients[at].mount].orphans.remove(&home).unwrap_or_default();
         let batches = orphans.chunks(BATCH_MAX);
         let updates = batches.map(|inodes| FsOp::ReleaseOrphans { home, inodes: inodes.to_vec() });
-        self.clients[at].doing = Some(Doing::beside(Op::Unlink, updates, self.now));
-        self.ask(at);
+        self.clients[at].operation = Some(Operation::auxiliary(Op::Unlink, updates, self.now));
+        self.next_step(at);
     }
 
     fn choose(&mut self, at: usize, region: usize) -> (Op, Scope, GroupId) {
@@ -110,8 +112,8 @@ impl World<'_> {
     /// What the program, the kernel and the mount's threads towards it do until a node must be asked, or to the end.
     pub(crate) fn fuse_cost(&self, at: usize, waking: f64, is_idle: bool, is_cold: bool) -> f64 {
         let cpu = &self.costs.cpu_us;
-        let Some(doing) = self.clients[at].doing.as_ref() else { return 0.0 };
-        let Some(Step::Kernel { requests, returns }) = doing.steps.front() else { return 0.0 };
+        let Some(operation) = self.clients[at].operation.as_ref() else { return 0.0 };
+        let Some(OpStep::Kernel { requests, returns }) = operation.steps.front() else { return 0.0 };
         // The program and the mount take turns, each waking the other one.
         let turns = match (is_idle, is_cold) {
             (true, _) => cpu.fuse_idle,
@@ -120,7 +122,7 @@ impl World<'_> {
             (false, _) => cpu.fuse_cold,
         };
         let returning = if *returns { waking + cpu.fuse_call } else { 0.0 };
-        let let_in = if doing.was_locked_out { waking } else { 0.0 };
+        let let_in = if operation.was_locked_out { waking } else { 0.0 };
         self.weight(at) * (let_in + returning + f64::from(*requests) * (cpu.fuse + turns))
     }
 
@@ -128,19 +130,19 @@ impl World<'_> {
     pub(crate) fn weight(&self, at: usize) -> f64 {
         let client = &self.clients[at];
         client
-            .doing
+            .operation
             .as_ref()
-            .map_or(1.0, |doing| self.costs.cpu_us.weight_of(doing.op, self.applications[client.mount]))
+            .map_or(1.0, |operation| self.costs.cpu_us.weight_of(operation.op, self.applications[client.mount]))
     }
 
     /// The kernel's requests have been answered from memory.
     pub(crate) fn served(&mut self, at: usize) {
         self.mounts[self.clients[at].mount].in_kernel -= 1;
-        if let Some(doing) = &mut self.clients[at].doing {
-            doing.steps.pop_front();
-            doing.was_locked_out = false;
+        if let Some(operation) = &mut self.clients[at].operation {
+            operation.steps.pop_front();
+            operation.was_locked_out = false;
         }
-        self.ask(at);
+        self.next_step(at);
     }
 
     /// An application comes to a lock of its kernel.
@@ -148,8 +150,8 @@ impl World<'_> {
         let waiting = self.locks.entry((self.clients[at].mount, lock)).or_default();
         waiting.push_back(at);
         let is_free = waiting.len() == 1;
-        if let Some(doing) = &mut self.clients[at].doing {
-            doing.was_locked_out |= !is_free;
+        if let Some(operation) = &mut self.clients[at].operation {
+            operation.was_locked_out |= !is_free;
         }
         if is_free {
             self.let_in(at);
@@ -157,10 +159,10 @@ impl World<'_> {
     }
 
     fn let_in(&mut self, at: usize) {
-        if let Some(doing) = &mut self.clients[at].doing {
-            doing.steps.pop_front();
+        if let Some(operation) = &mut self.clients[at].operation {
+            operation.steps.pop_front();
         }
-        self.ask(at);
+        self.next_step(at);
     }
 
     fn unlock(&mut self, at: usize, lock: Lock) {
@@ -171,26 +173,26 @@ impl World<'_> {
             Some(next) => self.let_in(next),
             None => drop(self.locks.remove(&held)),
         }
-        if let Some(doing) = &mut self.clients[at].doing {
-            doing.steps.pop_front();
+        if let Some(operation) = &mut self.clients[at].operation {
+            operation.steps.pop_front();
         }
-        self.ask(at);
+        self.next_step(at);
     }
 
     /// Begins the next step of an operation, or ends it.
-    pub(crate) fn ask(&mut self, at: usize) {
+    pub(crate) fn next_step(&mut self, at: usize) {
         let client = &mut self.clients[at];
         client.attempt += 1;
-        let Some(doing) = &client.doing else { return };
-        let (thread, job) = match doing.steps.front() {
+        let Some(operation) = &client.operation else { return };
+        let (thread, job) = match operation.steps.front() {
             None => return self.finish(at),
-            Some(&Step::Lock(lock)) => return self.lock(at, lock),
-            Some(&Step::Unlock(lock)) => return self.unlock(at, lock),
-            Some(Step::Kernel { .. }) => {
+            Some(&OpStep::Lock(lock)) => return self.lock(at, lock),
+            Some(&OpStep::Unlock(lock)) => return self.unlock(at, lock),
+            Some(OpStep::Kernel { .. }) => {
                 self.mounts[client.mount].in_kernel += 1;
                 (client.fuse, Job::Fuse(at))
             }
-            Some(Step::Read(..) | Step::Update(_) | Step::Make { .. } | Step::Fill) => {
+            Some(OpStep::Read(..) | OpStep::Update(_) | OpStep::Make { .. } | OpStep::Fill) => {
                 (self.mounts[client.mount].net, Job::Call(at))
             }
         };
@@ -200,19 +202,19 @@ impl World<'_> {
     /// A mount asks a node for the next step.
     pub(crate) fn call(&mut self, at: usize) {
         let (size, mount) = (self.point.size, self.clients[at].mount);
-        let Some(doing) = &mut self.clients[at].doing else { return };
-        if let Some(Step::Make { dir, name }) = doing.steps.front().cloned() {
-            doing.steps.pop_front();
+        let Some(operation) = &mut self.clients[at].operation else { return };
+        if let Some(OpStep::Make { dir, name }) = operation.steps.front().cloned() {
+            operation.steps.pop_front();
             let made = self.mounts[mount].make(dir, name, size);
-            made.into_iter().rev().for_each(|step| doing.steps.push_front(step));
+            made.into_iter().rev().for_each(|step| operation.steps.push_front(step));
         }
-        if let (Some(Step::Fill), Some(node)) = (doing.steps.front(), doing.told) {
-            doing.steps[0] = write(node, size);
+        if let (Some(OpStep::Fill), Some(node)) = (operation.steps.front(), operation.inode) {
+            operation.steps[0] = write(node, size);
         }
-        match doing.steps.front().cloned() {
-            None | Some(Step::Kernel { .. } | Step::Lock(_) | Step::Unlock(_)) => {}
-            Some(Step::Make { .. } | Step::Fill) => self.broke(Error::Broken("there is no file to fill".into())),
-            Some(Step::Read(group, op)) => {
+        match operation.steps.front().cloned() {
+            None | Some(OpStep::Kernel { .. } | OpStep::Lock(_) | OpStep::Unlock(_)) => {}
+            Some(OpStep::Make { .. } | OpStep::Fill) => self.fail(Error::Broken("there is no file to fill".into())),
+            Some(OpStep::Read(group, op)) => {
                 let node = self.reader(at, group);
                 self.subscribe(mount, group, node);
                 let (session, mut clock) = (self.mounts[mount].session, self.mounts[mount].clock.clone());
@@ -222,7 +224,7 @@ impl World<'_> {
                 let body = Request::Read { group, session, clock, linearizable: false, op };
                 self.request(at, node, None, body);
             }
-            Some(Step::Update(op)) => self.update(at, &op),
+            Some(OpStep::Update(op)) => self.update(at, &op),
         }
     }
 
@@ -249,11 +251,11 @@ impl World<'_> {
             let body = Request::OpenSession { group, session: self.mounts[mount].session, label: String::new() };
             return self.request(at, node, Some(group), body);
         }
-        let known = self.clients[at].doing.as_ref().and_then(|doing| doing.command.clone());
+        let known = self.clients[at].operation.as_ref().and_then(|operation| operation.command.clone());
         let command = known.unwrap_or_else(|| self.mounts[mount].command(op));
         let group = self.coordinator(at, command.groups());
-        if let Some(doing) = &mut self.clients[at].doing {
-            doing.command = Some(command.clone());
+        if let Some(operation) = &mut self.clients[at].operation {
+            operation.command = Some(command.clone());
         }
         let node = self.primary(at, group);
         self.request(at, node, None, Request::Update { group, command });
@@ -299,8 +301,8 @@ impl World<'_> {
         if self.mounts[mount].subscribed.insert(group) {
             let body = Request::Subscribe { group, session: self.mounts[mount].session };
             let bytes = codec::encode_to_node(&ToNode { request: 0, body });
-            let to = End::Node(self.node_of[&node]);
-            self.transmit(End::Mount(mount), to, bytes.len(), Load::Request(bytes, false));
+            let to = Endpoint::Node(self.node_of[&node]);
+            self.transmit(Endpoint::Mount(mount), to, bytes.len(), Payload::Request(bytes, false));
         }
     }
 
@@ -308,30 +310,30 @@ impl World<'_> {
         let client = &self.clients[at];
         let (mount, attempt) = (client.mount, client.attempt);
         let is_read = matches!(body, Request::Read { .. });
-        let request = self.mounts[mount].note(Asked { client: at, attempt, node, at: self.now, opens });
+        let request = self.mounts[mount].note(PendingRequest { client: at, attempt, node, at: self.now, opens });
         let bytes = codec::encode_to_node(&ToNode { request, body });
-        let load = (self.node_of[&node], bytes.len(), Load::Request(bytes, is_read));
+        let load = (self.node_of[&node], bytes.len(), Payload::Request(bytes, is_read));
         self.mounts[mount].outbox.push(load);
     }
 
     /// An answer has come.
     pub(crate) fn replied(&mut self, mount: usize, request: u64, body: Reply) {
-        let Some(asked) = self.mounts[mount].requests.remove(&request) else { return };
-        let at = asked.client;
-        if self.clients[at].attempt != asked.attempt {
+        let Some(pending) = self.mounts[mount].requests.remove(&request) else { return };
+        let at = pending.client;
+        if self.clients[at].attempt != pending.attempt {
             return;
         }
         match body {
             Reply::Session(position) => {
-                let Some(group) = asked.opens else { return };
-                self.see(mount, group, &position);
+                let Some(group) = pending.opens else { return };
+                self.advance_clock(mount, group, &position);
                 self.mounts[mount].registered.insert(group);
-                self.mounts[mount].primaries.insert(group, asked.node);
+                self.mounts[mount].primaries.insert(group, pending.node);
                 let reader = self.reader(at, group);
                 self.subscribe(mount, group, reader);
-                self.ask(at);
+                self.next_step(at);
             }
-            Reply::Updated { outcome, position, .. } => self.updated(at, &asked, outcome, &position),
+            Reply::Updated { outcome, position, .. } => self.updated(at, &pending, outcome, &position),
             Reply::Read { result, position } => self.was_read(at, result, &position),
             Reply::NotPrimary { group, primary } => {
                 let known = self.mounts[mount].primaries.get(&group).copied();
@@ -339,8 +341,8 @@ impl World<'_> {
                     Some(primary) => self.mounts[mount].primaries.insert(group, primary),
                     None => self.mounts[mount].primaries.remove(&group),
                 };
-                if primary.is_some() && primary != known && primary != Some(asked.node) {
-                    self.ask(at);
+                if primary.is_some() && primary != known && primary != Some(pending.node) {
+                    self.next_step(at);
                 } else {
                     self.retry(at);
                 }
@@ -348,9 +350,9 @@ impl World<'_> {
             Reply::Unavailable { .. } | Reply::Behind { .. } => self.retry(at),
             Reply::UnknownSession { group } => {
                 self.mounts[mount].registered.remove(&group);
-                self.ask(at);
+                self.next_step(at);
             }
-            other => self.broke(Error::Broken(format!("a mount was told {other:?}"))),
+            other => self.fail(Error::Broken(format!("a mount was told {other:?}"))),
         }
     }
 
@@ -362,95 +364,101 @@ impl World<'_> {
         self.after(pause, Event::Again(at, attempt));
     }
 
-    fn see(&mut self, mount: usize, group: GroupId, position: &Position) {
+    fn advance_clock(&mut self, mount: usize, group: GroupId, position: &Position) {
         let clock = &mut self.mounts[mount].clock;
         clock.merge(&position.dependencies);
         clock.advance(group, position.index);
     }
 
-    fn updated(&mut self, at: usize, asked: &Asked, outcome: metadata::outcome::Outcome, position: &Position) {
+    fn updated(
+        &mut self,
+        at: usize,
+        pending: &PendingRequest,
+        outcome: metadata::outcome::Outcome,
+        position: &Position,
+    ) {
         let mount = self.clients[at].mount;
-        let Some(doing) = &mut self.clients[at].doing else { return };
-        let Some(command) = doing.command.take() else { return };
+        let Some(operation) = &mut self.clients[at].operation else { return };
+        let Some(command) = operation.command.take() else { return };
         match &outcome {
             Ok(Done::Reserved { first, count }) => self.mounts[mount].add_numbers(*first, *count),
-            Ok(done) => doing.told = told(done).or(doing.told),
+            Ok(done) => operation.inode = inode_of(done).or(operation.inode),
             Err(error) => {
-                let why = format!("{UNEXPECTED}: {:?}: {error:?}", doing.op);
-                return self.broke(Error::Broken(why));
+                let why = format!("{UNEXPECTED}: {:?}: {error:?}", operation.op);
+                return self.fail(Error::Broken(why));
             }
         }
-        doing.steps.pop_front();
+        operation.steps.pop_front();
         self.mounts[mount].settled(command.id.sequence);
         // It answers as of the group that was asked.
         let group = self.coordinator(at, command.groups());
-        self.mounts[mount].primaries.insert(group, asked.node);
+        self.mounts[mount].primaries.insert(group, pending.node);
         // Nobody sees that a file is given up which has no name any more.
         if self.clients[at].keeps.is_none() {
-            self.see(mount, group, position);
+            self.advance_clock(mount, group, position);
             if self.point.far_readers > 0 && group == group_of(0) {
                 let arrives = self.now + self.one_way(0, self.point.regions - 1);
                 self.tokens.push_back((arrives, position.index.0));
             }
         }
         self.clients[at].failures = 0;
-        self.ask(at);
+        self.next_step(at);
     }
 
     fn was_read(&mut self, at: usize, result: metadata::read::ReadResult, position: &Position) {
         let mount = self.clients[at].mount;
         let far = self.clients[at].far_reader;
-        let Some(doing) = &mut self.clients[at].doing else { return };
+        let Some(operation) = &mut self.clients[at].operation else { return };
         match result {
             Ok(_) => {}
             Err(OpError::Moved { .. } | OpError::Errno(_)) if far => {}
             Err(error) => {
-                let why = format!("{UNEXPECTED}: {:?}: {error:?}", doing.op);
-                return self.broke(Error::Broken(why));
+                let why = format!("{UNEXPECTED}: {:?}: {error:?}", operation.op);
+                return self.fail(Error::Broken(why));
             }
         }
-        let group = match doing.steps.pop_front() {
-            Some(Step::Read(group, _)) => group,
+        let group = match operation.steps.pop_front() {
+            Some(OpStep::Read(group, _)) => group,
             _ => return,
         };
         if !far {
-            self.see(mount, group, position);
+            self.advance_clock(mount, group, position);
         }
         self.clients[at].failures = 0;
-        self.ask(at);
+        self.next_step(at);
     }
 
     fn finish(&mut self, at: usize) {
-        let Some(doing) = self.clients[at].doing.take() else { return };
+        let Some(operation) = self.clients[at].operation.take() else { return };
         if at == 0 {
-            return self.made_dir(doing.told);
+            return self.made_dir(operation.inode);
         }
         if let Some(home) = self.clients[at].keeps {
             let mount = self.clients[at].mount;
             self.mounts[mount].keepers.insert(home, (at, false));
-            return self.told_of_orphans(mount, home, Vec::new());
+            return self.handle_orphans(mount, home, Vec::new());
         }
         let client = &mut self.clients[at];
         // What it lent to the kernel has changed.
-        let is_told = matches!(doing.op, Op::Write | Op::Chmod | Op::Rename | Op::Unlink | Op::Move);
-        if doing.late > 0 || is_told {
+        let invalidates = matches!(operation.op, Op::Write | Op::Chmod | Op::Rename | Op::Unlink | Op::Move);
+        if operation.late > 0 || invalidates {
             let fuse = client.fuse;
-            self.submit(fuse, Job::Late(doing.late, is_told));
+            self.submit(fuse, Job::Late(operation.late, invalidates));
         }
         let client = &mut self.clients[at];
-        client.finish(&doing);
+        client.finish(&operation);
         let far = client.far_reader;
         let region = self.mounts[client.mount].region;
-        if doing.prepares {
-            self.recorder.prepared(doing.since, self.now);
+        if operation.prepares {
+            self.recorder.prepared(operation.since, self.now);
             return self.after(0, Event::Begin(at));
         }
         let group = client.wants.take().map_or(GroupId::GLOBAL, |(_, _, group)| group);
-        let latency = self.now - doing.since;
+        let latency = self.now - operation.since;
         if far {
             self.recorder.far_read(latency, at.is_multiple_of(2));
         } else {
-            self.recorder.done(self.now, (region, group.0.into()), (doing.op, doing.scope), latency);
+            self.recorder.done(self.now, (region, group.0.into()), (operation.op, operation.scope), latency);
         }
         let pause = match self.point.think_ms {
             think_ms if think_ms > 0.0 && !far => (self.clients[at].random.exponential(think_ms) * MS as f64) as u64,
@@ -464,21 +472,21 @@ impl World<'_> {
         let now = self.now;
         let mut lost = Vec::new();
         for (number, mount) in self.mounts.iter().enumerate() {
-            for (&request, asked) in &mount.requests {
-                let node = &self.nodes[self.node_of[&asked.node]];
+            for (&request, pending) in &mount.requests {
+                let node = &self.nodes[self.node_of[&pending.node]];
                 let unreachable = !node.up || self.is_cut(mount.region, node.region);
                 let patience =
-                    if unreachable { self.down_since.max(asked.at) + SILENCE_NS } else { asked.at + ATTEMPT_NS };
+                    if unreachable { self.down_since.max(pending.at) + SILENCE_NS } else { pending.at + ATTEMPT_NS };
                 if now >= patience {
                     lost.push((number, request));
                 }
             }
         }
         for (mount, request) in lost {
-            let Some(asked) = self.mounts[mount].requests.remove(&request) else { continue };
-            self.mounts[mount].primaries.retain(|_, primary| *primary != asked.node);
-            if self.clients[asked.client].attempt == asked.attempt {
-                self.retry(asked.client);
+            let Some(pending) = self.mounts[mount].requests.remove(&request) else { continue };
+            self.mounts[mount].primaries.retain(|_, primary| *primary != pending.node);
+            if self.clients[pending.client].attempt == pending.attempt {
+                self.retry(pending.client);
             }
         }
         self.after(SWEEP_NS, Event::Sweep);

@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use geo_bench::costs::Calibration;
 use geo_bench::distances::Distances;
-use geo_bench::report::{Conditions, Part, Report, SCHEMA};
+use geo_bench::report::{Conditions, Report, SCHEMA, Section};
 use geo_bench::spec::Experiment;
 use geo_bench::sweep::{self, Settings};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -68,7 +68,7 @@ pub fn run(plan: &GeoPlan) -> Result<Report> {
         report.conditions.interrupted = stop.load(Ordering::Relaxed);
         report.conditions.took_s = begun.elapsed().as_secs_f64();
         if !outcomes.is_empty() {
-            report.parts.push(Part { experiment: experiment.clone(), outcomes });
+            report.parts.push(Section { experiment: experiment.clone(), outcomes });
         }
         if let Some(error) = failure {
             if !report.parts.is_empty() {

@@ -47,7 +47,7 @@ pub fn perform(op: Op, at: &Path, fresh: &Path, (number, bytes): (usize, &[u8]))
 ///
 /// # Errors
 /// The first that there is, when all have ended.
-pub fn at_once<T: Send, R: Send, E: From<io::Error> + Send>(
+pub fn in_parallel<T: Send, R: Send, E: From<io::Error> + Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R, E> + Sync,
 ) -> Result<Vec<R>, E> {
@@ -64,5 +64,5 @@ pub fn at_once<T: Send, R: Send, E: From<io::Error> + Send>(
 pub fn make_all(paths: &[PathBuf], size: usize) -> io::Result<()> {
     let bytes = vec![b'x'; size];
     let parts = paths.chunks(paths.len().div_ceil(MAKERS).max(1));
-    at_once(parts, |paths| paths.iter().try_for_each(|path| write_small(path, &bytes))).map(drop)
+    in_parallel(parts, |paths| paths.iter().try_for_each(|path| write_small(path, &bytes))).map(drop)
 }

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use geo_bench::costs::Calibration;
-use geo_bench::report::{Checked, Report};
+use geo_bench::report::{Report, Validation};
 use geo_bench::rng::Rnd;
 use geo_bench::spec::{Op, Scope};
-use geo_bench::stats::Ways;
+use geo_bench::stats::RouteLatencies;
 
 use super::geo;
-use super::geo_checked::{Measurements, Real, Work};
-use super::geo_op::{MAKERS, at_once, make_all, needs_another_author, perform};
+use super::geo_measurements::{Case, Measurement, Measurements};
+use super::geo_op::{MAKERS, in_parallel, make_all, needs_another_author, perform};
 use crate::exit::{Exit, Failure, Result};
 use crate::output::tell;
 
@@ -29,7 +29,7 @@ const PARTS: usize = 8;
 /// Applications per region under load.
 const LOADED: usize = 8;
 /// … and what they do.
-const LOADED_WORKS: [(Op, Scope); 6] = [
+const LOADED_CASES: [(Op, Scope); 6] = [
     (Op::Create, Scope::Local),
     (Op::Write, Scope::Local),
     (Op::Rename, Scope::Local),
@@ -79,11 +79,11 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = super::run::watch_interrupt(stop.clone())?;
     let names = names(plan)?;
-    let (works, begun) = (works(plan), Instant::now());
+    let (cases, begun) = (cases(plan), Instant::now());
     let mut found = Measurements::new(plan.mounts.len(), &plan.rtt, plan.voters, plan.size);
     for round in 0..plan.rounds {
         let mut real = Vec::new();
-        let outcome = one_round(plan, (&names, &works), round, &mut real, &stop);
+        let outcome = one_round(plan, (&names, &cases), round, &mut real, &stop);
         // What was found until then stays, also for who wants to simulate it again.
         if !real.is_empty() {
             found.rounds.push(real);
@@ -103,7 +103,7 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
 }
 
 /// Simulates once more what several runs have measured.
-pub fn again(found: &[Measurements], calibration: &Calibration, seed: u64, progress: bool) -> Result<Report> {
+pub fn resimulate(found: &[Measurements], calibration: &Calibration, seed: u64, progress: bool) -> Result<Report> {
     let how = |run: &Measurements| (run.regions, run.voters, run.size);
     if found.iter().any(|run| how(run) != how(&found[0])) {
         return Err(Failure::new(Exit::Usage, "--measured: runs with other regions, voters or sizes"));
@@ -129,7 +129,7 @@ fn simulate(
         }
         checked.extend(run.compared(calibration, seed, stop)?);
     }
-    report.validation = Checked::medians(&checked);
+    report.validation = Validation::medians(&checked);
     report.conditions.interrupted = stop.load(Ordering::Relaxed);
     report.conditions.took_s = begun.elapsed().as_secs_f64();
     Ok(report)
@@ -138,9 +138,9 @@ fn simulate(
 /// Measures all workloads on the mounts.
 fn one_round(
     plan: &RealPlan,
-    (names, works): (&[String], &[Work]),
+    (names, cases): (&[String], &[Case]),
     round: usize,
-    real: &mut Vec<Real>,
+    real: &mut Vec<Measurement>,
     stop: &AtomicBool,
 ) -> Result<()> {
     let say = |what: String| {
@@ -148,11 +148,11 @@ fn one_round(
             tell!("round {} of {}: {what}", round + 1, plan.rounds);
         }
     };
-    let site = Site::prepare(plan, (names, works), round)?;
+    let site = Site::prepare(plan, (names, cases), round)?;
     // Each mount has been everywhere.
     let mut last = Scope::Cross;
-    for &work in works {
-        let Work { op, scope, clients, .. } = work;
+    for &work in cases {
+        let Case { op, scope, clients, .. } = work;
         if stop.load(Ordering::Relaxed) {
             break;
         }
@@ -161,10 +161,10 @@ fn one_round(
         let settles = last != scope || needs_another_author(op);
         last = scope;
         let settle = if is_alone && settles { QUIET } else { SETTLE };
-        let (ways, per_second) = site.measure(work, settle)?;
-        let typical_ms = ways.typical_ms();
+        let (routes, per_second) = site.measure(work, settle)?;
+        let typical_ms = routes.typical_ms();
         say(format!("{} {} x{clients}: {typical_ms:.2} ms, {per_second:.0}/s", op.name(), scope.name()));
-        real.push(Real { work, typical_ms, per_second });
+        real.push(Measurement { work, typical_ms, per_second });
     }
     Ok(())
 }
@@ -184,23 +184,23 @@ fn names(plan: &RealPlan) -> Result<Vec<String>> {
 }
 
 /// What is measured, in this order.
-fn works(plan: &RealPlan) -> Vec<Work> {
+fn cases(plan: &RealPlan) -> Vec<Case> {
     let regions = plan.mounts.len();
-    let mut works: Vec<_> = LOADED_WORKS.into_iter().map(|(op, scope)| (op, scope, LOADED)).collect();
+    let mut cases: Vec<_> = LOADED_CASES.into_iter().map(|(op, scope)| (op, scope, LOADED)).collect();
     for scope in [Scope::Local, Scope::Remote, Scope::Global] {
-        works.extend(Op::ALL.into_iter().filter(|&op| op != Op::Move).map(|op| (op, scope, 1)));
+        cases.extend(Op::ALL.into_iter().filter(|&op| op != Op::Move).map(|op| (op, scope, 1)));
     }
-    works.push((Op::Move, Scope::Cross, 1));
-    works.retain(|&(op, scope, _)| {
+    cases.push((Op::Move, Scope::Cross, 1));
+    cases.retain(|&(op, scope, _)| {
         let is_possible = regions > 1 || matches!(scope, Scope::Local | Scope::Global);
         is_possible && (plan.ops.is_empty() || plan.ops.contains(&op))
     });
     // What needs pauses together, so that there are few of them.
-    works.sort_by_key(|&(op, scope, _)| (scope, needs_another_author(op)));
-    works.into_iter().enumerate().map(|(number, (op, scope, clients))| Work { number, op, scope, clients }).collect()
+    cases.sort_by_key(|&(op, scope, _)| (scope, needs_another_author(op)));
+    cases.into_iter().enumerate().map(|(number, (op, scope, clients))| Case { number, op, scope, clients }).collect()
 }
 
-impl Work {
+impl Case {
     /// In whose subtrees the applications of a region work; none is the global one.
     fn groups(self, region: usize, regions: usize) -> Vec<Option<usize>> {
         match self.scope {
@@ -221,7 +221,7 @@ impl Work {
 struct Site<'a> {
     plan: &'a RealPlan,
     names: &'a [String],
-    works: &'a [Work],
+    cases: &'a [Case],
     tag: String,
 }
 
@@ -260,45 +260,46 @@ impl Drop for Site<'_> {
 }
 
 impl<'a> Site<'a> {
-    fn prepare(plan: &'a RealPlan, (names, works): (&'a [String], &'a [Work]), round: usize) -> Result<Site<'a>> {
-        let site = Site { plan, names, works, tag: format!("globalfs-geo-{}-{round}", std::process::id()) };
+    fn prepare(plan: &'a RealPlan, (names, cases): (&'a [String], &'a [Case]), round: usize) -> Result<Site<'a>> {
+        let site = Site { plan, names, cases, tag: format!("globalfs-geo-{}-{round}", std::process::id()) };
         let make = |region: usize| {
             let own = site.folders().filter(|(_, whose, _)| *whose == region);
             own.map(|(work, _, group)| site.folder_of(work, region, region, group))
                 .try_for_each(|folder| fs::create_dir(&folder).with_context(|| folder.display().to_string()))
         };
-        at_once(0..site.names.len(), make)?;
+        in_parallel(0..site.names.len(), make)?;
         Ok(site)
     }
 
     /// Work, region and group of each folder.
-    fn folders(&self) -> impl Iterator<Item = (Work, usize, Option<usize>)> {
+    fn folders(&self) -> impl Iterator<Item = (Case, usize, Option<usize>)> {
         let regions = self.names.len();
-        self.works.iter().flat_map(move |&work| {
+        self.cases.iter().flat_map(move |&work| {
             let all = move |region| work.groups(region, regions).into_iter().chain(work.others(region, regions));
             (0..regions).flat_map(move |region| all(region).map(move |group| (work, region, group)))
         })
     }
 
     /// Through `mount`: where the applications of `region` work in a group's subtree; no group is the global one.
-    fn folder_of(&self, work: Work, mount: usize, region: usize, group: Option<usize>) -> PathBuf {
+    fn folder_of(&self, work: Case, mount: usize, region: usize, group: Option<usize>) -> PathBuf {
         let at = &self.plan.mounts[mount];
         let own = format!("{}-{}-{region}", self.tag, work.number);
         group.map_or_else(|| at.join(&own), |group| at.join(&self.names[group]).join(&own))
     }
 
     /// `settle`: how long everything rests between what is made for it and the work itself.
-    fn measure(&self, work: Work, settle: Duration) -> Result<(Ways, f64)> {
-        let Work { op, scope, clients, .. } = work;
+    fn measure(&self, work: Case, settle: Duration) -> Result<(RouteLatencies, f64)> {
+        let Case { op, scope, clients, .. } = work;
         let count = self.names.len() * clients;
         let is_afar = clients > 1 && scope == Scope::Remote;
         let time = self.plan.time * if is_afar { LOADED_AFAR } else { 1 };
         let over = AtomicBool::new(false);
         let failed = |error: io::Error| anyhow!("{} {}: {error}", op.name(), scope.name());
-        let mut workers = at_once(0..count, |number| Worker::prepare(self, work, (number, count))).map_err(failed)?;
+        let mut workers =
+            in_parallel(0..count, |number| Worker::prepare(self, work, (number, count))).map_err(failed)?;
         std::thread::sleep(settle);
-        at_once(workers.iter_mut(), |worker| worker.work(time, &over)).map_err(failed)?;
-        let (mut all, mut rate) = (Ways::default(), 0.0);
+        in_parallel(workers.iter_mut(), |worker| worker.work(time, &over)).map_err(failed)?;
+        let (mut all, mut rate) = (RouteLatencies::default(), 0.0);
         for worker in workers {
             rate += worker.latencies.count() as f64 / worker.took.as_secs_f64().max(1e-6);
             all.add(&worker.latencies);
@@ -333,18 +334,18 @@ struct Worker {
     files: Vec<PathBuf>,
     /// The other end of moves.
     other: PathBuf,
-    chance: Rnd,
+    random: Rnd,
     /// How many operations it has done.
     done: usize,
     /// What they took, but for those that do not count …
-    latencies: Ways,
+    latencies: RouteLatencies,
     /// … and all of these together.
     took: Duration,
 }
 
 impl Worker {
-    fn prepare(site: &Site<'_>, work: Work, (number, of): (usize, usize)) -> io::Result<Worker> {
-        let Work { op, scope, .. } = work;
+    fn prepare(site: &Site<'_>, work: Case, (number, of): (usize, usize)) -> io::Result<Worker> {
+        let Case { op, scope, .. } = work;
         let regions = site.names.len();
         let (region, name) = (number % regions, format!("{}-{}-{of}-{number}", op.name(), scope.name()));
         let groups = work.groups(region, regions);
@@ -353,10 +354,10 @@ impl Worker {
         let other = Some((region + 1 + number / regions % (regions - 1).max(1)) % regions);
         let other = site.folder_of(work, region, region, other);
         let size = site.plan.size;
-        let chance = Rnd::new(site.plan.seed, number as u64);
-        let (files, latencies) = (Vec::new(), Ways::default());
+        let random = Rnd::new(site.plan.seed, number as u64);
+        let (files, latencies) = (Vec::new(), RouteLatencies::default());
         let mut worker =
-            Worker { region, op, size, folders, name, files, other, chance, done: 0, latencies, took: Duration::ZERO };
+            Worker { region, op, size, folders, name, files, other, random, done: 0, latencies, took: Duration::ZERO };
         let author = if needs_another_author(op) { (region + 1) % regions } else { region };
         let count = match scope {
             _ if !is_once(op) => groups.len(),
@@ -422,7 +423,7 @@ impl Worker {
         if is_once(self.op) {
             return number % places;
         }
-        if number < places { number } else { self.chance.below(places as u64) as usize }
+        if number < places { number } else { self.random.below(places as u64) as usize }
     }
 
     /// In which of the folders it was done; `None` if there is nothing left to do it to.

@@ -1,7 +1,7 @@
 //! Measures file systems through their system calls, on threads of their own.
 
 pub mod geo;
-pub mod geo_checked;
+pub mod geo_measurements;
 mod geo_op;
 pub mod geo_real;
 mod run;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use geo_bench::pace::{HostNoise, Watch};
+use geo_bench::pace::{HostNoise, NoiseMonitor};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -25,7 +25,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 const FOLDER: &str = "globalfs-bench";
 
 /// What one thread measured.
-struct Measured {
+struct ThreadResult {
     latencies: Histogram<u64>,
     ops: u64,
     bytes: u64,
@@ -142,7 +142,7 @@ impl Site<'_> {
         Ok(workers)
     }
 
-    fn on_threads(&self, workload: Workload, workers: Vec<Worker>, ready: &Barrier) -> io::Result<Vec<Measured>> {
+    fn on_threads(&self, workload: Workload, workers: Vec<Worker>, ready: &Barrier) -> io::Result<Vec<ThreadResult>> {
         let done = AtomicU64::new(0);
         let threads = workers.len();
         std::thread::scope(|scope| {
@@ -154,9 +154,9 @@ impl Site<'_> {
                     // Also after a failure: the others wait here.
                     ready.wait();
                     prepared?;
-                    let watch = (number == 0).then(Watch::start);
+                    let watch = (number == 0).then(NoiseMonitor::start);
                     let mut measured = work(&mut worker, time, interrupted, done)?;
-                    measured.noise = watch.map(Watch::end);
+                    measured.noise = watch.map(NoiseMonitor::end);
                     Ok(measured)
                 })
             };
@@ -173,10 +173,10 @@ impl Site<'_> {
     }
 }
 
-fn work(worker: &mut Worker, time: Duration, interrupted: &AtomicBool, done: &AtomicU64) -> io::Result<Measured> {
+fn work(worker: &mut Worker, time: Duration, interrupted: &AtomicBool, done: &AtomicU64) -> io::Result<ThreadResult> {
     let latencies = Histogram::new_with_bounds(1, LATENCY_US_MAX, LATENCY_DIGITS).map_err(io::Error::other)?;
     let started = Instant::now();
-    let mut measured = Measured { latencies, ops: 0, bytes: 0, started, ended: started, noise: None };
+    let mut measured = ThreadResult { latencies, ops: 0, bytes: 0, started, ended: started, noise: None };
     while measured.ended - started < time && measured.ops < worker.count() && !interrupted.load(Ordering::Relaxed) {
         let begun = measured.ended;
         let Some(bytes) = worker.step(measured.ops)? else { break };
@@ -193,7 +193,7 @@ fn work(worker: &mut Worker, time: Duration, interrupted: &AtomicBool, done: &At
     Ok(measured)
 }
 
-fn merge(dir: &Path, workload: Workload, threads: usize, measured: &[Measured]) -> io::Result<Row> {
+fn merge(dir: &Path, workload: Workload, threads: usize, measured: &[ThreadResult]) -> io::Result<Row> {
     let mut latencies =
         Histogram::<u64>::new_with_bounds(1, LATENCY_US_MAX, LATENCY_DIGITS).map_err(io::Error::other)?;
     for one in measured {

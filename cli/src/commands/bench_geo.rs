@@ -9,11 +9,11 @@ use clap::Args;
 use geo_bench::calibrate::Sample;
 use geo_bench::costs::Calibration;
 use geo_bench::experiments;
-use geo_bench::report::{Checked, MEDIAN_TOLERANCE, Report, compare};
+use geo_bench::report::{MEDIAN_TOLERANCE, Report, Validation, compare};
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 
 use crate::bench::geo::{self, GeoPlan};
-use crate::bench::geo_checked::Measurements;
+use crate::bench::geo_measurements::Measurements;
 use crate::bench::{geo_real, watch_interrupt};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::hint;
@@ -172,7 +172,7 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
         if found.is_empty() {
             return Err(Failure::new(Exit::Usage, "--measured: only costs, and nothing to compare with them"));
         }
-        let report = geo_real::again(&found, &calibration, args.seed, progress)?;
+        let report = geo_real::resimulate(&found, &calibration, args.seed, progress)?;
         geo::save(&report, &args.out)?;
         report
     } else if args.real.is_empty() {
@@ -314,17 +314,17 @@ fn as_text(report: &Report) -> String {
                 format!("{:.2}", line.throughput_ratio()),
             ]);
         }
-        let within = |ratio: fn(&Checked) -> f64, most: f64| {
+        let within = |ratio: fn(&Validation) -> f64, most: f64| {
             report.validation.iter().filter(|line| (ratio(line) - 1.0).abs() <= most).count()
         };
         text.push_str(&format!(
             "Simulator against reality\n{}\n{} of {} medians agree within 15 % ({} with one of the rounds, or between them), {} throughputs \
              within 25 %; (!): real medians of {} lines lie further apart\n",
             table.render(),
-            within(Checked::median_ratio, MEDIAN_TOLERANCE),
+            within(Validation::median_ratio, MEDIAN_TOLERANCE),
             report.validation.len(),
             report.validation.iter().filter(|line| line.is_among_rounds()).count(),
-            within(Checked::throughput_ratio, 0.25),
+            within(Validation::throughput_ratio, 0.25),
             report.validation.iter().filter(|line| !line.is_steady()).count()
         ));
     }

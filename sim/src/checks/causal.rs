@@ -44,7 +44,7 @@ type Changes = BTreeMap<(GroupId, Key), Vec<(u64, usize)>>;
 /// What a client's own update, executed elsewhere, said of a directory: as it will be in its group once the update has executed
 /// there too, if nobody else changes it meanwhile. Where somebody does, adding what commutes with it, no state of the group
 /// was ever so: the client sees its own update before one that it knows nothing of, and that the group put before it.
-struct Foretold {
+struct AnnouncedAttr {
     attr: Attr,
     number: usize,
 }
@@ -69,7 +69,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
     let mut asked: HashMap<(usize, u64), Past> = HashMap::new();
     let mut acknowledged: BTreeMap<GroupId, Vec<(u64, usize)>> = BTreeMap::new();
     let mut listed_at: HashMap<(usize, u64), Span> = HashMap::new();
-    let mut announced: HashMap<usize, Vec<Foretold>> = HashMap::new();
+    let mut announced: HashMap<usize, Vec<AnnouncedAttr>> = HashMap::new();
     // A later stream may begin with less than what an earlier one has told.
     let mut told_most: HashMap<(usize, GroupId), u64> = HashMap::new();
     for seen in &ledger.seen {
@@ -84,7 +84,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let Some(&number) = history.numbers.get(id) else { continue };
                 let directories = outcome.as_ref().map_or(&[][..], Done::directories).iter();
                 let elsewhere = directories.filter(|attr| attr.home != *group);
-                let told = elsewhere.map(|attr| Foretold { attr: attr.clone(), number });
+                let told = elsewhere.map(|attr| AnnouncedAttr { attr: attr.clone(), number });
                 announced.entry(*client).or_default().extend(told);
                 acknowledged.entry(*group).or_default().push((*at, number));
                 let closed = causes.close(number);
@@ -241,10 +241,10 @@ impl<'a> Causes<'a> {
         ledger: &Ledger,
         (group, op, position): (GroupId, &ReadOp, u64),
         result: &ReadResult,
-        announced: &[Foretold],
+        announced: &[AnnouncedAttr],
         past: &Past,
     ) -> Option<u64> {
-        announced.iter().find_map(|Foretold { attr, number }| {
+        announced.iter().find_map(|AnnouncedAttr { attr, number }| {
             // Without another update between the two, the group's own state must have been so.
             let executed = self.history.index(*number, group).unwrap_or(u64::MAX);
             let contributed = ledger.contributed.get(&(group, self.history.ids[*number]))?.0;

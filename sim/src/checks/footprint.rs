@@ -10,7 +10,7 @@ use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
 /// Something that has one value at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Register {
     /// The inode that a name stands for.
     Name(InodeId, Bytes),
     /// How many names a directory has; nothing once it is gone.
@@ -40,9 +40,9 @@ pub enum Value {
 
 /// A condition.
 #[derive(Clone, Debug)]
-pub struct Atom {
+pub struct Condition {
     /// Where.
-    pub place: Place,
+    pub register: Register,
     test: Test,
 }
 
@@ -75,36 +75,36 @@ pub struct Operation {
     /// The inode that it made.
     pub creates: Option<u64>,
     /// What held, each by one of these.
-    pub before: Vec<Vec<Atom>>,
+    pub before: Vec<Vec<Condition>>,
     /// What it did.
-    pub effects: Vec<(Place, Effect)>,
+    pub effects: Vec<(Register, Effect)>,
     /// What held then.
-    pub after: Vec<Atom>,
+    pub after: Vec<Condition>,
     /// For people.
     pub words: String,
 }
 
 impl Operation {
     /// All places that it has to do with.
-    pub fn places(&self) -> impl Iterator<Item = &Place> {
-        let before = self.before.iter().flatten().chain(&self.after).map(|atom| &atom.place);
-        before.chain(self.effects.iter().map(|(place, _)| place))
+    pub fn registers(&self) -> impl Iterator<Item = &Register> {
+        let before = self.before.iter().flatten().chain(&self.after).map(|atom| &atom.register);
+        before.chain(self.effects.iter().map(|(register, _)| register))
     }
 
-    fn needs(&mut self, place: Place, test: Test) {
-        self.before.push(vec![Atom { place, test }]);
+    fn needs(&mut self, register: Register, test: Test) {
+        self.before.push(vec![Condition { register, test }]);
     }
 
-    fn does(&mut self, place: Place, effect: Effect) {
-        self.effects.push((place, effect));
+    fn does(&mut self, register: Register, effect: Effect) {
+        self.effects.push((register, effect));
     }
 
-    fn leaves(&mut self, place: Place, number: u64) {
-        self.after.push(Atom { place, test: Test::Is(Value::Is(number)) });
+    fn leaves(&mut self, register: Register, number: u64) {
+        self.after.push(Condition { register, test: Test::Is(Value::Is(number)) });
     }
 }
 
-impl Atom {
+impl Condition {
     /// True if it may hold; what was open is known then. An inode of which nobody was told is none of the `known` ones.
     pub fn bind(&self, value: &mut Value, known: &BTreeSet<u64>) -> bool {
         match (*value, self.test) {
@@ -140,16 +140,16 @@ impl Effect {
 
 /// What a place has before anything happened. Of inodes that are not `known` to have been made nothing is known.
 #[must_use]
-pub fn begin_with(place: &Place, known: &BTreeSet<u64>) -> Value {
-    let (Place::Name(ino, _)
-    | Place::Entries(ino)
-    | Place::Links(ino)
-    | Place::Size(ino)
-    | Place::Parent(ino)
-    | Place::Placement(ino)) = place;
-    match place {
-        Place::Name(..) if *ino == InodeId::ROOT => Value::Nothing,
-        Place::Entries(_) | Place::Placement(_) if *ino == InodeId::ROOT => Value::Is(0),
+pub fn initial_value(register: &Register, known: &BTreeSet<u64>) -> Value {
+    let (Register::Name(ino, _)
+    | Register::Entries(ino)
+    | Register::Links(ino)
+    | Register::Size(ino)
+    | Register::Parent(ino)
+    | Register::Placement(ino)) = register;
+    match register {
+        Register::Name(..) if *ino == InodeId::ROOT => Value::Nothing,
+        Register::Entries(_) | Register::Placement(_) if *ino == InodeId::ROOT => Value::Is(0),
         _ if known.contains(&ino.0) => Value::Nothing,
         _ => Value::Any,
     }
@@ -193,24 +193,24 @@ impl Operation {
         match op {
             FsOp::Create { parent, name, node, home, .. } => {
                 if !matches!(node, NewNode::Directory { placement: Some(_) }) {
-                    self.needs(Place::Placement(parent.ino), Test::Is(Value::Is(u64::from(home.0))));
+                    self.needs(Register::Placement(parent.ino), Test::Is(Value::Is(u64::from(home.0))));
                 }
                 self.name_appears(*parent, name, told.map_or(Value::Something, |attr| Value::Is(attr.ino.0)));
                 told.into_iter().for_each(|attr| self.create(*parent, attr, u64::from(home.0)));
             }
             FsOp::Link { node, parent, name } => {
                 self.name_appears(*parent, name, Value::Is(node.ino.0));
-                self.needs(Place::Links(node.ino), Test::AtLeast(1));
-                self.does(Place::Links(node.ino), Effect::Add(1));
-                told.into_iter().for_each(|attr| self.leaves(Place::Links(node.ino), u64::from(attr.nlink)));
+                self.needs(Register::Links(node.ino), Test::AtLeast(1));
+                self.does(Register::Links(node.ino), Effect::Add(1));
+                told.into_iter().for_each(|attr| self.leaves(Register::Links(node.ino), u64::from(attr.nlink)));
             }
             FsOp::Unlink { parent, name, target, .. } | FsOp::Rmdir { parent, name, target, .. } => {
-                self.needs(Place::Name(parent.ino, name.clone()), is(target.ino));
-                self.does(Place::Name(parent.ino, name.clone()), Effect::Set(Value::Nothing));
-                self.does(Place::Entries(parent.ino), Effect::Add(-1));
+                self.needs(Register::Name(parent.ino, name.clone()), is(target.ino));
+                self.does(Register::Name(parent.ino, name.clone()), Effect::Set(Value::Nothing));
+                self.does(Register::Entries(parent.ino), Effect::Add(-1));
                 self.loses_name(target);
                 let told = told.filter(|_| !is_dir(target));
-                told.into_iter().for_each(|attr| self.leaves(Place::Links(target.ino), u64::from(attr.nlink)));
+                told.into_iter().for_each(|attr| self.leaves(Register::Links(target.ino), u64::from(attr.nlink)));
             }
             FsOp::Rename { .. } => self.rename(op),
             FsOp::Write { node, at, changes, size_min, .. } => {
@@ -222,35 +222,35 @@ impl Operation {
             }
             FsOp::SetAttr { node, set } if node.kind == FileKind::File => {
                 if let Some(size) = set.size {
-                    self.does(Place::Size(node.ino), Effect::Set(Value::Is(size)));
+                    self.does(Register::Size(node.ino), Effect::Set(Value::Is(size)));
                 }
-                told.into_iter().for_each(|attr| self.leaves(Place::Size(node.ino), attr.size));
+                told.into_iter().for_each(|attr| self.leaves(Register::Size(node.ino), attr.size));
             }
             FsOp::SetPlacement { dir, placement } => {
-                self.needs(Place::Entries(dir.ino), Test::AtLeast(0));
-                self.does(Place::Placement(dir.ino), Effect::Set(Value::Is(u64::from(placement.0))));
+                self.needs(Register::Entries(dir.ino), Test::AtLeast(0));
+                self.does(Register::Placement(dir.ino), Effect::Set(Value::Is(u64::from(placement.0))));
             }
             FsOp::MoveInode { parent, name, node, .. } => {
-                self.needs(Place::Name(parent.ino, name.clone()), is(node.ino));
+                self.needs(Register::Name(parent.ino, name.clone()), is(node.ino));
             }
             _ => {}
         }
     }
 
     fn name_appears(&mut self, parent: NodeRef, name: &Bytes, value: Value) {
-        self.needs(Place::Name(parent.ino, name.clone()), Test::Is(Value::Nothing));
-        self.needs(Place::Entries(parent.ino), Test::AtLeast(0));
-        self.does(Place::Name(parent.ino, name.clone()), Effect::Set(value));
-        self.does(Place::Entries(parent.ino), Effect::Add(1));
+        self.needs(Register::Name(parent.ino, name.clone()), Test::Is(Value::Nothing));
+        self.needs(Register::Entries(parent.ino), Test::AtLeast(0));
+        self.does(Register::Name(parent.ino, name.clone()), Effect::Set(value));
+        self.does(Register::Entries(parent.ino), Effect::Add(1));
     }
 
     /// A file has one name less, a directory is gone: it must have been empty.
     fn loses_name(&mut self, node: &NodeRef) {
         if is_dir(node) {
-            self.needs(Place::Entries(node.ino), Test::Is(Value::Is(0)));
-            self.does(Place::Entries(node.ino), Effect::Set(Value::Nothing));
+            self.needs(Register::Entries(node.ino), Test::Is(Value::Is(0)));
+            self.does(Register::Entries(node.ino), Effect::Set(Value::Nothing));
         } else {
-            self.does(Place::Links(node.ino), Effect::Add(-1));
+            self.does(Register::Links(node.ino), Effect::Add(-1));
         }
     }
 
@@ -258,12 +258,12 @@ impl Operation {
         let ino = attr.ino;
         self.creates = Some(ino.0);
         if attr.kind == FileKind::Directory {
-            self.does(Place::Entries(ino), Effect::Set(Value::Is(0)));
-            self.does(Place::Parent(ino), Effect::Set(Value::Is(parent.ino.0)));
-            self.does(Place::Placement(ino), Effect::Set(Value::Is(home)));
+            self.does(Register::Entries(ino), Effect::Set(Value::Is(0)));
+            self.does(Register::Parent(ino), Effect::Set(Value::Is(parent.ino.0)));
+            self.does(Register::Placement(ino), Effect::Set(Value::Is(home)));
         } else {
-            self.does(Place::Links(ino), Effect::Set(Value::Is(1)));
-            self.does(Place::Size(ino), Effect::Set(Value::Is(attr.size)));
+            self.does(Register::Links(ino), Effect::Set(Value::Is(1)));
+            self.does(Register::Size(ino), Effect::Set(Value::Is(attr.size)));
         }
     }
 
@@ -272,17 +272,17 @@ impl Operation {
         else {
             return;
         };
-        let from = Place::Name(from_parent.ino, from_name.clone());
-        let to = Place::Name(to_parent.ino, to_name.clone());
+        let from = Register::Name(from_parent.ino, from_name.clone());
+        let to = Register::Name(to_parent.ino, to_name.clone());
         let wanted = target.filter(|_| *mode != RenameMode::NoReplace);
         self.needs(from.clone(), is(source.ino));
         self.needs(to.clone(), wanted.map_or(Test::Is(Value::Nothing), |target| is(target.ino)));
         if wanted.is_some_and(|target| target.ino == source.ino) {
             return;
         }
-        self.needs(Place::Entries(to_parent.ino), Test::AtLeast(0));
+        self.needs(Register::Entries(to_parent.ino), Test::AtLeast(0));
         for ancestor in ancestors {
-            self.needs(Place::Parent(ancestor.dir.ino), is(ancestor.parent));
+            self.needs(Register::Parent(ancestor.dir.ino), is(ancestor.parent));
         }
         let exchanged = wanted.filter(|_| *mode == RenameMode::Exchange);
         let left = exchanged.map_or(Value::Nothing, |target| Value::Is(target.ino.0));
@@ -290,17 +290,17 @@ impl Operation {
         self.does(to, Effect::Set(Value::Is(source.ino.0)));
         let mut settles = |node: &NodeRef, parent: InodeId| {
             if is_dir(node) {
-                self.does(Place::Parent(node.ino), Effect::Set(Value::Is(parent.0)));
+                self.does(Register::Parent(node.ino), Effect::Set(Value::Is(parent.0)));
             }
         };
         settles(source, to_parent.ino);
         if let Some(target) = exchanged {
             return settles(&target, from_parent.ino);
         }
-        self.does(Place::Entries(from_parent.ino), Effect::Add(-1));
+        self.does(Register::Entries(from_parent.ino), Effect::Add(-1));
         match wanted {
             Some(target) => self.loses_name(&target),
-            None => self.does(Place::Entries(to_parent.ino), Effect::Add(1)),
+            None => self.does(Register::Entries(to_parent.ino), Effect::Add(1)),
         }
     }
 
@@ -312,7 +312,7 @@ impl Operation {
         appended_at: Option<u64>,
         told: Option<&Attr>,
     ) {
-        let size = Place::Size(node.ino);
+        let size = Register::Size(node.ino);
         let ends = changes.iter().filter_map(|change| {
             let (offset, len) = change.range();
             matches!(change, Change::Inline { .. } | Change::Blob { .. }).then_some(offset + len)
@@ -336,7 +336,7 @@ impl Operation {
                     _ => None,
                 };
                 if let Some((parent, name)) = free {
-                    self.needs(Place::Name(parent, name.clone()), is(dirent.ino));
+                    self.needs(Register::Name(parent, name.clone()), is(dirent.ino));
                 }
             }
             OpError::Stale(facts) => facts.iter().for_each(|fact| self.fact(fact)),
@@ -347,7 +347,7 @@ impl Operation {
                     _ => Vec::new(),
                 };
                 for dir in dirs {
-                    self.needs(Place::Entries(dir.ino), Test::AtLeast(1));
+                    self.needs(Register::Entries(dir.ino), Test::AtLeast(1));
                 }
             }
             OpError::Errno(_) | OpError::Moved { .. } | OpError::LockHeld { .. } => {}
@@ -358,14 +358,14 @@ impl Operation {
         match fact {
             Fact::Name { parent, name, dirent } => {
                 let test = dirent.map_or(Test::Is(Value::Nothing), |dirent| is(dirent.ino));
-                self.needs(Place::Name(*parent, name.clone()), test);
+                self.needs(Register::Name(*parent, name.clone()), test);
             }
-            Fact::Parent { dir, parent } => self.needs(Place::Parent(*dir), is(*parent)),
+            Fact::Parent { dir, parent } => self.needs(Register::Parent(*dir), is(*parent)),
             Fact::Placement { dir, placement } => {
-                self.needs(Place::Placement(*dir), Test::Is(Value::Is(u64::from(placement.0))));
+                self.needs(Register::Placement(*dir), Test::Is(Value::Is(u64::from(placement.0))));
             }
             Fact::Attr(attr) if attr.kind == FileKind::File => {
-                self.needs(Place::Size(attr.ino), Test::Is(Value::Is(attr.size)));
+                self.needs(Register::Size(attr.ino), Test::Is(Value::Is(attr.size)));
             }
             Fact::Attr(_) | Fact::BlobGone(_) => {}
         }

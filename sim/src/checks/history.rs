@@ -116,7 +116,7 @@ impl<'a> History<'a> {
     }
 
     fn add_conflicts(&self, graph: &mut Graph, executed: &[Execution]) {
-        let mut touched: BTreeMap<Key, Touched> = BTreeMap::new();
+        let mut touched: BTreeMap<Key, KeyAccesses> = BTreeMap::new();
         for execution in executed {
             let number = self.numbers[&execution.command.id];
             for (key, mode) in footprint(execution) {
@@ -131,7 +131,7 @@ impl<'a> History<'a> {
                 match mode {
                     Mode::Read => before.read.push(number),
                     Mode::Add => before.added.push(number),
-                    Mode::Write => *before = Touched { written: Some(number), ..Touched::default() },
+                    Mode::Write => *before = KeyAccesses { written: Some(number), ..KeyAccesses::default() },
                 }
             }
             if let Some(key) = born(execution) {
@@ -169,7 +169,7 @@ impl<'a> History<'a> {
 }
 
 #[derive(Default)]
-struct Touched {
+struct KeyAccesses {
     /// What has made the inode. Whatever asked for it earlier was told to ask again, and comes before nothing for that.
     born: Option<usize>,
     written: Option<usize>,

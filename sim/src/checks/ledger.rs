@@ -126,7 +126,7 @@ pub enum How {
 }
 
 /// A place in a group's state whose history is kept: named by the question that shows it.
-pub type Place = (GroupId, Vec<u8>);
+pub type QueryKey = (GroupId, Vec<u8>);
 
 /// All that was written down.
 #[derive(Debug, Default)]
@@ -140,7 +140,7 @@ pub struct Ledger {
     /// What each group executed, in its order.
     pub executed: BTreeMap<GroupId, Vec<Execution>>,
     /// Answers to questions about single places, from which index on.
-    pub versions: HashMap<Place, Vec<(LogIndex, ReadResult)>>,
+    pub versions: HashMap<QueryKey, Vec<(LogIndex, ReadResult)>>,
     /// Where directories came to or left a group, or could not be looked at: of their names nothing earlier counts.
     pub moved: BTreeMap<(GroupId, InodeId), Vec<LogIndex>>,
     /// What clients did and saw.
@@ -153,7 +153,7 @@ pub struct Ledger {
 
 /// The key of a question.
 #[must_use]
-pub fn place(group: GroupId, op: &ReadOp) -> Place {
+pub fn query_key(group: GroupId, op: &ReadOp) -> QueryKey {
     let question = metadata::protocol::Request::Read {
         group,
         session: multicast::ids::SessionId(0),
@@ -218,7 +218,7 @@ impl Ledger {
         };
         for question in touched(&op, &outcome) {
             if let Ok(answer) = metadata::answer::read(state, entry.group, &question) {
-                let versions = self.versions.entry(place(entry.group, &question)).or_default();
+                let versions = self.versions.entry(query_key(entry.group, &question)).or_default();
                 if versions.last().is_none_or(|(_, last)| *last != answer) {
                     versions.push((entry.index, answer));
                 }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::footprint::{Atom, Effect, Operation, Place, Value, begin_with, operation};
+use super::footprint::{Condition, Effect, Operation, Register, Value, initial_value, operation};
 use super::ledger::{Ledger, Seen};
 
 /// Tries of one search.
@@ -20,7 +20,7 @@ const PIECES_MAX: usize = 80;
 
 /// What was searched of one history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Searched {
+pub struct SearchStats {
     /// Histories that were decided as a whole.
     pub whole: u64,
     /// Pieces of others that were decided.
@@ -33,15 +33,15 @@ pub struct Searched {
 ///
 /// # Errors
 /// If no order explains it.
-pub fn check(ledger: &Ledger) -> Result<Searched, String> {
+pub fn check(ledger: &Ledger) -> Result<SearchStats, String> {
     let operations = operations(ledger);
-    let everything: BTreeSet<&Place> = operations.iter().flat_map(Operation::places).collect();
-    let mut searched = Searched::default();
+    let everything: BTreeSet<&Register> = operations.iter().flat_map(Operation::registers).collect();
+    let mut searched = SearchStats::default();
     match search(&operations, &everything)? {
         true => searched.whole = 1,
         false => {
-            for places in pieces(&operations) {
-                match search(&operations, &places)? {
+            for registers in pieces(&operations) {
+                match search(&operations, &registers)? {
                     true => searched.pieces += 1,
                     false => searched.too_big += 1,
                 }
@@ -81,22 +81,24 @@ fn operations(ledger: &Ledger) -> Vec<Operation> {
 }
 
 /// Small connected sets of places: each alone, and those of each operation that touches several.
-fn pieces(operations: &[Operation]) -> Vec<BTreeSet<&Place>> {
-    let mut pieces: BTreeSet<BTreeSet<&Place>> = BTreeSet::new();
+fn pieces(operations: &[Operation]) -> Vec<BTreeSet<&Register>> {
+    let mut pieces: BTreeSet<BTreeSet<&Register>> = BTreeSet::new();
     for operation in operations {
-        let places: BTreeSet<&Place> = operation.places().collect();
-        pieces.extend(places.iter().map(|place| BTreeSet::from([*place])));
-        pieces.insert(places);
+        let registers: BTreeSet<&Register> = operation.registers().collect();
+        pieces.extend(registers.iter().map(|register| BTreeSet::from([*register])));
+        pieces.insert(registers);
     }
-    pieces.into_iter().filter(|places| !places.is_empty()).take(PIECES_MAX).collect()
+    pieces.into_iter().filter(|registers| !registers.is_empty()).take(PIECES_MAX).collect()
 }
 
 /// True if there is an order, as far as these places show; false if the search was given up.
-fn search(operations: &[Operation], places: &BTreeSet<&Place>) -> Result<bool, String> {
-    let numbers: BTreeMap<&Place, usize> = places.iter().enumerate().map(|(number, place)| (*place, number)).collect();
+fn search(operations: &[Operation], registers: &BTreeSet<&Register>) -> Result<bool, String> {
+    let numbers: BTreeMap<&Register, usize> =
+        registers.iter().enumerate().map(|(number, register)| (*register, number)).collect();
     let known: BTreeSet<u64> = operations.iter().filter_map(|operation| operation.creates).collect();
-    let steps: Vec<Step<'_>> = operations.iter().filter_map(|operation| Step::new(operation, &numbers)).collect();
-    let values = places.iter().map(|place| begin_with(place, &known)).collect();
+    let steps: Vec<Projection<'_>> =
+        operations.iter().filter_map(|operation| Projection::new(operation, &numbers)).collect();
+    let values = registers.iter().map(|register| initial_value(register, &known)).collect();
     let mut search = Search {
         known,
         placed: vec![false; steps.len()],
@@ -118,34 +120,34 @@ fn search(operations: &[Operation], places: &BTreeSet<&Place>) -> Result<bool, S
 }
 
 /// An operation, as far as the searched places show it.
-struct Step<'a> {
+struct Projection<'a> {
     operation: &'a Operation,
-    before: Vec<Vec<(usize, &'a Atom)>>,
+    before: Vec<Vec<(usize, &'a Condition)>>,
     effects: Vec<(usize, Effect)>,
-    after: Vec<(usize, &'a Atom)>,
+    after: Vec<(usize, &'a Condition)>,
 }
 
-impl<'a> Step<'a> {
+impl<'a> Projection<'a> {
     /// None if they show nothing of it.
-    fn new(operation: &'a Operation, numbers: &BTreeMap<&Place, usize>) -> Option<Step<'a>> {
-        let number = |place: &Place| numbers.get(place).copied();
+    fn new(operation: &'a Operation, numbers: &BTreeMap<&Register, usize>) -> Option<Projection<'a>> {
+        let number = |register: &Register| numbers.get(register).copied();
         // Of a choice everything must be in sight, else it may be explained by what is not.
-        let clause = |atoms: &'a Vec<Atom>| {
-            let seen: Vec<_> = atoms.iter().filter_map(|atom| Some((number(&atom.place)?, atom))).collect();
+        let clause = |atoms: &'a Vec<Condition>| {
+            let seen: Vec<_> = atoms.iter().filter_map(|atom| Some((number(&atom.register)?, atom))).collect();
             (seen.len() == atoms.len()).then_some(seen)
         };
-        let before: Vec<Vec<(usize, &Atom)>> = operation.before.iter().filter_map(clause).collect();
+        let before: Vec<Vec<(usize, &Condition)>> = operation.before.iter().filter_map(clause).collect();
         let effects: Vec<(usize, Effect)> =
-            operation.effects.iter().filter_map(|(place, effect)| Some((number(place)?, *effect))).collect();
-        let after: Vec<(usize, &Atom)> =
-            operation.after.iter().filter_map(|atom| Some((number(&atom.place)?, atom))).collect();
+            operation.effects.iter().filter_map(|(register, effect)| Some((number(register)?, *effect))).collect();
+        let after: Vec<(usize, &Condition)> =
+            operation.after.iter().filter_map(|atom| Some((number(&atom.register)?, atom))).collect();
         let shows = !before.is_empty() || !effects.is_empty() || !after.is_empty();
-        shows.then_some(Step { operation, before, effects, after })
+        shows.then_some(Projection { operation, before, effects, after })
     }
 }
 
 struct Search<'a> {
-    steps: Vec<Step<'a>>,
+    steps: Vec<Projection<'a>>,
     /// Inodes that are known to have been created.
     known: BTreeSet<u64>,
     placed: Vec<bool>,
@@ -191,16 +193,16 @@ impl Search<'_> {
         let Search { steps, known, values, .. } = self;
         let step = &steps[at];
         let holds = step.before.iter().all(|clause| match clause.as_slice() {
-            [(place, atom)] => atom.bind(&mut values[*place], known),
-            atoms => atoms.iter().any(|(place, atom)| atom.bind(&mut values[*place].clone(), known)),
+            [(register, atom)] => atom.bind(&mut values[*register], known),
+            atoms => atoms.iter().any(|(register, atom)| atom.bind(&mut values[*register].clone(), known)),
         });
         if !holds {
             return false;
         }
-        for (place, effect) in &step.effects {
-            values[*place] = effect.on(values[*place]);
+        for (register, effect) in &step.effects {
+            values[*register] = effect.on(values[*register]);
         }
-        step.after.iter().all(|(place, atom)| atom.bind(&mut values[*place], known))
+        step.after.iter().all(|(register, atom)| atom.bind(&mut values[*register], known))
     }
 
     fn fingerprint(&self) -> u128 {

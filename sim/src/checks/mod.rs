@@ -14,7 +14,7 @@ mod truth;
 
 use history::History;
 use ledger::Ledger;
-use linear::Searched;
+use linear::SearchStats;
 use model::Model;
 
 use crate::world::{Failure, World};
@@ -23,11 +23,11 @@ use crate::world::{Failure, World};
 ///
 /// # Errors
 /// The first thing that is wrong.
-pub fn finish(world: &World) -> Result<Searched, Failure> {
+pub fn finish(world: &World) -> Result<SearchStats, Failure> {
     check_all(world).map_err(Failure::Safety)
 }
 
-fn check_all(world: &World) -> Result<Searched, String> {
+fn check_all(world: &World) -> Result<SearchStats, String> {
     let ledger = &world.ledger;
     quorum::check(world)?;
     let history = History::new(ledger)?;
@@ -44,7 +44,7 @@ fn check_all(world: &World) -> Result<Searched, String> {
 ///
 /// # Errors
 /// If no order explains what clients saw.
-pub fn black_box(world: &World) -> Result<Searched, Failure> {
+pub fn black_box(world: &World) -> Result<SearchStats, Failure> {
     linear::check(&world.ledger).map_err(Failure::Safety)
 }
 

@@ -47,9 +47,9 @@ impl Default for Model {
     }
 }
 
-type Played = Result<(), String>;
+type CheckResult = Result<(), String>;
 
-fn expect(holds: bool, what: &str) -> Played {
+fn expect(holds: bool, what: &str) -> CheckResult {
     if holds { Ok(()) } else { Err(what.to_owned()) }
 }
 
@@ -58,7 +58,7 @@ impl Model {
     ///
     /// # Errors
     /// In which way its outcome is not what this state gives.
-    pub fn play(&mut self, op: &FsOp, outcome: &Outcome) -> Played {
+    pub fn play(&mut self, op: &FsOp, outcome: &Outcome) -> CheckResult {
         match outcome {
             Ok(done) => self.play_done(op, done),
             Err(error) => self.play_refused(op, error),
@@ -105,7 +105,7 @@ impl Model {
         2 + children.filter(|(_, child)| is_dir(child)).count() as u32
     }
 
-    fn play_done(&mut self, op: &FsOp, done: &Done) -> Played {
+    fn play_done(&mut self, op: &FsOp, done: &Done) -> CheckResult {
         match (op, done) {
             (FsOp::Create { parent, name, node, home, .. }, Done::Node { attr, .. }) => {
                 self.create(*parent, name, node, *home, attr)
@@ -175,7 +175,7 @@ impl Model {
         }
     }
 
-    fn create(&mut self, parent: NodeRef, name: &Bytes, node: &NewNode, home: GroupId, attr: &Attr) -> Played {
+    fn create(&mut self, parent: NodeRef, name: &Bytes, node: &NewNode, home: GroupId, attr: &Attr) -> CheckResult {
         expect(self.is_alive(parent.ino), "something was created in a directory that is gone")?;
         expect(self.name(parent.ino, name).is_none(), "something was created under a name that was taken")?;
         expect(!self.nodes.contains_key(&attr.ino), "an inode number was given out twice")?;
@@ -190,7 +190,7 @@ impl Model {
         expect(attr.nlink == self.links(attr.ino), "a new inode tells a wrong number of links")
     }
 
-    fn rename(&mut self, op: &FsOp, attr: &Attr, told: Option<&Attr>) -> Played {
+    fn rename(&mut self, op: &FsOp, attr: &Attr, told: Option<&Attr>) -> CheckResult {
         let FsOp::Rename { from_parent, from_name, source, to_parent, to_name, target, mode, .. } = op else {
             return Ok(());
         };
@@ -242,7 +242,7 @@ impl Model {
         size_min: u64,
         attr: &Attr,
         appended_at: Option<u64>,
-    ) -> Played {
+    ) -> CheckResult {
         let Some(file) = self.nodes.get_mut(&node.ino) else { return Err("what is gone was written to".to_owned()) };
         let base = if at == WriteAt::End { file.size } else { 0 };
         expect(appended_at == (at == WriteAt::End).then_some(base), "an append went elsewhere than to the end")?;
@@ -256,8 +256,8 @@ impl Model {
         expect(same_size(file, attr), "a write tells a wrong size")
     }
 
-    fn play_refused(&self, op: &FsOp, error: &OpError) -> Played {
-        let Named { dirs, nodes, present, free } = Named::of(op);
+    fn play_refused(&self, op: &FsOp, error: &OpError) -> CheckResult {
+        let Operands { dirs, nodes, present, free } = Operands::of(op);
         let refs = || dirs.iter().chain(&nodes);
         let is_wrong = |node: &&NodeRef| self.nodes.get(&node.ino).is_none_or(|known| known.home != node.home);
         let holds = match error {
@@ -306,16 +306,16 @@ fn same_size(node: &Node, attr: &Attr) -> bool {
 
 /// What an operation names, and what it needs there.
 #[derive(Default)]
-struct Named {
+struct Operands {
     dirs: Vec<NodeRef>,
     nodes: Vec<NodeRef>,
     present: Vec<(InodeId, Bytes)>,
     free: Vec<(InodeId, Bytes)>,
 }
 
-impl Named {
-    fn of(op: &FsOp) -> Named {
-        let mut named = Named::default();
+impl Operands {
+    fn of(op: &FsOp) -> Operands {
+        let mut named = Operands::default();
         match op {
             FsOp::Create { parent, name, .. } => {
                 named.dirs.push(*parent);

@@ -9,14 +9,14 @@ use crate::world::{Address, World};
 
 /// How far a primary was looked at.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seen {
+pub struct QuorumCursor {
     ballot: Ballot,
     committed: LogIndex,
 }
 
 impl World {
     /// Call it after all that may have let a replica lead or commit, before its membership becomes another one.
-    pub(crate) fn look_at_quorums(&mut self, address: Address) {
+    pub(crate) fn check_quorums(&mut self, address: Address) {
         let (group, id) = address;
         let Some(node) = self.nodes.get(&id) else { return };
         let Some(live) = node.replicas.get(&group).and_then(|replica| replica.live.as_ref()) else { return };
@@ -24,14 +24,14 @@ impl World {
         if core.primary() != Some(id) {
             return;
         }
-        let (status, seen) = (core.status(), live.seen);
+        let (status, checked) = (core.status(), live.checked);
         let (ballot, committed) = (status.promised, status.committed);
-        if seen.ballot < ballot && !self.most(group, &status.membership, |image| image.promised >= ballot) {
+        if checked.ballot < ballot && !self.majority(group, &status.membership, |image| image.promised >= ballot) {
             return self.violate(format!("{id} leads {group} in {ballot:?}, which most voters have not promised"));
         }
         // What was committed before it led was so by another quorum. What it has not logged itself is looked at with what
         // follows.
-        let is_own = seen.ballot == ballot && seen.committed < committed;
+        let is_own = checked.ballot == ballot && checked.committed < committed;
         let entry = node.disk.ballot(group, committed).filter(|_| is_own);
         if let Some(of) = entry {
             let has = |image: &LogImage| {
@@ -39,19 +39,19 @@ impl World {
                 let is_dropped = first.is_some_and(|first| first > committed);
                 is_dropped || image.entries.get(&committed).is_some_and(|entry| entry.ballot == of)
             };
-            if !self.most(group, &status.membership, has) {
+            if !self.majority(group, &status.membership, has) {
                 return self
                     .violate(format!("{id} takes {committed} of {group} for committed, which most voters lack"));
             }
         }
         let node = self.nodes.get_mut(&id).and_then(|node| node.replicas.get_mut(&group));
         if let Some(live) = node.and_then(|replica| replica.live.as_mut()) {
-            live.seen = Seen { ballot, committed };
+            live.checked = QuorumCursor { ballot, committed };
         }
     }
 
     /// True if that is so on the disks of most voters. Of a disk that is gone nothing can be said: it may have been so.
-    fn most(&self, group: GroupId, members: &Membership, holds: impl Fn(&LogImage) -> bool) -> bool {
+    fn majority(&self, group: GroupId, members: &Membership, holds: impl Fn(&LogImage) -> bool) -> bool {
         let is_so = |voter: &&Member| {
             let is_there = self.incarnation(group, voter.replica) == Some(voter.incarnation);
             let node = self.nodes.get(&voter.replica).filter(|_| is_there);
@@ -61,7 +61,7 @@ impl World {
     }
 
     /// After each write.
-    pub(crate) fn look_at_log(&mut self, group: GroupId, id: ReplicaId) {
+    pub(crate) fn check_log(&mut self, group: GroupId, id: ReplicaId) {
         let hole = self.nodes.get(&id).and_then(|node| node.disk.hole(group));
         if let Some((from, until)) = hole {
             self.violate(format!("the log of {group} at {id} goes from {from} to {until}, and has less in between"));

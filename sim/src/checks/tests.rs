@@ -15,7 +15,7 @@ use multicast::{Applied, Change};
 
 use super::causal;
 use super::history::History;
-use super::ledger::{Entry, Execution, How, Ledger, Seen, place};
+use super::ledger::{Entry, Execution, How, Ledger, Seen, query_key};
 use crate::workload::ROOT;
 
 const HERE: GroupId = GroupId(0);
@@ -89,7 +89,7 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
     execute(&mut ledger, &[(HERE, 19), (THERE, 7)], id(1), &own, &outcome);
     for (index, size) in [(16, 1), (18, 2), (19, 3)] {
         let was = Ok(ReadAnswer::Attr(Box::new(root(size))));
-        ledger.versions.entry(place(HERE, &question)).or_default().push((LogIndex(index), was));
+        ledger.versions.entry(query_key(HERE, &question)).or_default().push((LogIndex(index), was));
     }
     let command = ledger.executed[&HERE][2].command.clone();
     for (index, change) in [(15, Change::Locked(command)), (17, Change::Committed(id(1)))] {

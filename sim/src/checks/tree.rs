@@ -29,7 +29,7 @@ fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
     let mut stores = BTreeMap::new();
     for replica in world.nodes.values().flat_map(|node| node.replicas.values()) {
         // All have applied the same, but for those that their groups have found out, or will: these go no further.
-        let is_sound = !replica.is_rotten() && !replica.is_quarantined();
+        let is_sound = !replica.has_diverged() && !replica.is_quarantined();
         let live = replica.live.as_ref().filter(|live| is_sound && !live.view.header.is_quarantined);
         if let Some(live) = live {
             stores.insert(replica.config.group, live.store.rows.clone());

@@ -8,7 +8,7 @@ use metadata::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use metadata::types::Attr;
 use multicast::ids::{GroupId, LogIndex};
 
-use super::ledger::{Ledger, all_names, place};
+use super::ledger::{Ledger, all_names, query_key};
 use crate::task_queue::Listed;
 
 /// From one state of a group to another one.
@@ -27,7 +27,7 @@ impl Ledger {
             ReadOp::ReadDir { dir, .. } => all_names(*dir),
             _ => op.clone(),
         };
-        self.versions.get(&place(group, &question)).map_or(&[][..], Vec::as_slice)
+        self.versions.get(&query_key(group, &question)).map_or(&[][..], Vec::as_slice)
     }
 
     /// Where the directory that the question is about came or went: its names have another history from there on.

@@ -54,7 +54,7 @@ enum Moment {
 }
 use Moment::{Call, Return};
 
-fn history(moments: Vec<Moment>) -> Result<Searched, String> {
+fn history(moments: Vec<Moment>) -> Result<SearchStats, String> {
     let mut ledger = Ledger::default();
     for moment in moments {
         let id = |sequence| CommandId { session: SessionId(1), sequence };
@@ -84,7 +84,7 @@ fn what_has_an_order_is_linearizable() {
         Call(6, create()),
         Return(6, created(TWO)),
     ]);
-    assert_eq!(searched, Ok(Searched { whole: 1, pieces: 0, too_big: 0 }));
+    assert_eq!(searched, Ok(SearchStats { whole: 1, pieces: 0, too_big: 0 }));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::atomic::AtomicBool;
 use anyhow::{Context, anyhow};
 use geo_bench::calibrate::Sample;
 use geo_bench::costs::Calibration;
-use geo_bench::report::Checked;
+use geo_bench::report::Validation;
 use geo_bench::spec::{Op, Point, Scope};
 use geo_bench::sweep::{self, Settings};
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ pub struct Measurements {
     /// Bytes of a file.
     pub size: usize,
     /// All workloads, round after round.
-    pub rounds: Vec<Vec<Real>>,
+    pub rounds: Vec<Vec<Measurement>>,
     /// The samples of `bench calibrate --keep`; empty for a run on mounts.
     pub samples: CostSamples,
 }
@@ -46,9 +46,9 @@ pub struct CostSamples {
 
 /// What a workload took on the mounts.
 #[derive(Serialize, Deserialize)]
-pub struct Real {
+pub struct Measurement {
     /// What was done.
-    pub work: Work,
+    pub work: Case,
     /// See [`geo_bench::stats::Ways::typical_ms`].
     pub typical_ms: f64,
     /// Operations of all applications.
@@ -57,7 +57,7 @@ pub struct Real {
 
 /// What is measured at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Work {
+pub struct Case {
     /// Its place among all.
     pub number: usize,
     /// What applications do …
@@ -111,29 +111,29 @@ impl Measurements {
     }
 
     /// Each beside what the simulation says of it.
-    pub fn compared(&self, costs: &Calibration, seed: u64, stop: &AtomicBool) -> Result<Vec<Checked>> {
+    pub fn compared(&self, costs: &Calibration, seed: u64, stop: &AtomicBool) -> Result<Vec<Validation>> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let real: Vec<&Real> = self.rounds.iter().flatten().collect();
-        let mut works: Vec<Work> = Vec::new();
+        let real: Vec<&Measurement> = self.rounds.iter().flatten().collect();
+        let mut cases: Vec<Case> = Vec::new();
         for work in real.iter().map(|real| real.work) {
-            if !works.iter().any(|known| known.is_like(work)) {
-                works.push(work);
+            if !cases.iter().any(|known| known.is_like(work)) {
+                cases.push(work);
             }
         }
-        let points: Vec<Point> = works.iter().map(|work| self.point(*work)).collect();
+        let points: Vec<Point> = cases.iter().map(|work| self.point(*work)).collect();
         let played = sweep::run(&points, Settings { costs, seed, threads }, stop, &|_| ());
         let played = played.into_iter().collect::<geo_bench::error::Result<Vec<_>>>().or_exit(Exit::Failed)?;
         let mut checked = Vec::new();
         for real in real {
-            let Work { op, scope, clients, .. } = real.work;
-            let at = works.iter().position(|work| work.is_like(real.work));
+            let Case { op, scope, clients, .. } = real.work;
+            let at = cases.iter().position(|work| work.is_like(real.work));
             let outcome = at.and_then(|at| played[at].as_ref());
             let Some(simulated) = outcome.and_then(|outcome| outcome.of(op, scope)) else {
                 let (ms, rate) = (real.typical_ms, real.per_second);
                 tell!("not simulated: {} {} x{clients}: {ms:.2} ms, {rate:.0}/s", op.name(), scope.name());
                 continue;
             };
-            checked.push(Checked {
+            checked.push(Validation {
                 rtt: self.rtt.clone(),
                 op,
                 scope,
@@ -150,7 +150,7 @@ impl Measurements {
     }
 
     /// The same in the simulation.
-    fn point(&self, Work { op, scope, clients, .. }: Work) -> Point {
+    fn point(&self, Case { op, scope, clients, .. }: Case) -> Point {
         Point {
             regions: self.regions,
             rtt: self.rtt.clone(),
@@ -171,9 +171,9 @@ impl Measurements {
     }
 }
 
-impl Work {
+impl Case {
     /// The same in another run: with other operations beside it, its place is another one.
-    fn is_like(self, other: Work) -> bool {
+    fn is_like(self, other: Case) -> bool {
         (self.op, self.scope, self.clients) == (other.op, other.scope, other.clients)
     }
 }
@@ -187,8 +187,8 @@ mod tests {
     fn what_was_measured_is_kept_and_shown_beside_the_simulation() {
         let folder = tempfile::tempdir().unwrap();
         let mut found = Measurements::new(1, "lan3", 1, 1024);
-        let work = Work { number: 0, op: Op::Reread, scope: Scope::Local, clients: 1 };
-        found.rounds = [1.0, 3.0].map(|typical_ms| vec![Real { work, typical_ms, per_second: 1_000.0 }]).into();
+        let work = Case { number: 0, op: Op::Reread, scope: Scope::Local, clients: 1 };
+        found.rounds = [1.0, 3.0].map(|typical_ms| vec![Measurement { work, typical_ms, per_second: 1_000.0 }]).into();
         found.save(folder.path()).unwrap();
         let found = Measurements::load(folder.path()).unwrap();
         let checked = found.compared(&Calibration::checked_in(), 1, &AtomicBool::new(false)).unwrap();
