@@ -1,7 +1,7 @@
 //! Measures a handful of costs on this machine: the cores, the codecs, messages over QUIC, flushes, waking a thread.
 //!
-//! What only whole clusters show (the kernel's part, the mounts', the stores') is taken from the table that comes with the program, and made as
-//! much longer or shorter as the cores are here.
+//! The other costs (kernel, mount, store) show only in a whole cluster. They come from the built-in table, with CPU
+//! times scaled by the speed of the cores on this machine.
 //!
 //! CPU is counted as the process's own CPU time, so that other work on the machine matters less.
 
@@ -41,7 +41,7 @@ const FLUSHES: usize = 300;
 const FLUSH_LEN: usize = 4096;
 const KIND: ChannelKind = ChannelKind::new(200, 1);
 
-/// What one round has shown.
+/// One round of measurements. Field names are part of `measured.json`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Sample {
     cores: Cores,
@@ -51,7 +51,7 @@ pub struct Sample {
     flushes: Flushes,
 }
 
-/// Per piece of work, in microseconds.
+/// CPU time of the cores per item, in microseconds.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct Cores {
     /// Ordering, at a primary.
@@ -77,12 +77,12 @@ struct Messages {
     one_way_us: f64,
 }
 
-/// Flushes of a log, in microseconds beside the log's thread's CPU.
+/// Flush times in microseconds, excluding the log thread's CPU time.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Flushes {
-    /// What each takes at least, …
+    /// The minimum.
     least_us: f64,
-    /// … and how much longer on average.
+    /// The mean time above the minimum.
     tail_us: f64,
 }
 
@@ -116,7 +116,7 @@ impl Sample {
         // Inside a node these two cost several times what they do in a tight loop, which only gives a lower bound.
         cpu.request = cpu.request.max(of(|one| one.cores.request));
         cpu.packet = cpu.packet.max(of(|one| one.messages.lone_us - one.messages.frame_us));
-        // What a lone frame takes on its way beside the CPU of both ends and the receiver's waking.
+        // A lone frame's one-way time, less the CPU time of both ends and the receiver's wake-up.
         costs.network.path_us = of(|one| (one.messages.one_way_us - 2.0 * one.messages.lone_us - one.wake.0).max(0.0));
         costs.disk.flush_us = of(|one| one.flushes.least_us);
         costs.disk.flush_tail_us = of(|one| one.flushes.tail_us);
@@ -305,7 +305,7 @@ fn messages() -> Result<Messages> {
 fn flushes(folder: &Path) -> Result<Flushes> {
     let path = folder.join(format!("globalfs-calibration-{}", std::process::id()));
     let measured = measure_flushes(&path);
-    // It may never have been made.
+    // The directory may not exist.
     let _ = std::fs::remove_dir_all(&path);
     measured.map_err(|error| Error::File { path, problem: error.to_string() })
 }
@@ -321,7 +321,7 @@ fn measure_flushes(path: &Path) -> io::Result<Flushes> {
     };
     let mut each = (0..FLUSHES).map(flush).collect::<io::Result<Vec<f64>>>()?;
     each.sort_by(f64::total_cmp);
-    // As of an exponential tail, by its faster half: stalls of a shared disk are no part of it.
+    // Estimate an exponential tail from the faster half, which excludes the stalls of a shared disk.
     let (tenth, middle) = (each[FLUSHES / 10], each[FLUSHES / 2]);
     let tail_us = (middle - tenth) / (0.9 / 0.5_f64).ln();
     Ok(Flushes { least_us: (tenth + tail_us * 0.9_f64.ln()).max(0.0), tail_us })

@@ -1,4 +1,4 @@
-//! What work costs on one kind of machine, read from a file with units.
+//! The cost table: the time that each kind of work takes on one machine.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, Result};
 use crate::spec::Op;
 
-/// More than this share of the work cannot come last: it would be done by nobody.
+/// The upper bound of [`Machine::ahead`].
 const AHEAD_MAX: f64 = 0.9;
 
-/// Applications of a mount that count as many.
+/// Applications per mount from which [`Weight::among`] applies in full.
 const AMONG: usize = 16;
-/// A weight beyond this, or below its inverse, is no detail any more.
+/// Weights lie between this and its inverse.
 const WEIGHT_MAX: f64 = 4.0;
 
 /// Costs of a machine. Everything in microseconds of one CPU unless the name says otherwise.
@@ -27,21 +27,21 @@ pub struct Calibration {
     pub cpu_us: Cpu,
     /// The disk of the log.
     pub disk: Disk,
-    /// What is between machines.
+    /// The network between machines.
     pub network: Network,
 }
 
-/// Where and when it was measured. Files of older versions say more of the machine.
+/// The machine on which the costs were measured.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(from = "MachineSection")]
 pub struct Machine {
     /// Processor, system, memory.
     pub name: String,
-    /// When, in UTC.
+    /// The time of the measurement, in UTC.
     pub date: String,
     /// CPUs of each machine, as many as the measured one had.
     pub cpus: usize,
-    /// The share of its work that a thread of a node or a mount does after it has handed on what others wait for.
+    /// The share of a job's CPU time that a thread spends after it has handed on the result.
     pub ahead: f64,
 }
 
@@ -74,15 +74,15 @@ impl From<MachineSection> for Machine {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cpu {
-    /// A thread that sleeps is woken, with a processor that sleeps, too.
+    /// Waking a thread on an idle CPU.
     pub wake: f64,
-    /// … with one that has been busy until now.
+    /// Waking a thread on a busy CPU.
     pub switch: f64,
     /// A batch of frames goes to one peer, or comes while the receiver sleeps: system calls, packet, cryptography.
     pub packet: f64,
     /// Each further frame of a batch, at each end.
     pub frame: f64,
-    /// A node takes a client's request apart, or a reply together.
+    /// Decoding a client's request or encoding a reply.
     pub request: f64,
     /// A replica's turn: queues, timers, the log's thread.
     pub turn: f64,
@@ -94,43 +94,43 @@ pub struct Cpu {
     pub execute: f64,
     /// A write of the state store.
     pub store_batch: f64,
-    /// … and for each update in it: an overwrite, or what is not named below.
+    /// Each update in a write of the store, unless [`Cpu::store_updates`] lists its kind.
     pub store_update: f64,
     /// An answer from the state.
     pub read: f64,
     /// The log's thread writes a batch.
     pub log_batch: f64,
-    /// One request of the kernel to a mount that its memory answers, with the calling program's part.
+    /// A FUSE request answered from the mount's cache, including the application's part.
     pub fuse: f64,
-    /// … and what that takes longer while processors sleep in between.
+    /// Added to `fuse` while a CPU is idle.
     pub fuse_idle: f64,
-    /// … and while they are busy, but the mount's thread has slept before.
+    /// Added to `fuse` while all CPUs are busy and the FUSE thread has just slept.
     #[serde(default)]
     pub fuse_cold: f64,
-    /// One request of the kernel to a mount that asks a node, with the calling program's part.
+    /// A FUSE request that needs a node, including the application's part.
     pub fuse_call: f64,
     /// The mount's part of asking a node, beside the network's.
     pub mount_call: f64,
-    /// The mount takes back what it has lent to the kernel.
+    /// An invalidation of the kernel's cache.
     pub lent: f64,
     /// The emulation of distances holds a packet. Only where all is emulated on one machine.
     pub hold: f64,
-    /// Updates of some kinds in a write of the state store.
+    /// Overrides of `store_update`, by operation.
     #[serde(default)]
     pub store_updates: BTreeMap<Op, f64>,
-    /// How much the kernel's and the mount's part of an operation is, by that of an average one with as many requests.
+    /// Factors on the kernel's and the mount's time, by operation.
     #[serde(default)]
     pub weights: BTreeMap<Op, Weight>,
 }
 
-/// Requests of the kernel are counted and have one price each. In truth some look at more than others, find warmer caches, or wait for
-/// threads that the kernel keeps together: an operation's part in the kernel and in the mount is so many times the sum of its requests.
+/// A factor on an operation's time in the kernel and the mount. The model charges every FUSE request the same, although
+/// real ones differ in work and cache warmth.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Weight {
-    /// For the only application of a mount.
+    /// The factor with one application per mount.
     pub alone: f64,
-    /// For one of [`AMONG`] or more in one folder.
+    /// The factor with 16 or more applications in one directory.
     pub among: f64,
 }
 
@@ -138,7 +138,7 @@ impl Weight {
     /// An average operation.
     pub const ONE: Weight = Weight { alone: 1.0, among: 1.0 };
 
-    /// For one of so many applications of a mount: each time that their number doubles counts the same.
+    /// Interpolates between `alone` and `among`, logarithmically in the number of applications.
     #[must_use]
     pub fn of(self, applications: usize) -> f64 {
         let share = (applications.max(1) as f64).log2() / (AMONG as f64).log2();
@@ -153,13 +153,13 @@ impl Cpu {
         self.store_updates.get(&op).copied().unwrap_or(self.store_update)
     }
 
-    /// See [`Cpu::weights`]: of an operation by one of so many applications of a mount.
+    /// The weight of an operation on a mount with this many applications.
     #[must_use]
     pub fn weight_of(&self, op: Op, applications: usize) -> f64 {
         self.weights.get(&op).copied().unwrap_or(Weight::ONE).of(applications)
     }
 
-    /// Calls it with every cost, but for the weights.
+    /// Applies `change` to every time; the weights are left alone.
     pub(crate) fn each_mut(&mut self, change: impl FnMut(&mut f64)) {
         let all = [
             &mut self.wake,
@@ -191,34 +191,34 @@ impl Cpu {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Disk {
-    /// A flush takes at least so long.
+    /// The minimum time of a flush.
     pub flush_us: f64,
-    /// … and this much longer on average, exponentially distributed.
+    /// The mean of an exponentially distributed addition.
     pub flush_tail_us: f64,
-    /// … and this much longer if the system's clock has ticked since the last one: the file's new time is written, too.
+    /// Added if the kernel's clock has ticked since the last flush, because the file's mtime is written too.
     #[serde(default)]
     pub flush_stamp_us: f64,
-    /// … and for each other flush that the disk is at.
+    /// Added for each concurrent flush on the same disk.
     #[serde(default)]
     pub flush_beside_us: f64,
-    /// Bytes per second beside that.
+    /// Write bandwidth.
     pub mib_per_s: f64,
 }
 
-/// Between machines.
+/// The network between machines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Network {
-    /// What the path costs each way beside distance and CPU.
+    /// One-way latency in addition to distance and CPU time.
     pub path_us: f64,
-    /// How much later than asked for an emulation lets go of a packet.
+    /// How late the WAN emulation releases a packet.
     pub hold_late_us: f64,
-    /// What a machine can send.
+    /// A machine's outgoing bandwidth.
     pub mbit_per_s: f64,
 }
 
 impl Calibration {
-    /// What was measured on the machine of `docs/benchmarks.md`.
+    /// The built-in table, `benches/calibration.toml`.
     ///
     /// # Panics
     /// Never: a test reads it.
@@ -227,7 +227,7 @@ impl Calibration {
         toml::from_str(include_str!("../calibration.toml")).expect("the calibration that is checked in is well formed")
     }
 
-    /// From a file.
+    /// Reads and validates a table.
     ///
     /// # Errors
     /// If it cannot be read or makes no sense.
@@ -269,7 +269,7 @@ impl Calibration {
         Ok(())
     }
 
-    /// Two digits behind the point are more than anybody can measure.
+    /// Rounds all times to two decimals.
     pub(crate) fn round(&mut self) {
         let rounded = |value: f64| (value * 100.0).round() / 100.0;
         let (cpu, disk, network) = (&mut self.cpu_us, &mut self.disk, &mut self.network);
@@ -285,7 +285,7 @@ impl Calibration {
         cpu.each_mut(|value| *value = rounded(*value));
     }
 
-    /// As a file, with a word on units.
+    /// The table as TOML, with a header that names the units.
     ///
     /// # Errors
     /// If it cannot be written as text.
@@ -293,7 +293,8 @@ impl Calibration {
         let body = toml::to_string(self).map_err(|error| Error::Invalid(error.to_string()))?;
         Ok(format!(
             "# What work costs on this machine.\n\
-             # CPU and flushes in microseconds, bandwidths as named. Used by `globalfs bench geo --calibration FILE`.\n\n{body}"
+             # CPU and flushes in microseconds, bandwidths as named. Used by `globalfs bench geo --calibration \
+             FILE`.\n\n{body}"
         ))
     }
 }

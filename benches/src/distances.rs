@@ -16,12 +16,12 @@ pub struct Distances {
     one_way: Vec<Vec<LinkDelay>>,
 }
 
-/// One direction.
+/// The delay of a link in one direction.
 #[derive(Clone, Copy, Debug)]
 struct LinkDelay {
     delay_ns: u64,
     jitter_ns: u64,
-    /// What an emulation adds to the real path; nothing if it sends at once.
+    /// The delay that the WAN emulation adds to the real path; zero if it sends at once.
     hold_ns: u64,
 }
 
@@ -86,19 +86,19 @@ impl Distances {
         &self.names
     }
 
-    /// Delay of a way.
+    /// The one-way delay between two regions.
     #[must_use]
     pub fn one_way_ns(&self, from: usize, to: usize) -> u64 {
         self.one_way[from][to].delay_ns
     }
 
-    /// For how long an emulation on one machine holds what goes there, beside what the real path takes.
+    /// The delay that the WAN emulation on one machine adds to the real path.
     #[must_use]
     pub fn hold_ns(&self, from: usize, to: usize) -> u64 {
         self.one_way[from][to].hold_ns
     }
 
-    /// The most that chance adds to it.
+    /// The largest random addition to the delay.
     #[must_use]
     pub fn jitter_ns(&self, from: usize, to: usize) -> u64 {
         self.one_way[from][to].jitter_ns
@@ -117,7 +117,7 @@ const NINE: [&str; 9] = [
     "ap-southeast-1",
     "ap-southeast-2",
 ];
-/// … and in the order in which they are added, so that three of them are the west and the east of America, and Europe.
+/// The order in which experiments add the regions of [`NINE`]: US west, US east and Europe come first.
 const NINE_ADDED: [usize; 9] = [1, 2, 4, 0, 5, 6, 3, 7, 8];
 const THREE: [&str; 3] = ["us-west", "us-east", "eu-west"];
 

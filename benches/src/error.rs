@@ -1,4 +1,4 @@
-//! What can go wrong outside the simulated world.
+//! Errors of the lab.
 
 use std::path::PathBuf;
 
@@ -11,15 +11,15 @@ pub enum Error {
     /// A file cannot be used.
     #[error("{}: {problem}", path.display())]
     File {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         problem: String,
     },
-    /// The cores said something that they never may.
+    /// The simulated cluster violated an invariant.
     #[error("the simulated cluster broke: {0}")]
     Broken(String),
 }
 
-/// Shorthand.
+/// A result with the lab's error.
 pub type Result<T> = std::result::Result<T, Error>;

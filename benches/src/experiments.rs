@@ -14,7 +14,7 @@ const BUILT_IN: [&str; 8] = [
     include_str!("../experiments/small.toml"),
 ];
 
-/// All.
+/// All built-in experiments.
 ///
 /// # Errors
 /// Never: a test reads them.
@@ -22,7 +22,7 @@ pub fn all() -> Result<Vec<Experiment>> {
     BUILT_IN.iter().map(|text| Experiment::parse(text)).collect()
 }
 
-/// One by its name, else from a file.
+/// The built-in experiment of this name, or else the one in the file of this name.
 ///
 /// # Errors
 /// If there is neither, or the file makes no sense.

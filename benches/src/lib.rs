@@ -1,7 +1,7 @@
 //! The geo-scalability lab: the shipped cores in virtual time, with costs measured on a machine.
 //!
-//! [`world::play`] runs one point of an experiment; the same point, costs and seed give the same figures, byte for byte. [`multicast`] measures the
-//! ordering protocol alone on real processes.
+//! [`world::play`] runs one point of an experiment; the same point, costs and seed give the same figures, byte for
+//! byte. [`multicast`] measures the ordering protocol alone on real processes.
 
 pub mod calibrate;
 pub mod costs;

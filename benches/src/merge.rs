@@ -1,9 +1,10 @@
 //! A baseline that is a model, not code: local and global streams merged deterministically, as Multi-Ring Paxos does.
 //!
-//! Every region's replicas deliver from two streams, their own and a global one, one message of each in turn. Streams without
-//! traffic are filled with skips: every [`SKIP_MS`] the coordinator of the global stream proposes as many as are missing to
-//! the common rate. A local command is thus delivered when its own stream has decided it **and** the global stream's messages
-//! of the same turn are known in the region. Drawn are only the moments at which commands come; queues are not modelled.
+//! Every region's replicas deliver from two streams, their own and a global one, one message of each in turn. Streams
+//! without traffic are filled with skips: every [`SKIP_MS`] the coordinator of the global stream proposes as many as
+//! are missing to the common rate. A local command is thus delivered when its own stream has decided it **and** the
+//! global stream's messages of the same turn are known in the region. Drawn are only the moments at which commands
+//! come; queues are not modelled.
 
 use crate::costs::Calibration;
 use crate::distances::Distances;

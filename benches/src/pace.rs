@@ -1,8 +1,7 @@
-//! How fast processors are while something else runs on them.
+//! Measures host noise, which `bench fs` shows beside its results.
 //!
-//! Who rents a virtual machine shares its processors with others: the same work takes up to twice as long some seconds later, and no clock of the
-//! machine counts that as stolen. So each processor does a small fixed piece of work every now and then, on the side, and the CPU time that it takes tells what
-//! a measurement is worth beside another one.
+//! On a virtual machine, other guests can make the same work take twice as long without any steal time being counted.
+//! So each CPU periodically runs a small fixed probe, whose CPU time (the pace) shows whether two runs are comparable.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -16,17 +15,17 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::stats::median;
 
-/// A processor is looked at so often: the piece takes half a hundredth of that.
+/// The time between probes on one CPU; a probe takes about 0.5 % of it.
 const INTERVAL: Duration = Duration::from_millis(25);
 /// On machines with more processors, the others are taken to be like these.
 const WATCHED_MAX: usize = 8;
-/// Between them they become slower as creating files does, when the host's other guests are busy.
+/// The probe's mix of arithmetic and system calls, which slows down on a busy host as creating files does.
 const ADDITIONS: u64 = 20_000;
 const CALLS: usize = 60;
-/// Pieces that take so many times the usual were interrupted by something.
+/// Probes that take more than this multiple of the median were interrupted and are discarded.
 const INTERRUPTED: f64 = 3.0;
 
-/// Watches processors until its end, or until it is dropped.
+/// Probes the CPUs until it is ended or dropped.
 #[derive(Debug)]
 pub struct NoiseMonitor {
     over: Arc<AtomicBool>,
@@ -35,17 +34,17 @@ pub struct NoiseMonitor {
     times_before: Vec<f64>,
 }
 
-/// What the host has made of the processors while something was measured.
+/// The host's interference during a measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct HostNoise {
-    /// What the piece of work has taken on average, in microseconds; `None` if it was never done.
+    /// The mean CPU time of a probe; `None` if none ran.
     pub pace_us: Option<f64>,
     /// Which share of all processors' time the host has taken away ("steal" in proc(5)).
     pub taken: f64,
 }
 
 impl NoiseMonitor {
-    /// Begins. Where threads cannot be had there is nothing to tell in the end.
+    /// Starts a probing thread per CPU, skipping those that cannot be spawned.
     #[must_use]
     pub fn start() -> NoiseMonitor {
         let over = Arc::new(AtomicBool::new(false));
@@ -59,7 +58,7 @@ impl NoiseMonitor {
         NoiseMonitor { over, threads, times_before: cpu_times_us() }
     }
 
-    /// What was seen.
+    /// Stops probing and returns the result.
     #[must_use]
     pub fn end(mut self) -> HostNoise {
         let passed: Vec<f64> =
@@ -89,7 +88,7 @@ fn watch(processor: usize, over: &AtomicBool) -> Vec<f64> {
     if sched_setaffinity(None, &own).is_err() {
         return pieces;
     }
-    // Even what is over at once has a pace.
+    // Probe at least once, however short the run.
     loop {
         pieces.push(piece());
         if over.load(Ordering::Relaxed) {
@@ -118,7 +117,7 @@ fn piece() -> f64 {
         d = d.wrapping_add(c);
         e = e.wrapping_mul(5).wrapping_add(number);
         f ^= e;
-        // Else a compiler finds out what comes of it.
+        // Keeps the compiler from folding the loop.
         black_box(number);
     }
     black_box(a ^ d ^ f);
@@ -128,7 +127,7 @@ fn piece() -> f64 {
     thread_cpu_us() - begun
 }
 
-/// This process's CPU so far, but for that of watches, in microseconds.
+/// This process's CPU time so far, in microseconds.
 #[must_use]
 pub fn process_cpu_us() -> f64 {
     in_us(ClockId::ProcessCPUTime)

@@ -1,4 +1,4 @@
-//! What an experiment is: a question, a base, and the settings that are swept over.
+//! Experiments: a question, base settings, and the settings to sweep.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// All.
+    /// All operations.
     pub const ALL: [Op; 10] =
         [Op::Read, Op::Reread, Op::Stat, Op::Create, Op::Write, Op::Mkdir, Op::Chmod, Op::Rename, Op::Unlink, Op::Move];
 
@@ -52,14 +52,14 @@ impl Op {
         }
     }
 
-    /// By name.
+    /// The inverse of [`Op::name`].
     #[must_use]
     pub fn by_name(name: &str) -> Option<Op> {
         Op::ALL.into_iter().find(|op| op.name() == name)
     }
 }
 
-/// Whose subtree an operation is in, seen from who asks.
+/// The subtree of an operation, relative to the application's region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Scope {
@@ -74,7 +74,7 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Its name.
+    /// The name in options and reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -85,7 +85,7 @@ impl Scope {
         }
     }
 
-    /// By name.
+    /// The inverse of [`Scope::name`].
     #[must_use]
     pub fn by_name(name: &str) -> Option<Scope> {
         [Scope::Local, Scope::Remote, Scope::Global, Scope::Cross].into_iter().find(|scope| scope.name() == name)
@@ -100,12 +100,13 @@ pub enum Ordering {
     ConflictAware,
     /// One key for everything: classic atomic multicast, the same code.
     Classic,
-    /// Deterministic merge of a local and a global stream, as Multi-Ring Paxos does: a model of its own ([`crate::merge`]).
+    /// Deterministic merge of a local and a global stream, as Multi-Ring Paxos does: a model of its own
+    /// ([`crate::merge`]).
     DeterministicMerge,
 }
 
 impl Ordering {
-    /// Its name.
+    /// The name in files and reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -116,11 +117,11 @@ impl Ordering {
     }
 }
 
-/// What goes wrong, 10 s into the measured time.
+/// A fault injected 10 s into the measured time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
     /// The node of the first region's primary stops for good.
     PrimaryDies,
@@ -131,7 +132,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Its name.
+    /// The name in files and reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -157,11 +158,11 @@ pub struct Point {
     pub clients: usize,
     /// Mounts in each region, each on a machine of its own; applications are spread over them.
     pub mounts: usize,
-    /// What they do, in turns of equal chance.
+    /// The operations, picked uniformly at random.
     pub ops: Vec<Op>,
-    /// This share of operations is in the own subtree,
+    /// The share of operations in the region's own subtree.
     pub locality: f64,
-    /// … and the others there.
+    /// The scope of the remaining operations.
     pub elsewhere: Scope,
     /// This share of commands moves files between the own subtree and another region's.
     pub multi_group: f64,
@@ -169,20 +170,20 @@ pub struct Point {
     pub ordering: Ordering,
     /// Bytes of a file.
     pub size: usize,
-    /// Pause between two operations of an application.
+    /// The mean pause between two operations of an application.
     pub think_ms: f64,
-    /// Runs so long before it is measured.
+    /// Unmeasured time at the start.
     pub warmup_ms: u64,
-    /// Is measured for so long.
+    /// Measured time.
     pub duration_ms: u64,
-    /// What goes wrong.
+    /// The fault to inject.
     pub fault: Fault,
-    /// A learner of the first region's group stands in the last region, where so many applications read that subtree.
+    /// Applications in the last region that read the first region's subtree from a local learner.
     pub far_readers: usize,
     /// All nodes and mounts share one machine, as `globalfs up` has it.
     pub one_machine: bool,
-    /// The applications of a region work in one folder, which their kernel locks for each change of a name. Else they do
-    /// as if each had one of its own.
+    /// The applications of a region work in one folder, which their kernel locks for each change of a name. Else they
+    /// do as if each had one of its own.
     pub one_folder: bool,
 }
 
@@ -212,10 +213,10 @@ impl Default for Point {
 }
 
 impl Point {
-    /// Whether it makes sense.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// The first thing that does not.
+    /// The first setting that is out of range.
     pub fn check(&self) -> Result<()> {
         let fail = |problem: String| Err(Error::Invalid(problem));
         if !(1..=16).contains(&self.regions) {
@@ -291,11 +292,11 @@ pub enum Figure {
     Timeline,
     /// Lag and reads in a far region.
     Lag,
-    /// What crosses the wide area.
+    /// Traffic between regions.
     Cost,
 }
 
-/// Which settings are tried in all combinations.
+/// Settings that are run in all combinations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Sweep {
@@ -307,7 +308,7 @@ pub struct Sweep {
     pub ops: Vec<Op>,
     /// See [`Point::locality`].
     pub locality: Vec<f64>,
-    /// Everything in this one: sets [`Point::locality`] and [`Point::elsewhere`].
+    /// One scope for all operations: sets [`Point::locality`] and [`Point::elsewhere`].
     pub scope: Vec<Scope>,
     /// See [`Point::multi_group`].
     pub multi_group: Vec<f64>,
@@ -323,30 +324,30 @@ pub struct Sweep {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Experiment {
-    /// Short, for file names.
+    /// A short identifier.
     pub name: String,
-    /// For people.
+    /// The heading in the report.
     pub title: String,
-    /// What it answers.
+    /// The question that the experiment answers.
     pub question: String,
-    /// What its numbers do not show.
+    /// The limits of its figures.
     #[serde(default)]
     pub caveat: String,
-    /// How it is drawn.
+    /// The kind of plot.
     pub figure: Figure,
-    /// What all points have in common.
+    /// Settings common to all points.
     #[serde(default)]
     pub base: Point,
-    /// What differs.
+    /// Settings that vary.
     #[serde(default)]
     pub sweep: Sweep,
 }
 
 impl Experiment {
-    /// Reads one.
+    /// Parses an experiment from TOML.
     ///
     /// # Errors
-    /// If it makes no sense.
+    /// If the text or one of its points is invalid.
     pub fn parse(text: &str) -> Result<Experiment> {
         let experiment: Experiment = toml::from_str(text).map_err(|error| Error::Invalid(error.to_string()))?;
         experiment.points()?;

@@ -1,4 +1,4 @@
-//! What is measured in one run, and its summary.
+//! Statistics of one run.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// Latencies.
+/// A latency histogram.
 #[derive(Clone, Debug)]
 pub struct Latencies(Histogram<u64>);
 
@@ -39,19 +39,19 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// One more.
+    /// Records one latency.
     pub fn record(&mut self, latency_ns: u64) {
         self.0.saturating_record(latency_ns.max(1));
     }
 
-    /// All of another one's.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Latencies) {
         // Both have the same bounds.
         let added = self.0.add(&other.0);
         debug_assert!(added.is_ok(), "histograms of one kind can be added");
     }
 
-    /// How many.
+    /// The number of latencies recorded.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.len()
@@ -63,7 +63,7 @@ impl Latencies {
         to_ms(self.0.value_at_quantile(quantile))
     }
 
-    /// All figures of it.
+    /// Count, mean and quantiles.
     #[must_use]
     pub fn summary(&self) -> Summary {
         Summary {
@@ -78,31 +78,31 @@ impl Latencies {
     }
 }
 
-/// Latencies of one operation, kept apart by the way: from which region, and to which of the subtrees where its applications work.
+/// Latencies of one operation by route: the application's region and the target subtree.
 ///
-/// Where ways differ in length, the median of all together is that of one of them, and jumps to another one's when a few more operations
-/// get done here or there.
+/// If routes differ in length, the overall median is that of one route, and jumps to another's with a small change in
+/// the counts.
 #[derive(Clone, Debug, Default)]
 pub struct RouteLatencies(BTreeMap<(usize, usize), Latencies>);
 
 impl RouteLatencies {
-    /// One more from a region to a subtree.
+    /// Records one latency.
     pub fn record(&mut self, route: (usize, usize), latency_ns: u64) {
         self.0.entry(route).or_default().record(latency_ns);
     }
 
-    /// All of another one's.
+    /// Merges other latencies into these.
     pub fn add(&mut self, other: &RouteLatencies) {
         other.0.iter().for_each(|(&route, latencies)| self.0.entry(route).or_default().add(latencies));
     }
 
-    /// How many.
+    /// The number of latencies on all routes.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.0.values().map(Latencies::count).sum()
     }
 
-    /// The mean of the ways' medians, in milliseconds; 0 of nothing.
+    /// The mean of the routes' medians; 0 if there are none.
     #[must_use]
     pub fn typical_ms(&self) -> f64 {
         let sum: f64 = self.0.values().map(|latencies| latencies.quantile_ms(0.5)).sum();
@@ -117,15 +117,15 @@ fn to_ms(ns: u64) -> f64 {
 /// A distribution in a few figures.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
-    /// How many.
+    /// The number of samples.
     pub count: u64,
     /// Mean.
     pub mean_ms: f64,
     /// Median.
     pub p50_ms: f64,
-    /// One in twenty exceeds it.
+    /// 95th percentile.
     pub p95_ms: f64,
-    /// One in a hundred exceeds it.
+    /// 99th percentile.
     pub p99_ms: f64,
     /// The longest.
     pub max_ms: f64,
@@ -133,18 +133,18 @@ pub struct Summary {
     pub quantiles_ms: Vec<(f64, f64)>,
 }
 
-/// One kind of operation in one kind of place.
+/// The results of one operation in one scope.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OpResult {
-    /// Which.
+    /// The operation.
     pub op: Op,
-    /// Where.
+    /// The subtree, relative to the application's region.
     pub scope: Scope,
-    /// Of all regions together.
+    /// Throughput of all regions together.
     pub per_second: f64,
-    /// How long they took.
+    /// The latency distribution.
     pub latency: Summary,
-    /// See [`Ways::typical_ms`]; kept for points that are compared with a cluster.
+    /// See [`RouteLatencies::typical_ms`]; only for points that are compared with a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub typical_ms: Option<f64>,
 }
@@ -152,19 +152,19 @@ pub struct OpResult {
 /// One step of a timeline.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TimelineSample {
-    /// Since the measurement began.
+    /// The middle of the step, since the start of the measurement.
     pub at_s: f64,
-    /// Which region's applications.
+    /// The applications' region.
     pub region: usize,
-    /// What they got done.
+    /// Their throughput.
     pub per_second: f64,
     /// Median latency of local operations that ended then.
     pub p50_ms: f64,
-    /// … and one in a hundred.
+    /// 99th percentile of the same operations.
     pub p99_ms: f64,
 }
 
-/// What crossed between regions.
+/// Traffic between regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WanTraffic {
     /// Frames per operation.
@@ -178,7 +178,7 @@ pub struct WanTraffic {
 pub struct Lag {
     /// From an entry's execution at the primary to its execution in the far region.
     pub applied: Summary,
-    /// What a reader waits there who has just been told of the newest update, beyond an ordinary read.
+    /// The extra latency of a read whose clock includes the newest update.
     pub causal_wait: Summary,
     /// Reads answered there per second.
     pub reads_per_second: f64,
@@ -202,31 +202,31 @@ pub enum ThreadKind {
     Emulation,
 }
 
-/// What came out of one point.
+/// The results of one point.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
     /// Its settings.
     pub point: Point,
-    /// By operation and place.
+    /// Results by operation and scope.
     pub ops: Vec<OpResult>,
     /// Operations per second of each region's applications.
     pub regions: Vec<f64>,
-    /// If there is something to see.
+    /// Results over time; empty unless a fault was injected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub timeline: Vec<TimelineSample>,
-    /// What crossed between regions.
+    /// Traffic between regions.
     pub wide: WanTraffic,
-    /// If there are far readers.
+    /// The learner's lag, if there are far readers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<Lag>,
     /// CPU per operation in microseconds, by the kind of thread.
     #[serde(default)]
     pub cpu_us_per_op: BTreeMap<ThreadKind, f64>,
-    /// How often threads were woken per operation, by their kind. A real thread towards the kernel also sleeps between the requests of an
-    /// operation, and a real log's thread while it flushes: these wakings are in no count here.
+    /// Wake-ups per operation, by kind of thread. Excludes those of a FUSE thread between an operation's requests and
+    /// of the log thread after a flush.
     #[serde(default)]
     pub wakes_per_op: BTreeMap<ThreadKind, f64>,
-    /// Events that the simulation went through; zero if it was measured.
+    /// Events scheduled; zero for the deterministic merge.
     pub events: u64,
 }
 
@@ -250,13 +250,13 @@ impl Outcome {
     }
 }
 
-/// What is counted while a run lasts.
+/// Collects statistics during a run.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    /// Since when it counts; `None` while it warms up.
+    /// The start of the measurement; `None` during the warm-up.
     pub since: Option<u64>,
     latencies: BTreeMap<(Op, Scope), Latencies>,
-    /// The same by way, if that is wanted.
+    /// Latencies by route, if `with_routes` is set.
     routes: BTreeMap<(Op, Scope), RouteLatencies>,
     with_routes: bool,
     regions: Vec<u64>,
@@ -272,29 +272,29 @@ pub struct Recorder {
     pub lag: Latencies,
     /// Reads in the far region that carry the newest clock.
     pub causal_reads: Latencies,
-    /// … and those that carry none.
+    /// Reads in the far region without that clock.
     pub plain_reads: Latencies,
     far_reads: u64,
     used_us: BTreeMap<ThreadKind, f64>,
     woken: BTreeMap<ThreadKind, u64>,
-    /// Time that applications spent on what their operations need to be there.
+    /// Time that applications spent preparing their operations.
     prepared_ns: u64,
 }
 
 impl Recorder {
-    /// Of a run.
+    /// An empty recorder, still in the warm-up.
     #[must_use]
     pub fn new(regions: usize, with_timeline: bool) -> Recorder {
         Recorder { regions: vec![0; regions], with_timeline, ..Recorder::default() }
     }
 
-    /// Keeps latencies apart by way, too.
+    /// Also records latencies by route.
     #[must_use]
     pub fn with_routes(self, with_routes: bool) -> Recorder {
         Recorder { with_routes, ..self }
     }
 
-    /// An operation of an application is done: from its region to a subtree.
+    /// Records a completed operation.
     pub fn done(&mut self, now: u64, route: (usize, usize), (op, scope): (Op, Scope), latency_ns: u64) {
         let Some(since) = self.since else { return };
         let region = route.0;
@@ -313,14 +313,14 @@ impl Recorder {
         }
     }
 
-    /// An application has made what its next operation needs: that is no part of the measured time.
+    /// Excludes an application's preparation from the measured time.
     pub fn prepared(&mut self, since: u64, now: u64) {
         if let Some(begun) = self.since {
             self.prepared_ns += now - since.max(begun);
         }
     }
 
-    /// A thread was at work.
+    /// Records a thread's CPU time.
     pub fn used(&mut self, part: ThreadKind, cpu_us: f64) {
         if self.since.is_some() {
             *self.used_us.entry(part).or_default() += cpu_us;
@@ -351,7 +351,7 @@ impl Recorder {
         }
     }
 
-    /// The figures.
+    /// Summarises the run.
     #[must_use]
     pub fn outcome(self, point: &Point, measured_ns: u64, events: u64) -> Outcome {
         let applications = (point.clients * point.regions).max(1) as f64;

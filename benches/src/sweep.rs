@@ -10,10 +10,10 @@ use crate::spec::{Ordering, Point};
 use crate::stats::Outcome;
 use crate::world;
 
-/// What all points share.
+/// Settings common to all points.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings<'a> {
-    /// What work costs.
+    /// The cost table.
     pub costs: &'a Calibration,
     /// The seed of every point.
     pub seed: u64,
@@ -21,7 +21,7 @@ pub struct Settings<'a> {
     pub threads: usize,
 }
 
-/// Plays all points. `stop` ends it early; `done` is told of each point. A point that was not finished is `None`.
+/// Simulates all points and calls `done` after each. If `stop` is set, unfinished points yield `None`.
 pub fn run(
     points: &[Point],
     settings: Settings<'_>,
@@ -30,7 +30,7 @@ pub fn run(
 ) -> Vec<Result<Option<Outcome>>> {
     let next = AtomicUsize::new(0);
     let found: Mutex<Vec<Option<Result<Option<Outcome>>>>> = Mutex::new(points.iter().map(|_| None).collect());
-    // The long ones first: the last thread must not begin with them.
+    // Start the largest points first, so that none is left running alone at the end.
     let mut order: Vec<usize> = (0..points.len()).collect();
     order.sort_by_key(|&at| std::cmp::Reverse(points[at].regions));
     let work = || {

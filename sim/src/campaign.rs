@@ -9,14 +9,14 @@ use serde::Serialize;
 use crate::planted::Bug;
 use crate::run::{Outcome, Verdict, run};
 
-/// What to run.
+/// The settings of a campaign.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     /// The first seed.
     pub first: u64,
-    /// At most so many.
+    /// The most seeds to run.
     pub seeds: u64,
-    /// Not longer than this; the runs under way end.
+    /// The time after which no new run starts.
     pub time: Option<Duration>,
     /// The planted bug.
     pub bug: Option<Bug>,
@@ -33,18 +33,18 @@ pub struct FailedRun {
     pub seed: u64,
     /// `safety`, `liveness` or `crash`.
     pub kind: &'static str,
-    /// What was wrong.
+    /// The failure's description.
     pub what: String,
 }
 
-/// What came out.
+/// The totals of a campaign.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Summary {
-    /// Runs: of all seeds from the first to the last.
+    /// The number of runs: one for every seed from `first` to `last`.
     pub runs: u64,
     /// The first seed that was played.
     pub first: u64,
-    /// The last one.
+    /// The last seed that was played.
     pub last: u64,
     /// Failed runs, by seed.
     pub failed: Vec<FailedRun>,
@@ -64,9 +64,9 @@ pub struct Summary {
     pub copies: u64,
     /// Histories of clients that the black-box search has decided as a whole.
     pub histories_searched: u64,
-    /// Pieces of others that it has decided.
+    /// Pieces of larger histories that the search decided.
     pub pieces_searched: u64,
-    /// Pieces that were too big for it.
+    /// Pieces on which the search gave up.
     pub pieces_too_big: u64,
     /// Virtual time.
     pub simulated_hours: f64,
@@ -77,7 +77,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Of one run.
+    /// The summary of a single run.
     #[must_use]
     pub fn of(outcome: &Outcome) -> Summary {
         let mut summary = Summary::default();
@@ -125,7 +125,7 @@ impl Summary {
 }
 
 impl Verdict {
-    /// What kind of failure, and what was wrong.
+    /// The kind and description of the failure, if any.
     #[must_use]
     pub fn failure(&self) -> Option<(&'static str, &str)> {
         match self {
@@ -137,7 +137,7 @@ impl Verdict {
     }
 }
 
-/// Runs a plan; `each` is told of every run.
+/// Runs a plan and calls `each` after every run.
 pub fn play(plan: &Plan, each: impl Fn(&Outcome) + Sync) -> Summary {
     let began = Instant::now();
     let next = AtomicU64::new(0);
@@ -146,7 +146,7 @@ pub fn play(plan: &Plan, each: impl Fn(&Outcome) + Sync) -> Summary {
         for _ in 0..plan.threads.max(1) {
             scope.spawn(|| {
                 loop {
-                    // Before a seed is taken: each that is taken is played, so that none is left out.
+                    // Check the time before taking a seed, so that the range has no gaps.
                     if plan.time.is_some_and(|time| began.elapsed() >= time) {
                         return;
                     }

@@ -20,7 +20,7 @@ impl NodeClock {
         NodeClock { base_ns: EPOCH_NS + ahead_ns, since_ns: 0, drift_ppm }
     }
 
-    /// What the node believes.
+    /// The clock's reading at a virtual time.
     #[must_use]
     pub fn time(&self, now_ns: u64) -> Time {
         let elapsed = i128::from(now_ns - self.since_ns);
@@ -28,7 +28,7 @@ impl NodeClock {
         Time(self.base_ns + u64::try_from(drifted).unwrap_or(0))
     }
 
-    /// How long until the node believes that it is `due`.
+    /// The virtual time until the clock reads `due`.
     #[must_use]
     pub fn delay_until(&self, now_ns: u64, due: Time) -> u64 {
         let left = i128::from(due.0.saturating_sub(self.time(now_ns).0));

@@ -1,5 +1,5 @@
-//! Copies of states, for members whose missing entries were dropped: all rows as they are at one entry travel beside
-//! everything else, and take the place of the receiver's in one step.
+//! State transfer, for members whose missing entries were trimmed: all rows as of one entry are sent out of band and
+//! replace the receiver's atomically.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::replica::{Action, Replica};
 use crate::row_store::RowStore;
 use crate::world::{Address, Event, World};
 
-/// A state on its way.
+/// A replica's full state at one log index.
 #[derive(Debug)]
 pub struct StateCopy {
     snapshot: Bytes,
@@ -30,7 +30,7 @@ pub struct StateCopy {
 pub struct StateTransfer {
     from: Address,
     life: u64,
-    /// To that node.
+    /// The receiving node.
     pub to: ReplicaId,
     incarnation: Incarnation,
     copy: StateCopy,
@@ -39,7 +39,7 @@ pub struct StateTransfer {
 impl Replica {
     /// The state as it is now; none if it cannot be read, or another one is on its way.
     fn copy(&mut self) -> Option<StateCopy> {
-        // What has become another state must not become a quorum's.
+        // A diverged state must not spread to a quorum.
         if self.has_diverged() {
             return None;
         }
@@ -56,8 +56,8 @@ impl Replica {
         Some(StateCopy { snapshot, store: live.store.rows.clone(), order })
     }
 
-    /// Another replica's state in the place of the own one. `Err`: refused, and why. A crash in the middle leaves the old
-    /// state, or the new one without its log.
+    /// Replaces the durable state with a copy, or returns why it is refused. A crash leaves the old state, or the new
+    /// one without its log.
     fn install(&mut self, copy: StateCopy, ledger: &mut Ledger) -> Result<OrderState, String> {
         let group = self.config.group;
         let live = self.live.as_mut().ok_or("it is down")?;
@@ -81,13 +81,13 @@ impl Replica {
         }
         let mut row_store = RowStore::default();
         row_store.rows = store;
-        // The step: from here on a start begins with the copy.
+        // The commit point: from here on a restart uses the copy.
         self.saved.place(row_store, order);
         self.diverges_at = None;
         Ok(loaded)
     }
 
-    /// The rest of it, in memory. Clients that follow this replica have missed what changed.
+    /// Switches the running replica to the installed copy, and disconnects subscribers, which have missed changes.
     fn take_over(&mut self, time: Time, order: OrderState) {
         let (store, index) = (self.saved.store.clone(), order.applied());
         let Some(live) = &mut self.live else { return };
@@ -176,7 +176,7 @@ impl World {
         Some(index)
     }
 
-    /// A sender hears what became of its copy.
+    /// Reports a transfer's result to its sender.
     pub(crate) fn copy_sent(&mut self, from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex>) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&from.1).filter(|node| node.up && node.life == life) else { return };

@@ -1,5 +1,4 @@
-//! Planted bugs of membership: what members say to each other is made to look otherwise, as a core without the rule in
-//! question would have taken it.
+//! Planted membership bugs: messages are forged so that the core behaves as if it lacked a rule.
 
 use multicast::{MemberRole, Membership, Message, Record, Writes};
 
@@ -12,7 +11,7 @@ impl World {
         Some(replica.live.as_ref()?.ordering().membership())
     }
 
-    /// What becomes of a message on its way: as a rule itself.
+    /// The messages to send in place of `message`; without a planted bug, only itself.
     pub(crate) fn forge(&self, from: Address, to: Address, message: Message) -> Vec<(Address, Address, Message)> {
         let mut sent = match self.bug {
             Some(Bug::LearnerVotes) => self.let_learners_vote(from, to, &message),
@@ -55,7 +54,7 @@ impl World {
         }
     }
 
-    /// Whoever is about to become a voter passes for one that has all.
+    /// Makes a joining member claim that it has the whole log.
     fn fake_catch_up(&self, from: Address, to: Address, message: &Message) -> Vec<(Address, Address, Message)> {
         let Message::Appended { ballot, incarnation, .. } = message else { return Vec::new() };
         let Some(members) = self.members_at(to).filter(|_| from.0 == to.0) else { return Vec::new() };

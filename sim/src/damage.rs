@@ -1,6 +1,5 @@
-//! Disks that go bad: bits that flip in logs and rows, no room, long flushes. What the checksums of log and store tell ends the
-//! process, and keeps it from starting; an operator then gives the node an empty disk. Never more goes bad than the groups
-//! survive.
+//! Disk faults: bit flips in logs and rows, full disks, slow flushes. A checksum error ends the process and prevents
+//! its restart until an operator replaces the disk. Damage never exceeds what the groups tolerate.
 
 use multicast::ids::{GroupId, ReplicaId};
 
@@ -33,8 +32,7 @@ impl World {
         self.may_lose_a_disk(id) && !groups.any(|&group| self.is_second(group, id))
     }
 
-    /// True for whoever is a member beside a single voter: it may become one that the group needs before anybody notices that
-    /// it is lost.
+    /// True for a non-voter in a group with a single voter: the group may come to need it before its loss is noticed.
     fn is_second(&self, group: GroupId, id: ReplicaId) -> bool {
         let members = self.primary_of(group).map(|(_, core)| core.membership());
         members.is_some_and(|members| {
@@ -92,7 +90,7 @@ impl World {
         }
     }
 
-    /// A node's process has come upon what was not written so: it ends, and does not start again with this disk.
+    /// Crashes a node that has found corruption; it does not restart with this disk.
     pub(crate) fn break_down(&mut self, id: ReplicaId, why: &str) {
         self.crash(id, why);
         let now = self.now;

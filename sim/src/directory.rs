@@ -1,5 +1,5 @@
-//! Who belongs to the groups, as far as a node has learned: its replicas tell each other, and whoever looks for one that is there no
-//! more is sent on. The same as a node's router does with its list of members.
+//! A node's knowledge of group memberships, as in the real router: its replicas share it, and requests for a replica
+//! that has left are redirected.
 
 use std::collections::BTreeMap;
 
@@ -8,33 +8,33 @@ use multicast::{Membership, Message};
 
 use crate::world::{Address, World};
 
-/// What a node knows of members.
+/// The newest membership of each group that a node knows.
 #[derive(Debug, Default)]
 pub struct Directory {
     known: BTreeMap<GroupId, Membership>,
-    /// On its disk: a crash takes it back to there.
+    /// The durable copy, to which a crash reverts.
     saved: BTreeMap<GroupId, Membership>,
 }
 
 impl Directory {
-    /// Members of the founding are no news.
+    /// True for a newer version than the known one; the founding membership never is.
     fn is_news(&self, group: GroupId, members: &Membership) -> bool {
         members.version > self.known.get(&group).map_or(0, |known| known.version)
     }
 
-    /// Writes it down.
+    /// Makes the known memberships durable.
     pub fn save(&mut self) {
         self.saved.clone_from(&self.known);
     }
 
-    /// The process is gone.
+    /// Reverts to the durable copy.
     pub fn crash(&mut self) {
         self.known.clone_from(&self.saved);
     }
 }
 
 impl World {
-    /// What a replica has learned is told to the others of its node.
+    /// Passes the memberships that a replica has learned to the node's other replicas.
     pub(crate) fn share_members(&mut self, (group, id): Address) {
         let Some(node) = self.nodes.get(&id) else { return };
         let Some(live) = node.replicas.get(&group).and_then(|replica| replica.live.as_ref()) else { return };
@@ -65,7 +65,7 @@ impl World {
         }
     }
 
-    /// A replica that begins is told what its node knows.
+    /// Gives a starting replica the memberships that its node knows.
     pub(crate) fn teach_members(&mut self, (group, id): Address) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -76,7 +76,7 @@ impl World {
         }
     }
 
-    /// Somebody looks for a replica that is not here, or not any more.
+    /// Answers a message for a replica that is not on this node with the group's membership.
     pub(crate) fn redirect(&mut self, from: Address, to: Address, message: &Message) {
         let known = self.nodes.get(&to.1).and_then(|node| node.directory.known.get(&to.0));
         if let Some(members) = known.filter(|_| message.looks_for_members()).cloned() {
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use crate::options::{MS, Options};
 
-    /// Two groups waited for each other for ever: each knew only nodes where the other one was no more, and these did not answer.
+    /// Otherwise two groups that know only each other's former nodes wait for ever.
     #[test]
     fn who_looks_for_a_replica_that_has_ended_is_sent_on() {
         let has_two = |seed: &u64| Options::calm(*seed).groups.len() > 1;

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::planted::Bug;
 use crate::rng::Rnd;
 
-/// What the log holds of one group.
+/// One group's part of the log.
 #[derive(Clone, Debug, Default)]
 pub struct LogImage {
     /// The highest ballot promised.
@@ -36,7 +36,7 @@ enum LogRecord {
 
 #[derive(Clone, Debug)]
 struct Batch {
-    /// Whom to tell that it is durable.
+    /// The group and token to acknowledge once the batch is durable.
     tells: Option<(GroupId, u64)>,
     records: Vec<LogRecord>,
 }
@@ -45,12 +45,12 @@ struct Batch {
 #[derive(Debug, Default)]
 pub struct Disk {
     durable: BTreeMap<GroupId, LogImage>,
-    /// What the process sees: the durable image with everything written since.
+    /// The process's view: the durable image plus all later writes.
     written: BTreeMap<GroupId, LogImage>,
     waiting: VecDeque<Batch>,
     /// So many of the waiting batches are covered by the flush under way.
     flushing: usize,
-    /// Durable entries that are not what was written any more.
+    /// Corrupted durable entries.
     bad: BTreeSet<(GroupId, LogIndex)>,
 }
 
@@ -74,7 +74,7 @@ impl Disk {
         self.submit(Batch { tells: None, records: vec![LogRecord::Trim(group, keep)] });
     }
 
-    /// What is written anew, or gone, is not bad any more.
+    /// Clears the corruption of entries that the record overwrites or removes.
     fn heal(&mut self, record: &LogRecord) {
         match record {
             LogRecord::VoidFrom(group, from) => self.bad.retain(|(of, index)| of != group || index < from),
@@ -102,7 +102,7 @@ impl Disk {
         true
     }
 
-    /// All that a group has here is gone.
+    /// Deletes a group's log.
     pub fn forget(&mut self, group: GroupId) {
         self.durable.remove(&group);
         self.written.remove(&group);
@@ -120,7 +120,7 @@ impl Disk {
         self.end_flush(None);
     }
 
-    /// A bit flips in some durable entry, by its place, counted around.
+    /// Corrupts the durable entry at position `place`, modulo their number.
     pub fn flip(&mut self, place: u64) -> Option<(GroupId, LogIndex)> {
         let entries = || {
             let of = |(&group, image): (&GroupId, &'_ LogImage)| {
@@ -134,7 +134,7 @@ impl Disk {
         Some(entry)
     }
 
-    /// The first entry that a start comes upon and that is not what was written. Places that were freed are not looked at.
+    /// The first corrupted entry that recovery would read; trimmed entries do not count.
     #[must_use]
     pub fn first_bad(&self) -> Option<(GroupId, LogIndex)> {
         let is_there = |(group, index): &&(GroupId, LogIndex)| {
@@ -143,7 +143,7 @@ impl Disk {
         self.bad.iter().find(is_there).copied()
     }
 
-    /// True if there is such an entry.
+    /// True if recovery would find a corrupted entry.
     #[must_use]
     pub fn is_bad(&self) -> bool {
         self.first_bad().is_some()
@@ -180,7 +180,7 @@ impl Disk {
         told
     }
 
-    /// The process is gone: of what was not flushed a random prefix of records stays.
+    /// Simulates a crash: a random prefix of the unflushed records survives.
     pub fn crash(&mut self, rnd: &mut Rnd) {
         let count: usize = self.waiting.iter().map(|batch| batch.records.len()).sum();
         let kept = rnd.index(count + 1);
@@ -198,7 +198,7 @@ impl Disk {
         self.written.get(&group).cloned().unwrap_or_default()
     }
 
-    /// What a crash would leave of it at least.
+    /// The part of a group's log that is certain to survive a crash.
     #[must_use]
     pub fn durable(&self, group: GroupId) -> Cow<'_, LogImage> {
         self.durable.get(&group).map_or_else(|| Cow::Owned(LogImage::default()), Cow::Borrowed)
@@ -210,7 +210,7 @@ impl Disk {
         self.written.get(&group)?.entries.get(&index).map(|entry| entry.ballot)
     }
 
-    /// Where a group's log begins and ends, if it has not all that is in between.
+    /// The first and last index of a group's log, if it has a hole.
     #[must_use]
     pub fn hole(&self, group: GroupId) -> Option<(LogIndex, LogIndex)> {
         let entries = &self.written.get(&group)?.entries;
@@ -277,7 +277,7 @@ fn apply(images: &mut BTreeMap<GroupId, LogImage>, record: &LogRecord) {
         LogRecord::VoidFrom(group, from) => {
             let image = images.entry(*group).or_default();
             image.entries.split_off(from);
-            // Only of a log that begins anew: else what is committed stays.
+            // Only has an effect when the log restarts at a copy: committed entries are never truncated otherwise.
             image.committed = image.committed.min(LogIndex(from.0 - 1));
         }
         LogRecord::Append(group, entry) => {
@@ -294,7 +294,7 @@ fn apply(images: &mut BTreeMap<GroupId, LogImage>, record: &LogRecord) {
 mod tests {
     use super::*;
 
-    /// It would be told to another replica of the group, which began at the node in between.
+    /// The token could reach a new replica of the group that has started on the node meanwhile.
     #[test]
     fn flush_of_what_is_forgotten_is_told_to_nobody() {
         let (gone, stays) = (GroupId(1), GroupId(2));

@@ -1,4 +1,4 @@
-//! Lets a log execute on a namespace: what is applied is written down, and here sit the planted bugs of execution.
+//! Applies log entries to a namespace and records them in the ledger. Holds the planted bugs of execution.
 
 use ::replica::Apply;
 use bytes::Bytes;
@@ -14,22 +14,22 @@ use crate::planted::Bug;
 
 /// The digest of the ordering state costs a walk over all of it.
 const ORDER_DIGEST_INTERVAL: u64 = 8;
-/// Few rows go in one entry, so that many need ticks.
+/// Rows deleted per entry: few, so that deferred deletes often need ticks.
 const STEP_ROWS: usize = 3;
 
-/// How a simulated replica applies entries: as any other, looked at from outside.
+/// Applies entries as a real replica does, and records each in the ledger.
 pub struct RecordingApplier<'a> {
     /// Its group.
     pub group: GroupId,
     /// Its log.
     pub disk: &'a Disk,
-    /// Where it is written down.
+    /// The run's ledger.
     pub ledger: &'a mut Ledger,
     /// The planted bug.
     pub bug: Option<Bug>,
-    /// The planted bug: this replica's executions go another way, and nobody looks on.
+    /// The planted bug: this replica executes differently, unseen by the ledger.
     pub odd: bool,
-    /// The fault: this replica's digests are others'.
+    /// The injected fault: this replica's digests differ from its group's.
     pub has_diverged: bool,
 }
 
@@ -43,7 +43,7 @@ impl Apply for RecordingApplier<'_> {
         namespace.set_step_rows(STEP_ROWS);
         let mut executor = Executor { namespace, own_time: now, bug: self.bug, odd: self.odd };
         let applied = core.apply_next(now, &mut executor)?;
-        // What a bad row led to is neither written nor told.
+        // The result of reading a corrupted row is neither stored nor sent.
         if self.odd || namespace.failure().is_some() {
             return Some(applied);
         }
@@ -70,7 +70,7 @@ struct Executor<'a, S> {
 }
 
 impl<S: StoreMut> Executor<'_, S> {
-    /// A command that went out without some of its keys, whole again: the namespace checks them.
+    /// Restores the keys that a planted bug stripped from a command, because the namespace checks them.
     fn restored(&self, command: &Command) -> Command {
         let mut command = command.clone();
         let strips = matches!(self.bug, Some(Bug::IgnoreReadKeys | Bug::IgnoreConflicts));
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
     use crate::workload::ROOT;
 
-    /// Clients cached what directories would become, though the namespace had been told that others were about to change them, too.
+    /// Otherwise clients cache predicted attributes of a directory that other commands are about to change.
     #[test]
     fn namespace_hears_whether_others_are_about_to_change_the_same() {
         let group = GroupId::GLOBAL;

@@ -1,4 +1,4 @@
-//! The world's side of faults.
+//! Fault injection.
 
 use multicast::ids::{GroupId, ReplicaId};
 
@@ -79,7 +79,7 @@ impl World {
         let id = *self.rnd.pick(&from);
         let lasts = self.rnd.range(1, self.options.faults.pause_ms_max) * MS;
         let now = self.now;
-        // What waits for a frozen node waits until the time that is known now: with another one it would come out of order.
+        // Never change a pause: deferred events are already scheduled for its end and would be reordered.
         if let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.paused_until <= now) {
             node.paused_until = now + lasts;
             self.trace.line(now, || format!("{id} is frozen for {} ms", lasts / MS));
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// From now on everything works, but that frozen nodes wake up when they would have: what is left must come to an end.
+    /// Starts the liveness phase: heals all faults except pauses, which run out by themselves.
     pub(crate) fn end_faults(&mut self) {
         self.faulty = false;
         self.network.heal_all();
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
     use crate::options::Options;
 
-    /// What waits for it is scheduled for that time: with another one later messages of a connection would come first.
+    /// Deferred events are scheduled for the pause's end; moving it would reorder a connection's messages.
     #[test]
     fn frozen_node_wakes_up_when_it_was_to() {
         let mut world = World::new(1, Options::draw(1), None, false);

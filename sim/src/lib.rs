@@ -1,4 +1,5 @@
-//! Whole clusters in virtual time: the shipped cores, one thread, one seed, faults of every kind, checkers from outside.
+//! Whole clusters in virtual time: the shipped cores, one thread, one seed, faults of every kind, checkers from
+//! outside.
 //!
 //! A run is a function of its seed. [`run::run`] plays one.
 

@@ -53,7 +53,7 @@ struct Arguments {
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    // Panics are results here: they are caught, and told with their seed.
+    // Panics are results here: they are caught and reported with their seed.
     std::panic::set_hook(Box::new(|_| {}));
     match arguments.seed {
         Some(seed) => one(&arguments, seed),
@@ -84,10 +84,10 @@ fn one(arguments: &Arguments, seed: u64) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::from(summary.exit_code()))
 }
 
-/// Seeds are drawn below this: what reads the summary as JSON may keep numbers as floating-point ones.
+/// Bits of a fresh seed: JSON readers may hold numbers as doubles.
 const FRESH_BITS: u32 = 53;
 
-/// Of so many that two draws never meet.
+/// A random seed, from a range so large that campaigns practically never overlap.
 fn fresh_seed() -> u64 {
     RandomState::new().hash_one(SystemTime::now()) >> (u64::BITS - FRESH_BITS)
 }
@@ -107,7 +107,7 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         bar.inc(1);
         if let Some((kind, what)) = outcome.verdict.failure() {
             bar.set_message(format!("seed {} failed", outcome.seed));
-            // Whoever ends a long campaign before its time has heard of it.
+            // Report at once, in case the campaign is interrupted.
             if arguments.keep_going {
                 bar.suspend(|| eprintln!("seed {}: {kind}: {}", outcome.seed, shortened(what)));
             }
@@ -121,7 +121,8 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         println!("{}", serde_json::to_string_pretty(&summary)?);
     } else {
         println!(
-            "seeds {} to {}: {} runs, {} failed: {} commands, {} reads, {} events in {:.2} simulated hours, {:.1} s ({:.0} simulated hours per hour)",
+            "seeds {} to {}: {} runs, {} failed: {} commands, {} reads, {} events in {:.2} simulated hours, {:.1} s \
+             ({:.0} simulated hours per hour)",
             summary.first,
             summary.last,
             summary.runs,

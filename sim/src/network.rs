@@ -8,7 +8,7 @@ use sim_engine::FifoLinks;
 use crate::options::{Options, US};
 use crate::rng::Rnd;
 
-/// Who may be at the end of a link.
+/// An endpoint of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum End {
     /// A node.
@@ -41,12 +41,12 @@ impl Network {
         self.cuts.contains(&(from, to))
     }
 
-    /// Nothing gets through from now on.
+    /// Cuts a link in one direction.
     pub fn cut(&mut self, from: End, to: End) {
         self.cuts.insert((from, to));
     }
 
-    /// What was cut works again.
+    /// Restores a cut or slow link.
     pub fn heal(&mut self, from: End, to: End) {
         self.cuts.remove(&(from, to));
         self.slow.remove(&(from, to));
@@ -58,7 +58,7 @@ impl Network {
         self.slow.clear();
     }
 
-    /// Messages take so many times as long.
+    /// Multiplies a link's delay by `factor`.
     pub fn slow_down(&mut self, from: End, to: End, factor: u64) {
         self.slow.insert((from, to), factor);
     }
@@ -107,7 +107,8 @@ impl Network {
             .collect()
     }
 
-    /// When a message on an ordered, reliable connection arrives, from now. Lost packets are sent again by the transport.
+    /// When a message on an ordered, reliable connection arrives, from now. Lost packets are sent again by the
+    /// transport.
     pub fn stream(&mut self, rnd: &mut Rnd, options: &Options, (now, faulty): (u64, bool), from: End, to: End) -> u64 {
         let mut delay = self.delay(rnd, options, faulty, from, to);
         if faulty && rnd.chance(options.faults.loss) {

@@ -1,4 +1,4 @@
-//! The world's side of nodes: turns, disks, starts and crashes.
+//! Node events: turns, flushes, starts and crashes.
 
 use metadata::codec;
 use metadata::protocol::{Reply, Request, ToClient};
@@ -17,12 +17,12 @@ const STEPS_MAX: usize = 64;
 const HOUSEKEEP_NS: u64 = 300 * MS;
 
 impl World {
-    /// The node, if it runs and is in this life.
+    /// The node, if it is up and has not restarted since `life`.
     fn alive(&mut self, node: ReplicaId, life: u64) -> Option<&mut Node> {
         self.nodes.get_mut(&node).filter(|node| node.up && node.life == life)
     }
 
-    /// A node's process starts, unless its disk is not what was written.
+    /// Starts a node's process, unless its disk is corrupted.
     pub(crate) fn start(&mut self, id: ReplicaId) {
         let now = self.now;
         let ignores_checksums = self.bug == Some(Bug::IgnoreLogChecksum);
@@ -97,7 +97,7 @@ impl World {
             let down = self.rnd.range(1, 100) * MS;
             self.after(down, Event::Start { node: id });
             if self.rnd.chance(500) {
-                // Whoever was cut off, such as the primary of before, is back at the same moment.
+                // Nodes that were cut off, such as the former primary, return at the same moment.
                 self.network.heal_all();
             }
         }
@@ -124,7 +124,7 @@ impl World {
         self.wake(to);
     }
 
-    /// Schedules a turn, if none is. What comes until then is handled with it.
+    /// Schedules a turn unless one is pending; it handles all inputs that arrive until then.
     pub(crate) fn wake(&mut self, (group, id): Address) {
         let delay = self.rnd.below(100 * US);
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// A replica does what there is to do.
+    /// Runs a replica's turn.
     pub(crate) fn turn(&mut self, id: ReplicaId, life: u64, group: GroupId) {
         if let Some(live) = self.live((group, id), life) {
             live.woken = false;
@@ -226,7 +226,8 @@ impl World {
             Action::CutOff(link) => self.break_connection(id, link.client, link.connection),
             Action::Damaged(why) => self.break_down(id, &why),
             Action::BeyondHelp(replica, from) => {
-                // Whoever began with a copy has no log from before, as primary too. A follower says only what it was told.
+                // A replica that started from a copy lacks the earlier log, even as primary. A follower only repeats
+                // its primary's report.
                 let has_reason = replica == id || self.is_newcomer(group, replica) || self.is_newcomer(group, id);
                 if !self.options.cuts_logs() && !has_reason {
                     self.violate(format!("{replica} of {group} needs entry {from}, which is gone"));
@@ -259,7 +260,7 @@ impl World {
         let fails = self.faulty && self.rnd.below(1_000_000) < self.options.faults.flush_failure;
         let Some(node) = self.alive(id, life) else { return };
         if fails || node.full_until > now {
-            // Nobody knows what is on disk: the process stops, nothing is acknowledged.
+            // The disk's contents are unknown: the process stops without acknowledging anything.
             return self.crash_for_a_while(id, "a flush failed");
         }
         let told = node.disk.end_flush(bug);
@@ -306,7 +307,7 @@ impl World {
         self.after(delay, Event::StoreFlushed { node: id, life, group });
     }
 
-    /// A node tidies up.
+    /// Runs a node's periodic work: saving memberships, expiry and log trimming.
     pub(crate) fn housekeep(&mut self, id: ReplicaId, life: u64) {
         let now = self.now;
         let Some(node) = self.alive(id, life) else { return };
@@ -339,7 +340,7 @@ impl World {
         }
     }
 
-    /// A node says something to a client, on the connection that is meant.
+    /// Sends a message to a client, if this connection is still open.
     fn tell(&mut self, node: ReplicaId, client: usize, connection: u64, message: &ToClient) {
         if self.nodes.get(&node).and_then(|node| node.connections.get(&client)) != Some(&connection) {
             return;
@@ -353,7 +354,7 @@ impl World {
         self.after(delay, Event::ToClient { client, node, connection, bytes });
     }
 
-    /// Nothing gets through any more; the client notices some time later.
+    /// Breaks a connection; the client notices after a delay.
     pub(crate) fn break_connection(&mut self, node: ReplicaId, client: usize, connection: u64) {
         self.forget_connection(node, client, connection);
         let delay = self.rnd.range(300, 2_000) * MS;

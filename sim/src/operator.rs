@@ -1,5 +1,5 @@
-//! Operators: members that come, go and are promoted, primaries that hand over, nodes that are stopped in order, disks that
-//! are replaced.
+//! Operators: members that come, go and are promoted, primaries that hand over, nodes that are stopped in order, disks
+//! that are replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,32 +14,32 @@ use crate::planted::Bug;
 use crate::replica::{Replica, VolatileState};
 use crate::world::{Event, Node, World};
 
-/// A node that stops waits for so long until others lead.
+/// The longest that a stopping node waits for other primaries to take over.
 const HAND_OVER_NS: u64 = 300 * MS;
 const LOOK_AGAIN_NS: u64 = 20 * MS;
-/// An operator looks after lost disks so often.
+/// The interval of the operator's maintenance.
 const MAINTAIN_NS: u64 = 700 * MS;
 /// A group grows to so many voters at most.
 const VOTERS_MAX: usize = 5;
 
-/// What operators know, and have done.
+/// The simulated operator's state and counters.
 #[derive(Debug, Default)]
 pub struct Operator {
-    /// The nodes that host a replica of each group, as everybody is told.
+    /// The nodes that host each group, as published to clients.
     pub hosts: BTreeMap<GroupId, Vec<ReplicaId>>,
-    /// Members that were no members at some time, or came with another disk.
+    /// Members that joined later or returned with another disk.
     pub newcomers: BTreeSet<(GroupId, ReplicaId)>,
     /// Replicas that are to end once they are no members any more.
     pub removed: Vec<(GroupId, ReplicaId)>,
     /// Changes of memberships that were logged.
     pub changes: u64,
-    /// Disks that began anew.
+    /// Disks replaced by empty ones.
     pub wipes: u64,
-    /// Replicas whose groups have found out that their states were others.
+    /// Replicas quarantined for a diverged state.
     pub quarantined: u64,
     /// Copies of states that were sent.
     pub copies_sent: u64,
-    /// … and put in place.
+    /// State copies that were installed.
     pub copies_installed: u64,
 }
 
@@ -53,14 +53,15 @@ impl World {
         cores.filter(|(_, core)| core.is_ready()).max_by_key(|(_, core)| core.status().promised)
     }
 
-    /// True if the group goes on, with all that it has acknowledged, when this node's disk is lost: its members run, agree on
-    /// who they are, are sound but perhaps for that one, and are enough.
+    /// True if the group stays available and loses nothing without this node's disk: enough other members exist, and
+    /// all are up, healthy and agree on the membership.
     fn group_may_lose(&self, group: GroupId, id: ReplicaId) -> bool {
         let Some((_, core)) = self.primary_of(group) else { return false };
         let members = core.membership();
         let applied = core.order().membership().map_or(0, |applied| applied.version);
         if members.member(id).is_none() && applied == members.version {
-            // Whoever left has nothing that counts, however ill the members are: else two nodes wait for each other, for ever.
+            // A former member holds nothing that the group needs. Requiring healthy members here could deadlock two
+            // nodes.
             return self.is_newest(group, core);
         }
         let is_needed = members.member(id).is_some_and(multicast::Member::is_voter) && members.voters().count() < 3;
@@ -87,8 +88,8 @@ impl World {
             && !self.nodes.values().any(has_newer)
     }
 
-    /// True if nobody can lead the group, or have changed its members, behind the back of this primary, which has applied its
-    /// membership: any later quorum shares a voter with those that are asked here.
+    /// True if no later primary or membership can exist. `core` has applied its membership, so any later quorum shares
+    /// a voter with it.
     fn is_newest(&self, group: GroupId, core: &Core) -> bool {
         let promised = core.status().promised;
         core.membership().voters().all(|voter| {
@@ -97,19 +98,19 @@ impl World {
         })
     }
 
-    /// The same for all groups of a node.
+    /// True if all groups of the node tolerate the loss of its disk.
     pub(crate) fn may_lose_a_disk(&self, id: ReplicaId) -> bool {
         let groups = self.nodes.get(&id).map(|node| node.replicas.keys().copied().collect::<Vec<_>>());
         groups.unwrap_or_default().into_iter().all(|group| self.group_may_lose(group, id))
     }
 
-    /// True if this replica has missed a part of its group's history for good reason: then it may lack what was dropped.
+    /// True if the replica legitimately missed part of the log, and so may need trimmed entries.
     pub(crate) fn is_newcomer(&self, group: GroupId, id: ReplicaId) -> bool {
         let is_founder = self.options.groups.get(&group).is_some_and(|voters| voters.contains(&id));
         !is_founder || self.operator.newcomers.contains(&(group, id))
     }
 
-    /// An operator does something to some group.
+    /// Makes a random membership change or handover in a random group.
     pub(crate) fn operate(&mut self) {
         let groups: Vec<GroupId> = self.options.groups.keys().copied().collect();
         let group = *self.rnd.pick(&groups);
@@ -127,7 +128,7 @@ impl World {
         }
         let known = self.incarnation(group, id);
         let incarnation = known.unwrap_or(Incarnation(self.rnd.next() | 1));
-        // Whoever takes a voter away while another one is lost, takes the quorum away.
+        // Removing a voter while another is lost would lose the quorum.
         let may_shrink = members.voters().count() > 2 && self.is_whole(group, &members);
         let Some(change) = change_of(dice, &members, (id, incarnation), may_shrink) else { return };
         self.host(group, id, incarnation);
@@ -149,12 +150,12 @@ impl World {
         self.operator.hosts.get(&group).map_or(&[], Vec::as_slice)
     }
 
-    /// Which one the node's replica of that group is.
+    /// The incarnation of the node's replica of a group.
     pub(crate) fn incarnation(&self, group: GroupId, id: ReplicaId) -> Option<Incarnation> {
         Some(self.nodes.get(&id)?.replicas.get(&group)?.config.incarnation)
     }
 
-    /// A node hosts a group from now on, as a stranger at first.
+    /// Starts a replica on a node, not yet as a member.
     fn host(&mut self, group: GroupId, id: ReplicaId, incarnation: Incarnation) {
         if self.hosts(group).contains(&id) {
             return;
@@ -221,7 +222,7 @@ impl World {
         self.wake((group, id));
     }
 
-    /// A node is to stop in order.
+    /// Begins the graceful stop of a random node.
     pub(crate) fn stop_one(&mut self) {
         let up: Vec<ReplicaId> = self.nodes.values().filter(|node| node.up).map(|node| node.id).collect();
         let Some(id) = self.rnd.choose(up) else { return };
@@ -235,7 +236,7 @@ impl World {
         self.after(0, Event::Stopping { node: id, life, until });
     }
 
-    /// It waits for others to lead, then stops: all that was written is durable.
+    /// Waits for the handovers, then flushes everything and stops the node.
     pub(crate) fn stopping(&mut self, id: ReplicaId, life: u64, until: u64) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && node.life == life) else { return };
         let leads = |replica: &Replica| {
@@ -283,24 +284,24 @@ impl World {
         self.trace.event(self.now, 8, u64::from(id.0), &[]);
     }
 
-    /// Those that are no members any more end, with all that they have.
+    /// Deletes the replicas of removed members.
     fn end_removed(&mut self) {
         for (group, id) in std::mem::take(&mut self.operator.removed) {
             let Some((_, core)) = self.primary_of(group) else { continue };
-            // It may have been taken in again.
+            // The replica may have been added again.
             let members = core.order().membership().filter(|members| members.member(id).is_none()).cloned();
             let is_gone = members.is_some() && core.membership().member(id).is_none();
             let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && is_gone) else { continue };
             node.replicas.remove(&group);
             node.disk.forget(group);
-            // Whoever looks for it here is sent on to these.
+            // The node redirects to these members from now on.
             members.iter().for_each(|members| self.learn_members(id, group, members));
             self.operator.hosts.entry(group).or_default().retain(|host| *host != id);
             self.trace.line(self.now, || format!("the replica of {group} at {id} ends"));
         }
     }
 
-    /// An operator looks after what primaries do not do by themselves.
+    /// Does the operator's periodic work: deleting removed replicas, replacing disks, raising levels.
     pub(crate) fn maintain(&mut self) {
         self.end_removed();
         let groups: Vec<GroupId> = self.options.groups.keys().copied().collect();
@@ -328,14 +329,14 @@ impl World {
     }
 }
 
-/// What becomes of a node's part in a group.
+/// Picks a membership change that suits the replica's current role.
 fn change_of(
     dice: u64,
     members: &Membership,
     (replica, incarnation): (ReplicaId, Incarnation),
     may_shrink: bool,
 ) -> Option<MemberChange> {
-    // Whoever waits to become one counts: beyond the most that a group may have it would wait until another one goes.
+    // Joining members count: beyond the limit of voters, one would wait until another leaves.
     let voters = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
     let role = members.member(replica).map(|member| member.role);
     Some(match (dice, role) {
@@ -375,8 +376,7 @@ mod tests {
     use super::*;
     use crate::options::Options;
 
-    /// A node that refuses its disk waited for a member of a group that it had left, in whose rows a bit had flipped: nobody
-    /// comes upon that row, and so the other groups of that node waited for ever.
+    /// Otherwise an undetected bit flip in a former group blocks the replacement of a node's disk for ever.
     #[test]
     fn who_has_left_a_group_needs_no_sound_members_there() {
         let (seed, group, voters) = (1..)

@@ -1,4 +1,4 @@
-//! What one run is like. One seed draws all of it: each run has some faults and not others, some more than it should have.
+//! The parameters of a run, all drawn from its seed. Each run enables a subset of the faults, some at excessive rates.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::rng::Rnd;
 /// No run has so many entries: logs are cut only below what all members have.
 const LOG_ENTRIES_MAX: u64 = 1 << 24;
 
-/// Faults of one kind: how often, on average, while faults last. Zero: never.
+/// The mean interval between faults of one kind; zero disables them.
 pub type EveryMs = u64;
 
 /// Everything that a run may do, drawn from its seed.
@@ -27,15 +27,15 @@ pub struct Options {
     pub clients: Vec<usize>,
     /// Operations of each client.
     pub operations: u64,
-    /// What clients do.
+    /// The workload.
     pub mix: Mix,
-    /// What may go wrong.
+    /// The fault rates.
     pub faults: Faults,
-    /// What operators do meanwhile.
+    /// The rates of operator actions.
     pub operators: Operators,
     /// When faults end.
     pub faults_until_ms: u64,
-    /// Patience of the cores.
+    /// Timeouts of the cores.
     pub timing: Timing,
     /// The level at which the groups are founded. Below the newest operators raise it while faults last.
     pub founding_level: Level,
@@ -49,37 +49,37 @@ pub struct Options {
     pub store_flush_ms: u64,
     /// How often blobs are collected; zero: never.
     pub collect_every_ms: u64,
-    /// Nothing is checked at the end but what clients saw: to see what that finds alone.
+    /// Run only the linearizability check at the end, to test that checker by itself.
     pub only_black_box: bool,
 }
 
-/// What clients do.
+/// The clients' workload.
 #[derive(Clone, Debug)]
 pub struct Mix {
-    /// So many names per directory.
+    /// Distinct names per directory.
     pub names: u64,
     /// Operations under way at once per client.
     pub concurrency: usize,
-    /// Of a thousand operations so many are reads.
+    /// Reads per thousand operations.
     pub reads: u64,
-    /// Of a thousand updates so many change names of directories: renames, placements, moves.
+    /// Structural changes (renames, placements, moves) per thousand updates.
     pub structure: u64,
-    /// Of a thousand updates so many change content.
+    /// Content changes per thousand updates.
     pub content: u64,
-    /// Of a thousand reads so many are linearizable.
+    /// Linearizable reads per thousand reads.
     pub linearizable: u64,
-    /// Of a thousand new directories so many are placed in a group of their own.
+    /// Explicit placements per thousand new directories.
     pub placed: u64,
-    /// Clients think for so long between operations, at most.
+    /// The longest pause between a client's operations.
     pub think_ms: u64,
-    /// Of a thousand reads so many look at names; the rest at inodes, listings, contents.
+    /// Lookups per thousand reads; the rest read inodes, listings and contents.
     pub lookups: u64,
 }
 
-/// What operators do while faults last.
+/// Operator actions during the fault phase.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Operators {
-    /// Members come, go and are promoted, primaries are told to hand over.
+    /// Membership changes and handovers.
     pub change: EveryMs,
     /// Nodes are stopped in order, and started again some time later.
     pub stop: EveryMs,
@@ -87,7 +87,7 @@ pub struct Operators {
     pub auto_replace: bool,
 }
 
-/// What may go wrong while faults last.
+/// Fault rates during the fault phase.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     /// Messages lost, of a thousand.
@@ -110,17 +110,17 @@ pub struct Faults {
     pub down_ms_max: u64,
     /// Nodes are frozen.
     pub pause: EveryMs,
-    /// … for so long, at most.
+    /// The longest pause.
     pub pause_ms_max: u64,
     /// Links are cut.
     pub cut: EveryMs,
-    /// … for so long, at most.
+    /// The longest cut.
     pub cut_ms_max: u64,
     /// Links become slow.
     pub slow_link: EveryMs,
     /// Clocks jump forward.
     pub clock_jump: EveryMs,
-    /// … by so much, at most.
+    /// The largest jump.
     pub clock_jump_ms_max: u64,
     /// Clocks start that far apart, at most.
     pub clock_skew_ms: u64,
@@ -146,7 +146,7 @@ pub struct Faults {
     pub lost_copies: u64,
     /// Connections of clients break.
     pub disconnect: EveryMs,
-    /// One voter's state becomes another one behind that index, in a way that only its digest shows.
+    /// A voter whose state diverges at this index, in a way that only its digest shows.
     pub rot: Option<(GroupId, ReplicaId, LogIndex)>,
 }
 
@@ -165,7 +165,7 @@ impl Options {
         faults.rot = draw_rot(&mut Rnd::new(seed, 3), &groups);
         let mut log_entries_max = *rnd.pick(&[LOG_ENTRIES_MAX, LOG_ENTRIES_MAX, 40, 8]);
         if faults.rot.is_some() {
-            // Another disk that goes would be one too many, and a wrong state that is copied a quorum's.
+            // Losing another disk would exceed the group's tolerance, and a copy could spread the diverged state.
             (faults.wipe, faults.flip_log, faults.flip_row) = (0, 0, 0);
             log_entries_max = LOG_ENTRIES_MAX;
         }
@@ -205,7 +205,7 @@ impl Options {
         options
     }
 
-    /// True if logs are cut although somebody may still need what goes.
+    /// True if logs are trimmed even when a member still needs the entries.
     #[must_use]
     pub fn cuts_logs(&self) -> bool {
         self.limits.log_entries_max < LOG_ENTRIES_MAX
@@ -220,7 +220,7 @@ fn draw_delays(rnd: &mut Rnd, regions: usize) -> Vec<Vec<u64>> {
     for (a, b) in pairs {
         let delay = rnd.range(wide_us / 3, wide_us * 2);
         delays[a][b] = delay;
-        // Ways differ a little by direction.
+        // Delays differ a little by direction.
         delays[b][a] = delay * rnd.range(90, 110) / 100;
     }
     delays
@@ -271,10 +271,10 @@ fn draw_timing(rnd: &mut Rnd, widest_ms: u64) -> Timing {
     }
 }
 
-/// In one run of ten.
+/// Picks a voter to diverge, in up to one run of ten.
 fn draw_rot(rnd: &mut Rnd, groups: &BTreeMap<GroupId, Vec<ReplicaId>>) -> Option<(GroupId, ReplicaId, LogIndex)> {
     let (&group, voters) = rnd.choose(groups.iter())?;
-    // Alone nobody can tell.
+    // Detecting divergence takes a quorum of other voters.
     let has_quorum = voters.len() > 2 && rnd.chance(100);
     has_quorum.then(|| (group, *rnd.pick(voters), LogIndex(rnd.range(5, 60))))
 }
@@ -283,7 +283,7 @@ impl Operators {
     fn draw(rnd: &mut Rnd, faults: &Faults) -> Operators {
         let mut some = |rates: &[u64]| if rnd.chance(400) { *rnd.pick(rates) } else { 0 };
         let (change, stop) = (some(&[200, 700, 2_000]), some(&[1_500, 4_000]));
-        // A state that is another one takes away from what the group survives as soon as that shows.
+        // A diverged replica uses up the group's fault tolerance once it is detected.
         let change = if faults.rot.is_some() { 0 } else { change };
         Operators { change, stop, auto_replace: rnd.chance(800) }
     }

@@ -1,5 +1,5 @@
-//! One replica: the shipped [`ReplicaCore`] over a store in memory, with everything that touches the world handed back as
-//! [`Act`]s. What a node's thread does beside it, this does: write batches, hold what readers see, keep what is not flushed.
+//! One replica: the shipped [`ReplicaCore`] on an in-memory store, with all I/O returned as [`Action`]s. Like a node's
+//! driver, it writes batches, publishes the readers' view and tracks unflushed rows.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ const APPLY_BATCH_MAX: usize = 64;
 /// Runs are short: their replicas compare states often.
 const DIGEST_INTERVAL: u64 = 8;
 
-/// Whom to answer.
+/// The return address of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     /// The client.
@@ -40,14 +40,14 @@ pub struct Ticket {
     pub request: u64,
 }
 
-/// Something for the world to do, in this order.
+/// An effect for the world to carry out, in order.
 #[derive(Debug)]
 pub enum Action {
-    /// Write to the log; tell the token once it is durable.
+    /// Write to the log; acknowledge the token once it is durable.
     Persist(u64, Writes),
     /// Send to another replica.
     Send((GroupId, ReplicaId), Message),
-    /// Send to a client, if that connection still is.
+    /// Send to a client, if that connection is still open.
     Tell(usize, u64, ToClient),
     /// End this connection.
     CutOff(Link),
@@ -55,24 +55,24 @@ pub enum Action {
     ReadLog(LogIndex, usize),
     /// Send a copy of the state to that replica with that disk.
     SendCopy(ReplicaId, Incarnation),
-    /// The process cannot go on: what is on disk is not what was written.
+    /// End the process: its disk is corrupted.
     Damaged(String),
     /// That replica needs this entry, which was dropped.
     BeyondHelp(ReplicaId, LogIndex),
-    /// Its group has found out that its state is another one.
+    /// The group has detected that this replica's state diverged.
     Quarantined(String),
     /// Worth a line in the trace.
     Note(String),
-    /// Must never happen.
+    /// An invariant was violated.
     Violation(String),
 }
 
-/// What survives the process, beside the log.
+/// The state that survives a crash, apart from the log.
 #[derive(Debug, Default)]
 pub struct DurableState {
     /// The namespace's rows.
     pub store: RowStore,
-    /// The ordering's.
+    /// The ordering state's rows.
     pub order: BTreeMap<Vec<u8>, Vec<u8>>,
     quarantine: Option<String>,
 }
@@ -80,9 +80,9 @@ pub struct DurableState {
 /// Why a replica does not start.
 #[derive(Debug)]
 pub enum StartError {
-    /// Its disk has gone bad, and it says so.
+    /// The replica detected corruption on its disk.
     Damaged(String),
-    /// What is there makes no sense: a violation.
+    /// The disk is intact but its contents are invalid: a violation.
     Inconsistent(String),
 }
 
@@ -92,51 +92,51 @@ pub struct Replica {
     pub config: Config,
     lease_ms: u64,
     parked_ms: u64,
-    /// Behind this index its state becomes another one.
+    /// The index at which the state is made to diverge.
     pub diverges_at: Option<LogIndex>,
-    /// What is on disk.
+    /// The state on disk.
     pub saved: DurableState,
-    /// While its process lives.
+    /// The state in memory; `None` while the node is down.
     pub live: Option<VolatileState>,
     /// The planted bug.
     pub bug: Option<Bug>,
 }
 
-/// What only lives in memory.
+/// The state that a crash loses.
 pub struct VolatileState {
-    /// What decides.
+    /// The shipped state machine.
     pub core: ReplicaCore<Ticket>,
     /// The state.
     pub store: RowStore,
     /// Its rows that are not on disk.
     pub unflushed: WriteSet,
-    /// The ordering's.
+    /// Rows of the ordering state that are not on disk.
     pub unflushed_order: WriteSet,
-    /// Up to where all is on disk.
+    /// The applied index of the durable state.
     pub flushed: LogIndex,
-    /// The disk is new, and the group has not taken it in: nobody reads it.
+    /// The replica is not a member, and so serves no reads.
     pub is_outsider: bool,
     /// A copy of its state is on its way.
     pub is_sending: bool,
-    /// How far it was looked at as primary.
+    /// The progress of the quorum checker.
     pub checked: QuorumCursor,
-    /// What readers see.
+    /// The state published to readers.
     pub view: View,
     leases: Leases,
     /// The planted bug: updates that are answered when they are logged.
     early: BTreeMap<CommandId, Ticket>,
-    /// The planted bug: what was changed and nobody told.
+    /// The planted bug: invalidations withheld, by connection.
     late: BTreeMap<u64, Vec<Key>>,
     /// A turn is scheduled.
     pub woken: bool,
     /// When the timer that is set goes off.
     pub timer: Option<u64>,
-    /// What is to be done next.
+    /// Actions that the world has yet to carry out.
     pub actions: Vec<Action>,
 }
 
 impl DurableState {
-    /// Another state takes the place of this one, in one step.
+    /// Replaces the state atomically.
     pub fn place(&mut self, store: RowStore, order: BTreeMap<Vec<u8>, Vec<u8>>) {
         *self = DurableState { store, order, quarantine: None };
     }
@@ -152,13 +152,13 @@ impl Replica {
         Replica { config, lease_ms, parked_ms, diverges_at, saved: DurableState::default(), live: None, bug }
     }
 
-    /// True if its group has found out that its state is another one.
+    /// True if the group has detected that the state diverged.
     #[must_use]
     pub fn is_quarantined(&self) -> bool {
         self.saved.quarantine.is_some()
     }
 
-    /// True if its state has become another one.
+    /// True if the injected divergence has happened.
     #[must_use]
     pub fn has_diverged(&self) -> bool {
         let applied = self.live.as_ref().map(|live| live.ordering().order().applied());
@@ -171,7 +171,7 @@ impl Replica {
         !self.is_quarantined() && self.diverges_at.is_none() && !self.saved.store.is_bad()
     }
 
-    /// A bit flips in a row on disk. What was written since is not there yet.
+    /// Corrupts a row on disk. The running replica is not affected if it has an unflushed version.
     pub fn flip_row(&mut self, place: u64, is_served: bool) -> Option<Vec<u8>> {
         let key = self.saved.store.key_at(place)?;
         self.saved.store.flip(&key, is_served);
@@ -185,7 +185,7 @@ impl Replica {
         self.config.group
     }
 
-    /// Its disk is an empty one from now on.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&mut self, incarnation: Incarnation) {
         self.live = None;
         self.saved = DurableState::default();
@@ -263,7 +263,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The process is gone.
+    /// Drops the volatile state.
     pub fn crash(&mut self) {
         self.live = None;
     }
@@ -349,7 +349,7 @@ impl Replica {
         (applied || !actions.is_empty()).then_some(actions)
     }
 
-    /// Requests that are too old, sessions that are silent, log that nobody needs. Returns where to trim the log.
+    /// Expires old requests and silent sessions; returns the index below which to trim the log.
     pub fn housekeep(&mut self, time: Time, disk: &Disk) -> Option<LogIndex> {
         let (bug, group) = (self.bug, self.group());
         let live = self.live.as_mut()?;
@@ -367,7 +367,7 @@ impl Replica {
     }
 }
 
-/// True if the replica is a member, as of that state. Before that it may be empty, afterwards it stands still: nobody reads it.
+/// True if the replica is a member as of this state. A non-member may be empty or stale, and must not be read.
 fn is_member(config: &Config, order: &OrderState) -> bool {
     match order.membership() {
         Some(members) => members.has(config.replica, config.incarnation),
@@ -383,7 +383,7 @@ fn first_rows(store: &RowStore, group: GroupId) -> Result<WriteSet, metadata::Er
     Ok(overlay.into_writes())
 }
 
-/// What a client that forgets keys would send.
+/// Applies the planted bugs that drop keys from footprints.
 fn strip(mut command: Command, bug: Option<Bug>) -> Command {
     for destination in &mut command.destinations {
         match bug {
@@ -402,7 +402,7 @@ impl VolatileState {
         self.core.ordering()
     }
 
-    /// The group may have taken this replica in, or removed it.
+    /// Opens or closes the view if the replica has been added or removed.
     pub fn update_membership(&mut self, config: &Config) {
         let core = self.core.ordering();
         let is_outsider = !is_member(config, core.order()) || core.is_expelled();
@@ -417,7 +417,7 @@ impl VolatileState {
         self.actions.push(Action::Note(format!("is a member: {}", !is_outsider)));
     }
 
-    /// Says why the replica is quarantined, if it is now.
+    /// Handles the core's outputs; returns the reason if one is a quarantine.
     fn do_outputs(&mut self, group: GroupId, time: Time, bug: Option<Bug>) -> Option<String> {
         let mut quarantine = None;
         while let Some(output) = self.core.poll_output(time) {

@@ -1,4 +1,4 @@
-//! A store in memory whose rows may go bad: as with checksums, whoever comes across such a row gets an error, never its bytes.
+//! An in-memory store with corruptible rows. As with checksums, reading a corrupted row fails.
 
 use std::collections::BTreeSet;
 
@@ -10,18 +10,18 @@ use metadata::{Error, MemStore, Store, WriteSet};
 pub struct RowStore {
     /// The rows as they should be.
     pub rows: MemStore,
-    /// Keys of those that are not.
+    /// The keys of the corrupted rows.
     bad: BTreeSet<Vec<u8>>,
 }
 
 impl RowStore {
-    /// Writes; what is written anew is good again.
+    /// Applies writes; an overwritten row is no longer corrupted.
     pub fn apply(&mut self, writes: WriteSet) {
         self.bad.retain(|key| !writes.contains_key(key));
         self.rows.apply(writes);
     }
 
-    /// The key at this place, counted around.
+    /// The key at position `place`, modulo the number of rows.
     #[must_use]
     pub fn key_at(&self, place: u64) -> Option<Vec<u8>> {
         let count = self.rows.rows().count() as u64;
@@ -29,7 +29,7 @@ impl RowStore {
         Some(key.to_vec())
     }
 
-    /// A bit flips in that row: nobody gets it any more. Or, with checksums out of work, everybody gets that.
+    /// Corrupts a row: reads fail or, if `is_served` (no checksums), return the altered bytes.
     pub fn flip(&mut self, key: &[u8], is_served: bool) {
         if !is_served {
             self.bad.insert(key.to_vec());

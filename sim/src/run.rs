@@ -1,5 +1,5 @@
-//! One run: a safety phase with faults, then a liveness phase in which everything must finish, then the checks of all that
-//! was written down.
+//! One run: a safety phase with faults, then a liveness phase in which everything must finish, then the checks of all
+//! that was written down.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -20,22 +20,22 @@ const LIVENESS_MS: u64 = 300_000;
 pub enum Verdict {
     /// Nothing wrong.
     Clean,
-    /// Something happened that never may.
+    /// An invariant was violated.
     Safety(String),
-    /// Something did not happen that must.
+    /// The cluster did not settle after the faults ended.
     Liveness(String),
     /// The code panicked.
     Crash(String),
 }
 
-/// What came out of a run.
+/// The results of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The seed.
     pub seed: u64,
     /// How it ended.
     pub verdict: Verdict,
-    /// The same for the same run.
+    /// A hash of all events; equal for identical runs.
     pub trace_hash: u64,
     /// Events.
     pub events: u64,
@@ -45,7 +45,7 @@ pub struct Outcome {
     pub executed: u64,
     /// Reads answered.
     pub reads: u64,
-    /// Replicas whose group found out that their state was another one.
+    /// Replicas quarantined for a diverged state.
     pub quarantined: u64,
     /// Changes of memberships.
     pub changes: u64,
@@ -53,7 +53,7 @@ pub struct Outcome {
     pub disks: u64,
     /// Copies of states that were put in place.
     pub copies: u64,
-    /// What the black-box search has decided.
+    /// The coverage of the linearizability search.
     pub searched: SearchStats,
     /// The trace, if it was asked for.
     pub lines: Vec<String>,
@@ -122,7 +122,8 @@ impl World {
             && self.options.groups.keys().all(|&group| self.is_settled(group))
     }
 
-    /// All members have all, each with the disk that its group knows, and whoever may be read has it too.
+    /// True if no command is unfinished, each member has its registered disk, and all members and readable replicas
+    /// have applied the whole log.
     fn is_settled(&self, group: GroupId) -> bool {
         let Some((_, primary)) = self.primary_of(group) else { return false };
         let (last, members) = (primary.status().last, primary.membership());
@@ -146,7 +147,7 @@ impl World {
             && self.hosts(group).iter().filter_map(of).filter(is_readable).all(has_all)
     }
 
-    /// Who still waits for what.
+    /// Describes the waiting clients and unsettled groups, for a liveness failure.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut text = format!("not done at {} ms", self.now / MS);

@@ -1,5 +1,4 @@
-//! Where a client's tasks ask for something and wait: the smallest executor that async code needs. Everything is answered
-//! by the world, in virtual time.
+//! A minimal async executor: a client's tasks queue requests here, and the world answers them in virtual time.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +15,7 @@ use multicast::ids::GroupId;
 
 use crate::rng::Rnd;
 
-/// What a task wants.
+/// A task's request to the world.
 #[derive(Clone, Debug)]
 pub enum Ask {
     /// A read.
@@ -25,36 +24,36 @@ pub enum Ask {
         group: GroupId,
         /// The question.
         op: ReadOp,
-        /// As of now, not merely of what the client has seen.
+        /// Linearizable rather than causal.
         linearizable: bool,
     },
     /// An update.
     Update(FsOp),
     /// A new blob in the bucket.
     Upload,
-    /// These blobs out of the bucket.
+    /// Deletes these blobs from the bucket.
     Delete(Vec<BlobId>),
-    /// Nothing: a directory was listed in pieces.
+    /// Records a paged listing for the checkers.
     Listed(Listed),
 }
 
-/// A directory that was listed from its beginning to its end, in pieces of one group.
+/// A complete paged listing of a directory, read from one group.
 #[derive(Clone, Debug)]
 pub struct Listed {
     /// The group.
     pub group: GroupId,
     /// The directory.
     pub dir: InodeId,
-    /// What was asked and answered.
+    /// The pages, each with the id of its read.
     pub pieces: Vec<(AskId, Vec<ListEntry>)>,
 }
 
-/// What it gets.
+/// The answer to an [`Ask`].
 #[derive(Clone, Debug)]
 pub enum Answer {
     /// To a read.
     Read(ReadResult),
-    /// To an update; `None`: nobody knows, the session was lost.
+    /// To an update; `None` if the session was lost and the outcome is unknown.
     Outcome(Option<Outcome>),
     /// To an upload.
     Uploaded(BlobId),
@@ -62,10 +61,10 @@ pub enum Answer {
     Deleted,
 }
 
-/// Names one ask of one client.
+/// A request's number, unique per client.
 pub type AskId = u64;
 
-/// One client's asks.
+/// One client's pending requests and answers.
 #[derive(Debug, Default)]
 pub struct TaskQueue {
     next: AskId,
@@ -74,23 +73,23 @@ pub struct TaskQueue {
 }
 
 impl TaskQueue {
-    /// The next ask that nobody has looked at.
+    /// Takes the oldest new request.
     pub fn take(&mut self) -> Option<(AskId, Ask)> {
         self.asked.pop_front()
     }
 
-    /// Answers.
+    /// Stores an answer for the task's next poll.
     pub fn answer(&mut self, id: AskId, answer: Answer) {
         self.answered.insert(id, answer);
     }
 }
 
-/// A task's way to the desk, and to chance.
+/// A task's handle to its client.
 #[derive(Clone, Debug)]
 pub struct TaskContext {
-    /// The client's desk.
+    /// The client's request queue.
     pub task_queue: Rc<RefCell<TaskQueue>>,
-    /// The client's chance.
+    /// The client's random stream.
     pub rnd: Rc<RefCell<Rnd>>,
 }
 
@@ -103,7 +102,7 @@ impl TaskContext {
         AnswerFuture { task_queue: Rc::clone(&self.task_queue), id }
     }
 
-    /// Reads.
+    /// Reads from a group.
     pub async fn read(&self, group: GroupId, op: ReadOp, linearizable: bool) -> ReadResult {
         match self.ask(Ask::Read { group, op, linearizable }).await {
             Answer::Read(result) => result,
@@ -111,7 +110,7 @@ impl TaskContext {
         }
     }
 
-    /// The same, and under which number it was asked.
+    /// Like [`TaskContext::read`], but also returns the request's id.
     pub async fn read_numbered(&self, group: GroupId, op: ReadOp, linearizable: bool) -> (AskId, ReadResult) {
         let asking = self.ask(Ask::Read { group, op, linearizable });
         let id = asking.id;
@@ -121,12 +120,12 @@ impl TaskContext {
         }
     }
 
-    /// Says what a directory was listed as.
+    /// Records a paged listing for the checkers.
     pub async fn listed(&self, listed: Listed) {
         self.ask(Ask::Listed(listed)).await;
     }
 
-    /// Updates; `None` if nobody knows whether it happened.
+    /// Submits an update; `None` if its outcome is unknown.
     pub async fn update(&self, op: FsOp) -> Option<Outcome> {
         match self.ask(Ask::Update(op)).await {
             Answer::Outcome(outcome) => outcome,
@@ -147,7 +146,7 @@ impl TaskContext {
         self.ask(Ask::Delete(blobs)).await;
     }
 
-    /// Draws with the client's chance.
+    /// Draws from the client's random stream.
     pub fn draw<T>(&self, draw: impl FnOnce(&mut Rnd) -> T) -> T {
         draw(&mut self.rnd.borrow_mut())
     }

@@ -1,4 +1,4 @@
-//! What happened, as a hash in every run and as lines for a reader when asked for.
+//! A run's trace: always a hash of its events, and readable lines on request.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -11,13 +11,13 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// With lines, or only the hash.
+    /// An empty trace, which keeps lines only if `readable`.
     #[must_use]
     pub fn new(readable: bool) -> Trace {
         Trace { hash: 0, events: 0, lines: readable.then(Vec::new) }
     }
 
-    /// An event, as what makes it different from others.
+    /// Mixes an event into the hash.
     pub fn event(&mut self, at_ns: u64, kind: u64, number: u64, bytes: &[u8]) {
         self.events += 1;
         let mut head = [0_u8; 24];
@@ -30,14 +30,14 @@ impl Trace {
         }
     }
 
-    /// A line for a reader. The words are made only if someone reads them.
+    /// Adds a line; `words` is called only for a readable trace.
     pub fn line(&mut self, at_ns: u64, words: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.lines {
             lines.push(format!("{:>12.3} ms  {}", at_ns as f64 / 1e6, words()));
         }
     }
 
-    /// The same for the same run.
+    /// The hash of all events so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash

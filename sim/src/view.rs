@@ -1,5 +1,5 @@
-//! What the world sees of a replica: the shipped rules of reading, parking and telling, without the locks that a node puts
-//! around them. Bugs are planted by what the rules are shown.
+//! A replica's read path: the shipped rules for reading, parking and invalidating, without a node's locks. Bugs are
+//! planted by altering the rules' inputs.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::planted::Bug;
 use crate::replica::{Action, Ticket, tell};
 use crate::row_store::RowStore;
 
-/// Keys noted of all sessions; few enough that some runs come to the bound.
+/// Subscribed keys of all sessions; low enough for some runs to reach the limit.
 const SUBSCRIBED_KEYS_MAX: usize = 40;
 const PARKED_READS_MAX: usize = 64;
 
@@ -48,16 +48,16 @@ impl ::replica::Ticket for Ticket {
 #[derive(Debug)]
 pub struct View {
     group: GroupId,
-    /// See there.
+    /// The published position and locks of the state.
     pub header: StateHeader,
-    /// See there.
+    /// The keys that clients may have cached.
     pub subscriptions: Subscriptions<Link>,
     parked: Parked<Ticket>,
     bug: Option<Bug>,
 }
 
 impl View {
-    /// Of a replica that starts.
+    /// The view of a starting replica.
     #[must_use]
     pub fn new(group: GroupId, order: &OrderState, bug: Option<Bug>) -> View {
         let subscriptions = Subscriptions::new(group, SUBSCRIBED_KEYS_MAX);
@@ -76,14 +76,14 @@ impl View {
         actions.push(tell(ticket, body));
     }
 
-    /// Nobody may read the state any more.
+    /// Refuses further reads and ends all streams.
     pub fn close(&mut self, actions: &mut Vec<Action>) {
         (self.header.is_quarantined, self.header.primary) = (true, None);
         self.subscriptions
             .end(self.header.applied, &mut |link, event| actions.push(client_action(Tell::Event(*link, event))));
     }
 
-    /// Another state takes this one's place: clients that follow it come back later.
+    /// Disconnects the subscribers, because a copy replaces the state.
     pub fn cut_off(&mut self, actions: &mut Vec<Action>) {
         self.subscriptions.end(self.header.applied, &mut |link, _| actions.push(Action::CutOff(*link)));
     }
@@ -163,7 +163,7 @@ impl View {
     }
 }
 
-/// What the rules tell a client.
+/// The action that sends a reply or an event to its client.
 pub fn client_action(told: Tell<Ticket>) -> Action {
     match told {
         Tell::Reply(ticket, body) => tell(ticket, body),

@@ -1,5 +1,5 @@
-//! What applications do, as seen by one client: POSIX-like operations over what it has come across so far. Each looks, then
-//! acts on what it saw, and learns from refusals as a mount does.
+//! A client's workload: random POSIX-like operations on the inodes that it knows. Each looks up, acts, and retries with
+//! the facts from a refusal, as a mount does.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use multicast::ids::GroupId;
 use crate::options::Mix;
 use crate::task_queue::{Listed, TaskContext};
 
-/// Tries of one operation on moving ground.
+/// Attempts of one operation while the namespace changes under it.
 const TRIES_MAX: usize = 8;
 /// Inodes that a client remembers.
 const KNOWN_MAX: usize = 24;
@@ -28,7 +28,7 @@ const BLOB_BYTES: u32 = 1000;
 /// The root.
 pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
 
-/// What a client has come across.
+/// The inodes that a client has seen.
 #[derive(Debug)]
 pub struct KnownInodes {
     dirs: Vec<NodeRef>,
@@ -81,18 +81,18 @@ pub struct Application {
     memory: Rc<RefCell<KnownInodes>>,
     mix: Mix,
     groups: u16,
-    /// What the groups were founded with: nobody tells these clients of more.
+    /// The groups' founding level; these clients never learn of a raise.
     level: Level,
 }
 
 impl Application {
-    /// With nothing known but the root.
+    /// An application that knows only the root.
     #[must_use]
     pub fn new(context: TaskContext, mix: Mix, groups: u16, level: Level) -> Application {
         Application { context, memory: Rc::default(), mix, groups, level }
     }
 
-    /// One operation, whatever comes of it.
+    /// Runs one random operation and ignores its outcome.
     pub async fn operate(self) {
         if self.chance(self.mix.reads) {
             return self.look().await;
@@ -249,7 +249,7 @@ impl Application {
         }
     }
 
-    /// A name was looked for in vain: all names of the directory are worth knowing, as a mount has it.
+    /// Reads all names of a directory after a failed lookup, as a mount does.
     async fn learn_names(&self, dir: NodeRef) {
         if self.read(dir, ReadOp::GetAttr { ino: dir.ino }).await.is_ok() {
             let all = ReadOp::ReadDir { dir: dir.ino, after: 0, limit: NAMES_ASKED, plus: false };
@@ -259,7 +259,7 @@ impl Application {
         }
     }
 
-    /// Updates until an outcome is final: `build` names what it touches anew each time, from what refusals have taught.
+    /// Submits one attempt. After a retryable refusal, `hints` has the facts for the next.
     async fn update(&self, hints: &mut RetryHints, op: FsOp) -> Attempt {
         let Some(outcome) = self.context.update(op).await else { return Attempt::Over };
         match outcome {
@@ -361,7 +361,7 @@ impl Application {
         }
     }
 
-    /// What a name stands for, as a refusal told or as a read tells.
+    /// Resolves a name from the hints, or else by a lookup.
     async fn found(&self, hints: &RetryHints, dir: NodeRef, name: &Bytes) -> Option<Option<Dirent>> {
         match hints.names.get(&(dir.ino, name.clone())) {
             Some(dirent) => Some(*dirent),
@@ -422,7 +422,7 @@ impl Application {
         let back = target.is_some_and(|target| target.kind == FileKind::Directory) && mode == RenameMode::Exchange;
         if back {
             let other = self.chain(hints, from).await?;
-            // From the first that both have on, the way is the same; another look may have found it otherwise.
+            // The chains join at their first common ancestor; beyond it the second read might disagree.
             let is_new = |step: &Ancestor| ancestors.iter().all(|known| known.dir.ino != step.dir.ino);
             let own: Vec<Ancestor> = other.into_iter().take_while(is_new).collect();
             ancestors.extend(own);
@@ -444,11 +444,11 @@ impl Application {
             let Ok(ReadAnswer::Ancestors(found)) = read else { return None };
             for (dir, parent) in found {
                 if dir.ino == InodeId::ROOT || dir.ino != at {
-                    // The root, or not the way that an outcome has told: asks from there.
+                    // The root, or a path that contradicts the hints: continue from `at`.
                     break;
                 }
                 if chain.iter().any(|known| known.dir.ino == dir.ino) {
-                    // Seen while others were moving it about.
+                    // A cycle: the reads overlapped with renames.
                     return None;
                 }
                 self.memory.borrow_mut().homes.insert(dir.ino, dir.home);
@@ -484,7 +484,7 @@ impl Application {
             let op = FsOp::MoveInode { parent, name: name.clone(), node, to };
             match self.update(&mut hints, op).await {
                 Attempt::Over => return,
-                // It has other names, or is held: it stays.
+                // The inode has other names or is held, and cannot move.
                 Attempt::Again if hints.attr_refused => return,
                 Attempt::Again => {}
             }
@@ -566,7 +566,7 @@ enum Attempt {
     Again,
 }
 
-/// What refusals have taught one operation.
+/// The facts that refusals have returned to one operation.
 #[derive(Debug, Default)]
 struct RetryHints {
     names: BTreeMap<(InodeId, Bytes), Option<Dirent>>,

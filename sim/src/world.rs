@@ -28,20 +28,20 @@ pub type Address = (GroupId, ReplicaId);
 /// Why a run went wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// Something happened that never may.
+    /// An invariant was violated.
     Safety(String),
-    /// Something did not happen that must.
+    /// The cluster did not settle after the faults ended.
     Liveness(String),
 }
 
-/// What may happen.
+/// An event in virtual time.
 #[derive(Debug)]
 pub enum Event {
     /// A message between replicas arrives.
     Deliver { from: Address, to: Address, bytes: Bytes },
     /// A client's attempt to connect arrives.
     Connect { client: usize, node: ReplicaId, connection: u64 },
-    /// … and was answered.
+    /// A node's acceptance of a connection arrives.
     Connected { client: usize, node: ReplicaId, connection: u64 },
     /// A client's request arrives.
     ToNode { client: usize, node: ReplicaId, connection: u64, bytes: Bytes },
@@ -49,7 +49,7 @@ pub enum Event {
     ToClient { client: usize, node: ReplicaId, connection: u64, bytes: Bytes },
     /// A client notices that a connection is gone.
     Lost { client: usize, node: ReplicaId, connection: u64 },
-    /// A replica does what there is to do.
+    /// A replica takes a turn.
     Turn { node: ReplicaId, life: u64, group: GroupId },
     /// A replica's timer goes off.
     Timer { node: ReplicaId, life: u64, group: GroupId },
@@ -69,7 +69,7 @@ pub enum Event {
     Maintain,
     /// A copy of a state is complete at its receiver.
     CopyArrives(Box<StateTransfer>),
-    /// Its sender hears what became of it.
+    /// The sender of a copy learns the result.
     CopySent { from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex> },
     /// Some fault begins.
     Fault(FaultKind),
@@ -128,52 +128,52 @@ pub struct Node {
     pub replicas: BTreeMap<GroupId, Replica>,
     /// Its log.
     pub disk: Disk,
-    /// What it knows of members.
+    /// The memberships that the node knows.
     pub directory: Directory,
     /// Its clock.
     pub clock: NodeClock,
-    /// Counts starts.
+    /// The number of starts; events of an earlier life are ignored.
     pub life: u64,
     /// Its process runs.
     pub up: bool,
-    /// It does nothing until then.
+    /// The end of the current pause.
     pub paused_until: u64,
     /// Clients' connections.
     pub connections: BTreeMap<usize, u64>,
-    /// What a flush takes, in microseconds.
+    /// The typical duration of a flush.
     pub flush_us: u64,
-    /// It has refused what is on its disk, and waits for another one.
+    /// The node has found corruption and waits for a new disk.
     pub is_broken: bool,
-    /// Its disk has no room until then.
+    /// The time until which the disk is full.
     pub full_until: u64,
-    /// Its disk takes its time until then.
+    /// The time until which the disk is slow.
     pub slow_until: u64,
 }
 
-/// Everything.
+/// The whole simulated cluster, with its clients.
 pub struct World {
     /// Now, in nanoseconds.
     pub now: u64,
     queue: EventQueue<Event>,
-    /// The world's chance.
+    /// The random stream for faults and delays.
     pub rnd: Rnd,
-    /// What this run is like.
+    /// The run's parameters.
     pub options: Options,
     /// All nodes.
     pub nodes: BTreeMap<ReplicaId, Node>,
     /// All clients. The last one is the collector.
     pub clients: Vec<Client>,
-    /// What operators know and have done.
+    /// The simulated operator.
     pub operator: Operator,
     /// All links.
     pub network: Network,
-    /// What was written down.
+    /// The record for the checkers.
     pub ledger: Ledger,
-    /// Faults last.
+    /// True during the fault phase.
     pub faulty: bool,
     /// The planted bug.
     pub bug: Option<Bug>,
-    /// What happened.
+    /// The run's trace.
     pub trace: Trace,
     /// Connections so far.
     pub connections: u64,
@@ -246,7 +246,7 @@ impl World {
         self.after(self.options.faults_until_ms * MS, Event::EndFaults);
     }
 
-    /// Lets something happen later.
+    /// Schedules an event `delay` nanoseconds from now.
     pub fn after(&mut self, delay: u64, event: Event) {
         self.queue.push(self.now + delay, event);
     }
@@ -254,7 +254,7 @@ impl World {
     /// Runs until a time, or until something is wrong.
     ///
     /// # Errors
-    /// What is wrong.
+    /// The first safety violation.
     pub fn run_until(&mut self, deadline: u64) -> Result<(), Failure> {
         while let Some((at, event)) = self.queue.pop_until(deadline) {
             self.now = at;
@@ -271,7 +271,7 @@ impl World {
         Ok(())
     }
 
-    /// Until when the node that this event is for does nothing.
+    /// The end of the pause, if the event is for a paused node.
     fn frozen(&self, event: &Event) -> Option<u64> {
         let node = match event {
             Event::Deliver { to, .. } => to.1,
@@ -336,7 +336,7 @@ impl World {
         }
     }
 
-    /// Something that never may has happened.
+    /// Records a safety violation, which ends the run.
     pub fn violate(&mut self, what: String) {
         self.trace.line(self.now, || format!("VIOLATION {what}"));
         self.ledger.violations.push(what);
@@ -353,7 +353,7 @@ fn nodes(rnd: &mut Rnd, options: &Options, bug: Option<Bug>) -> BTreeMap<Replica
         let drift = options.faults.drift_ppm as i64;
         let drift = rnd.range(0, 2 * options.faults.drift_ppm) as i64 - drift;
         let ahead = rnd.below(options.faults.clock_skew_ms * MS + 1);
-        // It may be set back at restarts, but nothing is before the epoch.
+        // Leave room for the clock to be set back at restarts.
         let clock = NodeClock::new(ahead + 1_000_000 * MS, drift);
         let flush_us = *rnd.pick(&[100, 500, 4_000]);
         let node = Node {

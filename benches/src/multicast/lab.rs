@@ -62,7 +62,7 @@ fn check(point: &Point) -> Result<()> {
     Ok(())
 }
 
-/// Removed with all that is in it.
+/// A directory that is removed with its contents on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -75,7 +75,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // What is left is a temporary folder.
+        // A failure only leaves a temporary folder behind.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
@@ -111,7 +111,7 @@ fn prepare(count: u32, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What a member has said.
+/// A line from a member's stdout, or the end of it.
 enum MemberOutput {
     Line(String),
     Ended(u32),

@@ -15,7 +15,7 @@ use super::{Point, Report};
 use crate::pace::process_cpu_us;
 use crate::rng::Rnd;
 
-/// Open loop: more than so many under way are not asked for; a group keeps as many replies for a session.
+/// Open loop: the most commands in flight; a group keeps that many replies for a session.
 const UNDER_WAY_MAX: usize = 3_500;
 const WAIT_MAX: Duration = Duration::from_millis(20);
 const LATENCY_US_MAX: u64 = 60_000_000;
@@ -33,9 +33,9 @@ pub(super) struct Load {
     point: Point,
     group: u16,
     random: Rnd,
-    /// Says when to begin; hung up: the end.
+    /// A message starts the run; disconnection ends the process.
     go: Receiver<()>,
-    /// Told once when the replica takes commands, and at the end.
+    /// Called once when the replica accepts commands, and once with the report.
     notify: Box<dyn FnMut(Notice) + Send>,
     has_reported_ready: bool,
     stage: Stage,
@@ -48,7 +48,7 @@ pub(super) struct Load {
     report: Report,
 }
 
-/// What the lab hears.
+/// A member's message to the parent process.
 pub(super) enum Notice {
     Ready,
     Report(Report),
@@ -96,7 +96,7 @@ impl Load {
         }
     }
 
-    /// Asks for what is due; says when the next is.
+    /// Submits the commands that are due and returns the time until the next.
     fn ask(&mut self, since: Instant, now: Instant, commands: &mut Vec<Arc<Command>>) -> Duration {
         let Some(rate) = self.point.rate else {
             let wanted = self.point.outstanding * self.point.voters as usize;

@@ -18,7 +18,7 @@ use super::load::{Load, Notice};
 use super::{Plan, Point};
 use crate::error::{Error, Result};
 
-/// Plays the member that a line on stdin describes; then stdin says when to begin, and when to end by ending.
+/// Runs one member. The first line of stdin is its plan, the second starts the load, and end of file stops it.
 ///
 /// # Errors
 /// If that line makes no sense, or the replica fails.
@@ -41,7 +41,7 @@ pub fn run_member() -> Result<()> {
             Notice::Report(report) => serde_json::to_string(&report),
         };
         if let Ok(line) = line {
-            // Without a lab there is nobody to tell.
+            // Writing fails only if the parent has gone.
             let mut stdout = std::io::stdout().lock();
             let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
         }

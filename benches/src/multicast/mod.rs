@@ -1,5 +1,5 @@
-//! What multicast costs by itself: real processes over loopback, one per replica, with the node's log, links and mailbox
-//! around the bare ordering core ([`partition_replica::bare`]). Each group's primary is asked by clients on its own thread.
+//! Benchmarks multicast alone: one process per replica over loopback, with the node's log, links and mailbox around the
+//! ordering core ([`partition_replica::ordering_only`]). Clients run on the thread of each group's primary.
 
 mod lab;
 mod load;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub use lab::run_point;
 pub use member::run_member;
 
-/// One measurement.
+/// The settings of one measurement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Point {
     /// How many groups there are.
@@ -35,13 +35,13 @@ pub struct Point {
     pub flush: bool,
     /// Emulated distances, each group in a region of its own: a preset or a file.
     pub wan: Option<String>,
-    /// Not measured at first.
+    /// Unmeasured time at the start.
     pub warm_up_ms: u64,
-    /// Measured.
+    /// Measured time.
     pub measure_ms: u64,
 }
 
-/// What was measured.
+/// The results of one measurement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Figures {
     /// Commands executed per second, in all groups together, each counted once.
@@ -61,21 +61,21 @@ pub struct Figures {
 /// From asking until the reply leaves the primary; open loop: from when it was due. In milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Latency {
-    /// How many.
+    /// The number of commands.
     pub count: u64,
-    /// Half are faster.
+    /// Median.
     pub p50: f64,
-    /// 95 % are faster.
+    /// 95th percentile.
     pub p95: f64,
-    /// 99 % are faster.
+    /// 99th percentile.
     pub p99: f64,
 }
 
-/// What a member's process is told, in one line of JSON.
+/// A member's instructions, sent as one line of JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Plan {
     point: Point,
-    /// Its number, from 1; its group is told by it.
+    /// The member's number, from 1; it determines the group.
     number: u32,
     /// All members' UDP ports on loopback, by number.
     ports: Vec<u16>,
@@ -83,11 +83,11 @@ struct Plan {
     dir: std::path::PathBuf,
 }
 
-/// What it says in the end, in one line of JSON.
+/// A member's results, sent as one line of JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Report {
     cpu_us: f64,
-    /// Microseconds and how often.
+    /// A histogram: latency in microseconds, count.
     local: Vec<(u64, u64)>,
     multi: Vec<(u64, u64)>,
     failed: u64,

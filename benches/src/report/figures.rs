@@ -11,7 +11,7 @@ use crate::world::{CUT_MS, FAULT_AT_MS};
 
 /// A plot with its caption.
 pub struct Plot {
-    /// What it shows.
+    /// The caption, as plain text.
     pub caption: String,
     /// The plot.
     pub html: String,
@@ -98,7 +98,7 @@ fn throughput(part: &Section) -> Vec<Plot> {
     let x = Axis::named("operation", names);
     let y = Axis::new("operations per second, all regions", Scale::Linear);
     let mut found = vec![drawn("Throughput by operation and place", bars("Throughput", &x, &y, &series))];
-    // What updates do is hidden beside reads.
+    // Updates get their own plot, because reads dwarf them.
     let updates: Vec<Op> = ops.iter().copied().filter(|op| !matches!(op, Op::Read | Op::Reread | Op::Stat)).collect();
     if updates.len() < ops.len() && !updates.is_empty() {
         let names = updates.iter().map(|op| op.name().to_owned()).collect();
@@ -342,7 +342,7 @@ fn cost(part: &Section) -> Vec<Plot> {
     ]
 }
 
-/// In one sentence, whether what was expected holds; nothing where nothing was expected.
+/// The experiment's expectations: whether each holds, and a sentence about it.
 pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, String)> {
     let mut found = Vec::new();
     match experiment.figure {
@@ -356,7 +356,8 @@ pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, Str
                 let Some(share) = one.map(|one| many.per_region() / one.per_region().max(1e-9)) else { continue };
                 let op = main_op(many).0.name();
                 let text = format!(
-                    "{op}, all local: {regions} regions keep {:.1} % of one region's throughput per region (expected: at least 97 %)",
+                    "{op}, all local: {regions} regions keep {:.1} % of one region's throughput per region (expected: \
+                     at least 97 %)",
                     share * 100.0
                 );
                 found.push((share >= 0.97, text));
@@ -375,7 +376,8 @@ pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, Str
                 let (holds, expected) =
                     if most { (ratio <= 1.3, "at most 1.3") } else { (ratio > 10.0, "more than 10") };
                 let text = format!(
-                    "{}: local p95 at 10 % multi-group commands is {ratio:.2} times that at none (expected: {expected})",
+                    "{}: local p95 at 10 % multi-group commands is {ratio:.2} times that at none (expected: \
+                     {expected})",
                     ordering.name()
                 );
                 found.push((holds, text));
@@ -400,7 +402,7 @@ fn cut_verdict(cut: &Outcome) -> (bool, String) {
         values.iter().sum::<f64>() / values.len().max(1) as f64
     };
     let ratio = |of: &dyn Fn(&crate::stats::TimelineSample) -> Option<f64>| mean(true, of) / mean(false, of).max(1e-9);
-    // Where nothing was done there is no median, but a rate: none.
+    // An interval without operations has no median, but counts with a rate of zero.
     let rate = ratio(&|moment| Some(moment.per_second));
     let median = ratio(&|moment| Some(moment.p50_ms).filter(|ms| *ms > 0.0));
     let share = percent(cut.point.multi_group);

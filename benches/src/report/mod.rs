@@ -20,25 +20,25 @@ pub use page::html;
 /// Version of the JSON.
 pub const SCHEMA: u32 = 1;
 
-/// So far simulated medians may be from real ones, as a share.
+/// The relative difference between simulated and real medians above which the report marks a line.
 pub const MEDIAN_TOLERANCE: f64 = 0.15;
 
-/// Under which conditions figures came about.
+/// The conditions of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Conditions {
     /// Simulated in virtual time, or measured on mounts.
     pub simulated: bool,
-    /// Of the simulation.
+    /// The seed of the simulation.
     pub seed: u64,
-    /// Of the program.
+    /// The program's commit and version.
     pub commit: String,
-    /// When, in UTC.
+    /// The time of the run, in UTC.
     pub date: String,
-    /// Where it ran.
+    /// The machine that ran it.
     pub machine: String,
-    /// How long that took, in seconds.
+    /// The run's wall-clock time.
     pub took_s: f64,
-    /// What work costs.
+    /// The cost table.
     pub calibration: Calibration,
     /// Ended early: some points are missing.
     pub interrupted: bool,
@@ -47,36 +47,36 @@ pub struct Conditions {
 /// One experiment's results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Section {
-    /// The question.
+    /// The experiment's definition.
     pub experiment: Experiment,
     /// Its answers, in the order of the points.
     pub outcomes: Vec<Outcome>,
 }
 
-/// One line of simulator against reality.
+/// One workload's figures on real mounts and in the simulation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Validation {
     /// Distances.
     pub rtt: String,
-    /// Which operation.
+    /// The operation.
     pub op: Op,
-    /// Where.
+    /// The subtree, relative to the application's region.
     pub scope: Scope,
     /// Applications per region.
     pub clients: usize,
     /// How often it was measured; the figures are medians.
     #[serde(default = "once")]
     pub rounds: usize,
-    /// On mounts: the mean of the medians of all ways, from each region to each subtree.
+    /// Latency on mounts; see [`crate::stats::RouteLatencies::typical_ms`].
     pub real_ms: f64,
-    /// … of the fastest and the slowest round.
+    /// `real_ms` of the fastest and the slowest round.
     #[serde(default)]
     pub real_ms_range: (f64, f64),
-    /// The same in the simulation.
+    /// The counterpart of `real_ms` in the simulation.
     pub simulated_ms: f64,
     /// Operations per second on mounts.
     pub real_per_second: f64,
-    /// … and in the simulation.
+    /// Operations per second in the simulation.
     pub simulated_per_second: f64,
 }
 
@@ -85,7 +85,7 @@ fn once() -> usize {
 }
 
 impl Validation {
-    /// One line for each workload of several rounds: medians of what each round has.
+    /// Merges the rounds of each workload into one line of medians.
     #[must_use]
     pub fn medians(rounds: &[Validation]) -> Vec<Validation> {
         let mut lines: Vec<Vec<&Validation>> = Vec::new();
@@ -116,40 +116,40 @@ impl Validation {
         lines.into_iter().map(merged).collect()
     }
 
-    /// True if the real medians of all rounds are as near to each other as the simulated one is to be to them.
+    /// True if the real medians of all rounds are within [`MEDIAN_TOLERANCE`] of each other.
     #[must_use]
     pub fn is_steady(&self) -> bool {
         self.real_ms_range.1 <= (1.0 + MEDIAN_TOLERANCE) * self.real_ms_range.0
     }
 
-    /// True if the simulated median is as near to one of the real rounds as it is to be, or between two of them.
+    /// True if the simulated median is in the range of the real rounds, widened by [`MEDIAN_TOLERANCE`].
     #[must_use]
     pub fn is_among_rounds(&self) -> bool {
         let (least, most) = self.real_ms_range;
         ((1.0 - MEDIAN_TOLERANCE) * least..=(1.0 + MEDIAN_TOLERANCE) * most).contains(&self.simulated_ms)
     }
 
-    /// Simulated median by real one.
+    /// The simulated median divided by the real one.
     #[must_use]
     pub fn median_ratio(&self) -> f64 {
         self.simulated_ms / self.real_ms.max(1e-6)
     }
 
-    /// Simulated throughput by real one.
+    /// The simulated throughput divided by the real one.
     #[must_use]
     pub fn throughput_ratio(&self) -> f64 {
         self.simulated_per_second / self.real_per_second.max(1e-6)
     }
 }
 
-/// Everything of a run.
+/// The contents of `report.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// See [`SCHEMA`].
     pub schema: u32,
-    /// Under which conditions.
+    /// The conditions of the run.
     pub conditions: Conditions,
-    /// By experiment.
+    /// One section per experiment.
     pub parts: Vec<Section>,
     /// Simulator against reality, if that was compared.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -157,10 +157,10 @@ pub struct Report {
 }
 
 impl Report {
-    /// From a file.
+    /// Reads a `report.json`.
     ///
     /// # Errors
-    /// If it is none.
+    /// If the file is unreadable, malformed or of another version.
     pub fn load(path: &Path) -> Result<Report> {
         let bad = |problem: String| Error::File { path: path.into(), problem };
         let bytes = std::fs::read(path).map_err(|error| bad(error.to_string()))?;
@@ -188,7 +188,7 @@ impl Report {
     }
 }
 
-/// What tells a point and an operation from others.
+/// Identifies a line across reports: the experiment's name, then settings and operation.
 type Key = (String, Vec<String>);
 
 fn settings(point: &Point) -> Vec<String> {
@@ -241,7 +241,7 @@ pub fn csv(report: &Report) -> String {
     out
 }
 
-/// One line of two runs.
+/// One operation's figures in two reports.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Comparison {
     /// Which experiment, settings, operation.
@@ -254,7 +254,7 @@ pub struct Comparison {
     pub p99_ms: (f64, f64),
 }
 
-/// What two runs have in common, line by line.
+/// Pairs the lines that two reports have in common.
 #[must_use]
 pub fn compare(a: &Report, b: &Report) -> Vec<Comparison> {
     let lines = |report: &Report| {

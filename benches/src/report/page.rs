@@ -104,8 +104,8 @@ fn base(out: &mut String, part: &Section) {
     let clients = if least == most { most.to_string() } else { format!("{least} to {most}") };
     put!(
         out,
-        "<p class=\"conditions\">Per region: {clients} applications on {} mounts, groups of {} voters. Files of {} bytes. \
-         {} ms warm-up, {} ms measured.{}{}</p>",
+        "<p class=\"conditions\">Per region: {clients} applications on {} mounts, groups of {} voters. Files of {} \
+         bytes. {} ms warm-up, {} ms measured.{}{}</p>",
         point.mounts,
         point.voters,
         point.size,
@@ -118,16 +118,17 @@ fn base(out: &mut String, part: &Section) {
 
 fn numbers(out: &mut String, part: &Section) {
     out.push_str(
-        "<details><summary>All numbers</summary><div class=\"scroll\"><table><thead><tr><th>settings</th><th>operation</th>\
-         <th>ops/s</th><th>p50 ms</th><th>p95 ms</th><th>p99 ms</th><th>max ms</th><th>WAN messages/op</th>\
-         <th>WAN bytes/op</th></tr></thead><tbody>",
+        "<details><summary>All numbers</summary><div class=\"scroll\"><table><thead><tr><th>settings</th>\
+         <th>operation</th><th>ops/s</th><th>p50 ms</th><th>p95 ms</th><th>p99 ms</th><th>max ms</th><th>WAN \
+         messages/op</th><th>WAN bytes/op</th></tr></thead><tbody>",
     );
     for outcome in &part.outcomes {
         for op in &outcome.ops {
             let latency = &op.latency;
             put!(
                 out,
-                "<tr><th>{}</th><th>{} {}</th><td>{:.0}</td><td>{:.2}</td><td>{:.2}</td><td>{:.2}</td><td>{:.2}</td><td>{:.1}</td><td>{:.0}</td></tr>",
+                "<tr><th>{}</th><th>{} {}</th><td>{:.0}</td><td>{:.2}</td><td>{:.2}</td><td>{:.2}</td><td>{:.2}</td>\
+                 <td>{:.1}</td><td>{:.0}</td></tr>",
                 escape(&outcome.point.label()),
                 op.op.name(),
                 op.scope.name(),
@@ -155,15 +156,16 @@ fn validation(out: &mut String, report: &Report) {
          where CPU time does, they depend on the machine. Times more than 15 % apart and throughputs more than 25 % \
          apart are marked. Of several rounds the median counts, with their range beside it.\
          </p><div class=\"scroll\"><table><thead><tr><th>network</th>\
-         <th>operation</th><th>applications</th><th>rounds</th><th>real ms</th><th>least–most</th><th>simulated</th><th>ratio</th><th>real ops/s</th>\
-         <th>simulated</th><th>ratio</th></tr></thead><tbody>",
+         <th>operation</th><th>applications</th><th>rounds</th><th>real ms</th><th>least–most</th><th>simulated</th>\
+         <th>ratio</th><th>real ops/s</th><th>simulated</th><th>ratio</th></tr></thead><tbody>",
     );
     for line in &report.validation {
         let (median, rate) = (line.median_ratio(), line.throughput_ratio());
         let mark = |off: bool| if off { " class=\"off\"" } else { "" };
         put!(
             out,
-            "<tr><th>{}</th><th>{} {}</th><td>{}</td><td>{}</td><td>{:.2}</td><td{}>{:.2}–{:.2}</td><td>{:.2}</td><td{}>{median:.2}</td><td>{:.0}</td><td>{:.0}</td><td{}>{rate:.2}</td></tr>",
+            "<tr><th>{}</th><th>{} {}</th><td>{}</td><td>{}</td><td>{:.2}</td><td{}>{:.2}–{:.2}</td><td>{:.2}</td>\
+             <td{}>{median:.2}</td><td>{:.0}</td><td>{:.0}</td><td{}>{rate:.2}</td></tr>",
             escape(&line.rtt),
             line.op.name(),
             line.scope.name(),

@@ -1,5 +1,5 @@
-//! Plots as inline SVG. Series differ by colour, dash and marker, bars by colour and hatch: they can be told apart in black
-//! and white. Text and axes take the page's colours.
+//! Plots as inline SVG. Series differ by colour, dash and marker, bars by colour and hatch: they can be told apart in
+//! black and white. Text and axes take the page's colours.
 
 use std::fmt::Write;
 
@@ -31,13 +31,13 @@ pub enum Scale {
 /// An axis.
 #[derive(Clone, Debug)]
 pub struct Axis {
-    /// What it shows, with its unit.
+    /// The quantity and its unit.
     pub label: String,
-    /// How.
+    /// Linear or logarithmic.
     pub scale: Scale,
     /// Named positions instead of numbers, at 0, 1, 2 …
     pub names: Vec<String>,
-    /// It reaches at least so far.
+    /// A value that the axis includes whatever the data.
     pub at_least: Option<f64>,
 }
 
@@ -58,20 +58,20 @@ impl Axis {
 /// A line through points.
 #[derive(Clone, Debug)]
 pub struct Series {
-    /// For the legend.
+    /// The name in the legend.
     pub name: String,
-    /// Where it goes.
+    /// The points, as (x, y).
     pub points: Vec<(f64, f64)>,
 }
 
-/// A time during which something was wrong.
+/// A shaded interval of the x axis, marking a fault.
 #[derive(Clone, Debug)]
 pub struct Band {
-    /// From.
+    /// The start.
     pub from: f64,
-    /// To.
+    /// The end.
     pub to: f64,
-    /// What.
+    /// The tooltip.
     pub name: String,
 }
 
@@ -140,7 +140,7 @@ pub fn number(value: f64) -> String {
     }
 }
 
-/// Makes text harmless.
+/// Escapes text for HTML.
 #[must_use]
 pub fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
@@ -211,7 +211,8 @@ pub fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series], bands: &[Band])
         let height = HEIGHT - TOP - BOTTOM;
         put!(
             out,
-            "<rect class=\"band\" x=\"{from:.1}\" y=\"{TOP}\" width=\"{:.1}\" height=\"{height}\"><title>{}</title></rect>",
+            "<rect class=\"band\" x=\"{from:.1}\" y=\"{TOP}\" width=\"{:.1}\" height=\"{height}\"><title>{}</title>\
+             </rect>",
             (to - from).max(1.5),
             escape(&band.name)
         );
@@ -255,7 +256,8 @@ pub fn bars(title: &str, x: &Axis, y: &Axis, series: &[(String, Vec<Option<f64>>
             let tip = format!("{name}, {}: {}", x.names[at], number(*value));
             put!(
                 out,
-                "<g class=\"mark\"><title>{}</title><rect class=\"bar b{}\" x=\"{left:.1}\" y=\"{top:.1}\" width=\"{:.1}\" height=\"{:.1}\"/>",
+                "<g class=\"mark\"><title>{}</title><rect class=\"bar b{}\" x=\"{left:.1}\" y=\"{top:.1}\" \
+                 width=\"{:.1}\" height=\"{:.1}\"/>",
                 escape(&tip),
                 style % STYLES,
                 width - 1.5,
@@ -313,7 +315,8 @@ pub fn hatches() -> String {
     for (style, stroke) in strokes.iter().enumerate() {
         put!(
             out,
-            "<pattern id=\"h{style}\" width=\"8\" height=\"8\" patternUnits=\"userSpaceOnUse\"><rect class=\"fill f{style}\" width=\"8\" height=\"8\"/><path class=\"hatch\" d=\"{stroke}\"/></pattern>"
+            "<pattern id=\"h{style}\" width=\"8\" height=\"8\" patternUnits=\"userSpaceOnUse\"><rect class=\"fill \
+             f{style}\" width=\"8\" height=\"8\"/><path class=\"hatch\" d=\"{stroke}\"/></pattern>"
         );
     }
     out.push_str("</defs></svg>");

@@ -2,21 +2,20 @@
 
 use std::collections::VecDeque;
 
-/// So long a thread keeps its CPU while others wait for one: what Linux grants on two CPUs (`base_slice_ns`: 0.7 ms, and as much
-/// for each time that one can halve their number).
+/// A thread's time slice while others wait: Linux's `base_slice_ns` on two CPUs, 0.7 ms × (1 + log2(CPUs)).
 const SLICE_NS: u64 = 1_400_000;
 
 /// A thread's number.
 pub type ThreadId = usize;
 
-/// What it takes until a thread runs its next job.
+/// The kind of wake-up that a job needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
-    /// It runs already.
+    /// None: the thread is running.
     Awake,
-    /// It sleeps, and so does a processor.
+    /// The thread wakes on an idle CPU.
     Idle,
-    /// It sleeps; a processor that is busy comes to it.
+    /// The thread wakes on a busy CPU.
     Busy,
 }
 
@@ -33,7 +32,7 @@ struct Thread<J> {
     jobs: VecDeque<(J, Wake)>,
     is_running: bool,
     is_ready: bool,
-    /// Since when it has had a CPU that it keeps for its next job.
+    /// The start of the current time slice.
     runs_since: Option<u64>,
 }
 
@@ -50,20 +49,20 @@ impl<J> Default for Machines<J> {
 }
 
 impl<J> Machines<J> {
-    /// Another machine.
+    /// Adds a machine and returns its index.
     pub fn add_machine(&mut self, cpus: usize) -> usize {
         self.machines.push(Machine { idle: cpus, ready: VecDeque::new() });
         self.machines.len() - 1
     }
 
-    /// Another thread.
+    /// Adds a thread to a machine.
     pub fn add_thread(&mut self, machine: usize) -> ThreadId {
         let jobs = VecDeque::new();
         self.threads.push(Thread { machine, jobs, is_running: false, is_ready: false, runs_since: None });
         self.threads.len() - 1
     }
 
-    /// Gives a thread something to do.
+    /// Queues a job for a thread.
     pub fn submit(&mut self, thread: ThreadId, job: J) {
         let found = &mut self.threads[thread];
         let machine = &mut self.machines[found.machine];
@@ -79,7 +78,7 @@ impl<J> Machines<J> {
         }
     }
 
-    /// True if a thread has something to do beside what it does now.
+    /// True if the thread has queued jobs.
     pub fn has_more(&self, thread: ThreadId) -> bool {
         !self.threads[thread].jobs.is_empty()
     }
@@ -105,8 +104,7 @@ impl<J> Machines<J> {
         Some((next, job, wake))
     }
 
-    /// The thread has done its job. It goes on with its next one, unless others have waited for long.
-    /// `stays`: it has not slept in between, as one does that takes turns with a program.
+    /// Ends the thread's job. If `stays` (it does not sleep between jobs), it keeps the CPU until its slice is over.
     pub fn end(&mut self, now: u64, thread: ThreadId, stays: bool) {
         let found = &mut self.threads[thread];
         let machine = &mut self.machines[found.machine];

@@ -1,5 +1,4 @@
-//! One replica: the shipped [`ReplicaCore`] on a store in memory, with what its node's thread does around it in a turn, and
-//! the mailbox in front of it.
+//! One replica: the shipped [`ReplicaCore`] on an in-memory store, with a model of the node's driver and mailbox.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -45,7 +44,7 @@ impl Connection for Link {
     }
 }
 
-/// SessionLabels to answer.
+/// The return address of a request.
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     /// The mount.
@@ -62,12 +61,12 @@ impl replica::Ticket for Ticket {
     }
 }
 
-/// What comes into a replica's mailbox.
+/// An item in a replica's mailbox.
 #[derive(Debug)]
 pub enum Input {
     /// From another replica.
     Message((GroupId, ReplicaId), Message),
-    /// Durable up to here.
+    /// The log is durable up to this token.
     Persisted(u64),
     /// From a client.
     Request(Ticket, Request),
@@ -78,7 +77,7 @@ impl Input {
         matches!(self, Input::Request(_, Request::Update { .. }))
     }
 
-    /// True if it moves nothing on.
+    /// True if handling the input now would make no progress.
     fn can_wait(&self, unhurried: Unhurried) -> bool {
         match self {
             Input::Persisted(_) => unhurried.persisted,
@@ -88,14 +87,14 @@ impl Input {
     }
 }
 
-/// What waits for a replica's next turn, by the rules of the node's mailbox.
+/// Inputs for a replica's next turn, batched by the rules of the node's mailbox.
 #[derive(Default)]
 struct Mailbox {
     inputs: Vec<Input>,
     updates: Vec<Input>,
     /// When the first of the updates came.
     since: Option<u64>,
-    /// How many updates come together, lately; in quarters.
+    /// The moving average of updates per batch, times four.
     expected: usize,
 }
 
@@ -123,21 +122,21 @@ impl Mailbox {
     }
 }
 
-/// Entries that were executed together, and of what kind those are that change something.
+/// Log entries applied in one write of the store.
 #[derive(Debug, Default)]
 pub struct AppliedBatch {
-    /// All.
+    /// The number of entries, including those that are not updates.
     pub entries: usize,
     updates: Vec<Arc<Command>>,
 }
 
 impl AppliedBatch {
-    /// What writing them to the state store takes beyond [`Cpu::store_update`] for each. They are looked at here, as no replica does that when
-    /// it executes them.
+    /// The batch's store cost beyond [`Cpu::store_update`] per entry. Decodes here, so that timing the execution does
+    /// not include work that a real replica does not do.
     pub fn store_more(&self, cpu: &Cpu) -> f64 {
         let updates = self.updates.iter().filter_map(|command| decode_op(&command.payload).ok());
         let more = updates.map(|update| match update {
-            // Many at once.
+            // One update releases many inodes.
             FsOp::ReleaseOrphans { inodes, .. } => inodes.len() as f64 * cpu.store_update,
             update => cpu.store_update_of(kind(&update)) - cpu.store_update,
         });
@@ -160,7 +159,7 @@ impl Apply for AppliedBatch {
     }
 }
 
-/// Which operation an update is for.
+/// The operation whose store cost applies to an update.
 fn kind(update: &FsOp) -> Op {
     match update {
         FsOp::Create { node: NewNode::Directory { .. }, .. } => Op::Mkdir,
@@ -172,10 +171,10 @@ fn kind(update: &FsOp) -> Op {
     }
 }
 
-/// What leaves a replica at one moment.
+/// A replica's outputs at one point of its turn.
 #[derive(Debug, Default)]
 pub struct Outputs {
-    /// Whose words these are: the replica's place in the world's list.
+    /// The sender's index in `World::members`.
     pub from: usize,
     /// For the disk: the newest token and how many bytes.
     pub persist: Option<(u64, usize)>,
@@ -186,7 +185,7 @@ pub struct Outputs {
 }
 
 impl Outputs {
-    /// Nothing leaves.
+    /// True if there is nothing to write or send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.persist.is_none() && self.sends.is_empty() && self.to_clients.is_empty()
@@ -197,7 +196,7 @@ impl Outputs {
 pub struct Member {
     /// Its group.
     pub group: GroupId,
-    /// What decides.
+    /// The shipped state machine.
     pub core: ReplicaCore<Ticket>,
     store: MemStore,
     header: StateHeader,
@@ -266,23 +265,23 @@ impl Member {
         }
     }
 
-    /// When what waits in the mailbox is worth a turn, if anything is.
+    /// The time at which the mailbox needs a turn, if any.
     #[must_use]
     pub fn mail_due(&self, now_ns: u64) -> Option<u64> {
         self.mailbox.due(now_ns, self.ordering().unhurried())
     }
 
-    /// What is worth a turn now, and whatever waits beside it.
+    /// Takes all inputs, except updates that are still being batched.
     pub fn take_mail(&mut self, now_ns: u64) -> Vec<Input> {
         self.mailbox.take(now_ns)
     }
 
-    /// The process is gone.
+    /// Discards the mailbox of a dead node.
     pub fn drop_mail(&mut self) {
         self.mailbox = Mailbox::default();
     }
 
-    /// Takes in one thing; true if it was a client's command.
+    /// Passes an input to the core; true if it was a client's command.
     pub fn take(&mut self, now: Time, input: Input) -> bool {
         match input {
             Input::Message(from, message) => self.core.handle_message(now, from, message),
@@ -313,7 +312,7 @@ impl Member {
         false
     }
 
-    /// All that came is in: what is due.
+    /// Runs the core's due work, after all inputs of the turn.
     ///
     /// # Errors
     /// If the state is damaged.
@@ -321,10 +320,10 @@ impl Member {
         self.core.handle_turn(now, &self.store).map_err(|error| Error::Broken(error.to_string()))
     }
 
-    /// Does what the core says.
+    /// Drains and handles the core's outputs.
     ///
     /// # Errors
-    /// If it says what it never may.
+    /// On an output that a healthy cluster never produces.
     pub fn outputs(&mut self, now: Time) -> Result<Outputs> {
         while let Some(output) = self.core.poll_output(now) {
             match output {
@@ -352,7 +351,7 @@ impl Member {
         Ok(std::mem::take(&mut self.out))
     }
 
-    /// What clients were told since the last outputs.
+    /// Takes the messages to clients that were queued since [`Member::outputs`].
     pub fn take_outputs(&mut self) -> Outputs {
         std::mem::take(&mut self.out)
     }
@@ -413,7 +412,7 @@ impl Member {
         }
     }
 
-    /// Applies a batch of what is committed; tells what that was.
+    /// Applies a batch of committed entries.
     ///
     /// # Errors
     /// If the state is damaged.
@@ -492,7 +491,7 @@ impl Member {
         self.subscriptions.subscribe(session, Link(mount));
     }
 
-    /// Forgets the log that nobody needs.
+    /// Trims the log entries that no member needs.
     pub fn housekeep(&mut self) {
         let keep = self.core.log_needed_from(self.header.applied, false);
         let holds = |entry: Option<&Entry>| entry.map(|entry| entry.index);

@@ -1,8 +1,8 @@
-//! The lab's world: virtual time, one queue of events, machines whose CPUs, disks and links take as long as was measured.
+//! The lab's cluster on [`sim_engine`]: machines whose CPUs, disks and links take the times of the cost table.
 //!
-//! What replicas decide is decided by the shipped cores ([`member`]); every message travels in its wire encoding. What a
-//! node's threads cost is the cost model ([`crate::costs`]): a network thread, a thread per replica and a log thread per
-//! node, on as many CPUs as the machine has; one disk flush at a time, and what is written meanwhile rides on the next.
+//! Replicas run the shipped cores, and every message travels in its wire encoding. A node has a network thread, a log
+//! thread and a thread per replica, scheduled on its machine's CPUs and charged by [`crate::costs`]. It runs one flush
+//! at a time; writes that arrive meanwhile join the next.
 
 mod cpu;
 mod limits;
@@ -33,13 +33,13 @@ use crate::stats::{Outcome, Recorder, ThreadKind};
 
 /// How long the cluster may take until all directories are made.
 const SETUP_MS_MAX: u64 = 600_000;
-/// After a sleep the end of one operation and the beginning of the next one find nothing in the processor's caches.
+/// Jobs that run with cold CPU caches after a sleep: the end of one operation and the start of the next.
 const COLD_JOBS: u32 = 2;
 const HOUSEKEEP_NS: u64 = 300 * MS;
 const SWEEP_NS: u64 = 50 * MS;
-/// When the fault comes and how long a cut lasts, in measured time.
+/// The time of the fault, from the start of the measurement.
 pub const FAULT_AT_MS: u64 = 10_000;
-/// See [`FAULT_AT_MS`].
+/// The duration of a cut.
 pub const CUT_MS: u64 = 30_000;
 
 /// Either end of a link.
@@ -51,7 +51,7 @@ pub(crate) enum Endpoint {
     Mount(usize),
 }
 
-/// What one frame batch carries.
+/// The contents of a batch of frames.
 pub(crate) enum Payload {
     /// From replica to replica: sender, receiver, message.
     Peer(Vec<((GroupId, ReplicaId), usize, Bytes)>),
@@ -67,21 +67,21 @@ pub(crate) struct Frame {
     load: Payload,
 }
 
-/// What a thread does.
+/// A unit of work that occupies a thread and a CPU.
 pub(crate) enum Job {
     /// Takes a batch of frames in.
     Arrived(Box<Frame>),
-    /// Sends what a replica said.
+    /// Sends a replica's outputs.
     Post(usize, Box<Outputs>),
     /// A replica's turn.
     Turn(usize),
     /// A node's log is written; then it is flushed.
     Log(usize),
-    /// The flush is over: the log's thread tells the replicas.
+    /// The log thread reports a finished flush to the replicas.
     Logged(usize),
-    /// The program, the kernel and the mount's threads towards it: requests that memory answers.
+    /// FUSE requests that the mount answers from its cache, including the application's and the kernel's part.
     Fuse(usize),
-    /// … and those that the program does not wait for: how many, and whether the kernel is told of a change.
+    /// FUSE requests that the application does not wait for: their number, and whether an invalidation follows.
     Late(u32, bool),
     /// A mount asks a node.
     Call(usize),
@@ -90,13 +90,13 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Only its own thread works on it: others go on before it is through, and it may have the next job at once. The kernel's
-    /// requests are a program and a thread of the mount that take turns, and wait for each other.
+    /// True if one thread does the whole job, so that it can hand on the result early and keep its CPU. FUSE jobs
+    /// alternate between the application and a thread of the mount.
     fn is_alone(&self) -> bool {
         matches!(self, Job::Arrived(_) | Job::Post(..) | Job::Turn(_) | Job::Log(_) | Job::Logged(_) | Job::Call(_))
     }
 
-    /// Whose CPU it takes.
+    /// The kind of thread that is charged for the job.
     fn thread_kind(&self) -> ThreadKind {
         match self {
             Job::Arrived(frame) => match frame.to {
@@ -114,9 +114,9 @@ impl Job {
 }
 
 pub(crate) enum Event {
-    /// What a thread's job is for is done.
+    /// A job's result is available.
     Done(ThreadId, Job),
-    /// Its thread is free.
+    /// A job releases its thread.
     Finished {
         thread: ThreadId,
         stays: bool,
@@ -148,7 +148,7 @@ pub(crate) struct Node {
     unflushed: Vec<(usize, u64, usize)>,
     flushing: Vec<(usize, u64)>,
     is_logging: bool,
-    /// Where its log is.
+    /// The index into `World::disks`.
     disk: usize,
     /// When its last flush began.
     flushed: u64,
@@ -156,22 +156,22 @@ pub(crate) struct Node {
     burst: BTreeSet<usize>,
 }
 
-/// What the thread of a replica is about to do.
+/// The scheduling state of a replica's thread.
 #[derive(Clone, Copy, Default)]
 struct MemberThread {
-    /// It runs, or is about to.
+    /// A turn is running or queued.
     woken: bool,
-    /// Its turn ended before everything was done.
+    /// The last turn left work undone.
     more: bool,
-    /// Its timer.
+    /// The time for which the timer is set.
     timer: u64,
-    /// It flushes by itself: the token, and how many bytes.
+    /// A flush that this thread does itself: token and bytes.
     flushes: Option<(u64, usize)>,
-    /// It goes on after that.
+    /// The next turn continues after such a flush.
     resumed: bool,
 }
 
-/// Everything.
+/// The simulated cluster of one point.
 pub struct World<'a> {
     point: &'a Point,
     costs: &'a Calibration,
@@ -181,7 +181,7 @@ pub struct World<'a> {
     random: Rnd,
     machines: Machines<Job>,
     nodes: Vec<Node>,
-    /// Flushes that each is at.
+    /// Flushes in progress, per disk.
     disks: Vec<usize>,
     node_of: BTreeMap<ReplicaId, usize>,
     members: Vec<Member>,
@@ -190,39 +190,39 @@ pub struct World<'a> {
     threads: Vec<MemberThread>,
     /// The voters.
     groups: BTreeMap<GroupId, Vec<ReplicaId>>,
-    /// Who only follows.
+    /// The learners of each group.
     learners: BTreeMap<GroupId, Vec<ReplicaId>>,
     left_to_add: BTreeMap<GroupId, Vec<ReplicaId>>,
     /// Where an emulated network does its work, if the network is emulated.
     emulation: Option<ThreadId>,
     mounts: Vec<Mount>,
     clients: Vec<Client>,
-    /// How many each mount has.
+    /// The number of applications, per mount.
     applications: Vec<usize>,
-    /// Who has a lock of a mount's kernel, and who waits for it.
+    /// The clients queued on each kernel lock of each mount; the first holds it.
     locks: BTreeMap<(usize, Lock), VecDeque<usize>>,
     dirs: Dirs,
     script: setup::Script,
     sent_until: BTreeMap<Endpoint, u64>,
-    /// Jobs that a thread towards the kernel has done since it slept.
+    /// Jobs that each FUSE thread has done since it last slept.
     runs: BTreeMap<ThreadId, u32>,
     links: FifoLinks<Endpoint>,
-    /// Since when a region is cut off, and since when it works again.
+    /// The region that is cut off, and since when.
     cut: Option<(usize, u64)>,
     stopped: Vec<bool>,
     down_since: u64,
     recorder: Recorder,
     failure: Option<Error>,
-    /// Newest index that the first region's writers were told of, and when it reaches the far region.
+    /// Log indexes acknowledged to the first region's writers, on their way to the far readers: arrival time, index.
     tokens: VecDeque<(u64, u64)>,
     token: u64,
     finished: bool,
 }
 
-/// Plays a point. `stop` is asked now and then.
+/// Simulates a point. Polls `stop` and returns `Ok(None)` if it is true.
 ///
 /// # Errors
-/// If the point makes no sense, or the cores broke a promise; `Ok(None)` if it was stopped.
+/// If the point is invalid or the cluster violates an invariant.
 pub fn play(point: &Point, costs: &Calibration, seed: u64, stop: &dyn Fn() -> bool) -> Result<Option<Outcome>> {
     point.check()?;
     World::new(point, costs, seed)?.run(stop)
@@ -320,7 +320,7 @@ impl World<'_> {
         }
     }
 
-    /// What a job costs. A replica's turn happens at its start; everything else when it hands on.
+    /// Returns a job's cost in microseconds. A turn takes effect now, any other job at [`Event::Done`].
     fn start(&mut self, job: Job, wake: Wake, is_idle: bool) -> (f64, Job) {
         let cpu = &self.costs.cpu_us;
         let waking = match wake {
@@ -350,12 +350,12 @@ impl World<'_> {
             }
             Job::Turn(member) => {
                 let member = *member;
-                // The end of a flush wakes it, and is measured with that.
+                // The wake-up after a flush is included in the flush time.
                 let waking = if self.threads[member].resumed { 0.0 } else { waking };
                 return (self.turn(member, waking), job);
             }
             Job::Log(_) => cpu.log_batch / 2.0,
-            // That the end of the flush wakes it is measured with the flush.
+            // The wake-up after a flush is included in the flush time.
             Job::Logged(_) => return (cpu.log_batch / 2.0, job),
             Job::Fuse(client) => {
                 let run = self.runs.entry(self.clients[*client].fuse).or_default();
@@ -366,12 +366,12 @@ impl World<'_> {
             Job::Late(requests, invalidates) => {
                 f64::from(*requests) * cpu.fuse + if *invalidates { cpu.lent } else { 0.0 }
             }
-            // What is asked while the thread is awake goes with the rest.
+            // Requests made while the thread is awake share a packet.
             Job::Call(client) => {
                 let packet = if wake == Wake::Awake { 0.0 } else { cpu.packet };
                 self.weight(*client) * (cpu.mount_call + cpu.frame + packet)
             }
-            // Those that are due together are let go together.
+            // Packets that are due together are released together.
             Job::Hold => return (if wake == Wake::Awake { cpu.frame } else { cpu.hold }, job),
         };
         (waking + cost, job)
@@ -390,7 +390,7 @@ impl World<'_> {
         }
     }
 
-    /// Whose network's thread does this.
+    /// The process whose network thread runs the job, if it is a network job.
     fn network_of(&self, job: &Job) -> Option<Endpoint> {
         match job {
             Job::Arrived(frame) => Some(frame.to),
@@ -400,8 +400,8 @@ impl World<'_> {
         }
     }
 
-    /// The network's thread of a process has nothing to do any more: what it has taken in is looked at, what it has is sent. A node's wakes
-    /// its replicas after so many frames of one connection already.
+    /// Called when a network thread goes idle: a node wakes the replicas that got mail, a mount sends its outbox. (A
+    /// real node also wakes them after a number of frames on one connection.)
     fn end_burst(&mut self, end: Endpoint) {
         match end {
             Endpoint::Node(node) => {
@@ -423,7 +423,7 @@ impl World<'_> {
         }
     }
 
-    /// Nothing gets through.
+    /// True if the link between two regions is cut.
     pub(crate) fn is_cut(&self, a: usize, b: usize) -> bool {
         self.cut.is_some_and(|(region, _)| a != b && (a == region || b == region))
     }

@@ -1,5 +1,4 @@
-//! Mounts and the applications on them: sessions, clocks, routing and retries as the mount's engine has them, and what each
-//! operation asks for.
+//! A model of mounts and their applications: sessions, clocks, and the requests that each operation makes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,19 +15,20 @@ use super::cpu::ThreadId;
 use crate::rng::Rnd;
 use crate::spec::{Op, Scope};
 
-/// More inode numbers are asked for when a mount has no more than these, as [`FsOp::ReserveNumbers`] gives twice as many.
+/// More inode numbers are asked for when a mount has no more than these, as [`FsOp::ReserveNumbers`] gives twice as
+/// many.
 const NUMBERS_LOW: usize = 256;
 
 /// A request that has no answer yet.
 #[derive(Clone, Debug)]
 pub struct PendingRequest {
-    /// Who waits.
+    /// The index of the waiting client.
     pub client: usize,
-    /// Which of its attempts.
+    /// The client's attempt number.
     pub attempt: u64,
-    /// Which node was asked.
+    /// The node that was asked.
     pub node: ReplicaId,
-    /// When.
+    /// The time of the request.
     pub at: u64,
     /// The session is opened in this group.
     pub opens: Option<GroupId>,
@@ -42,17 +42,17 @@ pub(crate) struct Mount {
     pub net: ThreadId,
     /// Its session.
     pub session: SessionId,
-    /// What it has seen.
+    /// The session's causal clock.
     pub clock: VectorClock,
-    /// Where its session is known.
+    /// Groups in which the session is open.
     pub registered: BTreeSet<GroupId>,
-    /// Whose streams it has asked for.
+    /// Groups whose invalidation streams the mount subscribes to.
     pub subscribed: BTreeSet<GroupId>,
-    /// Who is primary, as far as it knows.
+    /// The last known primary of each group.
     pub primaries: BTreeMap<GroupId, ReplicaId>,
-    /// How many applications are in the kernel and in the mount's threads towards it.
+    /// Applications with a FUSE job queued or running.
     pub in_kernel: usize,
-    /// What its network's thread is about to send: the node, how many bytes, what.
+    /// Requests that the network thread is about to send: node, bytes, payload.
     pub outbox: Vec<(usize, usize, Payload)>,
     /// Requests under way.
     pub requests: BTreeMap<u64, PendingRequest>,
@@ -61,13 +61,13 @@ pub(crate) struct Mount {
     open: BTreeSet<u64>,
     /// Inode numbers that it may give to new files, by group.
     numbers: BTreeMap<GroupId, VecDeque<InodeId>>,
-    /// Somebody asks for more.
+    /// Groups with a reservation of inode numbers in flight.
     asks_numbers: BTreeSet<GroupId>,
-    /// Whose last names it removes: it knows that it has none of them open.
+    /// Inodes that this mount unlinks itself, and so knows not to have open.
     removes: BTreeSet<InodeId>,
-    /// Files that have lost their last name elsewhere, by their group: it is asked whether it has them open.
+    /// Inodes unlinked by other mounts that this one has yet to release, by group.
     pub orphans: BTreeMap<GroupId, Vec<InodeId>>,
-    /// Who answers that to each group: a client beside the applications, and whether it has begun to.
+    /// The background client that releases each group's orphans, and whether it is busy.
     pub keepers: BTreeMap<GroupId, (usize, bool)>,
 }
 
@@ -97,7 +97,7 @@ impl Mount {
         }
     }
 
-    /// A request's number.
+    /// Registers a request and returns its number.
     pub fn note(&mut self, pending: PendingRequest) -> u64 {
         let request = self.next_request;
         self.next_request += 1;
@@ -127,19 +127,19 @@ impl Mount {
         }
     }
 
-    /// True if a group's numbers are low and nobody asks for more: then whoever wants to know does.
+    /// True if the caller must reserve inode numbers: few are left and no reservation is in flight.
     pub fn begins_to_ask_numbers(&mut self, home: GroupId) -> bool {
         self.numbers.get(&home).map_or(0, VecDeque::len) <= NUMBERS_LOW && self.asks_numbers.insert(home)
     }
 
-    /// They have come.
+    /// Adds reserved inode numbers.
     pub fn add_numbers(&mut self, first: InodeId, count: u32) {
         let home = first.birth_group();
         self.asks_numbers.remove(&home);
         self.numbers.entry(home).or_default().extend((0..u64::from(count)).map(|number| InodeId(first.0 + number)));
     }
 
-    /// Files of a group have lost their last name.
+    /// Queues for release the orphans that other mounts have unlinked.
     pub fn note_orphans(&mut self, home: GroupId, mut inodes: Vec<InodeId>) {
         inodes.retain(|ino| !self.removes.remove(ino));
         if !inodes.is_empty() {
@@ -153,7 +153,7 @@ impl Mount {
     }
 }
 
-/// What a kernel locks exclusively while it waits for a mount: names in a directory change one at a time.
+/// An exclusive lock that the kernel holds while it waits for the mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lock {
     /// Renames between two directories, of a whole mount.
@@ -162,21 +162,21 @@ pub enum Lock {
     Directory(InodeId),
 }
 
-/// One thing that an operation asks for.
+/// One step of an operation.
 #[derive(Clone, Debug)]
 pub enum OpStep {
-    /// Requests of the kernel that the mount's memory answers.
+    /// FUSE requests that the mount answers from its cache.
     Kernel {
-        /// How many.
+        /// The number of requests.
         requests: u32,
-        /// Before them the program is told the outcome of the step before.
+        /// The previous step's result first returns to the application.
         returns: bool,
     },
-    /// The kernel lets only one of the mount's applications at a time into what follows, until [`Step::Unlock`].
+    /// Takes a kernel lock.
     Lock(Lock),
-    /// The next one may.
+    /// Releases a kernel lock.
     Unlock(Lock),
-    /// A question.
+    /// A read from a group.
     Read(GroupId, ReadOp),
     /// An update.
     Update(FsOp),
@@ -192,7 +192,7 @@ pub enum OpStep {
 }
 
 impl Mount {
-    /// What [`Step::Make`] comes to: a file of so many bytes.
+    /// Expands [`OpStep::Make`] into updates, for a file of `size` bytes.
     pub fn make(&mut self, parent: NodeRef, name: Bytes, size: usize) -> Vec<OpStep> {
         let (mode, uid, gid) = (0o644, 0, 0);
         match self.numbers.get_mut(&parent.home).and_then(VecDeque::pop_front) {
@@ -219,7 +219,7 @@ pub struct File {
     pub node: NodeRef,
 }
 
-/// What a finished operation leaves.
+/// The effect of a finished operation on the application's list of files.
 #[derive(Clone, Debug)]
 pub enum FileEffect {
     /// Nothing to remember.
@@ -230,32 +230,32 @@ pub enum FileEffect {
     Renamed(GroupId, Bytes),
     /// A file is gone.
     Gone(GroupId),
-    /// The file that wanders has this directory and name now.
+    /// The file of the move workload has this directory and name now.
     Moved(NodeRef, Bytes),
 }
 
 /// An operation under way.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Which.
+    /// The kind of operation.
     pub op: Op,
-    /// Where.
+    /// The subtree, relative to the application's region.
     pub scope: Scope,
-    /// What is left to ask for.
+    /// The remaining steps.
     pub steps: VecDeque<OpStep>,
-    /// When it began.
+    /// The start time.
     pub since: u64,
     /// Not an operation of the experiment: it makes a file that the next one needs.
     pub prepares: bool,
     /// The command under way.
     pub command: Option<Command>,
-    /// What it leaves.
+    /// Applied when the operation finishes.
     pub effect: FileEffect,
-    /// The newest inode that an update has told of.
+    /// The inode that the latest update returned.
     pub inode: Option<NodeRef>,
     /// Requests of the kernel for whose answers the program does not wait.
     pub late: u32,
-    /// It has slept until a lock was free.
+    /// The application has slept on a lock and must be woken.
     pub was_locked_out: bool,
 }
 
@@ -284,25 +284,25 @@ pub struct Client {
     pub mount: usize,
     /// The kernel's and the mount's thread that serves it.
     pub fuse: ThreadId,
-    /// Its chance.
+    /// The application's own random stream.
     pub random: Rnd,
-    /// What it does.
+    /// The operation in progress.
     pub operation: Option<Operation>,
-    /// What it wants to do when what it needs is there.
+    /// The next measured operation, which may need preparation first.
     pub wants: Option<(Op, Scope, GroupId)>,
     /// Counts attempts; answers to earlier ones come too late.
     pub attempt: u64,
     /// Attempts of this step that failed.
     pub failures: u32,
-    /// How many of its region come before it.
+    /// The index among the region's applications.
     pub in_region: usize,
-    /// It stays in the far region and reads.
+    /// The application only reads, from the learner in the far region.
     pub far_reader: bool,
-    /// It shares its folders with others.
+    /// The application shares its directories with others.
     pub in_one_folder: bool,
-    /// No application: it tells this group whether its mount has files open which have lost their last name.
+    /// Set if this is not an application but the background client that releases this group's orphans.
     pub keeps: Option<GroupId>,
-    /// The last one is in use.
+    /// The application's files, by group; operations use the last.
     files: BTreeMap<GroupId, Vec<File>>,
     moving_file: Option<File>,
     number: usize,
@@ -340,8 +340,8 @@ impl Client {
         format!("c{}-{}", self.number, self.names).into()
     }
 
-    /// Begins what it wants, or what must be there before: `own` and `dir` are the directories at both ends. `warms_up`: it is not
-    /// measured yet, and makes what it will remove then.
+    /// Plans the operation in `wants`, or the creation of the file that it needs. `own` is the local directory, `dir`
+    /// the target. During the warm-up, an unlink workload only creates files.
     pub fn plan(&mut self, now: u64, size: usize, (own, dir): (NodeRef, NodeRef), warms_up: bool) -> Option<Operation> {
         let (op, scope, group) = self.wants?;
         let in_one_folder = self.in_one_folder;
@@ -382,7 +382,7 @@ impl Client {
         Some(operation(op, steps, effect, false))
     }
 
-    /// The operation is done.
+    /// Applies a finished operation's effect.
     pub fn finish(&mut self, operation: &Operation) {
         let inode = operation.inode;
         match &operation.effect {
@@ -409,7 +409,7 @@ impl Client {
     }
 }
 
-/// What the kernel locks around the first step of an operation, in this order.
+/// The kernel locks around an operation's first step, in locking order.
 fn locks(step: Option<&OpStep>, in_one_folder: bool) -> Vec<Lock> {
     let mut locks = match step {
         Some(OpStep::Update(FsOp::Create { parent, .. } | FsOp::Unlink { parent, .. })) => {
@@ -426,9 +426,9 @@ fn locks(step: Option<&OpStep>, in_one_folder: bool) -> Vec<Lock> {
     locks
 }
 
-/// What the kernel asks of the mount around the steps that need a node: as counted on a mount, with files two directories
-/// below it, or one in the global subtree. Each name of a path is looked up each time; the last one under the directory's
-/// lock, if the operation takes that.
+/// Surrounds the steps with their FUSE requests, as counted on a real mount with files two directories deep (one in the
+/// global subtree). Every path component is looked up each time, the last under the directory's lock if the operation
+/// takes it. Also returns the number of asynchronous requests.
 fn through_the_kernel(op: Op, group: GroupId, steps: Vec<OpStep>, locks: &[Lock]) -> (VecDeque<OpStep>, u32) {
     let names = if group == GroupId::GLOBAL { 2 } else { 3 };
     // Requests before the first step and after each step, and those that nobody waits for.
@@ -439,7 +439,8 @@ fn through_the_kernel(op: Op, group: GroupId, steps: Vec<OpStep>, locks: &[Lock]
         Op::Read => (names - 1, &[2, 1], 1),
         // The directories' names | the own name | GETATTR.
         Op::Stat => (names - 1, &[1], 0),
-        // The names, GETATTR of the directory before and under its lock, CREATE, WRITE, past the page cache | FLUSH; RELEASE.
+        // The names, GETATTR of the directory before and under its lock, CREATE, WRITE, past the page cache | FLUSH;
+        // RELEASE.
         Op::Create => (names + 4, &[0], 1),
         // The names, OPEN, WRITE, past the page cache | FLUSH; RELEASE.
         Op::Write => (names + 2, &[0], 1),
@@ -529,7 +530,7 @@ fn content(size: usize) -> Vec<Change> {
     vec![Change::Inline { offset: 0, bytes: vec![b'x'; size].into() }]
 }
 
-/// The inode that an outcome tells of.
+/// The inode in an outcome, if any.
 #[must_use]
 pub fn inode_of(done: &Done) -> Option<NodeRef> {
     match done {
@@ -540,7 +541,7 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
     }
 }
 
-/// A directory as one names it.
+/// The root directory.
 #[must_use]
 pub fn root() -> NodeRef {
     NodeRef { ino: metadata::types::InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL }

@@ -16,7 +16,7 @@ use crate::error::Error;
 const TICK_NS: f64 = 4e6;
 
 impl World<'_> {
-    /// A batch of frames has been taken apart.
+    /// Decodes and dispatches a batch of frames.
     pub(crate) fn take_in(&mut self, frame: Frame) {
         match (frame.load, frame.from, frame.to) {
             (Payload::Peer(messages), ..) => {
@@ -53,7 +53,7 @@ impl World<'_> {
         self.schedule_wake(member);
     }
 
-    /// … when the network's thread has taken in what there is.
+    /// Like `give`, but defers the wake-up until the network thread is idle.
     fn gather(&mut self, member: usize, input: Input) {
         let node = self.member_at[member].0;
         if self.nodes[node].up {
@@ -69,7 +69,7 @@ impl World<'_> {
         }
     }
 
-    /// Lets a thread that has nothing to do sleep until something is worth waking it.
+    /// Wakes an idle replica if mail or a timeout is due, or else sets its timer.
     pub(crate) fn schedule_wake(&mut self, at: usize) {
         if self.threads[at].woken {
             return;
@@ -131,8 +131,8 @@ impl World<'_> {
         self.transmit(Endpoint::Node(node), Endpoint::Mount(mount), bytes, Payload::ToClient(messages));
     }
 
-    /// A replica's turn: all that waits, then what the core says, then what is committed; returns what it costs. What
-    /// leaves it leaves when the turn has come that far.
+    /// Runs a replica's turn (inputs, outputs, committed entries) and returns its cost in microseconds. Each output is
+    /// delayed by the cost incurred before it.
     pub(crate) fn turn(&mut self, at: usize, waking: f64) -> f64 {
         let time = self.time();
         let (node, _) = self.member_at[at];
@@ -167,7 +167,7 @@ impl World<'_> {
             };
             if applied.entries > 0 {
                 cost += applied.entries as f64 * cpu.execute;
-                // Clients are told before the state is written.
+                // Replies leave before the state is written.
                 let told = self.members[at].take_outputs();
                 self.release(node, at, Ok(told), cost);
                 cost += cpu.store_batch + applied.entries as f64 * cpu.store_update + applied.store_more(&cpu);
@@ -196,7 +196,7 @@ impl World<'_> {
         round.from = at;
         let found = &mut self.nodes[node];
         let is_primary = self.members[at].ordering().primary() == Some(found.id);
-        // A follower has nothing better to do than to flush by itself.
+        // A follower has no other work, so it flushes on its own thread.
         if !is_primary && !found.is_logging && found.unflushed.is_empty() {
             self.threads[at].flushes = round.persist.take();
             found.is_logging = self.threads[at].flushes.is_some();
@@ -221,7 +221,7 @@ impl World<'_> {
         self.schedule_wake(at);
     }
 
-    /// A replica's thread goes on behind its own flush.
+    /// Resumes a replica's thread after its own flush.
     pub(crate) fn flushed_here(&mut self, at: usize) {
         let (node, thread) = self.member_at[at];
         self.disks[self.nodes[node].disk] -= 1;
@@ -243,7 +243,7 @@ impl World<'_> {
         }
     }
 
-    /// What a replica said is handed to the log's and the network's thread.
+    /// Hands a replica's outputs to the log and network threads.
     pub(crate) fn leave(&mut self, node: usize, round: Box<Outputs>) {
         if !self.nodes[node].up {
             return;
@@ -267,7 +267,7 @@ impl World<'_> {
         }
     }
 
-    /// The log's thread has written what there was: it is flushed.
+    /// Starts a flush of everything that the log thread has written.
     pub(crate) fn begin_flush(&mut self, node: usize) {
         let written = std::mem::take(&mut self.nodes[node].unflushed);
         let bytes: usize = written.iter().map(|(_, _, bytes)| bytes).sum();
@@ -311,7 +311,7 @@ impl World<'_> {
         self.log_on(node);
     }
 
-    /// The network's thread has put it together: it goes out, one batch to each receiver.
+    /// Sends a replica's messages, one batch per receiver.
     pub(crate) fn post(&mut self, node: usize, round: Outputs) {
         if !self.nodes[node].up {
             return;
@@ -364,13 +364,13 @@ impl World<'_> {
         }
     }
 
-    /// The replica in the far region.
+    /// True for the learner in the far region.
     fn is_far(&self, at: usize) -> bool {
         let far = self.learners.get(&GroupId(1)).and_then(|learners| learners.first());
         far.is_some_and(|id| self.member_of.get(&(GroupId(1), *id)) == Some(&at))
     }
 
-    /// How long a delay between two regions is.
+    /// The one-way delay between two regions, at least 10 µs.
     pub(crate) fn one_way(&self, a: usize, b: usize) -> u64 {
         self.distances.one_way_ns(a, b).max(MS / 100)
     }

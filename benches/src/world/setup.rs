@@ -21,7 +21,7 @@ use crate::rng::Rnd;
 use crate::spec::{Fault, Op, Ordering, Point};
 use crate::stats::Recorder;
 
-/// Between two tries to have a learner taken in.
+/// The pause between attempts to add a learner.
 const LEARN_NS: u64 = 100 * MS;
 /// Threads of a mount that serve the kernel.
 const FUSE_THREADS: usize = 2;
@@ -47,8 +47,8 @@ fn region_of(node: ReplicaId) -> usize {
     (node.0 as usize - 1) / 10
 }
 
-/// As `globalfs init` has it: a group per region on its own nodes, and a global one with a voter in as many regions as make
-/// an odd number up to five.
+/// As `globalfs init` has it: a group per region on its own nodes, and a global one with a voter in as many regions as
+/// make an odd number up to five.
 fn voters(point: &Point) -> Voters {
     let mut groups = Voters::new();
     let regions = point.regions.min(GLOBAL_VOTERS_MAX);
@@ -67,7 +67,7 @@ fn voters(point: &Point) -> Voters {
     groups
 }
 
-/// Who follows a group without being asked to agree: for far readers, the node of their region that leads nothing.
+/// The learners: with far readers, one on the last node of their region.
 fn learners(point: &Point) -> Voters {
     let far = (point.far_readers > 0).then(|| (group_of(0), vec![node_id(point.regions - 1, point.voters - 1)]));
     far.into_iter().collect()
@@ -158,7 +158,7 @@ impl<'a> World<'a> {
                     config.classic = self.point.ordering == Ordering::Classic;
                     let has_one_region = groups[&group].iter().all(|voter| region_of(*voter) == region);
                     apply_node_defaults(&mut config, has_one_region);
-                    // The preferred primary takes over at once, else experiments begin with chance's choice.
+                    // The preferred primary takes over quickly, so that results do not depend on the first election.
                     config.timing.return_ms = 500;
                     self.members.push(Member::new(multicast::Time(EPOCH_NS), config)?);
                     let thread = self.machines.add_thread(machine);
@@ -233,7 +233,7 @@ impl<'a> World<'a> {
             for &group in self.groups.keys() {
                 let client = self.clients.len();
                 self.mounts[mount].keepers.insert(group, (client, false));
-                // It has nothing to do with the kernel.
+                // A background client makes no FUSE requests.
                 let (thread, random) = (self.mounts[mount].net, Rnd::new(seed, 1_000_000 + client as u64));
                 let mut keeper = Client::new(client, mount, thread, random);
                 keeper.keeps = Some(group);
@@ -253,7 +253,7 @@ impl<'a> World<'a> {
         self.after(2_000 * MS, Event::Begin(0));
     }
 
-    /// Has the next learner taken in; false once there is none left.
+    /// Tries to add the next learner; false once none is left.
     fn add_learner(&mut self) -> Result<bool> {
         let Some((&group, _)) = self.left_to_add.first_key_value() else { return Ok(false) };
         let Some(&replica) = self.left_to_add.get(&group).and_then(|left| left.last()) else {
@@ -266,7 +266,7 @@ impl<'a> World<'a> {
         let change = MemberChange::AddLearner { replica, incarnation: ADDED };
         match self.members[primary].core.change_membership(time, change) {
             Ok(_) => drop(self.left_to_add.get_mut(&group).and_then(Vec::pop)),
-            // Soon.
+            // The caller retries.
             Err(ChangeRefused::NotReady | ChangeRefused::UnderWay) => {}
             Err(refused) => return Err(Error::Broken(refused.to_string())),
         }
@@ -274,7 +274,7 @@ impl<'a> World<'a> {
         Ok(true)
     }
 
-    /// The next directory; when all are there applications begin.
+    /// Creates the next directory, or starts the applications after the last.
     pub(super) fn next_dir(&mut self) {
         match self.add_learner() {
             Ok(false) => {}
@@ -292,10 +292,11 @@ impl<'a> World<'a> {
         let name = Bytes::from(name);
         let node = NewNode::Directory { placement };
         let op = FsOp::Create { parent, name, node, mode: 0o755, uid: 0, gid: 0, home: group };
-        // The first mount of each region makes what the region works in. So it has been everywhere, and may have any file open that loses its
-        // last name. One region has another mount for that: costs are measured where there is one, too.
+        // Each region's first mount creates the region's directories, as under `--real`. It thus has a session in every
+        // group and must release orphans there. A single region uses an extra mount, as the cluster did on which the
+        // cost table was measured.
         let mount = if self.point.regions > 1 { 1 + asks.unwrap_or(region) * self.point.mounts } else { 0 };
-        // It has heard of what the last one has made.
+        // This mount must see the directories that the previous one created.
         let before = std::mem::replace(&mut self.clients[0].mount, mount);
         let seen = self.mounts[before].clock.clone();
         self.mounts[mount].clock.merge(&seen);
@@ -303,7 +304,7 @@ impl<'a> World<'a> {
         self.next_step(0);
     }
 
-    /// A directory is there.
+    /// Records a created directory and continues the setup.
     pub(super) fn made_dir(&mut self, made: Option<NodeRef>) {
         let Some((asks, _, group)) = self.script.now.take() else { return };
         let Some(node) = made else { return self.fail(Error::Broken("a directory was not made".into())) };
@@ -315,13 +316,12 @@ impl<'a> World<'a> {
     }
 
     fn begin_all(&mut self) {
-        // Not before: who follows from the log's beginning must find it.
+        // Trim logs only from now on: a new learner needs them from the start.
         self.after(HOUSEKEEP_NS, Event::Housekeep);
-        // Beyond the time after which the preferred primaries are back, and so long after the directories were made that no
-        // group tells others of its progress only because one mount has asked all of them in turn.
+        // Wait until the preferred primaries are back and the progress reports caused by the setup have stopped.
         let quiet = 1_000 * MS + Timing::default().subscription_ms * MS;
         let spread = 20 * MS;
-        // The first one has made the directories; behind the applications come those that keep files.
+        // Client 0 did the setup; the background clients come after the applications.
         for client in 1..self.applications.iter().sum::<usize>() {
             let delay = quiet + self.random.below(spread);
             self.after(delay, Event::Begin(client));

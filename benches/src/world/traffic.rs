@@ -1,4 +1,4 @@
-//! The mounts' side: what applications begin, whom their mounts ask, what they make of answers.
+//! The mounts' side: choosing operations, routing requests, handling replies.
 
 use metadata::codec;
 use metadata::op::FsOp;
@@ -16,11 +16,11 @@ use crate::spec::{Op, Scope};
 
 /// Pauses between attempts double from the first to the second.
 const PAUSE_NS: (u64, u64) = (10 * MS, 200 * MS);
-/// A node that has something to answer and sends nothing at all is not waited for: looked at every 200 ms.
+/// The time after which a mount gives up on a silent node: 600 ms, checked every 200 ms.
 const SILENCE_NS: u64 = 700 * MS;
-/// An attempt waits so long for an answer.
+/// The timeout of one attempt.
 const ATTEMPT_NS: u64 = 8_000 * MS;
-/// Between the first news of orphans and the answer.
+/// The time for which a mount collects orphans before it releases them.
 const ORPHAN_PAUSE_NS: u64 = 50 * MS;
 /// Outcomes that applications of the lab never cause.
 const UNEXPECTED: &str = "an operation of the lab was refused";
@@ -43,7 +43,7 @@ impl World<'_> {
             self.clients[at].wants = Some(wants);
         }
         let Some((op, _, group)) = self.clients[at].wants else { return };
-        // Real mounts ask beside their work, for some hundred files at a time.
+        // Real mounts reserve inode numbers in the background, hundreds at a time.
         if matches!(op, Op::Create | Op::Unlink) && self.mounts[self.clients[at].mount].begins_to_ask_numbers(group) {
             self.clients[at].operation =
                 Some(Operation::auxiliary(op, [FsOp::ReserveNumbers { home: group }], self.now));
@@ -62,7 +62,7 @@ impl World<'_> {
         self.next_step(at);
     }
 
-    /// A mount is told of files that have lost their last name. It waits for more before it says anything.
+    /// Queues orphans and schedules their release after a pause, to batch them.
     pub(crate) fn handle_orphans(&mut self, mount: usize, home: GroupId, orphans: Vec<InodeId>) {
         let mount = &mut self.mounts[mount];
         mount.note_orphans(home, orphans);
@@ -75,7 +75,7 @@ impl World<'_> {
         }
     }
 
-    /// It says that it has none of them open.
+    /// Releases the queued orphans: the lab's mounts never hold one open.
     fn release_orphans(&mut self, at: usize, home: GroupId) {
         let orphans = self.mounts[self.clients[at].mount].orphans.remove(&home).unwrap_or_default();
         let batches = orphans.chunks(BATCH_MAX);
@@ -92,7 +92,7 @@ impl World<'_> {
         let others = point.regions as u64 - 1;
         let other = |draw: u64| group_of((region + 1 + draw as usize) % point.regions);
         if point.ops == [Op::Move] || client.random.bernoulli(point.multi_group) {
-            // Always the same one: the file wanders between two directories.
+            // Always the same region, so that the file alternates between two directories.
             return (Op::Move, Scope::Cross, other(client.in_region as u64 % others.max(1)));
         }
         let op = point.ops[client.random.below(point.ops.len() as u64) as usize];
@@ -109,7 +109,7 @@ impl World<'_> {
         }
     }
 
-    /// What the program, the kernel and the mount's threads towards it do until a node must be asked, or to the end.
+    /// The cost in microseconds of an application's current [`OpStep::Kernel`].
     pub(crate) fn fuse_cost(&self, at: usize, waking: f64, is_idle: bool, is_cold: bool) -> f64 {
         let cpu = &self.costs.cpu_us;
         let Some(operation) = self.clients[at].operation.as_ref() else { return 0.0 };
@@ -126,7 +126,7 @@ impl World<'_> {
         self.weight(at) * (let_in + returning + f64::from(*requests) * (cpu.fuse + turns))
     }
 
-    /// How much the kernel's and the mount's part of what an application does differs from what its requests take on average.
+    /// The cost table's weight for an application's current operation.
     pub(crate) fn weight(&self, at: usize) -> f64 {
         let client = &self.clients[at];
         client
@@ -145,7 +145,7 @@ impl World<'_> {
         self.next_step(at);
     }
 
-    /// An application comes to a lock of its kernel.
+    /// Takes a kernel lock or queues for it.
     fn lock(&mut self, at: usize, lock: Lock) {
         let waiting = self.locks.entry((self.clients[at].mount, lock)).or_default();
         waiting.push_back(at);
@@ -228,7 +228,7 @@ impl World<'_> {
         }
     }
 
-    /// Every second far reader has just been told, by whoever wrote it, of the newest update.
+    /// A far reader's clock. Every second reader has learned of the newest update from its writer, out of band.
     fn far_clock(&mut self, at: usize, mut clock: multicast::ids::VectorClock) -> multicast::ids::VectorClock {
         while self.tokens.front().is_some_and(|&(arrives, _)| arrives <= self.now) {
             if let Some((_, index)) = self.tokens.pop_front() {
@@ -316,7 +316,7 @@ impl World<'_> {
         self.mounts[mount].outbox.push(load);
     }
 
-    /// An answer has come.
+    /// Handles a node's reply.
     pub(crate) fn replied(&mut self, mount: usize, request: u64, body: Reply) {
         let Some(pending) = self.mounts[mount].requests.remove(&request) else { return };
         let at = pending.client;
@@ -390,10 +390,10 @@ impl World<'_> {
         }
         operation.steps.pop_front();
         self.mounts[mount].settled(command.id.sequence);
-        // It answers as of the group that was asked.
+        // The position refers to the coordinating group's log.
         let group = self.coordinator(at, command.groups());
         self.mounts[mount].primaries.insert(group, pending.node);
-        // Nobody sees that a file is given up which has no name any more.
+        // Releasing an orphan is invisible to applications, so it does not advance the clock.
         if self.clients[at].keeps.is_none() {
             self.advance_clock(mount, group, position);
             if self.point.far_readers > 0 && group == group_of(0) {
@@ -439,7 +439,7 @@ impl World<'_> {
             return self.handle_orphans(mount, home, Vec::new());
         }
         let client = &mut self.clients[at];
-        // What it lent to the kernel has changed.
+        // These operations invalidate the kernel's cache.
         let invalidates = matches!(operation.op, Op::Write | Op::Chmod | Op::Rename | Op::Unlink | Op::Move);
         if operation.late > 0 || invalidates {
             let fuse = client.fuse;

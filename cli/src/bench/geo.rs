@@ -16,15 +16,15 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::exit::{Exit, Failure, OrExit, Result};
 
-/// What to run.
+/// The settings of a simulated `bench geo` run.
 pub struct GeoPlan {
-    /// One after the other.
+    /// The experiments, run in this order.
     pub experiments: Vec<Experiment>,
-    /// What work costs.
+    /// The cost table.
     pub costs: Calibration,
-    /// Of every point.
+    /// The seed of every point.
     pub seed: u64,
-    /// Points at a time.
+    /// The number of points simulated in parallel.
     pub threads: usize,
     /// Where the report goes after each experiment.
     pub out: PathBuf,
@@ -38,7 +38,7 @@ pub fn run(plan: &GeoPlan) -> Result<Report> {
     let _watch = super::run::watch_interrupt(stop.clone())?;
     let begun = Instant::now();
     let mut report = empty(plan.costs.clone(), plan.seed, true);
-    // What is wrong with the last point, or with the folder, is told before the first one is played.
+    // Report a bad point or an unusable folder before simulating anything.
     let mut sweeps = Vec::new();
     for experiment in &plan.experiments {
         let points = experiment.points().or_exit(Exit::Usage)?;

@@ -1,4 +1,4 @@
-//! What mounts have shown, kept in a file, and beside it what the simulation says of the same workloads.
+//! The file of measurements taken on mounts, and their comparison with a simulation of the same workloads.
 
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -16,10 +16,10 @@ use crate::output::tell;
 
 /// The file beside the report.
 const FILE: &str = "measured.json";
-/// Of that file.
+/// The version of the file's format.
 const SCHEMA: u32 = 1;
 
-/// All rounds so far. Files of older versions say more.
+/// The contents of `measured.json`. Unknown fields are ignored, because older versions wrote more.
 #[derive(Serialize, Deserialize)]
 pub struct Measurements {
     schema: u32,
@@ -44,32 +44,32 @@ pub struct CostSamples {
     pub parts: Vec<Sample>,
 }
 
-/// What a workload took on the mounts.
+/// The result of one workload on the mounts.
 #[derive(Serialize, Deserialize)]
 pub struct Measurement {
-    /// What was done.
+    /// The workload.
     pub work: Case,
-    /// See [`geo_bench::stats::Ways::typical_ms`].
+    /// See [`geo_bench::stats::RouteLatencies::typical_ms`].
     pub typical_ms: f64,
-    /// Operations of all applications.
+    /// Operations per second of all applications.
     pub per_second: f64,
 }
 
-/// What is measured at a time.
+/// One workload of the comparison.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Case {
-    /// Its place among all.
+    /// The index among the run's cases; part of its directories' names.
     pub number: usize,
-    /// What applications do …
+    /// The operation.
     pub op: Op,
-    /// … where …
+    /// The subtree, relative to the application's region.
     pub scope: Scope,
-    /// … and how many of them in each region.
+    /// Applications per region.
     pub clients: usize,
 }
 
 impl Measurements {
-    /// Nothing yet, on mounts of so many regions at these distances; groups have so many voters, and files so many bytes.
+    /// An empty set of measurements for a cluster of this shape.
     pub fn new(regions: usize, rtt: &str, voters: usize, size: usize) -> Measurements {
         Measurements {
             schema: SCHEMA,
@@ -87,7 +87,7 @@ impl Measurements {
         Measurements { samples: CostSamples { parts }, ..Measurements::new(0, "", 0, 0) }
     }
 
-    /// From the folder of a report, or from the file itself.
+    /// Reads the file; `path` names it or its folder.
     pub fn load(path: &Path) -> Result<Measurements> {
         let path = if path.is_dir() { path.join(FILE) } else { path.into() };
         let bad = |problem: String| Failure::new(Exit::Usage, format!("--measured {}: {problem}", path.display()));
@@ -99,18 +99,18 @@ impl Measurements {
         Ok(found)
     }
 
-    /// Into the folder of a report.
+    /// Writes the file into `folder`.
     pub fn save(&self, folder: &Path) -> Result<()> {
         let path = folder.join(FILE);
         let bytes = serde_json::to_vec(self).map_err(|error| anyhow!(error))?;
-        // What earlier rounds have left stays until the new file is whole.
+        // Replace the file atomically, so that a failed write keeps the earlier rounds.
         let unfinished = path.with_extension("unfinished");
         let written = std::fs::write(&unfinished, bytes).and_then(|()| std::fs::rename(&unfinished, &path));
         written.with_context(|| path.display().to_string())?;
         Ok(())
     }
 
-    /// Each beside what the simulation says of it.
+    /// Simulates each distinct workload once and pairs every measurement with the result.
     pub fn compared(&self, costs: &Calibration, seed: u64, stop: &AtomicBool) -> Result<Vec<Validation>> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let real: Vec<&Measurement> = self.rounds.iter().flatten().collect();
@@ -149,7 +149,7 @@ impl Measurements {
         Ok(checked)
     }
 
-    /// The same in the simulation.
+    /// The simulation settings that match a case.
     fn point(&self, Case { op, scope, clients, .. }: Case) -> Point {
         Point {
             regions: self.regions,
@@ -172,7 +172,7 @@ impl Measurements {
 }
 
 impl Case {
-    /// The same in another run: with other operations beside it, its place is another one.
+    /// Compares without `number`, which depends on the other cases of the run.
     fn is_like(self, other: Case) -> bool {
         (self.op, self.scope, self.clients) == (other.op, other.scope, other.clients)
     }

@@ -1,4 +1,4 @@
-//! The lab's operations, as a program asks the kernel for them.
+//! The lab's operations as system calls.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
@@ -12,7 +12,7 @@ use super::workload::write_small;
 /// Threads that make files.
 pub const MAKERS: usize = 16;
 
-/// What is read for the first time must have been written by another mount.
+/// True if another mount must create the files, so that this one has not cached them.
 pub fn needs_another_author(op: Op) -> bool {
     matches!(op, Op::Read | Op::Stat)
 }
@@ -43,10 +43,10 @@ pub fn perform(op: Op, at: &Path, fresh: &Path, (number, bytes): (usize, &[u8]))
     Ok(())
 }
 
-/// Does it to each on a thread of its own; results in their order.
+/// Runs `work` on each item in its own thread and returns the results in order.
 ///
 /// # Errors
-/// The first that there is, when all have ended.
+/// The first error in that order, after all threads have ended.
 pub fn in_parallel<T: Send, R: Send, E: From<io::Error> + Send>(
     all: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R, E> + Sync,

@@ -1,4 +1,4 @@
-//! The lab's workloads through the kernel, on mounts of a running cluster, beside what the simulation says of them.
+//! `bench geo --real`: runs the lab's workloads on the mounts of a cluster, then simulates them.
 
 use std::fs;
 use std::io;
@@ -20,15 +20,15 @@ use super::geo_op::{MAKERS, in_parallel, make_all, needs_another_author, perform
 use crate::exit::{Exit, Failure, Result};
 use crate::output::tell;
 
-/// Files of an application that are each read, looked at or removed once, in its own region …
+/// Files per application in its own region, for operations that use each file once.
 const ONCE: usize = 1_000;
-/// … and elsewhere, where each takes a round trip or more to make and to remove …
+/// [`ONCE`] for other subtrees, where creating or removing a file takes at least a round trip.
 const ONCE_AFAR: usize = 480;
-/// … if no other one is made in the same folder meanwhile: so they have several.
+/// Subdirectories over which those files are spread, because changes of one directory are serialised.
 const PARTS: usize = 8;
 /// Applications per region under load.
 const LOADED: usize = 8;
-/// … and what they do.
+/// The cases that are also measured with [`LOADED`] applications.
 const LOADED_CASES: [(Op, Scope); 6] = [
     (Op::Create, Scope::Local),
     (Op::Write, Scope::Local),
@@ -37,18 +37,17 @@ const LOADED_CASES: [(Op, Scope); 6] = [
     (Op::Create, Scope::Remote),
     (Op::Write, Scope::Remote),
 ];
-/// How much longer than others they are measured outside their region, where they wait for round trips and for each other: what comes before the queues
-/// have grown would count too much.
+/// Factor on the duration of loaded remote cases, in which the time before queues build up would weigh too much.
 const LOADED_AFAR: u32 = 6;
 /// A replica in another region may be a moment behind the one that has acknowledged.
 const SETTLE: Duration = Duration::from_millis(500);
-/// A group tells others of its progress for ten seconds after a mount that has been elsewhere comes to it. What
-/// works in one group alone is not to be measured beside that; the simulation begins as quiet.
+/// The pause before a single-group case. A group reports its progress to others for ten seconds after a request from a
+/// mount that has used them; the simulation starts without that traffic.
 const QUIET: Duration = Duration::from_secs(11);
-/// So often a folder is emptied before it counts as one that cannot be.
+/// Attempts to remove a directory that turns out not to be empty.
 const REMOVE_TRIES: usize = 5;
 
-/// What to compare.
+/// The settings of `bench geo --real`.
 pub struct RealPlan {
     /// One mount per region; its last component is the region's name, which is also its subtree's.
     pub mounts: Vec<PathBuf>,
@@ -58,19 +57,19 @@ pub struct RealPlan {
     pub ops: Vec<Op>,
     /// Voters of each region's group.
     pub voters: usize,
-    /// At most so long per workload.
+    /// The time limit per workload.
     pub time: Duration,
     /// Bytes of a file.
     pub size: usize,
-    /// What work costs in the simulation.
+    /// The simulation's cost table.
     pub calibration: Calibration,
-    /// The report's folder, which is there.
+    /// The report's folder, which must exist.
     pub out: PathBuf,
     /// How often everything is measured.
     pub rounds: usize,
-    /// Of the simulation.
+    /// The seed of the simulation.
     pub seed: u64,
-    /// Tell what is going on.
+    /// Report progress on stderr.
     pub progress: bool,
 }
 
@@ -84,7 +83,7 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
     for round in 0..plan.rounds {
         let mut real = Vec::new();
         let outcome = one_round(plan, (&names, &cases), round, &mut real, &stop);
-        // What was found until then stays, also for who wants to simulate it again.
+        // Save a partial round too, for `--measured`.
         if !real.is_empty() {
             found.rounds.push(real);
             found.save(&plan.out)?;
@@ -94,7 +93,7 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
         }
         outcome?;
     }
-    // Who had enough meanwhile still gets what was measured.
+    // After Ctrl-C, the finished measurements are still simulated and reported.
     let interrupted = stop.swap(false, Ordering::Relaxed);
     let mut report = simulate(&[found], &plan.calibration, plan.seed, &stop, plan.progress)?;
     report.conditions.interrupted |= interrupted;
@@ -149,7 +148,7 @@ fn one_round(
         }
     };
     let site = Site::prepare(plan, (names, cases), round)?;
-    // Each mount has been everywhere.
+    // Preparing the directories has taken each mount to every group.
     let mut last = Scope::Cross;
     for &work in cases {
         let Case { op, scope, clients, .. } = work;
@@ -169,7 +168,7 @@ fn one_round(
     Ok(())
 }
 
-/// The regions, by their mounts.
+/// The regions' names: the last components of the mount points.
 fn names(plan: &RealPlan) -> Result<Vec<String>> {
     let name = |mount: &PathBuf| mount.file_name().map(|name| name.to_string_lossy().into_owned());
     let names: Option<Vec<String>> = plan.mounts.iter().map(name).collect();
@@ -183,7 +182,7 @@ fn names(plan: &RealPlan) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// What is measured, in this order.
+/// The cases to measure, in order.
 fn cases(plan: &RealPlan) -> Vec<Case> {
     let regions = plan.mounts.len();
     let mut cases: Vec<_> = LOADED_CASES.into_iter().map(|(op, scope)| (op, scope, LOADED)).collect();
@@ -195,13 +194,13 @@ fn cases(plan: &RealPlan) -> Vec<Case> {
         let is_possible = regions > 1 || matches!(scope, Scope::Local | Scope::Global);
         is_possible && (plan.ops.is_empty() || plan.ops.contains(&op))
     });
-    // What needs pauses together, so that there are few of them.
+    // Group the cases so that few need the long pause.
     cases.sort_by_key(|&(op, scope, _)| (scope, needs_another_author(op)));
     cases.into_iter().enumerate().map(|(number, (op, scope, clients))| Case { number, op, scope, clients }).collect()
 }
 
 impl Case {
-    /// In whose subtrees the applications of a region work; none is the global one.
+    /// The subtrees in which a region's applications work; `None` is the global one.
     fn groups(self, region: usize, regions: usize) -> Vec<Option<usize>> {
         match self.scope {
             Scope::Local | Scope::Cross => vec![Some(region)],
@@ -210,14 +209,15 @@ impl Case {
         }
     }
 
-    /// … and where else they move files.
+    /// The subtrees to which a region's applications move files.
     fn others(self, region: usize, regions: usize) -> Vec<Option<usize>> {
         let count = if self.scope == Scope::Cross { regions } else { 1 };
         (1..count).map(|step| Some((region + step) % regions)).collect()
     }
 }
 
-/// Our folders on the mounts, each work's its own: what one leaves must not make the next one's folders large. Removed at the end.
+/// One round's directories on the mounts, removed on drop. Each case has its own, so that its files do not slow down
+/// the next.
 struct Site<'a> {
     plan: &'a RealPlan,
     names: &'a [String],
@@ -229,7 +229,7 @@ impl Drop for Site<'_> {
     fn drop(&mut self) {
         let remove = |folder: &PathBuf| {
             let mut removed = fs::remove_dir_all(folder);
-            // What another mount has just moved here, this one may not have heard of when it listed the folder.
+            // The listing may have missed a file that another mount has just moved here.
             for _ in 1..REMOVE_TRIES {
                 if !removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::DirectoryNotEmpty) {
                     break;
@@ -243,7 +243,7 @@ impl Drop for Site<'_> {
                 tell!("globalfs: {} is left behind: {error}; remove it by hand", folder.display());
             }
         };
-        // Where it is near; and all at once, as what the global group has is near nobody.
+        // Remove through the nearest mount, and in parallel, because the global group is far from all of them.
         let folder =
             |(work, region, group): (_, _, Option<usize>)| self.folder_of(work, group.unwrap_or(0), region, group);
         let parts =
@@ -287,7 +287,7 @@ impl<'a> Site<'a> {
         group.map_or_else(|| at.join(&own), |group| at.join(&self.names[group]).join(&own))
     }
 
-    /// `settle`: how long everything rests between what is made for it and the work itself.
+    /// Returns latencies and operations per second. `settle` is the pause between preparation and measurement.
     fn measure(&self, work: Case, settle: Duration) -> Result<(RouteLatencies, f64)> {
         let Case { op, scope, clients, .. } = work;
         let count = self.names.len() * clients;
@@ -308,7 +308,7 @@ impl<'a> Site<'a> {
     }
 }
 
-/// What is done to each file once.
+/// True if the operation uses each file only once.
 fn is_once(op: Op) -> bool {
     matches!(op, Op::Read | Op::Stat | Op::Unlink)
 }
@@ -326,20 +326,20 @@ struct Worker {
     region: usize,
     op: Op,
     size: usize,
-    /// Where it works.
+    /// The working directories, one per subtree.
     folders: Vec<PathBuf>,
-    /// What it names its own.
+    /// The prefix of this worker's file names.
     name: String,
     /// Files that are there, by folder.
     files: Vec<PathBuf>,
     /// The other end of moves.
     other: PathBuf,
     random: Rnd,
-    /// How many operations it has done.
+    /// Operations done, including the warm-up.
     done: usize,
-    /// What they took, but for those that do not count …
+    /// Latencies, excluding the warm-up.
     latencies: RouteLatencies,
-    /// … and all of these together.
+    /// The duration of the measurement.
     took: Duration,
 }
 
@@ -350,7 +350,7 @@ impl Worker {
         let (region, name) = (number % regions, format!("{}-{}-{of}-{number}", op.name(), scope.name()));
         let groups = work.groups(region, regions);
         let folders: Vec<PathBuf> = groups.iter().map(|&group| site.folder_of(work, region, region, group)).collect();
-        // Those of one region go to the others in turn.
+        // Spread a region's workers over the other regions, round-robin.
         let other = Some((region + 1 + number / regions % (regions - 1).max(1)) % regions);
         let other = site.folder_of(work, region, region, other);
         let size = site.plan.size;
@@ -391,13 +391,14 @@ impl Worker {
         Ok(worker)
     }
 
-    /// The first operation in each place does not count: it opens sessions and streams, and the mount comes from elsewhere.
+    /// The first operation in each place does not count: it opens sessions and streams, and the mount comes from
+    /// elsewhere.
     fn begin(&mut self) -> io::Result<()> {
         let bytes = vec![b'x'; self.size];
         (0..self.folders.len()).try_for_each(|_| self.step(&bytes).map(drop))
     }
 
-    /// Until the time is over, or one of them all has no files left: a region where everything is near must not count less.
+    /// Runs until the time is up or any worker runs out of files, so that fast regions are not underweighted.
     fn work(&mut self, time: Duration, over: &AtomicBool) -> io::Result<()> {
         let bytes = vec![b'x'; self.size];
         let begun = Instant::now();
@@ -416,8 +417,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Where the next operation is: at first each place once, then by chance, as in the simulation. In turns, applications of
-    /// several regions fall into step with each other. What is done to a file once is done where that lies, in turns.
+    /// Picks the next operation's directory: each once, then at random as in the simulation (round-robin would put the
+    /// regions in lockstep). Single-use files are taken in the order of their creation.
     fn place(&mut self, number: usize) -> usize {
         let places = self.folders.len();
         if is_once(self.op) {
@@ -426,7 +427,7 @@ impl Worker {
         if number < places { number } else { self.random.below(places as u64) as usize }
     }
 
-    /// In which of the folders it was done; `None` if there is nothing left to do it to.
+    /// Does one operation and returns its directory's index; `None` if no file is left.
     fn step(&mut self, bytes: &[u8]) -> io::Result<Option<usize>> {
         let number = self.done;
         let place = self.place(number);

@@ -16,22 +16,22 @@ pub use run::run;
 pub(crate) use run::watch_interrupt;
 pub use workload::Workload;
 
-/// What to measure.
+/// The settings of `bench fs`.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Where.
+    /// The directories under test.
     pub dirs: Vec<PathBuf>,
-    /// With how many threads, one run for each.
+    /// Thread counts, one run for each.
     pub threads: Vec<usize>,
-    /// At most so long per run.
+    /// The time limit per run.
     pub time: Duration,
-    /// At most so many operations per thread and run.
+    /// The most operations per thread and run.
     pub count: u64,
     /// Length of the large file, in bytes.
     pub size: u64,
-    /// What.
+    /// The workloads, in order.
     pub workloads: Vec<Workload>,
-    /// In all directories at the same time, not in one after the other.
+    /// Load all directories at the same time.
     pub together: bool,
     /// Show a bar on stderr.
     pub progress: bool,
@@ -40,11 +40,11 @@ pub struct Plan {
 /// One run's result.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// Where.
+    /// The directory under test.
     pub dir: PathBuf,
-    /// What.
+    /// The workload.
     pub workload: Workload,
-    /// With how many threads.
+    /// Threads in this directory.
     pub threads: usize,
     /// Operations done.
     pub ops: u64,
@@ -54,9 +54,9 @@ pub struct Row {
     pub elapsed: Duration,
     /// Median latency.
     pub p50_us: u64,
-    /// Latency that one in a hundred exceeds.
+    /// 99th percentile of the latency.
     pub p99_us: u64,
-    /// What the host has made of the processors meanwhile.
+    /// The host's interference during the run.
     pub noise: Option<HostNoise>,
 }
 
@@ -66,7 +66,7 @@ impl Row {
         self.ops as f64 / self.elapsed.as_secs_f64().max(1e-9)
     }
 
-    /// Bytes per time, where that counts.
+    /// MiB per second, for the sequential workloads.
     pub fn mib_per_s(&self) -> Option<f64> {
         let seconds = self.elapsed.as_secs_f64().max(1e-9);
         self.workload.moves_bytes().then(|| self.bytes as f64 / f64::from(1 << 20) / seconds)
@@ -78,9 +78,9 @@ impl Row {
 pub struct Report {
     /// The directories, as given.
     pub dirs: Vec<PathBuf>,
-    /// In the order in which they were measured.
+    /// The results, in the order of measurement.
     pub rows: Vec<Row>,
-    /// What could not be measured, and why.
+    /// Error messages of the runs that failed.
     pub problems: Vec<String>,
     /// Ctrl-C came; what was measured before is here.
     pub interrupted: bool,

@@ -21,21 +21,21 @@ use crate::output::tell;
 const LATENCY_US_MAX: u64 = 600_000_000;
 const LATENCY_DIGITS: u8 = 3;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-/// Our folders in the directories under test begin so.
+/// The name prefix of our scratch directories.
 const FOLDER: &str = "globalfs-bench";
 
-/// What one thread measured.
+/// One thread's measurements.
 struct ThreadResult {
     latencies: Histogram<u64>,
     ops: u64,
     bytes: u64,
     started: Instant,
     ended: Instant,
-    /// What the host has made of the processors meanwhile; one of the threads has watched it.
+    /// The host's interference; only a site's first thread records it.
     noise: Option<HostNoise>,
 }
 
-/// Measures everything planned. What cannot be measured is told and passed over.
+/// Runs the plan. A run that fails is listed in the report and skipped.
 pub fn run(plan: &Plan) -> Result<Report> {
     let interrupted = Arc::new(AtomicBool::new(false));
     let _watch = watch_interrupt(interrupted.clone())?;
@@ -87,7 +87,7 @@ pub fn run(plan: &Plan) -> Result<Report> {
     Ok(report)
 }
 
-/// All at the same time; results in their order.
+/// Runs a workload on all sites at once and returns one result per site.
 fn measure(sites: &[Site<'_>], workload: Workload, threads: usize) -> Vec<io::Result<Row>> {
     // Removed only when all sites are done: one site's cleanup must not load another's measurement.
     let mut folders = Vec::new();
@@ -105,12 +105,12 @@ fn measure(sites: &[Site<'_>], workload: Workload, threads: usize) -> Vec<io::Re
     })
 }
 
-/// Across needs somewhere else to go.
+/// `rename-across` needs a second directory.
 fn skipped(plan: &Plan, workload: Workload) -> bool {
     workload == Workload::RenameAcross && plan.dirs.len() < 2
 }
 
-/// Where it is measured.
+/// One directory under test.
 struct Site<'a> {
     plan: &'a Plan,
     dir: &'a Path,
@@ -123,7 +123,7 @@ struct Site<'a> {
 }
 
 impl Site<'_> {
-    /// The folders of a workload's threads, and their work there.
+    /// Creates a worker per thread and adds their directories to `folders`.
     fn prepare(&self, workload: Workload, threads: usize, folders: &mut Vec<ScratchDir>) -> io::Result<Vec<Worker>> {
         self.bar.set_message(format!("{} {} x{threads}", self.dir.display(), workload.name()));
         let mut workers = Vec::new();
@@ -215,7 +215,7 @@ fn merge(dir: &Path, workload: Workload, threads: usize, measured: &[ThreadResul
     })
 }
 
-/// Removed when the workload is done, also after an error.
+/// A directory that is removed with its contents on drop.
 struct ScratchDir(PathBuf);
 
 impl ScratchDir {

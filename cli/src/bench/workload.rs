@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const SMALL_LEN: usize = 1 << 10;
 /// Entries of the directory that is listed.
 const LIST_LEN: u64 = 1_000;
-/// Files that are read or looked at in turns.
+/// Files that `read` and `stat` cycle through.
 const KNOWN_FILES: u64 = 256;
 /// One call of a sequential write or read.
 const SEQUENTIAL_LEN: usize = 1 << 20;
@@ -37,7 +37,7 @@ pub enum Workload {
     Unlink,
     /// Write a large file, 1 MiB at a time, and sync it.
     SequentialWrite,
-    /// Read it.
+    /// Read a large file, 1 MiB at a time.
     SequentialRead,
     /// Make and remove a tree of 10 directories with 10 small files each.
     Tree,
@@ -81,12 +81,12 @@ impl Workload {
         Workload::ALL.map(Workload::name)
     }
 
-    /// By its name.
+    /// Parses a name from the command line.
     pub fn by_name(name: &str) -> Option<Workload> {
         Workload::ALL.into_iter().find(|workload| workload.name() == name)
     }
 
-    /// Whether bytes per second say something.
+    /// True if throughput is also reported in bytes.
     pub fn moves_bytes(self) -> bool {
         matches!(self, Workload::SequentialWrite | Workload::SequentialRead)
     }
@@ -97,7 +97,7 @@ impl Workload {
     }
 }
 
-/// One thread's place and its work there.
+/// One thread's directory and workload state.
 #[derive(Debug)]
 pub struct Worker {
     workload: Workload,
@@ -107,7 +107,7 @@ pub struct Worker {
     count: u64,
     /// Length of the large file.
     size: u64,
-    /// How many small ones there are to read or look at.
+    /// The number of files prepared for `read` and `stat`.
     known_files: u64,
     buffer: Vec<u8>,
     /// The large file while it is written or read, and how far.
@@ -123,7 +123,7 @@ impl Worker {
         Worker { workload, folder, other, count, size, known_files: 1, buffer, large: None }
     }
 
-    /// Makes what the work needs. Not measured. `more` says no when time is up; what is there then must do.
+    /// Creates the workload's files, unmeasured. Stops early, with at least one, when `more` returns false.
     pub fn prepare(&mut self, mut more: impl FnMut() -> bool) -> io::Result<()> {
         let wanted = match self.workload {
             Workload::Read | Workload::Stat => KNOWN_FILES.min(self.count),
@@ -141,7 +141,7 @@ impl Worker {
             write_small(&self.file(made), &self.buffer)?;
             made += 1;
         }
-        // The work repeats or ends at what there is.
+        // Only as many files can be unlinked as were created.
         if wanted > 0 && matches!(self.workload, Workload::Unlink) {
             self.count = made;
         }
@@ -149,7 +149,7 @@ impl Worker {
         Ok(())
     }
 
-    /// How many operations it has to do at most.
+    /// The most operations that this worker does.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -195,7 +195,7 @@ impl Worker {
         Ok(Some(0))
     }
 
-    /// Does what is left when the last operation is done or time is up; says whether there was anything.
+    /// Syncs a sequentially written file; returns whether there was one.
     pub fn finish(&mut self) -> io::Result<bool> {
         match &self.large {
             // Durability belongs to the price, also of a part of the file.

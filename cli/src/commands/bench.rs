@@ -14,7 +14,7 @@ use crate::hint;
 use crate::output::{Table, bold, say, say_all, tell};
 use crate::units::{ByteSize, TimeSpan};
 
-/// Options.
+/// Options of `bench`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  globalfs bench fs /mnt/globalfs/eu /var/tmp      side by side
   globalfs bench geo --experiment b --out b        throughput per region at 1, 3, 6 and 9 regions
@@ -33,7 +33,7 @@ enum Action {
     Geo(bench_geo::GeoArgs),
     /// Measure the ordering protocol alone, on real processes
     Multicast(bench_multicast::MulticastArgs),
-    /// One process of that
+    /// One replica process of `bench multicast`
     #[command(hide = true)]
     MulticastMember,
     /// Measure what work costs on this machine, for `bench geo`
@@ -51,8 +51,8 @@ enum Action {
 
 Each workload runs in a directory of its own, once for each number of threads, until its time or its count is used up, \
 and is removed afterwards. With several directories `rename-across` moves files from each to the next; where they are \
-different file systems it is left out. Latencies are in microseconds. The pace is what a small fixed piece of work took \
-the processors meanwhile: a virtual machine shares them with others, and rows of another pace do not compare; \
+different file systems it is left out. Latencies are in microseconds. The pace is what a small fixed piece of work \
+took the processors meanwhile: a virtual machine shares them with others, and rows of another pace do not compare; \
 nor do those during which its host has taken much of the processors' time away.
 
 Workloads: {}", Workload::names().join(", ")))]
@@ -60,13 +60,13 @@ struct FsArgs {
     /// Directories to work in
     #[arg(required = true)]
     dirs: Vec<PathBuf>,
-    /// How many threads; several runs with several numbers
+    /// Threads per directory; one run for each number
     #[arg(long, value_delimiter = ',', default_value = "1,16", value_name = "N,N")]
     threads: Vec<usize>,
-    /// At most so long per workload and number of threads
+    /// Time limit per workload and number of threads
     #[arg(long, default_value = "5s", value_name = "TIME")]
     time: TimeSpan,
-    /// At most so many operations per thread, workload and number of threads
+    /// Limit of operations per thread in each run
     #[arg(long, default_value_t = 20_000, value_name = "N")]
     count: u64,
     /// Length of the file that is written and read in one go
@@ -75,7 +75,7 @@ struct FsArgs {
     /// Only these workloads
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     only: Vec<String>,
-    /// In all directories at the same time, as regions work beside each other
+    /// Load all directories at the same time, such as the mounts of several regions
     #[arg(long)]
     together: bool,
     /// One JSON object

@@ -20,7 +20,7 @@ use crate::hint;
 use crate::output::{Table, say, say_all, tell};
 use crate::units::{ByteSize, TimeSpan};
 
-/// What an experiment has settings of its own for.
+/// Options that conflict with `--experiment` and `--measured`, whose files have these settings.
 const SET_BY_EXPERIMENTS: [&str; 12] = [
     "regions",
     "rtt",
@@ -35,7 +35,7 @@ const SET_BY_EXPERIMENTS: [&str; 12] = [
     "duration",
     "real",
 ];
-/// What mounts have no use for.
+/// Options that conflict with `--real`.
 const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_group", "classic", "clients", "threads"];
 
 /// Options of `bench geo`.
@@ -49,10 +49,11 @@ const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_gr
 --out checked
   globalfs bench geo --measured checked --calibration calibration.toml --out again
 
-Experiments: a throughput by operation, b regions, c latency by distance, d multi-group commands, e faults, f far readers, \
-g what crosses the wide area, small. A simulation runs the real ordering and namespace code in virtual time; the same seed \
-gives the same numbers. With --real the workloads run on mounts of a cluster, one per region in the order of --rtt, and the \
-report compares them with the simulation. Operations: read, reread, stat, create, write, mkdir, chmod, rename, unlink, move.")]
+Experiments: a throughput by operation, b regions, c latency by distance, d multi-group commands, e faults, f far \
+readers, g what crosses the wide area, small. A simulation runs the real ordering and namespace code in virtual time; \
+the same seed gives the same numbers. With --real the workloads run on mounts of a cluster, one per region in the \
+order of --rtt, and the report compares them with the simulation. Operations: read, reread, stat, create, write, \
+mkdir, chmod, rename, unlink, move.")]
 pub struct GeoArgs {
     /// Experiments that come with the program, or files
     #[arg(long, value_delimiter = ',', value_name = "NAMES|FILES", conflicts_with_all = SET_BY_EXPERIMENTS)]
@@ -96,18 +97,19 @@ pub struct GeoArgs {
     /// Runs at a time [default: as many as there are CPUs]
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
-    /// What work costs, from `globalfs bench calibrate` [default: measured on a machine with 2 CPUs]
+    /// Cost table from `globalfs bench calibrate` [default: measured on a machine with 2 CPUs]
     #[arg(long, value_name = "FILE")]
     calibration: Option<PathBuf>,
     /// Mounts of a running cluster, one per region
     #[arg(long, value_delimiter = ',', value_name = "DIR,DIR", conflicts_with_all = SIMULATED_ONLY)]
     real: Vec<PathBuf>,
-    /// With --real: everything so often, in turns; medians count
-    #[arg(long, default_value_t = 1, value_name = "N", requires = "real", value_parser = clap::value_parser!(u16).range(1..=100))]
+    /// With --real: repeat all workloads N times and report medians
+    #[arg(long, default_value_t = 1, value_name = "N", requires = "real")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Simulate again what earlier runs with --real have measured: their folders, and that of `globalfs bench calibrate --keep` if its costs
-    /// are to be used
-    #[arg(long, value_delimiter = ',', value_name = "DIR,DIR", conflicts_with_all = SET_BY_EXPERIMENTS, conflicts_with_all = ["experiment", "threads"])]
+    /// Simulate earlier --real runs again: their folders, plus any of `globalfs bench calibrate --keep` for the costs
+    #[arg(long, value_delimiter = ',', value_name = "DIR,DIR", conflicts_with_all = SET_BY_EXPERIMENTS)]
+    #[arg(conflicts_with_all = ["experiment", "threads"])]
     measured: Vec<PathBuf>,
     /// Where report.html, report.json and report.csv go, and with --real what was measured
     #[arg(long, value_name = "DIR")]
@@ -119,12 +121,12 @@ pub struct GeoArgs {
 
 /// Options of `bench calibrate`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  globalfs bench calibrate --out calibration.toml\n  globalfs bench calibrate --rounds 1 --keep costs
+#[command(after_help = "Examples:
+  globalfs bench calibrate --out calibration.toml
+  globalfs bench calibrate --rounds 1 --keep costs
 
 Measures the cores, the codecs, messages and disk flushes. The other costs come from the built-in table; \
-CPU times are scaled by the speed of the cores here. Takes a few seconds. The machine should be idle."
-)]
+CPU times are scaled by the speed of the cores here. Takes a few seconds. The machine should be idle.")]
 pub struct CalibrateArgs {
     /// Where the figures go
     #[arg(long, value_name = "FILE", default_value = "calibration.toml")]
@@ -132,10 +134,10 @@ pub struct CalibrateArgs {
     /// A folder on the disk that will hold logs
     #[arg(long, value_name = "DIR", default_value = ".")]
     disk: PathBuf,
-    /// Without meaning: no cluster is started
+    /// Accepted for compatibility: calibration never starts a cluster
     #[arg(long, hide = true)]
     no_mount: bool,
-    /// Everything so often; medians count
+    /// Repeat all measurements N times and use medians
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
     /// Save the samples in this folder, for `globalfs bench geo --measured`, instead of writing a cost table
@@ -253,7 +255,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     Ok(vec![experiment])
 }
 
-/// The operations that are asked for; none if none are.
+/// Parses `--ops`; empty if it was not given.
 fn ops(args: &GeoArgs) -> Result<Vec<Op>> {
     let unknown = |name: &String| {
         let problem = format!("no operation {name:?}{}", hint::suggestion(name, Op::ALL.map(Op::name)));
@@ -318,8 +320,8 @@ fn as_text(report: &Report) -> String {
             report.validation.iter().filter(|line| (ratio(line) - 1.0).abs() <= most).count()
         };
         text.push_str(&format!(
-            "Simulator against reality\n{}\n{} of {} medians agree within 15 % ({} with one of the rounds, or between them), {} throughputs \
-             within 25 %; (!): real medians of {} lines lie further apart\n",
+            "Simulator against reality\n{}\n{} of {} medians agree within 15 % ({} with one of the rounds, or between \
+             them), {} throughputs within 25 %; (!): real medians of {} lines lie further apart\n",
             table.render(),
             within(Validation::median_ratio, MEDIAN_TOLERANCE),
             report.validation.len(),

@@ -10,10 +10,10 @@ use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{Table, say, say_all, tell};
 use crate::units::{ByteSize, TimeSpan};
 
-/// How the program plays one member.
+/// The arguments that start this program as a member.
 pub const MEMBER: [&str; 2] = ["bench", "multicast-member"];
 
-/// Options.
+/// Options of `bench multicast`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs bench multicast                                        1, 2 and 3 destinations, 16 outstanding per process
@@ -22,10 +22,10 @@ pub const MEMBER: [&str; 2] = ["bench", "multicast-member"];
   globalfs bench multicast --destinations 1 --rate 2000,8000      open loop, commands per second and group
   globalfs bench multicast --destinations 2 --share 0,0.1 --wan geo3 --rate 300 --json
 
-Each group has a process per voter on loopback, with the node's log, its QUIC links with mutual TLS, and the ordering core; \
-commands execute nothing and conflict with nothing unless --keys is given. Each group's primary is asked by clients in its own \
-process: in closed loop for as many commands as were outstanding if each of the group's processes had so many. Latency is from \
-asking (open loop: from when it was due) until the reply is there.")]
+Each group has a process per voter on loopback, with the node's log, its QUIC links with mutual TLS, and the ordering \
+core; commands execute nothing and conflict with nothing unless --keys is given. Each group's primary is asked by \
+clients in its own process: in closed loop for as many commands as were outstanding if each of the group's processes \
+had so many. Latency is from asking (open loop: from when it was due) until the reply is there.")]
 pub struct MulticastArgs {
     /// Groups
     #[arg(long, default_value_t = 3, value_name = "N")]
@@ -51,7 +51,7 @@ pub struct MulticastArgs {
     /// Each command writes one of so many keys [default: each its own]
     #[arg(long, value_name = "N")]
     keys: Option<u64>,
-    /// Destinations also tell each other what they contribute, and wait for that: as for the file system's commands
+    /// Destinations exchange contributions and wait for them, as the file system's commands do
     #[arg(long)]
     contributions: bool,
     /// Do not flush the log to the disk
@@ -63,10 +63,10 @@ pub struct MulticastArgs {
     /// Measured time of each run
     #[arg(long, default_value = "3s", value_name = "TIME")]
     time: TimeSpan,
-    /// Time before that
+    /// Unmeasured time before each run
     #[arg(long, default_value = "1s", value_name = "TIME")]
     warm_up: TimeSpan,
-    /// All runs so often, in turns; medians count
+    /// Repeat all runs N times and report medians
     #[arg(long, default_value_t = 3, value_name = "N")]
     runs: usize,
     /// Where logs go while it runs [default: a temporary folder]
@@ -77,7 +77,7 @@ pub struct MulticastArgs {
     json: bool,
 }
 
-/// One process of it.
+/// Runs one replica process.
 pub fn member() -> Result<Exit> {
     run_member().or_exit(Exit::Failed)?;
     Ok(Exit::Done)
@@ -203,7 +203,7 @@ fn latency(latency: Option<Latency>) -> String {
     latency.map_or_else(String::new, |latency| format!("{:.2} / {:.2} / {:.2}", latency.p50, latency.p95, latency.p99))
 }
 
-/// Of the last minute.
+/// The one-minute load average.
 fn load_average() -> String {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().unwrap_or_default().to_owned()

@@ -1,9 +1,9 @@
-//! The one source of chance of a run.
+//! Seeded random numbers.
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
 
-/// Draws that depend on nothing but the seed and what was drawn before.
+/// A deterministic generator. Changing how a method draws changes the run of every seed.
 #[derive(Clone, Debug)]
 pub struct Rnd(ChaCha8Rng);
 
@@ -16,13 +16,13 @@ impl Rnd {
         Rnd(rng)
     }
 
-    /// Any number.
+    /// A uniform 64-bit number.
     #[allow(clippy::should_implement_trait, reason = "the stream never ends, so there is no `None`")]
     pub fn next(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// Below `end`; zero if that is zero.
+    /// A number below `end`; zero if `end` is zero.
     pub fn below(&mut self, end: u64) -> u64 {
         let wide = u128::from(self.next()) * u128::from(end);
         (wide >> 64) as u64
@@ -38,7 +38,7 @@ impl Rnd {
         self.below(len as u64) as usize
     }
 
-    /// True so many times of a thousand.
+    /// True with a probability in thousandths.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
@@ -58,18 +58,18 @@ impl Rnd {
         -mean * (1.0 - self.unit()).ln()
     }
 
-    /// One of these, which are not none.
+    /// A random element of a non-empty slice.
     pub fn pick<'a, T>(&mut self, from: &'a [T]) -> &'a T {
         &from[self.index(from.len())]
     }
 
-    /// One of these, if there is any.
+    /// A random item, if there is any.
     pub fn choose<T: Copy>(&mut self, from: impl IntoIterator<Item = T>) -> Option<T> {
         let all: Vec<T> = from.into_iter().collect();
         if all.is_empty() { None } else { Some(*self.pick(&all)) }
     }
 
-    /// Any order.
+    /// Shuffles the items in place.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for at in (1..items.len()).rev() {
             items.swap(at, self.index(at + 1));

@@ -1,5 +1,5 @@
-//! No client reads backwards; no read misses a write in its causal past; what is read was there. The past of a client goes
-//! through its replies and reads, and through what each command depended on in any of its groups.
+//! Checks causal consistency: reads are monotonic, miss no write in their causal past, and return a state that existed.
+//! A client's past grows through its replies and reads, and through each command's dependencies in all its groups.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -38,12 +38,12 @@ impl Past {
     }
 }
 
-/// A change of one key: where in the group's log, by which command.
+/// The changes of each key: log index and command number.
 type Changes = BTreeMap<(GroupId, Key), Vec<(u64, usize)>>;
 
-/// What a client's own update, executed elsewhere, said of a directory: as it will be in its group once the update has executed
-/// there too, if nobody else changes it meanwhile. Where somebody does, adding what commutes with it, no state of the group
-/// was ever so: the client sees its own update before one that it knows nothing of, and that the group put before it.
+/// A directory's attributes as predicted in the reply to a client's own update, before the directory's group has
+/// executed it. If that group orders a commuting update first, it never has this state: the client sees its own update
+/// before one that it does not know of.
 struct AnnouncedAttr {
     attr: Attr,
     number: usize,
@@ -53,7 +53,7 @@ struct Causes<'a> {
     history: &'a History<'a>,
     /// Commands whose effect each command saw directly.
     saw: Vec<Vec<usize>>,
-    /// What its client knew when it first sent it.
+    /// The causal past of each command's client at the first submission.
     knew: HashMap<usize, Past>,
     closed: HashMap<usize, Past>,
     changes: Changes,
@@ -62,7 +62,7 @@ struct Causes<'a> {
 /// Checks every read.
 ///
 /// # Errors
-/// The first read that shows too little, or what never was.
+/// The first read that is stale or returns a state that never existed.
 pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
     let mut causes = Causes::new(ledger, history);
     let mut pasts: BTreeMap<usize, Past> = BTreeMap::new();
@@ -70,7 +70,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
     let mut acknowledged: BTreeMap<GroupId, Vec<(u64, usize)>> = BTreeMap::new();
     let mut listed_at: HashMap<(usize, u64), Span> = HashMap::new();
     let mut announced: HashMap<usize, Vec<AnnouncedAttr>> = HashMap::new();
-    // A later stream may begin with less than what an earlier one has told.
+    // The highest position of each client's streams: a new stream may start behind an earlier one.
     let mut told_most: HashMap<(usize, GroupId), u64> = HashMap::new();
     for seen in &ledger.seen {
         match seen {
@@ -102,7 +102,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
             }
             Seen::Read { ask, client, group, op, result, index, how: How::Kept { told }, .. } => {
                 let past = asked.remove(&(*client, *ask)).unwrap_or_default();
-                // The earliest that its past allows: of what came later it need not know.
+                // Assume the earliest state that the client's past allows; it need not know later ones.
                 let spans = ledger.when_true(*group, op, result, index.0);
                 let misses = |span: &Span| causes.misses(*group, op, span.until, |number| past.has(number));
                 let shown = spans.iter().find(|span| misses(span).is_none()).map(|span| span.from);
@@ -120,7 +120,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                         "client {client} answered {op:?} of {group} itself, at {index}: {result:?}, and missed {why}"
                     ));
                 };
-                // The same names may have come back: of which time the answer is nobody can say.
+                // The same names may recur, so the answer could be from any of these spans.
                 if let (ReadOp::ReadDir { .. }, Some(last)) = (op, spans.last()) {
                     listed_at.insert((*client, *ask), Span { from: shown, until: last.until });
                 }
@@ -138,7 +138,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 if let ReadOp::ReadDir { .. } = op {
                     listed_at.insert((*client, *ask), Span { from: index.0, until: index.0 });
                 }
-                // What came while the read was under way came beside it.
+                // Use the past at the time of the request: later events are concurrent with the read.
                 let mut past = asked.remove(&(*client, *ask)).unwrap_or_default();
                 if let Some((key, missed)) = causes.misses(*group, op, index.0, |number| past.has(number)) {
                     return Err(format!(
@@ -160,7 +160,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                     pasts.entry(*client).or_default().merge(&closed);
                     past.merge(&closed);
                 }
-                // What is attached to the answer must fit to it.
+                // Attributes attached to the answer must be consistent with it.
                 asked.insert((*client, *ask), past);
             }
         }
@@ -222,7 +222,7 @@ impl<'a> Causes<'a> {
         self.closed.get(&number).cloned().unwrap_or_default()
     }
 
-    /// A change that belongs to a reader's past but came behind what it read.
+    /// A change in the reader's past that is later than the state it read.
     fn misses(&self, group: GroupId, op: &ReadOp, index: u64, in_past: impl Fn(usize) -> bool) -> Option<(Key, usize)> {
         for key in op.keys() {
             let changes = self.changes.get(&(group, key)).map_or(&[][..], Vec::as_slice);
@@ -234,8 +234,8 @@ impl<'a> Causes<'a> {
         None
     }
 
-    /// The state of the group behind what the client's own update, of whose execution there its stream has not told up to
-    /// `position`, has foretold of a directory, if that is what it read, and nothing else of its past came later.
+    /// If `result` is a valid [`AnnouncedAttr`], returns the index that it was based on. It is valid while the stream,
+    /// at `position`, has not reported the update, and nothing else in the client's past is later.
     fn announced(
         &self,
         ledger: &Ledger,
@@ -245,7 +245,7 @@ impl<'a> Causes<'a> {
         past: &Past,
     ) -> Option<u64> {
         announced.iter().find_map(|AnnouncedAttr { attr, number }| {
-            // Without another update between the two, the group's own state must have been so.
+            // Without an update between contribution and execution, the answer must match a real state.
             let executed = self.history.index(*number, group).unwrap_or(u64::MAX);
             let contributed = ledger.contributed.get(&(group, self.history.ids[*number]))?.0;
             let is_changed_until = |end: u64| {
@@ -254,7 +254,7 @@ impl<'a> Causes<'a> {
                     changes.iter().any(|(at, _)| *at > contributed && *at < end)
                 })
             };
-            // A change that its stream has told of ends what was foretold.
+            // An invalidation from the stream voids the announcement.
             let is_beside_another = is_changed_until(executed) && !is_changed_until(position + 1);
             let was = Ok(ReadAnswer::Attr(Box::new(attr.clone())));
             let shows = attr.home == group && *op == ReadOp::GetAttr { ino: attr.ino } && fits(op, result, &was);
@@ -273,7 +273,7 @@ impl<'a> Causes<'a> {
     }
 }
 
-/// False if it was refused, or had nothing to do: two names of one inode stay.
+/// False for a refused command and for a rename between two names of one inode.
 fn has_changed(execution: &Execution) -> bool {
     let idle = match &*execution.op {
         FsOp::Rename { source, target: Some(target), mode, .. } => {

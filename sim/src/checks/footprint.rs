@@ -1,5 +1,5 @@
-//! What an update needs and does, place by place, as far as its client can know: for the black-box search. A register for
-//! each name, for the names in a directory, for links, sizes, parents, placements.
+//! Translates updates, as their clients see them, into conditions and effects on registers for the linearizability
+//! search.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use metadata::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
-/// Something that has one value at a time.
+/// A part of the namespace that holds a single value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Register {
     /// The inode that a name stands for.
@@ -25,23 +25,23 @@ pub enum Register {
     Placement(InodeId),
 }
 
-/// What is known of a place.
+/// A register's value, as far as it is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// No more than that it exists.
+    /// Unknown: matches any condition.
     Any,
     /// There is nothing.
     Nothing,
-    /// An inode, of which nobody was told.
+    /// An inode whose number no client has received.
     Something,
-    /// This.
+    /// A known number.
     Is(u64),
 }
 
-/// A condition.
+/// A test of one register.
 #[derive(Clone, Debug)]
 pub struct Condition {
-    /// Where.
+    /// The register tested.
     pub register: Register,
     test: Test,
 }
@@ -52,40 +52,40 @@ enum Test {
     AtLeast(u64),
 }
 
-/// A change.
+/// A change of one register.
 #[derive(Clone, Copy, Debug)]
 pub enum Effect {
-    /// It is this from now on.
+    /// Assigns the value.
     Set(Value),
-    /// One more, or less.
+    /// Adds to a count.
     Add(i64),
-    /// It grows by so much.
+    /// Adds to a size.
     Grow(u64),
-    /// It is at least this from now on.
+    /// Raises a size to at least this.
     Reach(u64),
 }
 
 /// One update, from call to return.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// Its call.
+    /// The position of the call in the history.
     pub begun: usize,
-    /// Its return, if there was one.
+    /// The position of the return, if there was one.
     pub ended: Option<usize>,
     /// The inode that it made.
     pub creates: Option<u64>,
-    /// What held, each by one of these.
+    /// Preconditions: at least one of each inner list holds.
     pub before: Vec<Vec<Condition>>,
-    /// What it did.
+    /// The changes, in order.
     pub effects: Vec<(Register, Effect)>,
-    /// What held then.
+    /// Postconditions.
     pub after: Vec<Condition>,
-    /// For people.
+    /// A description for failure messages.
     pub words: String,
 }
 
 impl Operation {
-    /// All places that it has to do with.
+    /// All registers that the operation tests or changes.
     pub fn registers(&self) -> impl Iterator<Item = &Register> {
         let before = self.before.iter().flatten().chain(&self.after).map(|atom| &atom.register);
         before.chain(self.effects.iter().map(|(register, _)| register))
@@ -105,7 +105,8 @@ impl Operation {
 }
 
 impl Condition {
-    /// True if it may hold; what was open is known then. An inode of which nobody was told is none of the `known` ones.
+    /// True if the condition can hold; binds an unknown value accordingly. [`Value::Something`] never matches a `known`
+    /// inode.
     pub fn bind(&self, value: &mut Value, known: &BTreeSet<u64>) -> bool {
         match (*value, self.test) {
             (Value::Any, Test::Is(wanted)) => {
@@ -125,7 +126,7 @@ impl Condition {
 }
 
 impl Effect {
-    /// What a place has then.
+    /// The value after the effect.
     #[must_use]
     pub fn on(self, value: Value) -> Value {
         match (self, value) {
@@ -138,7 +139,7 @@ impl Effect {
     }
 }
 
-/// What a place has before anything happened. Of inodes that are not `known` to have been made nothing is known.
+/// A register's initial value; [`Value::Any`] for inodes whose creation no client saw.
 #[must_use]
 pub fn initial_value(register: &Register, known: &BTreeSet<u64>) -> Value {
     let (Register::Name(ino, _)
@@ -155,7 +156,7 @@ pub fn initial_value(register: &Register, known: &BTreeSet<u64>) -> Value {
     }
 }
 
-/// An update as its client knows it; none if it shows nothing. An outcome that nobody knows is none.
+/// Translates an update; `None` if it touches no register. `outcome` is `None` if there was no reply.
 #[must_use]
 pub fn operation(op: &FsOp, outcome: Option<&Outcome>, (begun, ended): (usize, Option<usize>)) -> Option<Operation> {
     let mut operation = Operation {

@@ -14,16 +14,16 @@ use super::ledger::{Execution, Ledger, Seen};
 /// Every executed command, with where it was executed.
 #[derive(Debug)]
 pub struct History<'a> {
-    /// By number.
+    /// Command ids, indexed by command number.
     pub ids: Vec<CommandId>,
-    /// Numbers.
+    /// The inverse of `ids`.
     pub numbers: HashMap<CommandId, usize>,
     /// By number: each group's execution.
     pub executions: Vec<BTreeMap<GroupId, &'a Execution>>,
 }
 
 impl<'a> History<'a> {
-    /// From what was written down.
+    /// Collects the executions in the ledger.
     ///
     /// # Errors
     /// If a group has executed something twice.
@@ -57,10 +57,10 @@ impl<'a> History<'a> {
         self.executions[number].get(&group).map(|execution| execution.index.0)
     }
 
-    /// Executed once, in all of its groups, alike, as its client was told.
+    /// Checks that each command ran exactly once in each of its groups, with the outcome that its client received.
     ///
     /// # Errors
-    /// What does not hold.
+    /// The first violation.
     pub fn check_once(&self, ledger: &Ledger) -> Result<(), String> {
         for (number, executions) in self.executions.iter().enumerate() {
             let id = self.ids[number];
@@ -140,7 +140,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// What was answered before something was asked comes before it. A chain of moments keeps the edges few.
+    /// Adds real-time order: a reply precedes all later submissions. A chain of extra vertices keeps the edges few.
     fn add_time(&self, graph: &mut Graph, ledger: &Ledger) {
         let mut moment = None;
         let mut begun = BTreeSet::new();
@@ -170,7 +170,7 @@ impl<'a> History<'a> {
 
 #[derive(Default)]
 struct KeyAccesses {
-    /// What has made the inode. Whatever asked for it earlier was told to ask again, and comes before nothing for that.
+    /// The command that created the inode. Earlier commands that named it had to retry, so they imply no order.
     born: Option<usize>,
     written: Option<usize>,
     read: Vec<usize>,
@@ -185,8 +185,8 @@ pub fn footprint(execution: &Execution) -> Footprint {
     own.map(|destination| destination.footprint).unwrap_or_default()
 }
 
-/// The inode that the command has made where it was executed: whatever names it and finds it comes later. No command could name it
-/// before, so it is in no footprint.
+/// The key of the inode that the command created here. It is not in the footprint, because its number was unknown, but
+/// every command that finds the inode comes later.
 fn born(execution: &Execution) -> Option<Key> {
     match (&*execution.op, &execution.outcome) {
         (FsOp::Create { .. }, Ok(Done::Node { attr, .. })) if attr.home == execution.group => Some(key_inode(attr.ino)),
@@ -194,7 +194,7 @@ fn born(execution: &Execution) -> Option<Key> {
     }
 }
 
-/// A client is told what came out, perhaps without the directories: they may have changed since.
+/// True if a reply matches the executed outcome. It may omit the directories, which may have changed since.
 fn is_told(executed: &Outcome, told: &Outcome) -> bool {
     let (Ok(executed), Ok(told)) = (executed, told) else { return executed == told };
     let mut executed = executed.clone();

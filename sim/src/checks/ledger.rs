@@ -1,4 +1,4 @@
-//! What replicas did and what clients saw, written down by the world; what can be compared at once is compared at once.
+//! The record of replicas' executions and clients' observations. Replicas are compared as entries are recorded.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use multicast::{Applied, Change};
 
 use crate::task_queue::Listed;
 
-/// One applied entry, as a replica tells it.
+/// One entry as a replica applied it.
 #[derive(Debug)]
 pub struct Entry<'a> {
     /// The group.
@@ -26,22 +26,22 @@ pub struct Entry<'a> {
     pub index: LogIndex,
     /// Hash of the record.
     pub record: Option<u64>,
-    /// Digest of the namespace behind it, if it is as it should be.
+    /// Digest of the namespace after the entry; `None` on a replica that was made to diverge.
     pub digest: Option<u128>,
-    /// Digest of the ordering state behind it, if it was computed.
+    /// Digest of the ordering state after the entry, if it was computed.
     pub order_digest: Option<u64>,
-    /// What it did.
+    /// The result of applying the entry.
     pub applied: &'a Applied,
 }
 
 /// A command as one group executed it.
 #[derive(Clone, Debug)]
 pub struct Execution {
-    /// In which group.
+    /// The executing group.
     pub group: GroupId,
-    /// Where in its log.
+    /// The index in that group's log.
     pub index: LogIndex,
-    /// What. As the group got it: its footprint may have been tampered with.
+    /// The command as the group received it; a planted bug may have altered its footprint.
     pub command: Arc<Command>,
     /// The operation.
     pub op: Arc<FsOp>,
@@ -49,105 +49,105 @@ pub struct Execution {
     pub outcome: Outcome,
 }
 
-/// What a client did or saw, in the order of time.
+/// An event in the clients' history.
 #[derive(Clone, Debug)]
 pub enum Seen {
-    /// It sent a command for the first time.
+    /// A client sent a command for the first time.
     Submitted {
-        /// Who.
+        /// The client's number.
         client: usize,
-        /// Which update of the client's; tries under several ids share it.
+        /// The client's number for the update, shared by retries under other ids.
         update: u64,
-        /// Under which id.
+        /// The command's id.
         id: CommandId,
-        /// What.
+        /// The operation.
         op: Arc<FsOp>,
     },
-    /// It was told an outcome.
+    /// A client received an outcome.
     Replied {
-        /// When.
+        /// The virtual time of the reply.
         at: u64,
-        /// Who.
+        /// The client's number.
         client: usize,
-        /// Of which command.
+        /// The command's id.
         id: CommandId,
-        /// By which group.
+        /// The replying group.
         group: GroupId,
-        /// What.
+        /// The outcome received.
         outcome: Outcome,
     },
-    /// It asked for a read.
+    /// A client started a read.
     Asked {
-        /// Who.
+        /// The client's number.
         client: usize,
-        /// Which ask of the client's.
+        /// The client's number for the read.
         ask: u64,
     },
-    /// It was answered a read.
+    /// A read completed.
     Read {
-        /// Which ask of the client's.
+        /// The client's number for the read.
         ask: u64,
-        /// When it asked.
+        /// The virtual time at which the read started.
         since: u64,
-        /// Who.
+        /// The client's number.
         client: usize,
-        /// By which group.
+        /// The group that was read.
         group: GroupId,
         /// The question.
         op: ReadOp,
         /// The answer.
         result: ReadResult,
-        /// Of which state. Of what the client has answered itself: the group's newest state then.
+        /// The index of the state read; for a cache hit, the group's newest index at that time.
         index: LogIndex,
-        /// In what way.
+        /// The source of the answer.
         how: How,
     },
-    /// It has listed a directory in pieces.
+    /// A client finished a paged listing.
     Listed {
-        /// Who.
+        /// The client's number.
         client: usize,
-        /// What came out.
+        /// The pages.
         listed: Listed,
     },
 }
 
-/// How a read came to its answer.
+/// The source of a read's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
     /// A replica was asked.
     Asked,
-    /// The primary was asked, as of the time of the question.
+    /// The primary answered a linearizable read.
     AsOfNow,
-    /// The client has answered itself, when its stream had told of the group's log up to here.
+    /// The client's cache answered.
     Kept {
-        /// As it says.
+        /// The position of the client's invalidation stream at that time.
         told: LogIndex,
     },
 }
 
-/// A place in a group's state whose history is kept: named by the question that shows it.
+/// A group and an encoded read: the key under which the history of its answers is kept.
 pub type QueryKey = (GroupId, Vec<u8>);
 
-/// All that was written down.
+/// Everything recorded during a run.
 #[derive(Debug, Default)]
 pub struct Ledger {
     records: HashMap<(GroupId, LogIndex), u64>,
     digests: HashMap<(GroupId, LogIndex), u128>,
     order_digests: HashMap<(GroupId, LogIndex), u64>,
     last: BTreeMap<GroupId, LogIndex>,
-    /// Where a group gave its contribution to a command of several groups: of that state the others know.
+    /// The index at which a group contributed to a multi-group command: the state that the other groups know.
     pub contributed: HashMap<(GroupId, CommandId), LogIndex>,
-    /// What each group executed, in its order.
+    /// Each group's executions, in log order.
     pub executed: BTreeMap<GroupId, Vec<Execution>>,
-    /// Answers to questions about single places, from which index on.
+    /// The successive answers to each read, with the index from which each holds.
     pub versions: HashMap<QueryKey, Vec<(LogIndex, ReadResult)>>,
-    /// Where directories came to or left a group, or could not be looked at: of their names nothing earlier counts.
+    /// Indexes at which a directory entered or left a group, or was unreadable; earlier versions of its names are void.
     pub moved: BTreeMap<(GroupId, InodeId), Vec<LogIndex>>,
-    /// What clients did and saw.
+    /// The clients' history, in order of time.
     pub seen: Vec<Seen>,
-    /// Blobs in the bucket: still there?
+    /// Uploaded blobs, and whether each is still in the bucket.
     pub blobs: BTreeMap<BlobId, bool>,
-    /// What was found wrong at once.
+    /// Violations found while the run was in progress.
     pub violations: Vec<String>,
 }
 
@@ -240,7 +240,7 @@ impl Ledger {
         self.executed.entry(entry.group).or_default().push(execution);
     }
 
-    /// How far a group has come.
+    /// The highest index that any replica of the group has applied.
     #[must_use]
     pub fn last(&self, group: GroupId) -> LogIndex {
         self.last.get(&group).copied().unwrap_or_default()

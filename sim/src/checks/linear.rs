@@ -1,10 +1,10 @@
-//! A black box: is there an order of the clients' updates, each at some moment between its call and its return, in which one
-//! tree gives every answer that they got? Nothing is known but calls and answers; what was never answered may have happened at
-//! any moment after its call, or never.
+//! A black-box linearizability check: is there an order of the clients' updates, each between its call and its return,
+//! in which a single tree gives every answer? An unanswered update may take effect at any time after its call, or
+//! never.
 //!
-//! The search is that of Wing and Gong, with Lowe's memory of what was tried: what has been placed, and the state that this
-//! led to. It is bounded. A history that is too big for it is searched in pieces: what one place, or the places of one rename,
-//! show of it must have an order too.
+//! The search is Wing and Gong's, with Lowe's memoisation of (placed operations, state). It is bounded. A history that
+//! is too large is checked in pieces: its projections on one register, or on those of one operation, must be
+//! linearizable too.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -18,14 +18,14 @@ const TRIES_MAX: usize = 20_000;
 /// Pieces of one history.
 const PIECES_MAX: usize = 80;
 
-/// What was searched of one history.
+/// The coverage of the search on one history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SearchStats {
     /// Histories that were decided as a whole.
     pub whole: u64,
     /// Pieces of others that were decided.
     pub pieces: u64,
-    /// Pieces that were not.
+    /// Pieces on which the search gave up.
     pub too_big: u64,
 }
 
@@ -51,7 +51,7 @@ pub fn check(ledger: &Ledger) -> Result<SearchStats, String> {
     Ok(searched)
 }
 
-/// What clients did, as they saw it.
+/// The clients' updates, ordered by call.
 fn operations(ledger: &Ledger) -> Vec<Operation> {
     let mut begun = BTreeMap::new();
     let mut by_id = BTreeMap::new();
@@ -80,7 +80,7 @@ fn operations(ledger: &Ledger) -> Vec<Operation> {
     operations
 }
 
-/// Small connected sets of places: each alone, and those of each operation that touches several.
+/// Small sets of registers: each alone, and those of each operation.
 fn pieces(operations: &[Operation]) -> Vec<BTreeSet<&Register>> {
     let mut pieces: BTreeSet<BTreeSet<&Register>> = BTreeSet::new();
     for operation in operations {
@@ -91,7 +91,7 @@ fn pieces(operations: &[Operation]) -> Vec<BTreeSet<&Register>> {
     pieces.into_iter().filter(|registers| !registers.is_empty()).take(PIECES_MAX).collect()
 }
 
-/// True if there is an order, as far as these places show; false if the search was given up.
+/// True if the projection on these registers is linearizable; false if the search gave up.
 fn search(operations: &[Operation], registers: &BTreeSet<&Register>) -> Result<bool, String> {
     let numbers: BTreeMap<&Register, usize> =
         registers.iter().enumerate().map(|(number, register)| (*register, number)).collect();
@@ -119,7 +119,7 @@ fn search(operations: &[Operation], registers: &BTreeSet<&Register>) -> Result<b
     }
 }
 
-/// An operation, as far as the searched places show it.
+/// An operation restricted to the searched registers.
 struct Projection<'a> {
     operation: &'a Operation,
     before: Vec<Vec<(usize, &'a Condition)>>,
@@ -128,10 +128,10 @@ struct Projection<'a> {
 }
 
 impl<'a> Projection<'a> {
-    /// None if they show nothing of it.
+    /// `None` if the operation touches none of the registers.
     fn new(operation: &'a Operation, numbers: &BTreeMap<&Register, usize>) -> Option<Projection<'a>> {
         let number = |register: &Register| numbers.get(register).copied();
-        // Of a choice everything must be in sight, else it may be explained by what is not.
+        // Drop a disjunction unless all its registers are searched: another one might satisfy it.
         let clause = |atoms: &'a Vec<Condition>| {
             let seen: Vec<_> = atoms.iter().filter_map(|atom| Some((number(&atom.register)?, atom))).collect();
             (seen.len() == atoms.len()).then_some(seen)
@@ -168,7 +168,7 @@ impl Search<'_> {
         self.left = self.left.checked_sub(1)?;
         let is_next = |at: &usize| !self.placed[*at] && self.steps[*at].operation.begun < deadline;
         let mut next: Vec<usize> = (0..self.steps.len()).filter(is_next).collect();
-        // Whatever returned first was most likely first; what nobody knows of comes when nothing else fits.
+        // Try the earliest return first, and unanswered operations last.
         next.sort_by_key(|&at| self.steps[at].operation.ended.unwrap_or(usize::MAX));
         if self.deepest.0 <= count {
             let blocked: Vec<&str> = next.iter().take(3).map(|&at| self.steps[at].operation.words.as_str()).collect();

@@ -19,7 +19,7 @@ use model::Model;
 
 use crate::world::{Failure, World};
 
-/// Checks all that was written down, when everything is quiet.
+/// Runs all checkers once the cluster is quiescent.
 ///
 /// # Errors
 /// The first thing that is wrong.
@@ -36,11 +36,11 @@ fn check_all(world: &World) -> Result<SearchStats, String> {
     let model = play(ledger, &history, &order)?;
     causal::check(ledger, &history)?;
     tree::check(world, &model)?;
-    // Last, though it needs nothing of the rest: what the others find they tell better.
+    // Last, because the other checkers give better messages.
     linear::check(ledger)
 }
 
-/// The black box alone: what it finds without the help of the others.
+/// Runs the linearizability check alone.
 ///
 /// # Errors
 /// If no order explains what clients saw.
@@ -48,7 +48,7 @@ pub fn black_box(world: &World) -> Result<SearchStats, Failure> {
     linear::check(&world.ledger).map_err(Failure::Safety)
 }
 
-/// All commands, one after the other.
+/// Replays all commands on the sequential model.
 fn play(_ledger: &Ledger, history: &History<'_>, order: &[usize]) -> Result<Model, String> {
     let mut model = Model::default();
     for &number in order {

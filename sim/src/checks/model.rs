@@ -1,5 +1,5 @@
-//! The namespace as one sequential program would have it: names, kinds, links, sizes. Every executed command is played here
-//! in the one order that was found; what it answered must be what this model answers.
+//! The namespace as one sequential program would have it: names, kinds, links, sizes. Every executed command is played
+//! here in the one order that was found; what it answered must be what this model answers.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,13 @@ use multicast::ids::GroupId;
 /// One inode.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// What it is.
+    /// The file type.
     pub kind: FileKind,
     /// Names that stand for it; for a directory one or, when removed, none.
     pub names: u32,
     /// A file's length.
     pub size: u64,
-    /// Where it lives.
+    /// The group that holds the inode.
     pub home: GroupId,
     placement: GroupId,
     parent: Option<InodeId>,
@@ -29,7 +29,7 @@ pub struct Node {
 pub struct Model {
     /// Inodes, also those without a name.
     pub nodes: BTreeMap<InodeId, Node>,
-    /// What names stand for.
+    /// Directory entries, by parent and name.
     pub entries: BTreeMap<(InodeId, Bytes), InodeId>,
 }
 
@@ -57,7 +57,7 @@ impl Model {
     /// Plays one command.
     ///
     /// # Errors
-    /// In which way its outcome is not what this state gives.
+    /// If the outcome differs from the model's.
     pub fn play(&mut self, op: &FsOp, outcome: &Outcome) -> CheckResult {
         match outcome {
             Ok(done) => self.play_done(op, done),
@@ -165,7 +165,7 @@ impl Model {
         }
     }
 
-    /// Where an inode lives after it may have moved.
+    /// Updates an inode's home, which may have changed.
     fn settle(&mut self, attr: &Attr) {
         if let Some(node) = self.nodes.get_mut(&attr.ino) {
             node.home = attr.home;
@@ -304,7 +304,7 @@ fn same_size(node: &Node, attr: &Attr) -> bool {
     node.kind == FileKind::Directory || node.size == attr.size
 }
 
-/// What an operation names, and what it needs there.
+/// The inodes that an operation refers to, and the names that it needs present or free.
 #[derive(Default)]
 struct Operands {
     dirs: Vec<NodeRef>,

@@ -1,5 +1,5 @@
-//! What a primary may do only with a majority behind it is compared with the disks themselves, at once: it leads if most voters
-//! have promised its ballot, and it commits what most voters have. And a log on disk has no holes.
+//! Checks primaries against the disks during the run: a majority has promised a primary's ballot and has stored each
+//! entry that it commits. Also checks that logs have no holes.
 
 use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
 use multicast::{Member, Membership};
@@ -7,7 +7,7 @@ use multicast::{Member, Membership};
 use crate::disk::LogImage;
 use crate::world::{Address, World};
 
-/// How far a primary was looked at.
+/// The ballot and commit index up to which a primary has been checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct QuorumCursor {
     ballot: Ballot,
@@ -15,7 +15,7 @@ pub struct QuorumCursor {
 }
 
 impl World {
-    /// Call it after all that may have let a replica lead or commit, before its membership becomes another one.
+    /// Must be called after any input that may let a replica lead or commit, before its membership changes.
     pub(crate) fn check_quorums(&mut self, address: Address) {
         let (group, id) = address;
         let Some(node) = self.nodes.get(&id) else { return };
@@ -29,8 +29,8 @@ impl World {
         if checked.ballot < ballot && !self.majority(group, &status.membership, |image| image.promised >= ballot) {
             return self.violate(format!("{id} leads {group} in {ballot:?}, which most voters have not promised"));
         }
-        // What was committed before it led was so by another quorum. What it has not logged itself is looked at with what
-        // follows.
+        // Entries committed before this ballot had another quorum. An entry that the primary has not logged yet is
+        // covered by the check of a later one.
         let is_own = checked.ballot == ballot && checked.committed < committed;
         let entry = node.disk.ballot(group, committed).filter(|_| is_own);
         if let Some(of) = entry {
@@ -50,7 +50,7 @@ impl World {
         }
     }
 
-    /// True if that is so on the disks of most voters. Of a disk that is gone nothing can be said: it may have been so.
+    /// True if `holds` on the disks of a majority. A lost disk counts in favour, since it may have held.
     fn majority(&self, group: GroupId, members: &Membership, holds: impl Fn(&LogImage) -> bool) -> bool {
         let is_so = |voter: &&Member| {
             let is_there = self.incarnation(group, voter.replica) == Some(voter.incarnation);
@@ -60,7 +60,7 @@ impl World {
         members.voters().filter(is_so).count() >= members.quorum_size()
     }
 
-    /// After each write.
+    /// Checks a log for holes; called after each write.
     pub(crate) fn check_log(&mut self, group: GroupId, id: ReplicaId) {
         let hole = self.nodes.get(&id).and_then(|node| node.disk.hole(group));
         if let Some((from, until)) = hole {
@@ -69,10 +69,10 @@ impl World {
     }
 }
 
-/// At the end: what a log has of what its replica has applied is what the group has applied.
+/// Checks at the end that each log, up to its applied index, has the records that the group applied.
 ///
 /// # Errors
-/// What is wrong.
+/// The first record that differs.
 pub fn check(world: &World) -> Result<(), String> {
     for (node, &group, replica) in
         world.nodes.values().flat_map(|node| node.replicas.iter().map(move |(group, replica)| (node, group, replica)))

@@ -66,9 +66,9 @@ fn what_names_an_inode_comes_behind_what_has_made_it() {
     assert_eq!(order, [id(2), id(1)]);
 }
 
-/// A client makes a directory in another group, which answers. It knows then what its own update will have made of the root. Strangers
-/// make others there: one between its update's `Prepare` and its `Commit`, one between that and its execution. `told`: how far its
-/// stream has come when it answers by itself.
+/// A client makes a directory in another group, which answers. It knows then what its own update will have made of the
+/// root. Strangers make others there: one between its update's `Prepare` and its `Commit`, one between that and its
+/// execution. `told`: how far its stream has come when it answers by itself.
 fn answers_what_was_foretold(told: u64) -> Result<(), String> {
     let root = |size: u64| Attr {
         size,

@@ -1,4 +1,4 @@
-//! What is left at the end: a tree, exact counts, nothing dangling, and the same as the sequential model's.
+//! Checks the final state: a tree with exact counts and nothing dangling, equal to the sequential model.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use crate::world::World;
 /// Checks the final state of all groups.
 ///
 /// # Errors
-/// What is wrong.
+/// The first inconsistency.
 pub fn check(world: &World, model: &Model) -> Result<(), String> {
     let stores = stores(world);
     let found = metadata::check::check(&stores).map_err(|error| error.to_string())?;
@@ -28,7 +28,7 @@ pub fn check(world: &World, model: &Model) -> Result<(), String> {
 fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
     let mut stores = BTreeMap::new();
     for replica in world.nodes.values().flat_map(|node| node.replicas.values()) {
-        // All have applied the same, but for those that their groups have found out, or will: these go no further.
+        // All replicas have the same state, except those that have diverged or are quarantined.
         let is_sound = !replica.has_diverged() && !replica.is_quarantined();
         let live = replica.live.as_ref().filter(|live| is_sound && !live.view.header.is_quarantined);
         if let Some(live) = live {

@@ -1,4 +1,4 @@
-//! What the groups' states would have answered, and when.
+//! The correct answers to reads at each log index.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use multicast::ids::{GroupId, LogIndex};
 use super::ledger::{Ledger, all_names, query_key};
 use crate::task_queue::Listed;
 
-/// From one state of a group to another one.
+/// An inclusive range of a group's log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The first.
@@ -21,7 +21,7 @@ pub struct Span {
 }
 
 impl Ledger {
-    /// The states of a place, from which index on.
+    /// The successive answers to a read, with the index from which each holds.
     fn versions_of(&self, group: GroupId, op: &ReadOp) -> &[(LogIndex, ReadResult)] {
         let question = match op {
             ReadOp::ReadDir { dir, .. } => all_names(*dir),
@@ -30,7 +30,7 @@ impl Ledger {
         self.versions.get(&query_key(group, &question)).map_or(&[][..], Vec::as_slice)
     }
 
-    /// Where the directory that the question is about came or went: its names have another history from there on.
+    /// Indexes at which the read's directory entered or left the group; each restarts the history of its names.
     fn moves_of(&self, group: GroupId, op: &ReadOp) -> &[LogIndex] {
         let moves = match op {
             ReadOp::Lookup { parent: dir, .. } | ReadOp::ReadDir { dir, .. } => self.moved.get(&(group, *dir)),
@@ -39,7 +39,7 @@ impl Ledger {
         moves.map_or(&[][..], Vec::as_slice)
     }
 
-    /// What the group's state answered at that index, if anything has ever changed there.
+    /// The correct answer at an index, if one was recorded.
     pub fn answer_at(&self, group: GroupId, op: &ReadOp, index: u64) -> Option<&ReadResult> {
         if !matches!(op, ReadOp::Lookup { .. } | ReadOp::GetAttr { .. } | ReadOp::ReadDir { .. }) {
             return None;
@@ -51,15 +51,15 @@ impl Ledger {
         (!moved).then_some(answer)
     }
 
-    /// When an answer that a client gave itself was true: each time up to `newest`, the group's state then, and the first one
-    /// behind it, as own updates are known before they execute everywhere.
+    /// The spans in which a cached answer was correct: all up to `newest`, and the first after it, because a client
+    /// knows its own updates before they execute everywhere.
     pub fn when_true(&self, group: GroupId, op: &ReadOp, told: &ReadResult, newest: u64) -> Vec<Span> {
         let versions = self.versions_of(group, op);
         if !self.moves_of(group, op).is_empty() {
             return vec![Span { from: 0, until: u64::MAX }];
         }
         let end = |at: usize| versions.get(at).map_or(newest, |(next, _)| next.0 - 1);
-        // What was there before anything changed was not written down: no name, but perhaps an inode.
+        // The initial state is not recorded: it has no names, but may have the inode.
         let is_first = match told {
             Ok(ReadAnswer::Entries { entries, .. }) => entries.is_empty(),
             _ => matches!((op, told), (ReadOp::GetAttr { .. }, _) | (_, Ok(ReadAnswer::Lookup(None)))),
@@ -73,11 +73,11 @@ impl Ledger {
         spans
     }
 
-    /// What has a name and keeps it while a directory is listed in pieces is listed once; what never had one is not. `spans`: when
-    /// each piece was true.
+    /// Checks a paged listing: a name that existed throughout appears once, and one that never existed does not appear.
+    /// `spans` says when each page was correct.
     ///
     /// # Errors
-    /// What is wrong.
+    /// If a page is older than its predecessor, or a name is missing, repeated or invented.
     pub fn check_listed(&self, listed: &Listed, spans: &[Span]) -> Result<(), String> {
         let Some(&Span { from: first, .. }) = spans.first() else { return Ok(()) };
         let mut last = first;
@@ -141,8 +141,8 @@ pub fn fits(op: &ReadOp, told: &ReadResult, was: &ReadResult) -> bool {
         && if *end { entries.len() == rest.len() } else { is_full && !entries.is_empty() }
 }
 
-/// True if a client's answer is that of the state. Attributes that come with a name may be left out, and belong to another
-/// place; what is gone may have gone with a session.
+/// True if an answer matches the state's. A lookup's attributes are optional and belong to another query; a stale
+/// handle always matches, because the inode may have gone with a session.
 fn shows(told: &ReadResult, was: &ReadResult) -> bool {
     match (told, was) {
         (Ok(ReadAnswer::Lookup(told)), Ok(ReadAnswer::Lookup(was))) => {
