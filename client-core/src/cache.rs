@@ -37,7 +37,7 @@ type CacheKey = (GroupId, Key);
 
 /// The scope of a change made by other clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Dropped {
+pub enum Invalidation {
     /// The data under this key have changed.
     Key(Key),
     /// Anything in the group may have changed: invalidations were, or will be, missed.
@@ -45,7 +45,7 @@ pub enum Dropped {
 }
 
 /// Callback for changes made by other clients; see [`Cache::on_drop`].
-pub type DropListener = Box<dyn Fn(Dropped) + Send + Sync>;
+pub type DropListener = Box<dyn Fn(Invalidation) + Send + Sync>;
 
 /// One client's bounded metadata cache. Readers never wait for each other; writers are serialised.
 pub struct Cache {
@@ -60,14 +60,14 @@ pub struct Cache {
     /// The writers' lock, and each group's recent invalidations.
     writing: Mutex<BTreeMap<GroupId, RecentInvalidations>>,
     dropped: OnceLock<DropListener>,
-    borrower: OnceLock<Arc<dyn Borrower>>,
+    borrower: OnceLock<Arc<dyn DownstreamCache>>,
     /// Every lookup misses; see [`Cache::mute`].
     is_mute: bool,
 }
 
 /// A downstream cache that holds copies of subscribed entries, and must be invalidated before anything newer is served.
-/// All methods but [`Borrower::stream_moved`] run under the cache's lock and must not call back into it.
-pub trait Borrower: Send + Sync {
+/// All methods but [`DownstreamCache::stream_moved`] run under the cache's lock and must not call back into it.
+pub trait DownstreamCache: Send + Sync {
     /// Copies of the data under these keys are stale.
     fn keys_changed(&self, group: GroupId, keys: &[Key]);
 
@@ -176,7 +176,7 @@ impl Cache {
     }
 
     /// Sets the downstream cache. Call it at most once.
-    pub fn lend_to(&self, borrower: Arc<dyn Borrower>) {
+    pub fn lend_to(&self, borrower: Arc<dyn DownstreamCache>) {
         if self.borrower.set(borrower).is_err() {
             tracing::error!("the cache already has a borrower, ignoring the new one; report this as a bug");
         }
@@ -444,7 +444,7 @@ impl Cache {
 
     fn notify_group_invalid(&self, group: GroupId) {
         if let Some(listener) = self.dropped.get() {
-            listener(Dropped::Group(group));
+            listener(Invalidation::Group(group));
         }
         if let Some(borrower) = self.borrower.get() {
             borrower.group_void(group);
@@ -488,7 +488,7 @@ impl Cache {
         self.homes.remove(&cache_key);
         // A file may be open although it is no longer cached. Notify last, so that the listener finds nothing stale.
         if let Some(listener) = self.dropped.get().filter(|_| !is_known) {
-            listener(Dropped::Key(cache_key.1));
+            listener(Invalidation::Key(cache_key.1));
         }
     }
 }

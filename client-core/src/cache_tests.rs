@@ -294,5 +294,5 @@ fn change_of_an_inode_is_told_also_if_nothing_is_cached_of_it_any_more() {
     cache.fill(G, source, LogIndex(0), LogIndex(0)).unwrap().attr(&attr);
     let key = key_inode(attr.ino);
     (1..=2).for_each(|index| cache.invalidate(G, source.unwrap(), &[key], (LogIndex(index), LogIndex::ZERO)));
-    assert_eq!(*told.lock(), [Dropped::Key(key); 2]);
+    assert_eq!(*told.lock(), [Invalidation::Key(key); 2]);
 }

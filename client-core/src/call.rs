@@ -18,9 +18,9 @@ use metadata::read::ReadOp;
 use multicast::ids::{GroupId, ReplicaId, VectorClock};
 
 use crate::group::RegistrationStart;
-use crate::pending::{Sent, Update};
+use crate::pending::{SentCommand, Update};
 use crate::session::{Expect, Session};
-use crate::window::Turn;
+use crate::window::SequenceGuard;
 
 /// A replica that does not accept a command says so at once. After this long it may have logged the command.
 const SLOW_REFUSAL: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ pub struct Call {
 enum Kind {
     Register { label: String, start: RegistrationStart },
     Read { op: ReadOp, linearizable: bool, behind: Option<VectorClock> },
-    Update { update: Update, groups: Vec<GroupId>, sent: Option<Arc<Sent>> },
+    Update { update: Update, groups: Vec<GroupId>, sent: Option<Arc<SentCommand>> },
 }
 
 /// The driver's next action for a call.
@@ -199,7 +199,7 @@ impl Call {
                 let command = sent.clone().unwrap_or_else(|| command(session, update, groups)).command.clone();
                 let (destinations, op) = (update.destinations.clone(), update.op.clone());
                 let (sequence, clock) = (command.id.sequence, command.clock.clone());
-                session.across.lock().expect(sequence, &op, &destinations);
+                session.multi_group.lock().expect(sequence, &op, &destinations);
                 (Request::Update { group, command }, Expect::Update { group, destinations, op, sequence, clock })
             }
         }
@@ -352,12 +352,12 @@ impl Call {
 }
 
 /// The update's command; a new one if it has none.
-fn command(session: &Session, update: &Update, groups: &[GroupId]) -> Arc<Sent> {
+fn command(session: &Session, update: &Update, groups: &[GroupId]) -> Arc<SentCommand> {
     update.sent(
         session.id(),
         || session.progress().clock(),
         || session.registrations(groups),
-        || Turn::begin(&session.window, groups),
+        || SequenceGuard::begin(&session.window, groups),
     )
 }
 

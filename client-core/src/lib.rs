@@ -5,17 +5,17 @@
 //! * [`call`]: one request over all its attempts, with [`backoff`] between them. [`pending`] and [`window`] keep the
 //!   ids under which updates execute once.
 //! * [`cache`]: the answers that need no request, with [`content`] and [`listings`]. [`fill`] derives its entries from
-//!   replies, and [`across`] does so for updates of several groups.
+//!   replies, and [`multi_group`] does so for updates of several groups.
 
-pub mod across;
+pub mod append_only_map;
 pub mod backoff;
 pub mod cache;
 pub mod call;
 pub mod content;
 pub mod fill;
 pub mod group;
-pub mod growing;
 pub mod listings;
+pub mod multi_group;
 pub mod pending;
 pub mod progress;
 pub mod route;

@@ -12,7 +12,7 @@ use multicast::ids::{GroupId, SessionId, VectorClock};
 use multicast::{command::Command, ids::CommandId};
 use parking_lot::Mutex;
 
-use crate::window::Turn;
+use crate::window::SequenceGuard;
 
 /// An operation that executes at most once. Clones share its id; its groups keep its reply until all are dropped.
 #[derive(Clone, Debug)]
@@ -22,19 +22,19 @@ pub struct Update {
     /// Its groups, and what it touches there.
     pub destinations: Arc<[Destination]>,
     payload: Bytes,
-    sent: Arc<Mutex<Option<Arc<Sent>>>>,
+    sent: Arc<Mutex<Option<Arc<SentCommand>>>>,
 }
 
 /// The command that an [`Update`] was sent as.
 #[derive(Debug)]
-pub struct Sent {
+pub struct SentCommand {
     /// The command.
     pub command: Command,
     /// Which registration of the session each of its groups had, in order.
     pub registrations: Vec<u64>,
     /// An attempt went out and its fate is not known.
     uncertain: AtomicBool,
-    turn: Turn,
+    sequence_guard: SequenceGuard,
 }
 
 impl Update {
@@ -63,22 +63,22 @@ impl Update {
         session: SessionId,
         clock: impl FnOnce() -> VectorClock,
         registrations: impl FnOnce() -> Vec<u64>,
-        begin: impl FnOnce() -> Turn,
-    ) -> Arc<Sent> {
+        begin: impl FnOnce() -> SequenceGuard,
+    ) -> Arc<SentCommand> {
         let mut sent = self.sent.lock();
         if let Some(sent) = &*sent {
             return sent.clone();
         }
-        let turn = begin();
+        let sequence_guard = begin();
         let command = Command {
-            id: CommandId { session, sequence: turn.sequence },
-            acknowledged_below: turn.acknowledged_below,
+            id: CommandId { session, sequence: sequence_guard.sequence },
+            acknowledged_below: sequence_guard.acknowledged_below,
             clock: claimed(&self.op, clock()),
             destinations: self.destinations.to_vec(),
             payload: self.payload.clone(),
         };
         let registrations = registrations();
-        let new = Arc::new(Sent { command, registrations, uncertain: AtomicBool::new(false), turn });
+        let new = Arc::new(SentCommand { command, registrations, uncertain: AtomicBool::new(false), sequence_guard });
         *sent = Some(new.clone());
         new
     }
@@ -92,7 +92,7 @@ impl Update {
     pub fn rest(&self) {
         let mut sent = self.sent.lock();
         match &*sent {
-            Some(known) if known.is_uncertain() => known.turn.park(),
+            Some(known) if known.is_uncertain() => known.sequence_guard.park(),
             _ => *sent = None,
         }
     }
@@ -107,7 +107,7 @@ fn claimed(op: &FsOp, clock: VectorClock) -> VectorClock {
     }
 }
 
-impl Sent {
+impl SentCommand {
     /// An attempt may have reached a replica's log.
     pub fn become_uncertain(&self) {
         self.uncertain.store(true, Ordering::Relaxed);
@@ -129,7 +129,7 @@ impl Sent {
     /// A new call takes the command up. False if its groups may have forgotten its reply.
     #[must_use]
     pub fn resume(&self) -> bool {
-        self.turn.resume()
+        self.sequence_guard.resume()
     }
 }
 

@@ -9,13 +9,13 @@ use multicast::Elsewhere;
 use multicast::ids::{GroupId, LogIndex, SessionId, VectorClock};
 use parking_lot::Mutex;
 
-use crate::growing::Growing;
+use crate::append_only_map::AppendOnlyMap;
 
 /// The clock and the stream positions of one client.
 #[derive(Debug)]
 pub struct Progress {
     session: SessionId,
-    groups: Growing<GroupId, GroupProgress>,
+    groups: AppendOnlyMap<GroupId, GroupProgress>,
     /// The parts of the clock that are passed on as received: effects, and components of unknown groups.
     forwarded: Mutex<VectorClock>,
 }

@@ -20,12 +20,12 @@ use multicast::command::Destination;
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use parking_lot::Mutex;
 
-use crate::across::Across;
+use crate::append_only_map::AppendOnlyMap;
 use crate::cache::Cache;
 use crate::call::CallError;
 use crate::fill::{self, Validity};
 use crate::group::{Group, Stream};
-use crate::growing::Growing;
+use crate::multi_group::MultiGroupUpdates;
 use crate::progress::{Progress, StreamId};
 use crate::route::Member;
 use crate::window::SequenceWindow;
@@ -112,10 +112,10 @@ pub struct Session {
     began_ms: u64,
     cache: Arc<Cache>,
     progress: Arc<Progress>,
-    groups: Growing<GroupId, Group>,
+    groups: AppendOnlyMap<GroupId, Group>,
     pub(crate) window: Arc<Mutex<SequenceWindow>>,
     /// Locked before the cache, and for as long as an outcome is applied: each counts once, whichever group reports it.
-    pub(crate) across: Mutex<Across>,
+    pub(crate) multi_group: Mutex<MultiGroupUpdates>,
     /// Levels only grow.
     levels: Mutex<BTreeMap<GroupId, Level>>,
     /// When each node that is not connected now lost its last connection.
@@ -135,7 +135,7 @@ impl Session {
             progress,
             groups: groups.into_iter().map(|(id, voters)| (id, Group::new(voters))).collect(),
             window: Arc::new(Mutex::new(SequenceWindow::beginning_at(config.first_sequence))),
-            across: Mutex::default(),
+            multi_group: Mutex::default(),
             levels: Mutex::default(),
             lost_ms: Mutex::default(),
         }
@@ -162,7 +162,7 @@ impl Session {
     }
 
     /// All known groups, deleted ones included.
-    pub fn groups(&self) -> &Growing<GroupId, Group> {
+    pub fn groups(&self) -> &AppendOnlyMap<GroupId, Group> {
         &self.groups
     }
 
@@ -196,7 +196,7 @@ impl Session {
     pub fn depend(&self, dependencies: &VectorClock) {
         let shown = self.progress.depend(dependencies);
         if !shown.is_empty() {
-            self.across.lock().forget_open(&self.cache, &shown);
+            self.multi_group.lock().forget_open(&self.cache, &shown);
         }
     }
 
@@ -300,13 +300,13 @@ impl Session {
                 self.observe(group, position, || {
                     let stream = self.stream_on(group, connection).filter(|_| *is_noted);
                     let validity = stream.map_or(Validity::Unnoted { asked: clock.effects(group) }, Validity::Noted);
-                    let across = (destinations.len() > 1).then(|| self.across.lock());
+                    let multi_group = (destinations.len() > 1).then(|| self.multi_group.lock());
                     let here = fill::update(&self.cache, group, &destinations, &op, outcome, position.index, validity);
-                    let Some(mut across) = across else { return };
+                    let Some(mut multi_group) = multi_group else { return };
                     let others: Vec<_> = destinations.iter().filter(|other| other.group != group).cloned().collect();
-                    let counted = across.counted(sequence);
+                    let counted = multi_group.counted(sequence);
                     let learned = fill::elsewhere(&self.cache, &others, (&op, outcome), elsewhere, (&clock, counted));
-                    across.answer(sequence, learned.into_iter().chain(here.then_some(group)));
+                    multi_group.answer(sequence, learned.into_iter().chain(here.then_some(group)));
                 });
             }
             (Expect::Alive { sent_ms }, Reply::Alive) => {
@@ -338,7 +338,7 @@ impl Session {
         }
         // Outcomes replace their entries before the invalidation, so that no lookup misses in between.
         for executed in &event.executed {
-            self.across.lock().execute(&self.cache, (group, stream), executed, index);
+            self.multi_group.lock().execute(&self.cache, (group, stream), executed, index);
         }
         self.cache.invalidate(group, stream, &event.invalidated, (index, settled));
         self.depend(&event.dependencies);

@@ -114,7 +114,7 @@ impl SequenceWindow {
 
 /// A command that is under way until this is dropped.
 #[derive(Debug)]
-pub struct Turn {
+pub struct SequenceGuard {
     window: Arc<Mutex<SequenceWindow>>,
     /// The command's sequence number.
     pub sequence: u64,
@@ -122,14 +122,14 @@ pub struct Turn {
     pub acknowledged_below: u64,
 }
 
-impl Turn {
+impl SequenceGuard {
     /// The next command, of these groups.
-    pub fn begin(window: &Arc<Mutex<SequenceWindow>>, groups: &[GroupId]) -> Turn {
+    pub fn begin(window: &Arc<Mutex<SequenceWindow>>, groups: &[GroupId]) -> SequenceGuard {
         let mut open = window.lock();
         let sequence = open.begin(groups.iter().copied());
         let acknowledged_below = open.acknowledged_below(groups);
         drop(open);
-        Turn { window: window.clone(), sequence, acknowledged_below }
+        SequenceGuard { window: window.clone(), sequence, acknowledged_below }
     }
 
     /// See [`SequenceWindow::park`].
@@ -143,7 +143,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for SequenceGuard {
     fn drop(&mut self) {
         self.window.lock().finish(self.sequence);
     }

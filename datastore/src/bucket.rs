@@ -73,7 +73,7 @@ struct Capabilities {
 
 /// An object in a bucket, as [`crate::BlobStore::list`] finds it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Listed {
+pub enum ListedObject {
     /// A blob.
     Blob {
         /// Its name.
@@ -258,8 +258,8 @@ impl Bucket {
         let mut origins = Vec::new();
         for listed in found {
             match listed {
-                Ok(Listed::Blob { id, .. }) => origins.push(id.origin),
-                Ok(Listed::Foreign { .. }) => {}
+                Ok(ListedObject::Blob { id, .. }) => origins.push(id.origin),
+                Ok(ListedObject::Foreign { .. }) => {}
                 Err(Failure { reason, .. }) => {
                     tracing::warn!(
                         bucket,
@@ -519,7 +519,7 @@ impl Bucket {
     }
 
     /// The objects below `blobs/`, or below one shard of it.
-    pub(crate) fn list(&self, shard: Option<u8>) -> BoxStream<'static, Result<Listed, Failure>> {
+    pub(crate) fn list(&self, shard: Option<u8>) -> BoxStream<'static, Result<ListedObject, Failure>> {
         self.list_behind(shard, None).map(|found| found.map(|(_, listed)| listed)).boxed()
     }
 
@@ -528,7 +528,7 @@ impl Bucket {
         &self,
         shard: Option<u8>,
         last: Option<Path>,
-    ) -> BoxStream<'static, Result<(Path, Listed), Failure>> {
+    ) -> BoxStream<'static, Result<(Path, ListedObject), Failure>> {
         let prefix = match shard {
             None => Path::from(BlobId::FOLDER),
             Some(shard) => Path::from(format!("{}/{shard:02x}", BlobId::FOLDER)),
@@ -537,16 +537,16 @@ impl Bucket {
             Some(last) => self.store.list_with_offset(Some(&prefix), last),
             None => self.store.list(Some(&prefix)),
         };
-        let listed = |found: object_store::Result<ObjectMeta>| -> Result<(Path, Listed), Failure> {
+        let listed = |found: object_store::Result<ObjectMeta>| -> Result<(Path, ListedObject), Failure> {
             let meta = found?;
             let listed = match BlobId::from_object_path(meta.location.as_ref()) {
-                Ok(id) => Listed::Blob { id, len_bytes: meta.size, modified: meta.last_modified.into() },
-                Err(_) => Listed::Foreign { path: meta.location.to_string() },
+                Ok(id) => ListedObject::Blob { id, len_bytes: meta.size, modified: meta.last_modified.into() },
+                Err(_) => ListedObject::Foreign { path: meta.location.to_string() },
             };
             Ok((meta.location, listed))
         };
         // Some servers ignore the offset.
-        let is_new = move |found: &Result<(Path, Listed), Failure>| match (found, &last) {
+        let is_new = move |found: &Result<(Path, ListedObject), Failure>| match (found, &last) {
             (Ok((path, _)), Some(last)) => path > last,
             _ => true,
         };

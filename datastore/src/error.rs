@@ -120,7 +120,7 @@ pub enum Error {
         /// The blob.
         id: BlobId,
         /// The buckets tried, in order, and why each failed.
-        tried: Arc<[Tried]>,
+        tried: Arc<[BucketAttempt]>,
         /// Whether it is missing, corrupt or only out of reach.
         class: ErrorClass,
     },
@@ -196,7 +196,7 @@ impl Error {
 
 /// A bucket that did not return a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tried {
+pub struct BucketAttempt {
     /// The bucket's region.
     pub region: Region,
     /// The bucket.
@@ -207,7 +207,7 @@ pub struct Tried {
     pub reason: String,
 }
 
-struct TriedList<'a>(&'a [Tried]);
+struct TriedList<'a>(&'a [BucketAttempt]);
 
 impl fmt::Display for TriedList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

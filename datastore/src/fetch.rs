@@ -17,7 +17,7 @@ use crate::backoff::Backoff;
 use crate::breaker::Admission;
 use crate::failure::{Failure, FailureKind};
 use crate::store::{Backend, CORRUPT_ATTEMPTS_MAX, StoreInner};
-use crate::{BlobRef, Error, ErrorClass, Region, Result, Tried};
+use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result};
 
 /// How long a read waits for this process to learn of a new region.
 const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -281,7 +281,7 @@ impl Source {
 }
 
 fn get_error(blob: &BlobRef, sources: &[Source]) -> Error {
-    let tried = sources.iter().map(|source| Tried {
+    let tried = sources.iter().map(|source| BucketAttempt {
         region: source.backend.region,
         url: source.backend.bucket.url().to_owned(),
         attempts: source.attempts,

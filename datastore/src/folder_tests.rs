@@ -10,7 +10,7 @@ use super::*;
 use std::time::Duration;
 
 use crate::failure::FailureKind;
-use crate::{BlobId, Bucket, BucketConfig, Error, ErrorClass, Listed, Region};
+use crate::{BlobId, Bucket, BucketConfig, Error, ErrorClass, ListedObject, Region};
 
 /// Tells the child of the crash test where to put its blobs.
 const CHILD_FOLDER: &str = "GLOBALFS_TEST_CHILD_FOLDER";
@@ -31,8 +31,8 @@ fn leftovers(folder: &FilePath) -> usize {
     std::fs::read_dir(folder.join(TEMPORARY)).map_or(0, Iterator::count)
 }
 
-async fn listed(bucket: &Bucket) -> Vec<Listed> {
-    let mut all: Vec<Listed> = bucket.list(None).map(|listed| listed.unwrap()).collect().await;
+async fn listed(bucket: &Bucket) -> Vec<ListedObject> {
+    let mut all: Vec<ListedObject> = bucket.list(None).map(|listed| listed.unwrap()).collect().await;
     all.sort_by_key(|listed| format!("{listed:?}"));
     all
 }
@@ -183,7 +183,7 @@ async fn folder_killed_writer_leaves_whole_blobs_only() {
         assert_eq!(read.unwrap(), data);
     }
     for listed in listed(&bucket).await {
-        let Listed::Blob { id, len_bytes, .. } = listed else { panic!("{listed:?}") };
+        let ListedObject::Blob { id, len_bytes, .. } = listed else { panic!("{listed:?}") };
         assert_eq!(len_bytes, child_data(id).len() as u64, "unacknowledged, but whole");
     }
 }

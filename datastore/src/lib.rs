@@ -37,10 +37,10 @@ mod store;
 mod testing;
 mod uploader;
 
-pub use bucket::{Bucket, Listed};
+pub use bucket::{Bucket, ListedObject};
 pub use cache::{Cache, CacheConfig, CacheStatus};
 pub use config::{BucketConfig, Credentials};
-pub use error::{Error, ErrorClass, Result, Tried};
+pub use error::{BucketAttempt, Error, ErrorClass, Result};
 pub use id::{BlobId, BlobRef, InvalidBlobName, Region};
 pub use link::{Direct, Link, Unreachable};
 pub use stamp::Owner;

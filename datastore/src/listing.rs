@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
 use crate::store::{Backend, StoreInner, bucket_error};
-use crate::{BlobStore, Error, Listed, Region, Result};
+use crate::{BlobStore, Error, ListedObject, Region, Result};
 
 /// Shards that are listed at once.
 const SHARDS_AT_ONCE: usize = 16;
@@ -17,7 +17,7 @@ const SHARDS_AT_ONCE: usize = 16;
 impl BlobStore {
     /// The blobs in one region's bucket, or in one shard ([`crate::BlobId::shard`]), in no particular order. Transient
     /// errors are retried until the deadline; the stream ends after the first error that it yields.
-    pub fn list(&self, region: Region, shard: Option<u8>) -> BoxStream<'static, Result<Listed>> {
+    pub fn list(&self, region: Region, shard: Option<u8>) -> BoxStream<'static, Result<ListedObject>> {
         if !self.knows(region) {
             return stream::iter([Err(Error::NoBucket { region })]).boxed();
         }
@@ -45,11 +45,11 @@ struct Listing {
     shard: u8,
     /// The last path yielded; a retry resumes after it.
     last: Option<Path>,
-    objects: Option<BoxStream<'static, Result<(Path, Listed), Failure>>>,
+    objects: Option<BoxStream<'static, Result<(Path, ListedObject), Failure>>>,
 }
 
 impl Listing {
-    async fn next(mut self) -> Option<(Result<Listed>, Option<Listing>)> {
+    async fn next(mut self) -> Option<(Result<ListedObject>, Option<Listing>)> {
         let shared = self.store.shared.clone();
         let (backend, limits) = (&*shared.backends.get(self.region)?, &shared.limits);
         let deadline = Instant::now() + limits.deadline;
@@ -80,7 +80,7 @@ impl Listing {
         }
     }
 
-    async fn step(&mut self, shared: &StoreInner, backend: &Backend) -> Result<Option<(Path, Listed)>, Failure> {
+    async fn step(&mut self, shared: &StoreInner, backend: &Backend) -> Result<Option<(Path, ListedObject)>, Failure> {
         if self.objects.is_none() {
             if self.region != shared.local
                 && let Err(cut) = shared.link.cross(shared.local, self.region, 0).await

@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::faulty::{Fault, Operation, with_faults};
 use crate::testing::blob;
 use crate::{
-    BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Error, ErrorClass, Listed, Region, StoreLimits,
+    BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Error, ErrorClass, ListedObject, Region, StoreLimits,
 };
 
 const KEY: &str = "GLOBALFSTESTKEY";
@@ -231,8 +231,8 @@ async fn s3_put_get_list_delete() {
     let mut listed: Vec<_> = store
         .list(Region(0), None)
         .map(|listed| match listed.unwrap() {
-            Listed::Blob { id, len_bytes, .. } => (id, len_bytes),
-            Listed::Foreign { path } => panic!("{path}"),
+            ListedObject::Blob { id, len_bytes, .. } => (id, len_bytes),
+            ListedObject::Foreign { path } => panic!("{path}"),
         })
         .collect()
         .await;

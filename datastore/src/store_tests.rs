@@ -7,11 +7,11 @@ use futures::StreamExt;
 use proptest::prelude::*;
 
 use super::*;
-use crate::Tried;
+use crate::BucketAttempt;
 use crate::cache::CacheConfig;
 use crate::faulty::{Fault, Faults, Operation, memory_bucket};
 use crate::testing::blob;
-use crate::{Direct, Listed, Unreachable};
+use crate::{Direct, ListedObject, Unreachable};
 
 const US: Region = Region(0);
 const EU: Region = Region(1);
@@ -58,7 +58,7 @@ fn whole(blob: &BlobRef) -> Range<u32> {
     0..blob.len_bytes
 }
 
-fn get_error(error: &Error) -> (&[Tried], ErrorClass) {
+fn get_error(error: &Error) -> (&[BucketAttempt], ErrorClass) {
     match error {
         Error::Get { tried, class, .. } => (tried, *class),
         other => panic!("{other}"),
@@ -467,11 +467,11 @@ async fn list_names_blobs_and_strangers_by_shard() {
         let listed: Vec<_> = store.list(US, Some(shard)).collect().await;
         for listed in listed {
             match listed.unwrap() {
-                Listed::Blob { id, len_bytes, .. } => {
+                ListedObject::Blob { id, len_bytes, .. } => {
                     assert_eq!((id.shard(), len_bytes), (shard, 10));
                     all.push(id);
                 }
-                Listed::Foreign { path } => assert_eq!((path.as_str(), shard), ("blobs/00/stranger", 0)),
+                ListedObject::Foreign { path } => assert_eq!((path.as_str(), shard), ("blobs/00/stranger", 0)),
             }
         }
     }

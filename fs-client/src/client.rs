@@ -12,7 +12,7 @@ use metadata::rows::Topology;
 use metadata::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, ReplicaId, VectorClock};
 
-use crate::config::{ClientConfig, Past};
+use crate::config::{ClientConfig, SessionResume};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::{CreateOutcome, Fs, NewEntry, Write};
@@ -392,7 +392,7 @@ impl Client {
 
     /// The session, for another client to go on with once this one is closed.
     #[must_use]
-    pub fn past(&self) -> Past {
+    pub fn past(&self) -> SessionResume {
         self.engine.past()
     }
 

@@ -134,7 +134,7 @@ const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// executes twice when a mount returns late; a series of short-lived clients should not use that up. Only for clients
 /// that upload nothing: blobs are named after the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Past {
+pub struct SessionResume {
     pub(crate) session: SessionId,
     /// Sequence of the next command.
     pub(crate) next: u64,
@@ -164,7 +164,7 @@ pub struct ClientConfig {
     /// Files that are read get a new time of access, as `relatime` has it.
     pub access_times: bool,
     /// The session to go on with; a new one if there is none.
-    pub past: Option<Past>,
+    pub past: Option<SessionResume>,
 }
 
 impl ClientConfig {

@@ -28,7 +28,7 @@ mod mount;
 pub use client::{Client, Explanation, Placed};
 pub use config::{
     ClientConfig, Consistency, Creation, GroupInfo, KernelCache, Limits, MountConfig, MountOptions, NodeInfo, OnCut,
-    Past, Timeouts,
+    SessionResume, Timeouts,
 };
 pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};

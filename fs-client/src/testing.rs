@@ -11,9 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_core::cache::Cache;
 use client_core::fill;
-use client_core::pending::Sent;
+use client_core::pending::SentCommand;
 use client_core::progress::{Progress, StreamId};
-use client_core::window::{SequenceWindow, Turn};
+use client_core::window::{SequenceGuard, SequenceWindow};
 use metadata::namespace::{Genesis, genesis, read};
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
@@ -250,7 +250,7 @@ impl MemVolume {
         let _ = self.progress.depend(clock);
     }
 
-    fn attempt(&self, update: &Update, sent: &Sent) -> Result<Outcome> {
+    fn attempt(&self, update: &Update, sent: &SentCommand) -> Result<Outcome> {
         let groups = update.groups();
         self.cluster.note_trip(&*update.op, &groups);
         let timeout = || {
@@ -292,7 +292,7 @@ impl Volume for MemVolume {
             tokio::task::yield_now().await;
             let groups = update.groups();
             let registrations = || vec![0; groups.len()];
-            let begin = || Turn::begin(&self.window, &groups);
+            let begin = || SequenceGuard::begin(&self.window, &groups);
             let sent = update.sent(self.session, VectorClock::new, registrations, begin);
             if !sent.resume() {
                 update.forget_id();

@@ -2,8 +2,8 @@
 //! exact, nothing dangles.
 //!
 //! Each group's rows are scanned once, a window of inodes at a time, which yields facts ([`check_group`]); facts of all
-//! groups are then joined a part at a time ([`Cross`]). So a large namespace need not fit into memory: only its
-//! directories do, and the facts may be spilled to disk ([`Heap`]).
+//! groups are then joined a part at a time ([`CrossCheck`]). So a large namespace need not fit into memory: only its
+//! directories do, and the facts may be spilled to disk ([`SpillStore`]).
 
 mod cross;
 mod group;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
-pub use cross::{Cross, Heap, MemHeap, Orphan, PARTS};
+pub use cross::{CrossCheck, MemHeap, Orphan, PARTS, SpillStore};
 
 use crate::error::Error;
 use crate::store::Store;
@@ -31,14 +31,14 @@ pub struct Violation {
     /// The group in whose rows it was found.
     pub group: GroupId,
     /// The affected object.
-    pub about: About,
+    pub about: Subject,
     /// A description for the operator.
     pub what: String,
 }
 
 /// The object that a [`Violation`] concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum About {
+pub enum Subject {
     /// The group as a whole.
     Group,
     /// An inode, or rows that belong to one.
@@ -55,13 +55,13 @@ impl fmt::Display for Violation {
 
 /// A fact produced by scanning a group's rows or a bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Seen {
+pub enum ScanFact {
     /// Progress: this many more rows were read.
     Rows(u64),
     /// The group's own rows contradict each other.
     Wrong {
         /// The affected object.
-        about: About,
+        about: Subject,
         /// A description for the operator.
         what: String,
     },
@@ -128,7 +128,7 @@ pub enum Seen {
 pub fn check_group<S: Store + ?Sized>(
     group: GroupId,
     store: &S,
-    see: &mut dyn FnMut(Seen) -> Result<(), Error>,
+    see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
 ) -> Result<(), Error> {
     group::check(group, store, ROWS_AT_ONCE, see)
 }
@@ -136,10 +136,10 @@ pub fn check_group<S: Store + ?Sized>(
 /// Checks all groups in memory, and returns the violations found.
 pub fn check<S: Store>(stores: &BTreeMap<GroupId, S>) -> Result<Vec<Violation>, Error> {
     let mut found = Vec::new();
-    let mut cross = Cross::new(MemHeap::default());
+    let mut cross = CrossCheck::new(MemHeap::default());
     for (&group, store) in stores {
         check_group(group, store, &mut |seen| {
-            if let Seen::Wrong { about, what } = seen {
+            if let ScanFact::Wrong { about, what } = seen {
                 found.push(Violation { group, about, what });
                 return Ok(());
             }

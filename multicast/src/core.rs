@@ -67,7 +67,7 @@ pub enum SessionChange {
 
 /// Inputs that the driver may delay; see [`Core::unhurried`]. By default none may be delayed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Unhurried {
+pub struct DeferrableInputs {
     /// The completion of a local write may wait, because no quorum has the entries yet.
     pub persisted: bool,
     /// A [`Message::Appended`] up to this index may wait, because a quorum already has those entries.
@@ -458,7 +458,7 @@ impl Core {
     /// The inputs that would cause no progress on their own. An idle driver may delay them until another input arrives
     /// or [`Core::poll_timeout`] is due. Valid until the next input.
     #[must_use]
-    pub fn unhurried(&self) -> Unhurried {
+    pub fn unhurried(&self) -> DeferrableInputs {
         self.log.unhurried()
     }
 

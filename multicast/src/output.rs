@@ -163,7 +163,7 @@ pub enum Event {
     },
     /// A voter needs entries that were dropped, so only a snapshot can bring it up to date. Emitted by the primary and
     /// by the voter itself, once until it recovers.
-    FollowerBeyondHelp {
+    FollowerNeedsSnapshot {
         /// The voter.
         replica: ReplicaId,
         /// The first index that the voter needs.

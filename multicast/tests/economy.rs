@@ -13,7 +13,7 @@ use bytes::Bytes;
 use harness::machine::ORDERED_ONLY;
 use harness::sim::{MS, Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
-use multicast::core::{Durable, Unhurried};
+use multicast::core::{DeferrableInputs, Durable};
 use multicast::ids::{Ballot, CommandId, GroupId, Incarnation, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::{Config, Core, Entry, Inert, Message, OrderState, Output, Position, Record, Time};
 
@@ -152,18 +152,18 @@ fn voters_that_no_commit_waits_for_get_fewer_portions_and_are_those_that_were_sl
 fn what_moves_nothing_on_may_wait() {
     let mut core = primary();
     let idle = core.unhurried();
-    assert_eq!(idle, Unhurried { persisted: true, appended_through: LogIndex(1) });
+    assert_eq!(idle, DeferrableInputs { persisted: true, appended_through: LogIndex(1) });
     core.handle_tick(ms(1));
     let (_, token) = drain(&mut core);
     let under_way = core.unhurried();
-    assert_eq!(under_way, Unhurried { persisted: true, appended_through: LogIndex(1) });
+    assert_eq!(under_way, DeferrableInputs { persisted: true, appended_through: LogIndex(1) });
     appended(&mut core, ms(2), SECOND, 2);
     drain(&mut core);
     assert!(!core.unhurried().persisted, "the own disk is what a quorum waits for");
     core.handle_persisted(ms(3), token.unwrap());
     drain(&mut core);
     let done = core.unhurried();
-    assert_eq!(done, Unhurried { persisted: true, appended_through: LogIndex(2) });
+    assert_eq!(done, DeferrableInputs { persisted: true, appended_through: LogIndex(2) });
     // A quorum of followers is ahead of the own disk: what is committed waits for that.
     core.handle_tick(ms(4));
     drain(&mut core);
@@ -176,7 +176,7 @@ fn what_moves_nothing_on_may_wait() {
 
 #[test]
 fn followers_hear_everything_at_once_and_a_search_is_not_left_lying() {
-    assert_eq!(core(ME).unhurried(), Unhurried::default());
+    assert_eq!(core(ME).unhurried(), DeferrableInputs::default());
     let mut core = primary();
     core.handle_tick(ms(1));
     drain(&mut core);

@@ -27,7 +27,7 @@ use crate::{
     reset::{RandomIds, ResetKey},
     socket::{self, WanSocket},
     tls,
-    trust::{Standing, Trust},
+    trust::{CertificateStatus, Trust},
     wan::WanSide,
 };
 
@@ -299,7 +299,7 @@ impl Endpoint {
             let chain = peer_chain(&quic).unwrap_or_default();
             // A peer whose certificate has merely expired is refused when it reconnects.
             let standing = tls::standing(&identity.trust, &chain)?;
-            if matches!(standing, Standing::Revoked | Standing::Unknown) {
+            if matches!(standing, CertificateStatus::Revoked | CertificateStatus::Unknown) {
                 tracing::warn!(
                     address = %quic.remote_address(),
                     certificate = %standing,

@@ -38,7 +38,7 @@ pub use link::{LinkConfig, LinkReceiver, LinkStatus, PeerLink};
 pub use pki::{ClusterCa, Fingerprint, Identity, PeerName, Role};
 pub use runtime::runtime;
 pub use tls::NEWEST_DIALECT;
-pub use trust::{Facts, Serial, Standing, Trust};
+pub use trust::{CertificateInfo, CertificateStatus, Serial, Trust};
 
 /// A well-mixed function of a counter: enough randomness for pauses and emulated losses.
 pub(crate) fn mix(value: u64) -> u64 {

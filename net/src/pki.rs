@@ -22,7 +22,7 @@ use webpki::EndEntityCert;
 
 use crate::{
     Error, Result,
-    trust::{Facts, Standing, Trust},
+    trust::{CertificateInfo, CertificateStatus, Trust},
 };
 
 const DOMAIN: &str = "globalfs";
@@ -296,9 +296,9 @@ impl Identity {
     }
 
     /// Serial number and expiry of the certificate.
-    pub fn facts(&self) -> Result<Facts> {
+    pub fn facts(&self) -> Result<CertificateInfo> {
         let first = self.chain.first().ok_or_else(|| Error::Invalid("no certificate".into()))?;
-        Facts::of(first).map_err(Error::Invalid)
+        CertificateInfo::of(first).map_err(Error::Invalid)
     }
 }
 
@@ -333,11 +333,11 @@ pub(crate) fn verified_name(certificate: &CertificateDer<'_>) -> std::result::Re
 }
 
 /// Reads a certificate's holder, serial number, expiry and status under `trust`. Needs no private key.
-pub fn describe(path: &Path, trust: &Trust) -> Result<(PeerName, Facts, Standing)> {
+pub fn describe(path: &Path, trust: &Trust) -> Result<(PeerName, CertificateInfo, CertificateStatus)> {
     let certificate =
         CertificateDer::from_pem_slice(read_text(path)?.as_bytes()).map_err(|error| bad(path, error.to_string()))?;
     let (peer, _) = verified_name(&certificate).map_err(|problem| bad(path, problem))?;
-    let facts = Facts::of(&certificate).map_err(|problem| bad(path, problem))?;
+    let facts = CertificateInfo::of(&certificate).map_err(|problem| bad(path, problem))?;
     Ok((peer, facts, crate::tls::standing(trust, &[certificate])?))
 }
 

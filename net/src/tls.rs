@@ -15,7 +15,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use crate::{
     Error, Result,
     pki::{Identity, Role},
-    trust::{Standing, Trust},
+    trust::{CertificateStatus, Trust},
 };
 
 /// The newest dialect (set of messages) that this program speaks. Each side offers all its dialects in the handshake,
@@ -76,20 +76,20 @@ pub(crate) fn check_identity(identity: &Identity) -> Result<()> {
 }
 
 /// The status of a certificate chain under `trust`.
-pub(crate) fn standing(trust: &Trust, chain: &[CertificateDer<'static>]) -> Result<Standing> {
+pub(crate) fn standing(trust: &Trust, chain: &[CertificateDer<'static>]) -> Result<CertificateStatus> {
     let (first, rest) = chain.split_first().ok_or_else(|| Error::Invalid("no certificate".into()))?;
     if trust.check(first).is_err() {
-        return Ok(Standing::Revoked);
+        return Ok(CertificateStatus::Revoked);
     }
     match client_verifier(trust)?.verify_client_cert(first, rest, UnixTime::now()) {
-        Ok(_) => Ok(Standing::Valid),
+        Ok(_) => Ok(CertificateStatus::Valid),
         Err(rustls::Error::InvalidCertificate(
             CertificateError::Expired
             | CertificateError::ExpiredContext { .. }
             | CertificateError::NotValidYet
             | CertificateError::NotValidYetContext { .. },
-        )) => Ok(Standing::Expired),
-        Err(_) => Ok(Standing::Unknown),
+        )) => Ok(CertificateStatus::Expired),
+        Err(_) => Ok(CertificateStatus::Unknown),
     }
 }
 

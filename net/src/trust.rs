@@ -66,16 +66,16 @@ impl Serial {
 
 /// A certificate's serial number and expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateInfo {
     /// The serial number.
     pub serial: Serial,
     /// End of validity, in seconds since 1970.
     pub expires_unix_s: u64,
 }
 
-impl Facts {
+impl CertificateInfo {
     /// Parses a certificate; the error says what is wrong with it.
-    pub(crate) fn of(certificate: &CertificateDer<'_>) -> std::result::Result<Facts, String> {
+    pub(crate) fn of(certificate: &CertificateDer<'_>) -> std::result::Result<CertificateInfo, String> {
         let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
         // webpki reveals the expiry only in an error, so verify at a time far in the future.
         let late = UnixTime::since_unix_epoch(Duration::from_secs(u64::from(u32::MAX) * 50));
@@ -84,13 +84,13 @@ impl Facts {
         let Err(webpki::Error::CertExpired { not_after, .. }) = asked else {
             return Err("does not say until when it holds".into());
         };
-        Ok(Facts { serial: Serial::of_bytes(parsed.serial()), expires_unix_s: not_after.as_secs() })
+        Ok(CertificateInfo { serial: Serial::of_bytes(parsed.serial()), expires_unix_s: not_after.as_secs() })
     }
 }
 
 /// The status of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum CertificateStatus {
     /// The certificate is trusted.
     Valid,
     /// The certificate has been revoked.
@@ -101,13 +101,13 @@ pub enum Standing {
     Unknown,
 }
 
-impl fmt::Display for Standing {
+impl fmt::Display for CertificateStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Standing::Valid => "valid",
-            Standing::Revoked => "revoked",
-            Standing::Expired => "expired",
-            Standing::Unknown => "of no authority that is believed",
+            CertificateStatus::Valid => "valid",
+            CertificateStatus::Revoked => "revoked",
+            CertificateStatus::Expired => "expired",
+            CertificateStatus::Unknown => "of no authority that is believed",
         })
     }
 }
@@ -184,9 +184,10 @@ impl Trust {
     }
 
     /// The authorities, by the hashes of their certificates, the oldest first.
-    pub fn authorities(&self) -> Result<Vec<(Fingerprint, Facts)>> {
-        let facts =
-            |authority: &CertificateDer<'static>| Facts::of(authority).map(|facts| (Fingerprint::of(authority), facts));
+    pub fn authorities(&self) -> Result<Vec<(Fingerprint, CertificateInfo)>> {
+        let facts = |authority: &CertificateDer<'static>| {
+            CertificateInfo::of(authority).map(|facts| (Fingerprint::of(authority), facts))
+        };
         self.authorities.iter().map(facts).collect::<std::result::Result<_, _>>().map_err(Error::Invalid)
     }
 
@@ -219,7 +220,7 @@ impl Trust {
         if self.revoked.is_empty() {
             return Ok(());
         }
-        let Facts { serial, .. } = Facts::of(certificate)?;
+        let CertificateInfo { serial, .. } = CertificateInfo::of(certificate)?;
         if self.is_revoked(&serial) { Err(format!("the certificate {serial} was revoked")) } else { Ok(()) }
     }
 }

@@ -34,7 +34,7 @@ pub trait Ticket: std::fmt::Debug {
 
 /// A message to a client. The driver must deliver each client's messages in order.
 #[derive(Debug)]
-pub enum Tell<T: Ticket> {
+pub enum ClientMessage<T: Ticket> {
     /// The reply to a request.
     Reply(T, Reply),
     /// An event on a session's stream.

@@ -16,7 +16,7 @@ use multicast::{
 
 use crate::apply::{AppliedBatch, Apply, Batch, changes_locks};
 use crate::cacheable;
-use crate::client::{Tell, Ticket};
+use crate::client::{ClientMessage, Ticket};
 use crate::digests::{Digests, Divergence};
 use crate::leases::Leases;
 use crate::reads::{PendingRead, StateHeader, locked_keys};
@@ -88,12 +88,12 @@ pub enum Output<T> {
     /// state copy until one is installed.
     Quarantine(String),
     /// Log an event.
-    Note(Note),
+    LogEvent(LogEvent),
 }
 
 /// An event of interest to operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Note {
+pub enum LogEvent {
     /// An event of the ordering core.
     Ordering(Event),
     /// A session's lease has expired, and the session is being closed.
@@ -106,7 +106,7 @@ pub enum Note {
 /// 1. passes in all inputs (`handle_*`), then calls [`ReplicaCore::handle_turn`];
 /// 2. handles every [`ReplicaCore::poll_output`];
 /// 3. calls [`ReplicaCore::execute`] and, if there is an [`AppliedBatch`], locks readers out, writes it, advances the
-///    [`StateHeader`] with [`ReplicaCore::publish`], and sends every [`ReplicaCore::poll_tell`];
+///    [`StateHeader`] with [`ReplicaCore::publish`], and sends every [`ReplicaCore::poll_client_message`];
 /// 4. repeats 2 and 3 until nothing is left.
 ///
 /// Time must never go backwards.
@@ -359,7 +359,7 @@ impl<T: Ticket> ReplicaCore<T> {
         let Some(since) = self.ready_since.filter(|_| self.ordering.is_ready()) else { return };
         let sessions = self.ordering.order().sessions();
         for session in leases.expired(sessions, now, since, self.config.session_lease_ms) {
-            self.outputs.push_back(Output::Note(Note::SessionExpired(session)));
+            self.outputs.push_back(Output::LogEvent(LogEvent::SessionExpired(session)));
             self.ordering.handle_session(now, SessionChange::Close(session));
         }
     }
@@ -419,8 +419,8 @@ impl<T: Ticket> ReplicaCore<T> {
     }
 
     /// The next message to a client.
-    pub fn poll_tell(&mut self) -> Option<Tell<T>> {
-        self.waiting.poll_tell()
+    pub fn poll_client_message(&mut self) -> Option<ClientMessage<T>> {
+        self.waiting.poll_client_message()
     }
 
     /// Executes a batch of committed entries, if there are any.
@@ -570,7 +570,7 @@ impl<T: Ticket> ReplicaCore<T> {
             }
             Event::BecamePrimary { .. }
             | Event::IgnoredMessage { .. }
-            | Event::FollowerBeyondHelp { .. }
+            | Event::FollowerNeedsSnapshot { .. }
             | Event::PeerMembers { .. }
             | Event::UnknownGroup { .. }
             | Event::DiskReplaced { .. }
@@ -580,7 +580,7 @@ impl<T: Ticket> ReplicaCore<T> {
                 self.enter_quarantine(now, why);
             }
         }
-        self.outputs.push_back(Output::Note(Note::Ordering(event)));
+        self.outputs.push_back(Output::LogEvent(LogEvent::Ordering(event)));
         let primary = self.ordering.primary();
         if self.published_primary != primary {
             self.published_primary = primary;

@@ -2,7 +2,7 @@
 //!
 //! * [`ReplicaCore`]: the ordering core plus pending requests, barriers for linearizable reads, session leases,
 //!   deferred deletes and the execution of committed entries. `handle_*` in, `poll_*` out.
-//! * [`StateHeader`], [`Verdict`], [`Parked`], [`Watch`]: when a read may be answered, and whether it may be cached.
+//! * [`StateHeader`], [`Verdict`], [`ParkedReads`], [`Watch`]: when a read may be answered, and whether it may be cached.
 //! * [`Subscriptions`]: the keys that each session may have cached, and their invalidation.
 //!
 //! A node runs the core on a thread and puts the rest behind locks, so that reads bypass that thread; the simulator
@@ -19,10 +19,10 @@ mod reads;
 mod replies;
 mod subscriptions;
 
-pub use crate::core::{DIGEST_INTERVAL, Note, Output, ReplicaConfig, ReplicaCore};
+pub use crate::core::{DIGEST_INTERVAL, LogEvent, Output, ReplicaConfig, ReplicaCore};
 pub use apply::{AppliedBatch, Apply, Plain};
-pub use client::{Connection, Tell, Ticket};
+pub use client::{ClientMessage, Connection, Ticket};
 pub use leases::Leases;
-pub use parked::{Parked, Watch};
+pub use parked::{ParkedReads, Watch};
 pub use reads::{LockedKeys, PendingRead, StateHeader, Verdict};
 pub use subscriptions::Subscriptions;

@@ -7,7 +7,7 @@ use multicast::Time;
 use multicast::command::Key;
 use multicast::ids::LogIndex;
 
-use crate::client::{Connection, Tell, Ticket};
+use crate::client::{ClientMessage, Connection, Ticket};
 use crate::reads::{PendingRead, StateHeader};
 
 /// Most changed keys tracked during one read; beyond this, every key counts as changed.
@@ -15,16 +15,16 @@ const WATCHED_KEYS_MAX: usize = 100_000;
 
 /// Reads that cannot be answered yet.
 #[derive(Debug)]
-pub struct Parked<T> {
+pub struct ParkedReads<T> {
     reads: Vec<PendingRead<T>>,
     reads_max: usize,
 }
 
-impl<T: Ticket> Parked<T> {
+impl<T: Ticket> ParkedReads<T> {
     /// Creates an empty list for at most `reads_max` reads.
     #[must_use]
-    pub fn new(reads_max: usize) -> Parked<T> {
-        Parked { reads: Vec::new(), reads_max }
+    pub fn new(reads_max: usize) -> ParkedReads<T> {
+        ParkedReads { reads: Vec::new(), reads_max }
     }
 
     /// The number of parked reads.
@@ -40,7 +40,7 @@ impl<T: Ticket> Parked<T> {
     }
 
     /// Parks a read, or returns a `Behind` reply if the list is full.
-    pub fn park(&mut self, read: PendingRead<T>, header: &StateHeader) -> Option<Tell<T>> {
+    pub fn park(&mut self, read: PendingRead<T>, header: &StateHeader) -> Option<ClientMessage<T>> {
         if self.reads.len() >= self.reads_max {
             return Some(behind(read, header.applied));
         }
@@ -49,7 +49,12 @@ impl<T: Ticket> Parked<T> {
     }
 
     /// Removes the reads worth retrying at `applied`. Reads past their deadline are answered `Behind`.
-    pub fn take_ready(&mut self, now: Time, applied: LogIndex, tell: &mut impl FnMut(Tell<T>)) -> Vec<PendingRead<T>> {
+    pub fn take_ready(
+        &mut self,
+        now: Time,
+        applied: LogIndex,
+        tell: &mut impl FnMut(ClientMessage<T>),
+    ) -> Vec<PendingRead<T>> {
         let (ready, rest): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.reads).into_iter().partition(|read| read.index <= applied || read.deadline <= now);
         self.reads = rest;
@@ -71,8 +76,8 @@ impl<T: Ticket> Parked<T> {
     }
 }
 
-fn behind<T: Ticket>(read: PendingRead<T>, applied: LogIndex) -> Tell<T> {
-    Tell::Reply(read.ticket, Reply::Behind { applied })
+fn behind<T: Ticket>(read: PendingRead<T>, applied: LogIndex) -> ClientMessage<T> {
+    ClientMessage::Reply(read.ticket, Reply::Behind { applied })
 }
 
 /// The keys changed since a long read began.
@@ -129,17 +134,20 @@ mod tests {
     #[test]
     fn parked_read_is_tried_when_its_index_is_reached_and_answered_behind_at_its_deadline_or_beyond_the_bound() {
         let header = StateHeader { applied: LogIndex(3), ..StateHeader::default() };
-        let mut parked = Parked::new(3);
+        let mut parked = ParkedReads::new(3);
         for read in [read(1, 1, 5, 50), read(1, 2, 4, 90), read(0, 3, 4, 90)] {
             assert!(parked.park(read, &header).is_none());
         }
         let refused = parked.park(read(1, 4, 9, 90), &header);
-        assert!(matches!(refused, Some(Tell::Reply(TestTicket(_, 4), Reply::Behind { applied: LogIndex(3) }))));
+        assert!(matches!(
+            refused,
+            Some(ClientMessage::Reply(TestTicket(_, 4), Reply::Behind { applied: LogIndex(3) }))
+        ));
         assert_eq!((parked.len(), parked.deadline()), (3, Some(Time(50))));
         let mut told = Vec::new();
         let ready = parked.take_ready(Time(50), LogIndex(4), &mut |tell| told.push(tell));
         assert!(matches!(&ready[..], [PendingRead { ticket: TestTicket(_, 2), .. }]), "{ready:?}");
-        assert!(matches!(told[..], [Tell::Reply(TestTicket(_, 1), Reply::Behind { .. })]), "{told:?}");
+        assert!(matches!(told[..], [ClientMessage::Reply(TestTicket(_, 1), Reply::Behind { .. })]), "{told:?}");
         assert!(parked.is_empty());
     }
 

@@ -12,7 +12,7 @@ use multicast::record::Rejection;
 use multicast::{Applied, Change, Decline, Refusal, Time};
 
 use crate::cacheable::{self, BatchKeys};
-use crate::client::{Connection, Tell, Ticket};
+use crate::client::{ClientMessage, Connection, Ticket};
 use crate::reads::StateHeader;
 use crate::subscriptions::{CacheableOutcome, Subscriptions};
 
@@ -25,7 +25,7 @@ pub struct PendingRequests<T: Ticket> {
     group: GroupId,
     updates: BTreeMap<CommandId, Waiter<T>>,
     sessions: BTreeMap<SessionId, Vec<Waiter<T>>>,
-    tells: VecDeque<Tell<T>>,
+    tells: VecDeque<ClientMessage<T>>,
 }
 
 #[derive(Debug)]
@@ -48,18 +48,18 @@ impl<T: Ticket> PendingRequests<T> {
     }
 
     /// The next message to a client.
-    pub fn poll_tell(&mut self) -> Option<Tell<T>> {
+    pub fn poll_client_message(&mut self) -> Option<ClientMessage<T>> {
         self.tells.pop_front()
     }
 
     /// Queues the reply to a request that is not in the table.
     pub fn reply(&mut self, ticket: T, body: Reply) {
-        self.tells.push_back(Tell::Reply(ticket, body));
+        self.tells.push_back(ClientMessage::Reply(ticket, body));
     }
 
     /// Queues an event for a subscriber.
     pub fn tell(&mut self, client: &T::Client, event: Event) {
-        self.tells.push_back(Tell::Event(client.clone(), event));
+        self.tells.push_back(ClientMessage::Event(client.clone(), event));
     }
 
     /// Registers an update. An earlier request for the same command is dropped unanswered.
@@ -87,7 +87,7 @@ impl<T: Ticket> PendingRequests<T> {
         let (group, index, session, elsewhere) = (self.group, reply.index, command.id.session, reply.elsewhere.clone());
         let client = ticket.client();
         let tells = &mut self.tells;
-        let mut tell = |client: &T::Client, event| tells.push_back(Tell::Event(client.clone(), event));
+        let mut tell = |client: &T::Client, event| tells.push_back(ClientMessage::Event(client.clone(), event));
         let body = updated(reply, |mut outcome| {
             let is_noted = subscriptions.is_subscribed(session, client)
                 && match &mut outcome {
@@ -294,8 +294,8 @@ mod tests {
         let is_changed = |key| changed.contains(&key);
         let mut end = BatchEnd { header: &header, subscriptions: &mut subscriptions, is_changed: &is_changed };
         waiting.settle_executed(reply, &command, &mut end);
-        let told = match waiting.poll_tell() {
-            Some(Tell::Reply(TestTicket(_, 2), Reply::Updated { outcome, position, is_noted, .. })) => {
+        let told = match waiting.poll_client_message() {
+            Some(ClientMessage::Reply(TestTicket(_, 2), Reply::Updated { outcome, position, is_noted, .. })) => {
                 (is_noted, position.index, outcome.as_ref().map_or(0, |done| done.directories().len()))
             }
             other => panic!("{other:?}"),
@@ -338,8 +338,10 @@ mod tests {
         assert_eq!(waiting.forget_old(Time(5)), []);
         assert_eq!(waiting.forget_old(Time(0).after_ms(TICKET_AGE_MAX_MS)), [id(1)]);
         for request in [1, 3] {
-            let told = waiting.poll_tell();
-            assert!(matches!(told, Some(Tell::Reply(TestTicket(_, at), Reply::Unavailable { .. })) if at == request));
+            let told = waiting.poll_client_message();
+            assert!(
+                matches!(told, Some(ClientMessage::Reply(TestTicket(_, at), Reply::Unavailable { .. })) if at == request)
+            );
         }
         waiting.add_update(Time(0).after_ms(1), id(4), TestTicket(Peer(0), 4));
         assert_eq!(waiting.forget_old(Time(0).after_ms(2)), [id(4)]);

@@ -13,7 +13,7 @@ use metadata::types::{Attr, BlobId};
 use multicast::ids::{CommandId, GroupId, LogIndex, ReplicaId};
 
 use crate::cached_answers;
-use crate::checks::ledger::{How, Seen};
+use crate::checks::ledger::{Observation, ReadSource};
 use crate::client::{InFlight, Pending};
 use crate::options::MS;
 use crate::planted::Bug;
@@ -85,12 +85,12 @@ impl World {
                 self.delete(blobs);
                 return self.answer(number, id, Answer::Deleted);
             }
-            Ask::Listed(listed) => {
-                self.ledger.seen.push(Seen::Listed { client: number, listed: listed.clone() });
+            Ask::Listing(listed) => {
+                self.ledger.seen.push(Observation::Listing { client: number, listed: listed.clone() });
                 return self.answer(number, id, Answer::Deleted);
             }
             Ask::Read { group, op, linearizable } => {
-                self.ledger.seen.push(Seen::Asked { client: number, ask: id });
+                self.ledger.seen.push(Observation::Asked { client: number, ask: id });
                 if let Some(answer) = self.cached(number, id, &ask) {
                     return self.answer(number, id, answer);
                 }
@@ -123,8 +123,10 @@ impl World {
         self.trace.line(self.now, || format!("c{number} answers itself, of {group}: {op:?}: {result:?}"));
         // The checker finds out at which index the answer was true.
         let (since, group, index) = (self.now, *group, self.ledger.last(*group));
-        let how = How::Kept { told: session.progress().stream(group).map_or(LogIndex::ZERO, |(_, position)| position) };
-        let seen = Seen::Read { ask: id, since, client: number, group, op, result: result.clone(), index, how };
+        let how = ReadSource::Cache {
+            told: session.progress().stream(group).map_or(LogIndex::ZERO, |(_, position)| position),
+        };
+        let seen = Observation::Read { ask: id, since, client: number, group, op, result: result.clone(), index, how };
         self.ledger.seen.push(seen);
         Some(Answer::Read(result))
     }
@@ -165,7 +167,12 @@ impl World {
         if let Expect::Update { op, sequence, .. } = &expect {
             let command = CommandId { session: client.session.id(), sequence: *sequence };
             if pending.command.replace(command) != Some(command) {
-                self.ledger.seen.push(Seen::Submitted { client: number, update: id, id: command, op: op.clone() });
+                self.ledger.seen.push(Observation::Submitted {
+                    client: number,
+                    update: id,
+                    id: command,
+                    op: op.clone(),
+                });
             }
         }
         // Any host must cope with any request, also one that has left the group or has not joined it yet.
@@ -255,16 +262,34 @@ impl World {
         let (group, since) = (pending.group, pending.since);
         match (reply, pending.ask, pending.command) {
             (Reply::Updated { outcome, .. }, _, Some(id)) => {
-                self.ledger.seen.push(Seen::Replied { at: self.now, client, id, group, outcome: outcome.clone() });
+                self.ledger.seen.push(Observation::Replied {
+                    at: self.now,
+                    client,
+                    id,
+                    group,
+                    outcome: outcome.clone(),
+                });
                 self.answer(client, ask, Answer::Outcome(Some(outcome)));
             }
             (Reply::Read { result, position }, Ask::Read { op, linearizable, .. }, _) => {
-                let read =
-                    |op, result, how| Seen::Read { ask, since, client, group, op, result, index: position.index, how };
-                self.ledger.seen.push(read(op, result.clone(), if linearizable { How::AsOfNow } else { How::Asked }));
+                let read = |op, result, how| Observation::Read {
+                    ask,
+                    since,
+                    client,
+                    group,
+                    op,
+                    result,
+                    index: position.index,
+                    how,
+                };
+                self.ledger.seen.push(read(
+                    op,
+                    result.clone(),
+                    if linearizable { ReadSource::Primary } else { ReadSource::Replica },
+                ));
                 for attr in attached(&result) {
                     let op = ReadOp::GetAttr { ino: attr.ino };
-                    self.ledger.seen.push(read(op, Ok(ReadAnswer::Attr(Box::new(attr))), How::Asked));
+                    self.ledger.seen.push(read(op, Ok(ReadAnswer::Attr(Box::new(attr))), ReadSource::Replica));
                 }
                 self.answer(client, ask, Answer::Read(result));
             }

@@ -219,7 +219,7 @@ impl World {
                     self.send(from, to, &message);
                 }
             }
-            Action::Tell(client, connection, message) => self.tell(id, client, connection, &message),
+            Action::ClientMessage(client, connection, message) => self.tell(id, client, connection, &message),
             // At once, as the node does: trimming does not come in between.
             Action::ReadLog(from, bytes_max) => self.log_read(address, life, from, bytes_max),
             Action::SendCopy(to, incarnation) => self.send_copy(address, life, to, incarnation),
@@ -237,7 +237,7 @@ impl World {
                 self.operator.quarantined += 1;
                 self.trace.line(self.now, || format!("{group}/{id} is quarantined: {why}"));
             }
-            Action::Note(what) => self.trace.line(self.now, || format!("{group}/{id}: {what}")),
+            Action::LogEvent(what) => self.trace.line(self.now, || format!("{group}/{id}: {what}")),
             Action::Violation(what) => self.violate(what),
         }
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use ::replica::{Leases, Note, Output, PendingRead, ReplicaConfig, ReplicaCore, Tell};
+use ::replica::{ClientMessage, Leases, LogEvent, Output, PendingRead, ReplicaConfig, ReplicaCore};
 use bytes::Bytes;
 use metadata::keys;
 use metadata::namespace::{Genesis, genesis};
@@ -48,7 +48,7 @@ pub enum Action {
     /// Send to another replica.
     Send((GroupId, ReplicaId), Message),
     /// Send to a client, if that connection is still open.
-    Tell(usize, u64, ToClient),
+    ClientMessage(usize, u64, ToClient),
     /// End this connection.
     CutOff(Link),
     /// Read the log back.
@@ -62,7 +62,7 @@ pub enum Action {
     /// The group has detected that this replica's state diverged.
     Quarantined(String),
     /// Worth a line in the trace.
-    Note(String),
+    LogEvent(String),
     /// An invariant was violated.
     Violation(String),
 }
@@ -414,7 +414,7 @@ impl VolatileState {
         } else {
             self.view.header.is_quarantined = false;
         }
-        self.actions.push(Action::Note(format!("is a member: {}", !is_outsider)));
+        self.actions.push(Action::LogEvent(format!("is a member: {}", !is_outsider)));
     }
 
     /// Handles the core's outputs; returns the reason if one is a quarantine.
@@ -435,7 +435,7 @@ impl VolatileState {
                 Output::Primary(primary) => self.view.header.primary = primary,
                 Output::Progress => self.core.tell_progress(&self.view.header, &mut self.view.subscriptions),
                 Output::Quarantine(why) => quarantine = Some(why),
-                Output::Note(note) => self.note(group, &note),
+                Output::LogEvent(note) => self.note(group, &note),
             }
         }
         self.tell(bug);
@@ -447,19 +447,19 @@ impl VolatileState {
         self.actions.push(if self.store.is_bad() { Action::Damaged(why) } else { Action::Violation(why) });
     }
 
-    fn note(&mut self, group: GroupId, note: &Note) {
+    fn note(&mut self, group: GroupId, note: &LogEvent) {
         match note {
             // Honest replicas may be late, never wrong.
-            Note::Ordering(Event::IgnoredMessage { from, reason }) => {
+            LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
                 self.actions.push(Action::Violation(format!("{group} ignored a message from {from:?}: {reason}")));
             }
-            Note::Ordering(Event::Contradicted { index }) => {
+            LogEvent::Ordering(Event::Contradicted { index }) => {
                 self.actions.push(Action::Violation(format!("{group} has something else committed at {index}")));
             }
-            Note::Ordering(Event::FollowerBeyondHelp { replica, from }) => {
+            LogEvent::Ordering(Event::FollowerNeedsSnapshot { replica, from }) => {
                 self.actions.push(Action::BeyondHelp(*replica, *from));
             }
-            Note::Ordering(
+            LogEvent::Ordering(
                 Event::BecamePrimary { .. }
                 | Event::BecameReady { .. }
                 | Event::BecameFollower { .. }
@@ -468,9 +468,9 @@ impl VolatileState {
                 | Event::DiskReplaced { .. }
                 | Event::Expelled { .. },
             )
-            | Note::SessionExpired(_) => {}
+            | LogEvent::SessionExpired(_) => {}
         }
-        self.actions.push(Action::Note(format!("{note:?}")));
+        self.actions.push(Action::LogEvent(format!("{note:?}")));
     }
 
     fn apply(&mut self, time: Time, applier: &mut RecordingApplier<'_>, diverges_at: Option<LogIndex>) -> bool {
@@ -501,8 +501,8 @@ impl VolatileState {
     }
 
     fn tell(&mut self, bug: Option<Bug>) {
-        while let Some(mut told) = self.core.poll_tell() {
-            if let (Some(Bug::InvalidateLate), Tell::Event(link, event)) = (bug, &mut told) {
+        while let Some(mut told) = self.core.poll_client_message() {
+            if let (Some(Bug::InvalidateLate), ClientMessage::Event(link, event)) = (bug, &mut told) {
                 std::mem::swap(self.late.entry(link.connection).or_default(), &mut event.invalidated);
             }
             self.actions.push(client_action(told));
@@ -531,5 +531,5 @@ impl VolatileState {
 /// A reply to a client.
 pub fn tell(ticket: Ticket, body: Reply) -> Action {
     let Link { client, connection } = ticket.link;
-    Action::Tell(client, connection, ToClient::Reply { request: ticket.request, body })
+    Action::ClientMessage(client, connection, ToClient::Reply { request: ticket.request, body })
 }

@@ -34,12 +34,12 @@ pub enum Ask {
     /// Deletes these blobs from the bucket.
     Delete(Vec<BlobId>),
     /// Records a paged listing for the checkers.
-    Listed(Listed),
+    Listing(Listing),
 }
 
 /// A complete paged listing of a directory, read from one group.
 #[derive(Clone, Debug)]
-pub struct Listed {
+pub struct Listing {
     /// The group.
     pub group: GroupId,
     /// The directory.
@@ -121,8 +121,8 @@ impl TaskContext {
     }
 
     /// Records a paged listing for the checkers.
-    pub async fn listed(&self, listed: Listed) {
-        self.ask(Ask::Listed(listed)).await;
+    pub async fn listed(&self, listed: Listing) {
+        self.ask(Ask::Listing(listed)).await;
     }
 
     /// Submits an update; `None` if its outcome is unknown.

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use ::replica::{Connection, Parked, PendingRead, StateHeader, Subscriptions, Tell, Verdict};
+use ::replica::{ClientMessage, Connection, ParkedReads, PendingRead, StateHeader, Subscriptions, Verdict};
 use metadata::protocol::{Reply, ToClient};
 use metadata::read::{ReadAnswer, ReadOp};
 use multicast::ids::{GroupId, LogIndex, SessionId};
@@ -52,7 +52,7 @@ pub struct View {
     pub header: StateHeader,
     /// The keys that clients may have cached.
     pub subscriptions: Subscriptions<Link>,
-    parked: Parked<Ticket>,
+    parked: ParkedReads<Ticket>,
     bug: Option<Bug>,
 }
 
@@ -61,7 +61,7 @@ impl View {
     #[must_use]
     pub fn new(group: GroupId, order: &OrderState, bug: Option<Bug>) -> View {
         let subscriptions = Subscriptions::new(group, SUBSCRIBED_KEYS_MAX);
-        View { group, header: StateHeader::of(order), subscriptions, parked: Parked::new(PARKED_READS_MAX), bug }
+        View { group, header: StateHeader::of(order), subscriptions, parked: ParkedReads::new(PARKED_READS_MAX), bug }
     }
 
     /// Starts a session's stream.
@@ -79,8 +79,9 @@ impl View {
     /// Refuses further reads and ends all streams.
     pub fn close(&mut self, actions: &mut Vec<Action>) {
         (self.header.is_quarantined, self.header.primary) = (true, None);
-        self.subscriptions
-            .end(self.header.applied, &mut |link, event| actions.push(client_action(Tell::Event(*link, event))));
+        self.subscriptions.end(self.header.applied, &mut |link, event| {
+            actions.push(client_action(ClientMessage::Event(*link, event)))
+        });
     }
 
     /// Disconnects the subscribers, because a copy replaces the state.
@@ -134,7 +135,7 @@ impl View {
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
         let keys = noted.unwrap_or_default();
         self.subscriptions.note(read.session, &read.ticket.link, &keys, header.applied, &mut |link, event| {
-            actions.push(client_action(Tell::Event(*link, event)));
+            actions.push(client_action(ClientMessage::Event(*link, event)));
         });
         actions.push(tell(read.ticket, body));
         None
@@ -164,9 +165,11 @@ impl View {
 }
 
 /// The action that sends a reply or an event to its client.
-pub fn client_action(told: Tell<Ticket>) -> Action {
+pub fn client_action(told: ClientMessage<Ticket>) -> Action {
     match told {
-        Tell::Reply(ticket, body) => tell(ticket, body),
-        Tell::Event(link, event) => Action::Tell(link.client, link.connection, ToClient::Event(event)),
+        ClientMessage::Reply(ticket, body) => tell(ticket, body),
+        ClientMessage::Event(link, event) => {
+            Action::ClientMessage(link.client, link.connection, ToClient::Event(event))
+        }
     }
 }

@@ -14,7 +14,7 @@ use multicast::Level;
 use multicast::ids::GroupId;
 
 use crate::options::Mix;
-use crate::task_queue::{Listed, TaskContext};
+use crate::task_queue::{Listing, TaskContext};
 
 /// Attempts of one operation while the namespace changes under it.
 const TRIES_MAX: usize = 8;
@@ -236,7 +236,7 @@ impl Application {
                     let is_end = end || entries.is_empty();
                     pieces.push((ask, entries));
                     if is_end {
-                        return self.context.listed(Listed { group: home, dir: dir.ino, pieces }).await;
+                        return self.context.listed(Listing { group: home, dir: dir.ino, pieces }).await;
                     }
                 }
                 (_, Err(OpError::Moved { ino, home: elsewhere })) => {

@@ -11,13 +11,13 @@ use metadata::read::ReadOp;
 use metadata::types::TimeNs;
 use metadata::{MemStore, Overlay, Store};
 use multicast::command::Command;
-use multicast::core::{Core, Durable, SessionChange, Unhurried};
+use multicast::core::{Core, DeferrableInputs, Durable, SessionChange};
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::{Applied, Change, Config, Entry, Message, OrderState, Time, Writes};
 use partition_replica::Limits;
 use replica::{
-    Apply, Connection, Note, Output, Parked, PendingRead, ReplicaConfig, ReplicaCore, StateHeader, Subscriptions, Tell,
-    Verdict,
+    Apply, ClientMessage, Connection, LogEvent, Output, ParkedReads, PendingRead, ReplicaConfig, ReplicaCore,
+    StateHeader, Subscriptions, Verdict,
 };
 
 use super::limits::{APPLY_BATCH_MAX, COLLECT_PATIENCE, WAITING_MAX};
@@ -78,7 +78,7 @@ impl Input {
     }
 
     /// True if handling the input now would make no progress.
-    fn can_wait(&self, unhurried: Unhurried) -> bool {
+    fn can_wait(&self, unhurried: DeferrableInputs) -> bool {
         match self {
             Input::Persisted(_) => unhurried.persisted,
             Input::Message(_, Message::Appended { matched, .. }) => *matched <= unhurried.appended_through,
@@ -105,7 +105,7 @@ impl Mailbox {
         Some(if is_few { since + COLLECT_PATIENCE.as_nanos() as u64 } else { since })
     }
 
-    fn due(&self, now: u64, unhurried: Unhurried) -> Option<u64> {
+    fn due(&self, now: u64, unhurried: DeferrableInputs) -> Option<u64> {
         let is_hurried = self.inputs.len() >= WAITING_MAX || !self.inputs.iter().all(|input| input.can_wait(unhurried));
         if is_hurried { Some(now) } else { self.updates_due() }
     }
@@ -201,7 +201,7 @@ pub struct Member {
     store: MemStore,
     header: StateHeader,
     subscriptions: Subscriptions<Link>,
-    parked: Parked<Ticket>,
+    parked: ParkedReads<Ticket>,
     log: VecDeque<Entry>,
     mailbox: Mailbox,
     out: Outputs,
@@ -236,7 +236,7 @@ impl Member {
             core: ReplicaCore::new(config, core),
             store,
             subscriptions: Subscriptions::new(group, limits.interest_keys_max),
-            parked: Parked::new(limits.parked_reads_max),
+            parked: ParkedReads::new(limits.parked_reads_max),
             log: VecDeque::new(),
             mailbox: Mailbox::default(),
             out: Outputs::default(),
@@ -344,7 +344,7 @@ impl Member {
                 Output::Primary(primary) => self.header.primary = primary,
                 Output::Progress => self.core.tell_progress(&self.header, &mut self.subscriptions),
                 Output::Quarantine(why) => return Err(Error::Broken(format!("{}: {why}", self.group))),
-                Output::Note(note) => self.note(note)?,
+                Output::LogEvent(note) => self.note(note)?,
             }
         }
         self.drain_client_messages();
@@ -387,22 +387,22 @@ impl Member {
         entries
     }
 
-    fn note(&self, note: Note) -> Result<()> {
+    fn note(&self, note: LogEvent) -> Result<()> {
         use multicast::Event;
         let group = self.group;
         let broken = |problem: String| Err(Error::Broken(problem));
         match note {
-            Note::Ordering(Event::IgnoredMessage { from, reason }) => {
+            LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
                 broken(format!("{group} ignored a message of {from:?}: {reason}"))
             }
-            Note::Ordering(Event::FollowerBeyondHelp { replica, from }) => {
+            LogEvent::Ordering(Event::FollowerNeedsSnapshot { replica, from }) => {
                 broken(format!("{replica} of {group} lacks the log from {from}"))
             }
-            Note::Ordering(Event::Expelled { .. } | Event::DiskReplaced { .. } | Event::Contradicted { .. }) => {
+            LogEvent::Ordering(Event::Expelled { .. } | Event::DiskReplaced { .. } | Event::Contradicted { .. }) => {
                 broken(format!("the members of {group} changed by themselves"))
             }
-            Note::SessionExpired(session) => broken(format!("{group} closed {session:?}")),
-            Note::Ordering(
+            LogEvent::SessionExpired(session) => broken(format!("{group} closed {session:?}")),
+            LogEvent::Ordering(
                 Event::PeerMembers { .. }
                 | Event::UnknownGroup { .. }
                 | Event::BecamePrimary { .. }
@@ -434,7 +434,7 @@ impl Member {
     }
 
     fn drain_client_messages(&mut self) {
-        while let Some(told) = self.core.poll_tell() {
+        while let Some(told) = self.core.poll_client_message() {
             self.out.to_clients.push(addressed(told));
         }
     }
@@ -510,9 +510,9 @@ fn reply(ticket: Ticket, body: Reply) -> ToClient {
 }
 
 /// A message for a client, with the index of its mount.
-fn addressed(message: Tell<Ticket>) -> (usize, ToClient) {
+fn addressed(message: ClientMessage<Ticket>) -> (usize, ToClient) {
     match message {
-        Tell::Reply(ticket, body) => (ticket.mount.0, reply(ticket, body)),
-        Tell::Event(link, event) => (link.0, ToClient::Event(event)),
+        ClientMessage::Reply(ticket, body) => (ticket.mount.0, reply(ticket, body)),
+        ClientMessage::Event(link, event) => (link.0, ToClient::Event(event)),
     }
 }

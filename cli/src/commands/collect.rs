@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use datastore::{BlobStore, Listed, Region};
-use fs_client::{Client, Past};
+use datastore::{BlobStore, ListedObject, Region};
+use fs_client::{Client, SessionResume};
 use futures::StreamExt;
 use metadata::op::FsOp;
 use metadata::read::{ReadAnswer, ReadOp};
@@ -56,7 +56,7 @@ pub struct Deleter {
     runtime: Handle,
     strays: AtomicU64,
     /// The previous client's session, while no client uses it.
-    past: Mutex<Option<Past>>,
+    past: Mutex<Option<SessionResume>>,
     /// All buckets, with their connections.
     store: Mutex<Option<BlobStore>>,
 }
@@ -335,11 +335,11 @@ impl Sweep {
         while let Some(listed) = listing.next().await {
             looked_at += 1;
             match listed.map_err(|error| Failure::new(Exit::Failed, error.to_string()))? {
-                Listed::Blob { id, modified, .. } if self.is_old(modified) => {
+                ListedObject::Blob { id, modified, .. } if self.is_old(modified) => {
                     old.push(BlobId { origin: id.origin.0, writer: id.writer, sequence: id.sequence });
                 }
-                Listed::Blob { .. } => {}
-                Listed::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
+                ListedObject::Blob { .. } => {}
+                ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
             }
             if old.len() == SWEEP_BATCH {
                 self.delete(std::mem::take(&mut old)).await?;

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use net::pki::describe;
-use net::{ClusterCa, Facts, Fingerprint, PeerName, Role, Serial, Standing, Trust};
+use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, Role, Serial, Trust};
 use serde_json::{Value, json};
 
 use crate::args::Globals;
@@ -127,8 +127,8 @@ The cluster stays available throughout. All nodes and mounts must run this versi
 /// A member's certificate in the certificate folder.
 struct Certificate {
     peer: PeerName,
-    facts: Facts,
-    standing: Standing,
+    facts: CertificateInfo,
+    standing: CertificateStatus,
     is_replaced: bool,
 }
 
@@ -188,7 +188,7 @@ fn certificates(folder: &Path) -> Result<Vec<PathBuf>> {
 fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
     let trust = trust(cluster)?;
     let (authorities, found) = (trust.authorities().or_exit(Exit::Config)?, found(cluster, &trust)?);
-    let is_well = found.iter().all(|found| found.is_replaced || found.standing == Standing::Valid);
+    let is_well = found.iter().all(|found| found.is_replaced || found.standing == CertificateStatus::Valid);
     let exit = if is_well { Exit::Done } else { Exit::Problems };
     if json {
         let authorities: Vec<Value> = authorities
@@ -206,9 +206,9 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
     }
     for found in &found {
         let state = match (found.standing, found.is_replaced) {
-            (Standing::Valid, false) => green("valid"),
-            (Standing::Valid, true) => yellow("replaced, and valid until it is revoked"),
-            (Standing::Revoked, _) => "revoked".into(),
+            (CertificateStatus::Valid, false) => green("valid"),
+            (CertificateStatus::Valid, true) => yellow("replaced, and valid until it is revoked"),
+            (CertificateStatus::Revoked, _) => "revoked".into(),
             (standing, true) => standing.to_string(),
             (standing, false) => red(&standing.to_string()),
         };
@@ -226,10 +226,10 @@ impl Certificate {
 
     fn as_json(&self) -> Value {
         let state = match self.standing {
-            Standing::Valid => "valid",
-            Standing::Revoked => "revoked",
-            Standing::Expired => "expired",
-            Standing::Unknown => "unknown",
+            CertificateStatus::Valid => "valid",
+            CertificateStatus::Revoked => "revoked",
+            CertificateStatus::Expired => "expired",
+            CertificateStatus::Unknown => "unknown",
         };
         json!({
             "member": self.member(), "role": self.peer.role.to_string(), "name": self.peer.name,
@@ -239,7 +239,7 @@ impl Certificate {
     }
 }
 
-fn days_left(facts: &Facts) -> String {
+fn days_left(facts: &CertificateInfo) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     (facts.expires_unix_s.saturating_sub(now) / 86_400).to_string()
 }
@@ -330,7 +330,7 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
     let found = found(cluster, &trust)?;
     let mut revoked = Vec::new();
     if what.is_empty() {
-        let replaced = found.iter().filter(|found| found.is_replaced && found.standing != Standing::Revoked);
+        let replaced = found.iter().filter(|found| found.is_replaced && found.standing != CertificateStatus::Revoked);
         revoked.extend(replaced.map(|found| (found.facts.serial.clone(), found.member())));
     }
     for text in what {
@@ -392,7 +392,7 @@ fn drop_authority(cluster: &Cluster) -> Result<Exit> {
     for (hash, _) in old {
         trust.drop_authority(*hash).or_exit(Exit::Failed)?;
     }
-    let is_left_out = |found: &Certificate| !found.is_replaced && found.standing == Standing::Unknown;
+    let is_left_out = |found: &Certificate| !found.is_replaced && found.standing == CertificateStatus::Unknown;
     let left_out: Vec<String> =
         found(cluster, &trust)?.iter().filter(|found| is_left_out(found)).map(Certificate::member).collect();
     if !left_out.is_empty() {
@@ -413,7 +413,7 @@ mod tests {
     use super::*;
     use crate::commands::init;
 
-    fn states(cluster: &Cluster, name: &str) -> Vec<(Standing, bool)> {
+    fn states(cluster: &Cluster, name: &str) -> Vec<(CertificateStatus, bool)> {
         let found = found(cluster, &trust(cluster).unwrap()).unwrap();
         found.iter().filter(|found| found.peer.name == name).map(|found| (found.standing, found.is_replaced)).collect()
     }
@@ -429,9 +429,9 @@ mod tests {
         cluster.identity(Role::Client, "laptop").unwrap();
 
         renew(&cluster, &["client.laptop".into()], false, true).unwrap();
-        assert_eq!(states(&cluster, "laptop"), [(Standing::Valid, false), (Standing::Valid, true)]);
+        assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Valid, true)]);
         revoke(&cluster, &["client.laptop".into()], true, true).unwrap();
-        assert_eq!(states(&cluster, "laptop"), [(Standing::Valid, false), (Standing::Revoked, true)]);
+        assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Revoked, true)]);
         cluster.identity(Role::Client, "laptop").unwrap();
         revoke(&cluster, &["laptop".into()], false, true).unwrap();
         assert_eq!(list(&cluster, true).unwrap(), Exit::Problems);
@@ -455,7 +455,7 @@ mod tests {
                 "{name}: the cluster stays what it was"
             );
         }
-        assert_eq!(states(&cluster, "us-1"), [(Standing::Valid, false), (Standing::Unknown, true)]);
+        assert_eq!(states(&cluster, "us-1"), [(CertificateStatus::Valid, false), (CertificateStatus::Unknown, true)]);
         assert_eq!(renew(&cluster, &["client.nobody".into()], false, true).unwrap_err().exit, Exit::Config);
         assert_eq!(revoke(&cluster, &["phone".into()], false, true).unwrap_err().exit, Exit::Config);
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metadata::check::{Cross, Seen};
+use metadata::check::{CrossCheck, ScanFact};
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use partition_replica::inspect;
@@ -56,7 +56,7 @@ impl Usage {
 /// Scans every group on its primary: followers may lack the latest writes.
 pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location) -> Result<Usage> {
     let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
-    let (mut cross, mut count) = (Cross::new(Spill::default()), 0);
+    let (mut cross, mut count) = (CrossCheck::new(Spill::default()), 0);
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
     let mut last = None;
     for group in &operator.cluster.groups {
@@ -70,10 +70,10 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
         let node = node.ok_or_else(|| unseen("its primary is no node of the cluster"))?;
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
         let connection = connecting.map_err(|_| unseen("no answer"))?.map_err(|error| unseen(&error.to_string()))?;
-        let mut see = |seen: Seen| {
+        let mut see = |seen: ScanFact| {
             let ino = match &seen {
-                Seen::Reference { ino, blob, .. } if location == Location::Bucket(blob.origin) => Some(*ino),
-                Seen::Inode { ino, .. } if location == Location::Group(group.id) => Some(*ino),
+                ScanFact::Reference { ino, blob, .. } if location == Location::Bucket(blob.origin) => Some(*ino),
+                ScanFact::Inode { ino, .. } if location == Location::Group(group.id) => Some(*ino),
                 _ => None,
             };
             // A file's extents arrive consecutively.
@@ -82,7 +82,7 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
                 count += 1;
                 found.extend(ino.filter(|_| found.len() < PATHS_MAX));
             }
-            if matches!(seen, Seen::Name { .. }) { cross.add(group.id, seen) } else { Ok(()) }
+            if matches!(seen, ScanFact::Name { .. }) { cross.add(group.id, seen) } else { Ok(()) }
         };
         let looked = inspect::ask(&connection, (group.id, true), &mut see, |_| ()).await;
         looked.map_err(|failed| unseen(&failed.why))?;

@@ -6,7 +6,7 @@
 //!
 //! * Only entries that an invalidation stream covers are leased. A lease is recorded first and the entry checked again
 //!   afterwards: either a concurrent change finds the record, or the check finds the change.
-//! * [`Borrower::keys_changed`] revokes leases on the stream's own task, before the stream's position advances.
+//! * [`DownstreamCache::keys_changed`] revokes leases on the stream's own task, before the stream's position advances.
 //! * Every reply passes [`KernelCaches::settle`] after it is computed. If a group has leases and its stream is behind
 //!   the clock, the reply waits briefly. If the stream stays behind or was replaced, all of the group's leases are
 //!   revoked.
@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use client_core::cache::{Borrower, Cache};
+use client_core::cache::{Cache, DownstreamCache};
 use client_core::progress::{Epoch, Usable};
 use metadata::footprint::{key_dirent, key_home, key_inode};
 use metadata::types::{Attr, Dirent, FileKind, InodeId};
@@ -558,7 +558,7 @@ impl LeaseTable {
 /// Receives the cache's invalidations. Weak, so that the cache does not keep the mount alive.
 struct Listener(Weak<KernelCaches>);
 
-impl Borrower for Listener {
+impl DownstreamCache for Listener {
     fn keys_changed(&self, group: GroupId, keys: &[Key]) {
         if let Some(caches) = self.0.upgrade() {
             caches.keys_changed(group, keys);

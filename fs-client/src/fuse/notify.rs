@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use client_core::cache::Dropped;
+use client_core::cache::Invalidation;
 use crossbeam_channel::{Receiver, TrySendError, bounded};
 use fuser::{INodeNo, Notifier};
 use multicast::ids::GroupId;
@@ -42,12 +42,12 @@ pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) ->
     }));
     let (open, changed_files) = (fs.table.open_keys().clone(), fs.changed_files().clone());
     fs.volume.cache().on_drop(Box::new(move |dropped| match dropped {
-        Dropped::Key(key) => {
+        Invalidation::Key(key) => {
             let Some(file) = open.lock().get(&key).cloned() else { return };
             changed_files.note(file.ino);
             pages.file_changed(&file);
         }
-        Dropped::Group(group) => {
+        Invalidation::Group(group) => {
             let now = Instant::now();
             if matches!(sender.try_send((now, group)), Err(TrySendError::Full(_))) {
                 overflown.store(true, Ordering::Release);

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use client_core::append_only_map::AppendOnlyMap;
 use client_core::cache::Cache;
 use client_core::call::CallError;
 use client_core::group::Group;
-use client_core::growing::Growing;
 use client_core::pending::Update;
 use client_core::route::Member;
 use client_core::session::{Expect, Session, SessionConfig};
@@ -29,7 +29,7 @@ use multicast::ids::{GroupId, Level, ReplicaId, SessionId, VectorClock};
 use net::Endpoint;
 use tokio::sync::Semaphore;
 
-use crate::config::{ClientConfig, Consistency, Limits, NodeInfo, OnCut, Past};
+use crate::config::{ClientConfig, Consistency, Limits, NodeInfo, OnCut, SessionResume};
 use crate::error::{Error, Result};
 use crate::volume::{BoxFuture, OrphanBox, Volume};
 use directory::Links;
@@ -42,7 +42,7 @@ pub struct Engine {
     dispatcher: Arc<Dispatcher>,
     links: Links,
     /// Has an entry for every group that the session knows.
-    permits: Growing<GroupId, Permits>,
+    permits: AppendOnlyMap<GroupId, Permits>,
     reach: Arc<Reach>,
     config: ClientConfig,
 }
@@ -64,7 +64,8 @@ impl Permits {
 }
 
 fn new_session(config: &ClientConfig) -> Session {
-    let Past { session, next } = config.past.unwrap_or_else(|| Past { session: SessionId(random()), next: 1 });
+    let SessionResume { session, next } =
+        config.past.unwrap_or_else(|| SessionResume { session: SessionId(random()), next: 1 });
     let member = |node: &NodeInfo| Member { id: node.number, local: node.region == config.region };
     let groups = config.groups.iter().map(|group| {
         let nodes = group.voters.iter().filter_map(|id| config.nodes.iter().find(|node| node.number == *id));
@@ -103,8 +104,8 @@ impl Engine {
     }
 
     /// The state with which another engine continues this session, once this one is closed.
-    pub fn past(&self) -> Past {
-        Past { session: self.core().id(), next: self.core().next_sequence() }
+    pub fn past(&self) -> SessionResume {
+        SessionResume { session: self.core().id(), next: self.core().next_sequence() }
     }
 
     /// The session's causal past.

@@ -9,7 +9,7 @@ use multicast::ids::GroupId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{About, Seen, Violation};
+use super::{ScanFact, Subject, Violation};
 use crate::error::Error;
 use crate::types::{BlobId, Dirent, FileKind, InodeId};
 
@@ -19,7 +19,7 @@ pub const PARTS: usize = 64;
 const DEPTH_MAX: usize = 128;
 
 /// Spill storage for partitioned records.
-pub trait Heap {
+pub trait SpillStore {
     /// Adds to a part, one of `2 * PARTS`.
     ///
     /// # Errors
@@ -33,13 +33,13 @@ pub trait Heap {
     fn part(&mut self, part: usize) -> Result<Vec<u8>, Error>;
 }
 
-/// A [`Heap`] in memory.
+/// A [`SpillStore`] in memory.
 #[derive(Debug, Default)]
 pub struct MemHeap {
     parts: BTreeMap<usize, Vec<u8>>,
 }
 
-impl Heap for MemHeap {
+impl SpillStore for MemHeap {
     fn put(&mut self, part: usize, record: &[u8]) -> Result<(), Error> {
         self.parts.entry(part).or_default().extend_from_slice(record);
         Ok(())
@@ -84,7 +84,7 @@ pub struct Orphan {
 }
 
 /// Joins the facts of all groups.
-pub struct Cross<H> {
+pub struct CrossCheck<H> {
     heap: H,
     directories: Vec<Directory>,
     listed: BTreeSet<u16>,
@@ -93,10 +93,10 @@ pub struct Cross<H> {
     orphans: Vec<Orphan>,
 }
 
-impl<H: Heap> Cross<H> {
+impl<H: SpillStore> CrossCheck<H> {
     /// An empty join that spills to `heap`.
-    pub fn new(heap: H) -> Cross<H> {
-        Cross { heap, directories: Vec::new(), listed: BTreeSet::new(), complete: None, orphans: Vec::new() }
+    pub fn new(heap: H) -> CrossCheck<H> {
+        CrossCheck { heap, directories: Vec::new(), listed: BTreeSet::new(), complete: None, orphans: Vec::new() }
     }
 
     /// Declares that only these groups were scanned completely. Checks that need all groups are skipped.
@@ -104,7 +104,7 @@ impl<H: Heap> Cross<H> {
         self.complete = Some(complete.into_iter().collect());
     }
 
-    /// Declares that every blob in the bucket of `origin` is reported as [`Seen::Stored`], so any other is missing.
+    /// Declares that every blob in the bucket of `origin` is reported as [`ScanFact::Stored`], so any other is missing.
     pub fn listed(&mut self, origin: u16) {
         self.listed.insert(origin);
     }
@@ -113,28 +113,28 @@ impl<H: Heap> Cross<H> {
     ///
     /// # Errors
     /// If the record cannot be stored.
-    pub fn add(&mut self, group: GroupId, seen: Seen) -> Result<(), Error> {
+    pub fn add(&mut self, group: GroupId, seen: ScanFact) -> Result<(), Error> {
         match seen {
-            Seen::Rows(_) | Seen::Wrong { .. } => Ok(()),
-            Seen::Inode { ino, kind, nlink, parent } => {
+            ScanFact::Rows(_) | ScanFact::Wrong { .. } => Ok(()),
+            ScanFact::Inode { ino, kind, nlink, parent } => {
                 if kind == FileKind::Directory && nlink > 0 {
                     self.directories.push(Directory { ino, parent, group });
                 }
                 self.put(part_of_inode(ino), &InodeRecord::At { group, ino, kind, nlink, parent })
             }
-            Seen::Name { dir, name, node } => {
+            ScanFact::Name { dir, name, node } => {
                 self.put(part_of_inode(node.ino), &InodeRecord::Name { group, dir, name, node })
             }
-            Seen::Reference { ino, blob, len } => {
+            ScanFact::Reference { ino, blob, len } => {
                 self.put(part_of_blob(blob), &BlobRecord::Reference { group, blob, ino, len })
             }
-            Seen::Blob { blob, references, garbage } => {
+            ScanFact::Blob { blob, references, garbage } => {
                 self.put(part_of_blob(blob), &BlobRecord::Row { group, blob, references, garbage })
             }
-            Seen::Garbage { blob, number } => {
+            ScanFact::Garbage { blob, number } => {
                 self.put(part_of_blob(blob), &BlobRecord::Garbage { group, blob, number })
             }
-            Seen::Stored { blob, len, is_new } => {
+            ScanFact::Stored { blob, len, is_new } => {
                 self.put(part_of_blob(blob), &BlobRecord::Stored { blob, len, is_new })
             }
         }
@@ -188,7 +188,7 @@ impl<H: Heap> Cross<H> {
         let place = |ino: InodeId| all.binary_search_by_key(&ino, |directory| directory.ino).ok();
         if place(InodeId::ROOT).is_none() {
             let what = "there is no root".to_owned();
-            found(Violation { group: GroupId::GLOBAL, about: About::Group, what });
+            found(Violation { group: GroupId::GLOBAL, about: Subject::Group, what });
         }
         // Whether each directory is reachable from the root; `None` until known.
         let mut hangs: Vec<Option<bool>> = vec![None; all.len()];
@@ -215,7 +215,7 @@ impl<H: Heap> Cross<H> {
         for (directory, _) in all.iter().zip(&hangs).filter(|(_, hangs)| **hangs != Some(true)) {
             let (group, ino) = (directory.group, directory.ino);
             let what = format!("directory {ino} does not hang below the root");
-            found(Violation { group, about: About::Inode(ino), what });
+            found(Violation { group, about: Subject::Inode(ino), what });
         }
     }
 
@@ -315,7 +315,7 @@ struct Counts {
 impl BlobFacts {
     fn check(&self, blob: BlobId, is_listed: bool, found: &mut dyn FnMut(Violation)) {
         for (&group, counts) in &self.groups {
-            let mut note = |what| found(Violation { group, about: About::Blob(blob), what });
+            let mut note = |what| found(Violation { group, about: Subject::Blob(blob), what });
             let Counts { counted, referrer, row, filed } = counts;
             match row {
                 None if *counted > 0 => note(format!("blob {blob} is not counted")),
@@ -337,7 +337,7 @@ impl BlobFacts {
                 note(format!("blob {blob} is garbage, but referred to"));
             }
             let Some((ino, len)) = *referrer else { continue };
-            let mut lost = |what| found(Violation { group, about: About::Inode(ino), what });
+            let mut lost = |what| found(Violation { group, about: Subject::Inode(ino), what });
             match self.stored {
                 None if is_listed => lost(format!("inode {ino} refers to blob {blob}, which is not in its bucket")),
                 Some((stored, _)) if stored != u64::from(len) => {
@@ -369,11 +369,11 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
                 if !is_there {
                     let name = name.escape_ascii();
                     let what = format!("the name {name} in {dir} stands for {node:?}, which is not there");
-                    found(Violation { group: *group, about: About::Inode(node.ino), what });
+                    found(Violation { group: *group, about: Subject::Inode(node.ino), what });
                 }
             }
             InodeRecord::At { group, ino, kind, nlink, parent } => {
-                let mut note = |what| found(Violation { group: *group, about: About::Inode(*ino), what });
+                let mut note = |what| found(Violation { group: *group, about: Subject::Inode(*ino), what });
                 let dirs = names.get(ino).map_or(&[][..], Vec::as_slice);
                 let expected = match kind {
                     FileKind::Directory => usize::from(*nlink > 0 && *ino != InodeId::ROOT),
@@ -393,7 +393,7 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
     for (ino, at) in homes.iter().filter(|(_, at)| at.len() > 1) {
         if let Some(InodeRecord::At { group, .. }) = at.last() {
             let what = format!("inode {ino} lives in two groups");
-            found(Violation { group: *group, about: About::Inode(*ino), what });
+            found(Violation { group: *group, about: Subject::Inode(*ino), what });
         }
     }
 }

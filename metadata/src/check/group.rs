@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use multicast::ids::{GroupId, SessionId};
 
 use super::window::{self, Cursor, Tally, next_window};
-use super::{About, Seen};
+use super::{ScanFact, Subject};
 use crate::error::Error;
 use crate::rows::{
     self, BlobRow, COOKIE_RESERVED_MAX, Counters, DeferredDelete, Departing, DirentRow, ExtentRow, InodeRow,
@@ -40,7 +40,7 @@ pub(super) fn check<S: Store + ?Sized>(
     group: GroupId,
     store: &S,
     rows_at_once: usize,
-    see: &mut dyn FnMut(Seen) -> Result<(), Error>,
+    see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut tally = Tally::default();
     let digest_stored = stored_digest(store)?;
@@ -59,15 +59,15 @@ pub(super) fn check<S: Store + ?Sized>(
                     Err(error) => see(unreadable(key, error)?)?,
                 }
             }
-            see(Seen::Rows(rows.len() as u64))?;
+            see(ScanFact::Rows(rows.len() as u64))?;
         }
     }
     let mut cursors = window::OF_INODES.map(|kind| Cursor::new(store, kind, rows_at_once));
     while let Some(rows) = next_window(&mut cursors, &mut tally)? {
         check_window(group, &rows, &common, &mut sums, see)?;
-        see(Seen::Rows(rows.len() as u64))?;
+        see(ScanFact::Rows(rows.len() as u64))?;
     }
-    let wrong = |what: String| Seen::Wrong { about: About::Group, what };
+    let wrong = |what: String| ScanFact::Wrong { about: Subject::Group, what };
     if tally.digest != digest_stored {
         see(wrong(format!("the digest is {digest_stored:032x}, the rows' is {:032x}", tally.digest)))?;
     }
@@ -94,17 +94,17 @@ pub(super) fn check<S: Store + ?Sized>(
     Ok(())
 }
 
-fn unreadable(key: &[u8], error: Error) -> Result<Seen, Error> {
+fn unreadable(key: &[u8], error: Error) -> Result<ScanFact, Error> {
     let about = match key.split_first() {
         Some((kind, _)) if window::OF_INODES.contains(kind) => {
-            keys::number_at(key, 1).map_or(About::Group, |ino| About::Inode(InodeId(ino)))
+            keys::number_at(key, 1).map_or(Subject::Group, |ino| Subject::Inode(InodeId(ino)))
         }
-        _ => About::Group,
+        _ => Subject::Group,
     };
     match error {
         Error::CorruptRow { key } => {
             let what = format!("the row {} cannot be read", key.escape_ascii());
-            Ok(Seen::Wrong { about, what })
+            Ok(ScanFact::Wrong { about, what })
         }
         error => Err(error),
     }
@@ -116,7 +116,7 @@ fn check_window(
     rows: &[Row],
     common: &GroupRows,
     sums: &mut Sums,
-    see: &mut dyn FnMut(Seen) -> Result<(), Error>,
+    see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut window = Window::new(group, common);
     for (key, value) in rows {
@@ -126,26 +126,26 @@ fn check_window(
     }
     window.defer_delete();
     let mut wrong = Vec::new();
-    window.check(sums, &mut |about, what| wrong.push(Seen::Wrong { about, what }));
+    window.check(sums, &mut |about, what| wrong.push(ScanFact::Wrong { about, what }));
     wrong.into_iter().try_for_each(&mut *see)?;
     for row in window.inodes.values() {
         let Attr { ino, kind, nlink, parent, .. } = row.attr;
-        see(Seen::Inode { ino, kind, nlink, parent })?;
+        see(ScanFact::Inode { ino, kind, nlink, parent })?;
     }
     for (ino, (_, extent)) in window.extents.iter().flat_map(|(ino, all)| all.iter().map(move |one| (ino, one))) {
         if let Source::Blob(range) = &extent.source {
-            see(Seen::Reference { ino: *ino, blob: range.blob, len: range.blob_len })?;
+            see(ScanFact::Reference { ino: *ino, blob: range.blob, len: range.blob_len })?;
         }
     }
     for ((dir, name), entry) in window.dirents {
-        see(Seen::Name { dir, name: name.into(), node: entry.node })?;
+        see(ScanFact::Name { dir, name: name.into(), node: entry.node })?;
     }
     Ok(())
 }
 
 impl GroupRows {
     /// Decodes a row that belongs to no inode, and returns the fact that it yields, if any.
-    fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<Seen>, Error> {
+    fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<ScanFact>, Error> {
         let corrupt = || Error::CorruptRow { key: key.to_vec() };
         let number = |at| keys::number_at(key, at).ok_or_else(corrupt);
         match key[0] {
@@ -158,11 +158,11 @@ impl GroupRows {
             keys::BLOB => {
                 let BlobRow { references, beyond, garbage } = rows::decode(key, value)?;
                 let (blob, garbage) = (blob_of(key).ok_or_else(corrupt)?, garbage.map(|number| (number, beyond)));
-                return Ok(Some(Seen::Blob { blob, references, garbage }));
+                return Ok(Some(ScanFact::Blob { blob, references, garbage }));
             }
             kind @ (keys::GARBAGE | keys::DOUBTFUL) => {
                 let number = (number(1)?, kind == keys::DOUBTFUL);
-                return Ok(Some(Seen::Garbage { blob: rows::decode(key, value)?, number }));
+                return Ok(Some(ScanFact::Garbage { blob: rows::decode(key, value)?, number }));
             }
             keys::BIRTHS => {}
             keys::RESERVED => self.reserved.push((SessionId(number(1)?), rows::decode(key, value)?)),
@@ -267,9 +267,9 @@ impl<'c> Window<'c> {
         }
     }
 
-    fn check(&self, sums: &mut Sums, note: &mut impl FnMut(About, String)) {
+    fn check(&self, sums: &mut Sums, note: &mut impl FnMut(Subject, String)) {
         for row in self.inodes.values() {
-            let mut of_inode = |what| note(About::Inode(row.attr.ino), what);
+            let mut of_inode = |what| note(Subject::Inode(row.attr.ino), what);
             self.check_inode(row, &mut of_inode);
             self.check_content(row, &mut of_inode);
         }
@@ -281,30 +281,30 @@ impl<'c> Window<'c> {
         self.add_to(sums);
     }
 
-    fn check_steps(&self, note: &mut impl FnMut(About, String)) {
+    fn check_steps(&self, note: &mut impl FnMut(Subject, String)) {
         for (ino, deferred) in &self.deferred {
             let is_here = self.inodes.contains_key(ino);
             if is_here != matches!(deferred, DeferredDelete::Content { .. } | DeferredDelete::StaleCopies) {
-                note(About::Inode(*ino), format!("inode {ino} has the wrong deferred delete {deferred:?}"));
+                note(Subject::Inode(*ino), format!("inode {ino} has the wrong deferred delete {deferred:?}"));
             }
             let extents = || self.extents.get(ino).map_or(0, Vec::len) as u64;
             if let DeferredDelete::Inode(row) = deferred
                 && row.extents != extents()
             {
-                note(About::Inode(*ino), format!("the grave of {ino} miscounts its extents"));
+                note(Subject::Inode(*ino), format!("the grave of {ino} miscounts its extents"));
             }
         }
         for ino in self.arriving.iter().filter(|ino| self.inodes.contains_key(ino)) {
-            note(About::Inode(*ino), format!("directory {ino} is here and arriving"));
+            note(Subject::Inode(*ino), format!("directory {ino} is here and arriving"));
         }
         for (ino, departing) in &self.departing {
             if self.stale_copies.get(ino).copied().unwrap_or_default() != departing.stale {
-                note(About::Inode(*ino), format!("directory {ino} miscounts its stale copies"));
+                note(Subject::Inode(*ino), format!("directory {ino} miscounts its stale copies"));
             }
         }
         let noted = self.stale_copies.keys();
         for ino in noted.filter(|ino| !self.departing.contains_key(ino) && !self.deferred.contains_key(ino)) {
-            note(About::Inode(*ino), format!("stale copies of {ino}, which does not depart"));
+            note(Subject::Inode(*ino), format!("stale copies of {ino}, which does not depart"));
         }
     }
 
@@ -393,65 +393,65 @@ impl<'c> Window<'c> {
         }
     }
 
-    fn check_entries(&self, note: &mut impl FnMut(About, String)) {
+    fn check_entries(&self, note: &mut impl FnMut(Subject, String)) {
         for ((dir, name), entry) in &self.dirents {
             let listed = self.listings.get(&(*dir, entry.cookie));
             if listed.is_none_or(|row| row.name != *name || row.node != entry.node) {
                 note(
-                    About::Inode(*dir),
+                    Subject::Inode(*dir),
                     format!("the name {:?} in {dir} is not listed as it is", name.escape_ascii().to_string()),
                 );
             }
             let cookies = self.inodes.get(dir).map_or(0, |row| row.cookie_last);
             if entry.cookie <= COOKIE_RESERVED_MAX || entry.cookie > cookies {
                 note(
-                    About::Inode(*dir),
+                    Subject::Inode(*dir),
                     format!("the name {:?} in {dir} has a wrong cookie", name.escape_ascii().to_string()),
                 );
             }
             if self.inodes.get(dir).is_none_or(|row| row.attr.kind != FileKind::Directory) {
                 note(
-                    About::Inode(*dir),
+                    Subject::Inode(*dir),
                     format!("the name {:?} is in {dir}, which is no directory", name.escape_ascii().to_string()),
                 );
             }
         }
         if self.dirents.len() != self.listings.len() {
-            note(About::Group, format!("{} names, but {} listed", self.dirents.len(), self.listings.len()));
+            note(Subject::Group, format!("{} names, but {} listed", self.dirents.len(), self.listings.len()));
         }
     }
 
     /// Reports rows whose inode is not in this group.
-    fn check_strays(&self, note: &mut impl FnMut(About, String)) {
+    fn check_strays(&self, note: &mut impl FnMut(Subject, String)) {
         let is_deleted = |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_)));
         let of_files = self.extents.keys().filter(|ino| !is_deleted(ino));
         let of_any = self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys());
         let locks = self.locks.keys().map(|(ino, _)| ino);
         for ino in of_files.chain(of_any).chain(locks).filter(|ino| !self.inodes.contains_key(ino)) {
-            note(About::Inode(*ino), format!("rows of inode {ino}, which is not here"));
+            note(Subject::Inode(*ino), format!("rows of inode {ino}, which is not here"));
         }
     }
 
-    fn check_orphans(&self, note: &mut impl FnMut(About, String)) {
+    fn check_orphans(&self, note: &mut impl FnMut(Subject, String)) {
         for (ino, holders) in &self.orphans {
             if holders.is_empty() {
-                note(About::Inode(*ino), format!("orphan {ino} has no holder"));
+                note(Subject::Inode(*ino), format!("orphan {ino} has no holder"));
             }
             if !holders.is_sorted_by(|a, b| a < b) {
-                note(About::Inode(*ino), format!("orphan {ino} has holders out of order"));
+                note(Subject::Inode(*ino), format!("orphan {ino} has holders out of order"));
             }
             if holders.iter().any(|holder| !self.common.is_known(*holder)) {
-                note(About::Inode(*ino), format!("orphan {ino} is held by a session that is not known"));
+                note(Subject::Inode(*ino), format!("orphan {ino} is held by a session that is not known"));
             }
         }
     }
 
-    fn check_locks(&self, sums: &mut Sums, note: &mut impl FnMut(About, String)) {
+    fn check_locks(&self, sums: &mut Sums, note: &mut impl FnMut(Subject, String)) {
         for ((ino, flock), held) in &self.locks {
             for (at, lock) in held.iter().enumerate() {
                 sums.locked.insert((lock.session, *ino, *flock));
                 if lock.range.start > lock.range.end || !self.common.is_known(lock.session) {
-                    note(About::Inode(*ino), format!("inode {ino} has a wrong lock"));
+                    note(Subject::Inode(*ino), format!("inode {ino} has a wrong lock"));
                 }
                 let open: Vec<LockRow> = held[at + 1..]
                     .iter()
@@ -459,7 +459,7 @@ impl<'c> Window<'c> {
                     .copied()
                     .collect();
                 if !self.common.closing.contains(&lock.session) && crate::ops::conflict(&open, lock).is_some() {
-                    note(About::Inode(*ino), format!("inode {ino} has locks that exclude each other"));
+                    note(Subject::Inode(*ino), format!("inode {ino} has locks that exclude each other"));
                 }
             }
         }

@@ -250,7 +250,7 @@ impl Replicator {
         let mut followers = primary.followers.iter_mut();
         let Some(follower) = followers.find(|follower| follower.member.replica == replica) else { return };
         if !std::mem::replace(&mut follower.beyond_help, true) {
-            self.outputs.push_back(Output::Event(Event::FollowerBeyondHelp { replica, from }));
+            self.outputs.push_back(Output::Event(Event::FollowerNeedsSnapshot { replica, from }));
         }
         let may_send = match follower.transfer {
             Transfer::Possible => true,

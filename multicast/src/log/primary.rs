@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::entries::Entries;
 use super::members::Transfer;
 use super::{ReadPurpose, Replicator, Role};
-use crate::core::{FollowerStatus, Unhurried};
+use crate::core::{DeferrableInputs, FollowerStatus};
 use crate::ids::{Ballot, Incarnation, LogIndex, ReplicaId};
 use crate::membership::{Member, MemberRole};
 use crate::message::Message;
@@ -525,8 +525,8 @@ impl Replicator {
     }
 
     /// See [`crate::core::Core::unhurried`].
-    pub(crate) fn unhurried(&self) -> Unhurried {
-        let Role::Primary(primary) = &self.role else { return Unhurried::default() };
+    pub(crate) fn unhurried(&self) -> DeferrableInputs {
+        let Role::Primary(primary) = &self.role else { return DeferrableInputs::default() };
         let last = self.entries.last().index;
         let would_commit = self.on_quorum(primary, last).is_some_and(|index| index > self.committed);
         let persisted = !would_commit && self.committed <= self.disk.durable() && self.disk.holds_nothing_back();
@@ -536,7 +536,7 @@ impl Replicator {
         };
         let all_quiet = primary.handing_over.is_none() && primary.followers.iter().all(is_quiet);
         let appended_through = if all_quiet { self.committed } else { LogIndex::ZERO };
-        Unhurried { persisted, appended_through }
+        DeferrableInputs { persisted, appended_through }
     }
 
     pub(crate) fn followers(&self) -> Vec<FollowerStatus> {

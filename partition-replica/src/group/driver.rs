@@ -10,7 +10,7 @@ use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::{Entry, Event, InstallRefused, Time, Writes};
 use net::Endpoint;
 use parking_lot::Mutex;
-use replica::{Leases, Note, Output, Plain, ReplicaCore};
+use replica::{Leases, LogEvent, Output, Plain, ReplicaCore};
 
 use super::mailbox::{Input, Mailbox};
 use super::view::{View, tell};
@@ -242,17 +242,17 @@ impl Driver {
                     let core = &mut self.parts.core;
                     self.parts.view.advance(|header, subscriptions| {
                         core.tell_progress(header, subscriptions);
-                        while let Some(said) = core.poll_tell() {
+                        while let Some(said) = core.poll_client_message() {
                             tell(said);
                         }
                     });
                 }
                 Output::Quarantine(why) => self.quarantine(&why)?,
-                Output::Note(note) => {
+                Output::LogEvent(note) => {
                     self.log_note(&note);
                     self.follow_members(&note);
                     // The successor may need the end of this log until it is primary.
-                    if matches!(note, Note::Ordering(Event::BecameFollower { primary: Some(_) })) {
+                    if matches!(note, LogEvent::Ordering(Event::BecameFollower { primary: Some(_) })) {
                         self.leaving = None;
                     }
                 }
@@ -261,7 +261,7 @@ impl Driver {
         if any {
             self.parts.router.flush(&mut self.outbox);
         }
-        while let Some(said) = self.parts.core.poll_tell() {
+        while let Some(said) = self.parts.core.poll_client_message() {
             tell(said);
         }
         let is_persisted = newest.is_some_and(|token| self.persist(token, records));
@@ -292,7 +292,7 @@ impl Driver {
         view.advance(|header, subscriptions| {
             let changed = core.publish(step, header, subscriptions);
             view.note_changed(&changed);
-            while let Some(said) = core.poll_tell() {
+            while let Some(said) = core.poll_client_message() {
                 tell(said);
             }
             let written = state.write(writes, &order_rows, applied);
@@ -378,21 +378,21 @@ impl Driver {
     }
 
     /// Handles membership news that came in messages rather than through the log.
-    fn follow_members(&mut self, note: &Note) {
+    fn follow_members(&mut self, note: &LogEvent) {
         let DriverParts { group, core, router, view, .. } = &mut self.parts;
         match note {
-            Note::Ordering(Event::PeerMembers { group: other, .. }) => {
+            LogEvent::Ordering(Event::PeerMembers { group: other, .. }) => {
                 if let Some(members) = core.ordering().directory().get(other) {
                     router.learn_members(*group, *other, members);
                 }
             }
-            Note::Ordering(Event::UnknownGroup { group }) => _ = router.discover_members(*group),
+            LogEvent::Ordering(Event::UnknownGroup { group }) => _ = router.discover_members(*group),
             // A removed replica usually gets no more entries, so its own log does not show the removal.
-            Note::Ordering(Event::Expelled { .. }) => {
+            LogEvent::Ordering(Event::Expelled { .. }) => {
                 (self.is_outsider, self.members_seen) = (true, None);
                 view.close();
             }
-            Note::Ordering(_) | Note::SessionExpired(_) => {}
+            LogEvent::Ordering(_) | LogEvent::SessionExpired(_) => {}
         }
     }
 
@@ -416,50 +416,50 @@ impl Driver {
         self.parts.state.quarantine(why)
     }
 
-    fn log_note(&self, note: &Note) {
+    fn log_note(&self, note: &LogEvent) {
         let group = self.parts.group;
         match note {
-            Note::Ordering(Event::BecamePrimary { ballot }) => {
+            LogEvent::Ordering(Event::BecamePrimary { ballot }) => {
                 tracing::info!(%group, ballot = ballot.round, "became primary");
             }
-            Note::Ordering(Event::BecameReady { ballot }) => {
+            LogEvent::Ordering(Event::BecameReady { ballot }) => {
                 tracing::info!(%group, ballot = ballot.round, "primary has caught up and accepts updates");
             }
-            Note::Ordering(Event::BecameFollower { primary }) => {
+            LogEvent::Ordering(Event::BecameFollower { primary }) => {
                 tracing::info!(%group, primary = primary.map(|primary| primary.0), "became follower");
             }
-            Note::Ordering(Event::IgnoredMessage { from, reason }) => {
+            LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
                 tracing::debug!(%group, from_group = %from.0, replica = %from.1, reason, "ignored a message");
             }
-            Note::Ordering(Event::FollowerBeyondHelp { replica, from }) => {
+            LogEvent::Ordering(Event::FollowerNeedsSnapshot { replica, from }) => {
                 tracing::error!(
                     %group, peer = %replica, index = from.0,
                     "a follower needs trimmed log entries; check in `globalfs status` that it gets a state copy"
                 );
             }
-            Note::Ordering(Event::DiskReplaced { replica, incarnation }) => {
+            LogEvent::Ordering(Event::DiskReplaced { replica, incarnation }) => {
                 tracing::warn!(
                     %group, peer = %replica, %incarnation,
                     "a member came back with another disk; check in `globalfs status` that it rejoins"
                 );
             }
-            Note::Ordering(Event::PeerMembers { group: other, version }) => {
+            LogEvent::Ordering(Event::PeerMembers { group: other, version }) => {
                 tracing::info!(%group, %other, version, "learned another group's new membership");
             }
-            Note::Ordering(Event::UnknownGroup { group: other }) => {
+            LogEvent::Ordering(Event::UnknownGroup { group: other }) => {
                 tracing::debug!(%group, %other, "looking up the members of an unknown group");
             }
-            Note::Ordering(Event::Contradicted { index }) => tracing::error!(
+            LogEvent::Ordering(Event::Contradicted { index }) => tracing::error!(
                 %group, index = index.0,
                 "a forced membership change discarded entries that this replica has; it waits for a state copy"
             ),
-            Note::Ordering(Event::Expelled { version }) => {
+            LogEvent::Ordering(Event::Expelled { version }) => {
                 tracing::warn!(
                     %group, version,
                     "peers report that this replica was removed; it no longer serves clients"
                 );
             }
-            Note::SessionExpired(session) => tracing::info!(%group, %session, "session expired"),
+            LogEvent::SessionExpired(session) => tracing::info!(%group, %session, "session expired"),
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use metadata::protocol::Reply;
 use multicast::command::Command;
-use multicast::core::{SessionChange, Unhurried};
+use multicast::core::{DeferrableInputs, SessionChange};
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::message::Message;
 use multicast::{InstallRefused, Level, MemberChange, Membership};
@@ -119,7 +119,7 @@ impl Input {
     }
 
     /// True if the input enables no progress and need not wake the thread.
-    fn can_wait(&self, unhurried: Unhurried) -> bool {
+    fn can_wait(&self, unhurried: DeferrableInputs) -> bool {
         match self {
             Input::Persisted(_) => unhurried.persisted,
             Input::Message { message: Message::Appended { matched, .. }, .. } => *matched <= unhurried.appended_through,
@@ -183,7 +183,7 @@ struct Queue {
 #[derive(Clone, Copy)]
 struct SleepState {
     /// The inputs that do not justify a wake-up.
-    unhurried: Unhurried,
+    unhurried: DeferrableInputs,
     /// When the consumer wakes by itself.
     until: Instant,
 }
@@ -221,7 +221,7 @@ impl UpdateBatch {
 
 impl Queue {
     /// Takes the inputs if any is urgent or due; otherwise returns the time to sleep until.
-    fn take(&mut self, inputs: &mut Vec<Input>, end: Instant, unhurried: Unhurried) -> Option<Instant> {
+    fn take(&mut self, inputs: &mut Vec<Input>, end: Instant, unhurried: DeferrableInputs) -> Option<Instant> {
         let (now, updates_due) = (Instant::now(), self.updates.due());
         let are_updates_due = updates_due.is_some_and(|due| due <= now);
         let is_hurried = self.inputs.len() >= WAITING_MAX || !self.inputs.iter().all(|input| input.can_wait(unhurried));
@@ -315,7 +315,7 @@ impl Mailbox {
 
     /// Waits up to `timeout` for an urgent input, then takes the queued inputs. There may be only one consumer at a
     /// time.
-    pub fn take(&self, inputs: &mut Vec<Input>, timeout: Duration, unhurried: Unhurried) {
+    pub fn take(&self, inputs: &mut Vec<Input>, timeout: Duration, unhurried: DeferrableInputs) {
         let end = Instant::now() + timeout;
         let mut queue = self.queue.lock();
         while let Some(until) = queue.take(inputs, end, unhurried) {
@@ -324,7 +324,7 @@ impl Mailbox {
     }
 
     /// Like [`Mailbox::take`], for an async task. Always yields once.
-    pub async fn take_in_task(&self, inputs: &mut Vec<Input>, timeout: Duration, unhurried: Unhurried) {
+    pub async fn take_in_task(&self, inputs: &mut Vec<Input>, timeout: Duration, unhurried: DeferrableInputs) {
         let end = Instant::now() + timeout;
         tokio::task::yield_now().await;
         loop {
@@ -374,7 +374,7 @@ mod tests {
     use super::*;
     use crate::server::client::Client;
 
-    const UNHURRIED: Unhurried = Unhurried { persisted: true, appended_through: LogIndex(5) };
+    const UNHURRIED: DeferrableInputs = DeferrableInputs { persisted: true, appended_through: LogIndex(5) };
 
     fn submission() -> Input {
         let command = Command {
@@ -397,7 +397,7 @@ mod tests {
     }
 
     /// How many inputs a thread or a task gets that begins to wait before `push`, and whether it has waited to the end.
-    fn taken_by(is_task: bool, unhurried: Unhurried, push: impl FnOnce(&Arc<Mailbox>)) -> (usize, bool) {
+    fn taken_by(is_task: bool, unhurried: DeferrableInputs, push: impl FnOnce(&Arc<Mailbox>)) -> (usize, bool) {
         let mailbox = Arc::new(Mailbox::new(GroupId(1), 10, 1 << 20));
         let patience = Duration::from_millis(200);
         let waiting = {
@@ -435,8 +435,8 @@ mod tests {
             assert!(is_woken(UNHURRIED, &many));
             assert!(is_woken(UNHURRIED, &|mailbox| mailbox.push(appended(6))));
             assert!(is_woken(UNHURRIED, &|mailbox| mailbox.push(Input::Housekeep { is_log_scarce: false })));
-            assert!(is_woken(Unhurried::default(), &|mailbox| mailbox.push(Input::Persisted(1))));
-            assert!(is_woken(Unhurried::default(), &|mailbox| mailbox.push(appended(1))));
+            assert!(is_woken(DeferrableInputs::default(), &|mailbox| mailbox.push(Input::Persisted(1))));
+            assert!(is_woken(DeferrableInputs::default(), &|mailbox| mailbox.push(appended(1))));
         }
     }
 
@@ -450,7 +450,7 @@ mod tests {
         mailbox.push(Input::Persisted(2));
         inputs.clear();
         let begun = Instant::now();
-        mailbox.take(&mut inputs, 1000 * patience, Unhurried::default());
+        mailbox.take(&mut inputs, 1000 * patience, DeferrableInputs::default());
         assert!(inputs.len() == 1 && begun.elapsed() < 100 * patience);
     }
 
@@ -494,7 +494,7 @@ mod tests {
 
     #[test]
     fn burst_wakes_a_thread_once_and_when_dropped_at_the_latest() {
-        let (count, is_late) = taken_by(false, Unhurried::default(), |mailbox| {
+        let (count, is_late) = taken_by(false, DeferrableInputs::default(), |mailbox| {
             let mut burst = Burst::default();
             (0..3).for_each(|token| burst.push(mailbox, Input::Persisted(token)));
             assert_eq!(burst.0.len(), 1);

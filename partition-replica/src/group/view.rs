@@ -11,7 +11,7 @@ use multicast::Time;
 use multicast::command::Key;
 use multicast::ids::{GroupId, ReplicaId, SessionId};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use replica::{Parked, StateHeader, Subscriptions, Tell, Verdict};
+use replica::{ClientMessage, ParkedReads, StateHeader, Subscriptions, Verdict};
 use tokio::sync::Notify;
 
 use super::snapshot_reads::{Job, ROWS_AT_ONCE, RowLimitedStore, SnapshotReads};
@@ -37,7 +37,7 @@ pub struct View {
     header: RwLock<StateHeader>,
     /// Locked only while `header` is.
     subscriptions: Mutex<Subscriptions<Arc<Client>>>,
-    parked: Mutex<Parked<Ticket>>,
+    parked: Mutex<ParkedReads<Ticket>>,
     parked_count: AtomicUsize,
     rows_at_once: usize,
     pub(super) snapshot_reads: SnapshotReads,
@@ -54,7 +54,7 @@ impl View {
             clock,
             header: RwLock::new(header),
             subscriptions: Mutex::new(Subscriptions::new(group, limits.interest_keys_max)),
-            parked: Mutex::new(Parked::new(limits.parked_reads_max)),
+            parked: Mutex::new(ParkedReads::new(limits.parked_reads_max)),
             parked_count: AtomicUsize::new(0),
             rows_at_once: ROWS_AT_ONCE,
             snapshot_reads: SnapshotReads::new(limits.parked_reads_max),
@@ -294,10 +294,10 @@ impl View {
 }
 
 /// Sends a reply or event from the core to its client.
-pub fn tell(said: Tell<Ticket>) {
+pub fn tell(said: ClientMessage<Ticket>) {
     match said {
-        Tell::Reply(ticket, body) => ticket.reply(body),
-        Tell::Event(client, event) => client.push(&ToClient::Event(event)),
+        ClientMessage::Reply(ticket, body) => ticket.reply(body),
+        ClientMessage::Event(client, event) => client.push(&ToClient::Event(event)),
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use metadata::check::Seen;
+use metadata::check::ScanFact;
 use multicast::ids::GroupId;
 use net::{Connection, FrameReceiver, codec};
 
-use super::{FRAME_BYTES_MAX, Failed, INSPECT_CHANNEL, Standing, ToAsker, ToNode, VERSION};
+use super::{FRAME_BYTES_MAX, Failed, INSPECT_CHANNEL, StatePosition, ToAsker, ToNode, VERSION};
 
 /// The longest silence allowed: the node checks a huge directory as a whole before it sends anything.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -19,9 +19,9 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(300);
 pub async fn ask(
     connection: &Connection,
     (group, facts): (GroupId, bool),
-    see: &mut impl FnMut(Seen) -> Result<(), metadata::Error>,
-    begin: impl FnOnce(&Standing),
-) -> Result<Standing, Failed> {
+    see: &mut impl FnMut(ScanFact) -> Result<(), metadata::Error>,
+    begin: impl FnOnce(&StatePosition),
+) -> Result<StatePosition, Failed> {
     let done = exchange(connection, ToNode::Inspect { group, facts }, see, begin).await;
     connection.close("done");
     done
@@ -30,9 +30,9 @@ pub async fn ask(
 async fn exchange(
     connection: &Connection,
     asked: ToNode,
-    see: &mut impl FnMut(Seen) -> Result<(), metadata::Error>,
-    begin: impl FnOnce(&Standing),
-) -> Result<Standing, Failed> {
+    see: &mut impl FnMut(ScanFact) -> Result<(), metadata::Error>,
+    begin: impl FnOnce(&StatePosition),
+) -> Result<StatePosition, Failed> {
     let (sender, mut receiver) = connection.open(INSPECT_CHANNEL).await.map_err(Failed::new)?;
     receiver.limit_frames(FRAME_BYTES_MAX);
     let frame = codec::encode(VERSION, &asked).map_err(Failed::new)?;
@@ -40,13 +40,13 @@ async fn exchange(
     let standing = match next(&mut receiver).await? {
         ToAsker::Begin(standing) => standing,
         ToAsker::Failed { why, is_damage } => return Err(Failed { why, is_damage }),
-        ToAsker::Seen(_) | ToAsker::End => return Err(Failed::new("it does not begin")),
+        ToAsker::ScanFact(_) | ToAsker::End => return Err(Failed::new("it does not begin")),
     };
     begin(&standing);
     loop {
         match next(&mut receiver).await? {
             ToAsker::Begin(_) => return Err(Failed::new("it begins twice")),
-            ToAsker::Seen(bytes) => {
+            ToAsker::ScanFact(bytes) => {
                 let mut rest = &bytes[..];
                 while !rest.is_empty() {
                     let (seen, left) = postcard::take_from_bytes(rest).map_err(Failed::new)?;

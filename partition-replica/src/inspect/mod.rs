@@ -1,7 +1,7 @@
 //! Read-only inspection of all rows of a replica as of one log index: the building block of `fsck`.
 //!
 //! A running node is inspected over a dedicated connection ([`ask`], [`accept`]): a thread scans a snapshot and streams
-//! its findings ([`metadata::check::Seen`]) at the client's pace. A stopped node is inspected through its data
+//! its findings ([`metadata::check::ScanFact`]) at the client's pace. A stopped node is inspected through its data
 //! directory ([`StoppedNode`]).
 
 mod ask;
@@ -9,7 +9,7 @@ mod serve;
 mod stopped;
 
 use bytes::Bytes;
-use metadata::check::Seen;
+use metadata::check::ScanFact;
 use multicast::ids::{GroupId, LogIndex, VectorClock};
 use net::ChannelKind;
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ const FRAME_BYTES_MAX: usize = 1 << 20;
 
 /// The log position and summary of an inspected state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct StatePosition {
     /// The log index that the rows reflect.
     pub index: LogIndex,
     /// Every command prepared up to this index has executed.
@@ -42,11 +42,11 @@ pub struct Standing {
     pub rows: u64,
 }
 
-impl Standing {
+impl StatePosition {
     /// True if these states, one per group, form a consistent cut: no multi-group command has executed in one and is
     /// still pending in another.
     #[must_use]
-    pub fn are_of_one_moment<'a>(states: impl IntoIterator<Item = (GroupId, &'a Standing)> + Clone) -> bool {
+    pub fn are_of_one_moment<'a>(states: impl IntoIterator<Item = (GroupId, &'a StatePosition)> + Clone) -> bool {
         let mut all = states.clone().into_iter();
         all.all(|(group, state)| {
             let mut others = states.clone().into_iter().filter(|(other, _)| *other != group);
@@ -70,9 +70,9 @@ enum ToNode {
 #[derive(Debug, Serialize, Deserialize)]
 enum ToAsker {
     /// The first frame.
-    Begin(Standing),
+    Begin(StatePosition),
     /// A batch of findings: concatenated postcard values.
-    Seen(Bytes),
+    ScanFact(Bytes),
     /// The last frame of a complete inspection.
     End,
     /// The last frame of a failed inspection.
@@ -108,16 +108,16 @@ struct Batch {
 }
 
 impl Batch {
-    fn add(&mut self, seen: &Seen, with_facts: bool) {
+    fn add(&mut self, seen: &ScanFact, with_facts: bool) {
         match seen {
-            Seen::Rows(rows) => self.rows += rows,
-            Seen::Wrong { .. } => self.push(seen),
+            ScanFact::Rows(rows) => self.rows += rows,
+            ScanFact::Wrong { .. } => self.push(seen),
             _ if with_facts => self.push(seen),
             _ => {}
         }
     }
 
-    fn push(&mut self, seen: &Seen) {
+    fn push(&mut self, seen: &ScanFact) {
         let bytes = std::mem::take(&mut self.bytes);
         self.bytes = postcard::to_extend(seen, bytes).expect("what was seen, in memory, always encodes");
     }
@@ -128,7 +128,7 @@ impl Batch {
 
     fn take(&mut self) -> Bytes {
         let rows = std::mem::take(&mut self.rows);
-        self.push(&Seen::Rows(rows));
+        self.push(&ScanFact::Rows(rows));
         std::mem::take(&mut self.bytes).into()
     }
 }
@@ -143,9 +143,9 @@ mod tests {
         let state = |settled, other, effects| {
             let mut dependencies = VectorClock::new();
             dependencies.advance_effects(other, LogIndex(effects), multicast::ids::SessionId(1));
-            Standing { settled: LogIndex(settled), dependencies, ..Standing::default() }
+            StatePosition { settled: LogIndex(settled), dependencies, ..StatePosition::default() }
         };
-        let pair = |of_a, of_b| Standing::are_of_one_moment([(a, &of_a), (b, &of_b)]);
+        let pair = |of_a, of_b| StatePosition::are_of_one_moment([(a, &of_a), (b, &of_b)]);
         assert!(pair(state(10, b, 7), state(7, a, 10)));
         assert!(!pair(state(10, b, 8), state(7, a, 10)), "a shows what b prepared at 8");
         assert!(!pair(state(9, b, 7), state(7, a, 10)));

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::check::{Seen, check_group};
+use metadata::check::{ScanFact, check_group};
 use net::{Connection, FrameSender, Incoming, codec};
 use tokio::runtime::Handle;
 
-use super::{Batch, FRAME_BYTES_MAX, Failed, Standing, ToAsker, ToNode, VERSION};
+use super::{Batch, FRAME_BYTES_MAX, Failed, StatePosition, ToAsker, ToNode, VERSION};
 use crate::error::ErrorClass;
 use crate::node::NodeContext;
 
@@ -84,7 +84,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     }
     let digest = metadata::store::stored_digest(&snapshot).map_err(Failed::new)?;
     let (index, settled, dependencies) = (header.applied, header.settled, header.dependencies);
-    responder.send(&ToAsker::Begin(Standing {
+    responder.send(&ToAsker::Begin(StatePosition {
         index,
         settled,
         dependencies,
@@ -93,10 +93,10 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
     }))?;
     let mut batch = Batch::default();
     let mut over = None;
-    let mut see = |seen: Seen| {
+    let mut see = |seen: ScanFact| {
         batch.add(&seen, facts);
         if batch.is_full()
-            && let Err(failed) = responder.send(&ToAsker::Seen(batch.take()))
+            && let Err(failed) = responder.send(&ToAsker::ScanFact(batch.take()))
         {
             over = Some(failed);
             return Err(metadata::Error::StoreFailed("nobody listens".into()));
@@ -108,7 +108,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         return Err(over);
     }
     checked.map_err(|error| Failed { why: error.to_string(), is_damage: is_damage(&error) })?;
-    responder.send(&ToAsker::Seen(batch.take()))?;
+    responder.send(&ToAsker::ScanFact(batch.take()))?;
     responder.send(&ToAsker::End)
 }
 

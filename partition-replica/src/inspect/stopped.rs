@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use metadata::check::{Seen, check_group};
+use metadata::check::{ScanFact, check_group};
 use multicast::OrderState;
 
 use multicast::ids::{CommandId, GroupId, Incarnation};
 
-use super::Standing;
+use super::StatePosition;
 use super::serve::is_damage;
 use crate::config::{GroupInfo, NodeConfig};
 use crate::error::{Error, Result};
@@ -31,7 +31,7 @@ pub struct StoppedReplica {
     /// The replica's group.
     pub group: GroupId,
     /// The state's log position.
-    pub standing: Standing,
+    pub standing: StatePosition,
     /// Multi-group commands that are unfinished in it.
     pub unfinished: Vec<CommandId>,
     /// The reason for the replica's quarantine, if any.
@@ -108,7 +108,7 @@ fn replica(
     if !is_member(&order, info, (config.number, incarnation)) {
         return Ok(None);
     }
-    let standing = Standing {
+    let standing = StatePosition {
         index: applied,
         settled: order.executed_through(),
         dependencies: order.depends_on().clone(),
@@ -128,7 +128,7 @@ impl StoppedReplica {
     /// If they cannot be read, or `see` refuses.
     pub fn inspect(
         &self,
-        see: &mut dyn FnMut(Seen) -> Result<(), metadata::Error>,
+        see: &mut dyn FnMut(ScanFact) -> Result<(), metadata::Error>,
     ) -> std::result::Result<(), super::Failed> {
         let checked = check_group(self.group, &self.state, see);
         checked.map_err(|error| super::Failed { why: error.to_string(), is_damage: is_damage(&error) })

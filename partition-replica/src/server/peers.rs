@@ -278,7 +278,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
-    use multicast::core::Unhurried;
+    use multicast::core::DeferrableInputs;
     use multicast::ids::Ballot;
     use proptest::prelude::*;
 
@@ -295,7 +295,7 @@ mod tests {
 
     fn messages(mailbox: &Mailbox) -> Vec<((GroupId, ReplicaId), Message)> {
         let mut inputs = Vec::new();
-        mailbox.take(&mut inputs, Duration::ZERO, Unhurried::default());
+        mailbox.take(&mut inputs, Duration::ZERO, DeferrableInputs::default());
         let message = |input| match input {
             Input::Message { from, message, .. } => Some((from, message)),
             _ => None,
@@ -337,7 +337,7 @@ mod tests {
         // A group's own members it knows from its log.
         router.learn_members(GroupId(2), GroupId(1), &members);
         let mut inputs = Vec::new();
-        mailbox.take(&mut inputs, Duration::ZERO, Unhurried::default());
+        mailbox.take(&mut inputs, Duration::ZERO, DeferrableInputs::default());
         assert!(matches!(&inputs[..], [Input::Members { group: GroupId(3), members: told }] if *told == members));
         assert_eq!(router.members().of(GroupId(1)), Some(members));
     }
@@ -351,7 +351,7 @@ mod tests {
         router.members().learn(GroupId(3), &members);
         router.discover_members(GroupId(3));
         let mut inputs = Vec::new();
-        mailbox.take(&mut inputs, Duration::ZERO, Unhurried::default());
+        mailbox.take(&mut inputs, Duration::ZERO, DeferrableInputs::default());
         assert!(matches!(&inputs[..], [Input::Members { group: GroupId(3), members: told }] if *told == members));
     }
 

@@ -11,7 +11,7 @@ use multicast::command::{Key, Mode};
 use multicast::ids::GroupId;
 
 use super::history::{History, footprint};
-use super::ledger::{Execution, How, Ledger, Seen};
+use super::ledger::{Execution, Ledger, Observation, ReadSource};
 use super::truth::{Span, fits};
 
 /// A set of commands.
@@ -74,13 +74,13 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
     let mut told_most: HashMap<(usize, GroupId), u64> = HashMap::new();
     for seen in &ledger.seen {
         match seen {
-            Seen::Submitted { client, id, .. } => {
+            Observation::Submitted { client, id, .. } => {
                 if let Some(&number) = history.numbers.get(id) {
                     let past = pasts.entry(*client).or_default().clone();
                     causes.knew.entry(number).or_insert(past);
                 }
             }
-            Seen::Replied { at, client, id, group, outcome } => {
+            Observation::Replied { at, client, id, group, outcome } => {
                 let Some(&number) = history.numbers.get(id) else { continue };
                 let directories = outcome.as_ref().map_or(&[][..], Done::directories).iter();
                 let elsewhere = directories.filter(|attr| attr.home != *group);
@@ -90,17 +90,17 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let closed = causes.close(number);
                 pasts.entry(*client).or_default().merge(&closed);
             }
-            Seen::Asked { client, ask } => {
+            Observation::Asked { client, ask } => {
                 asked.insert((*client, *ask), pasts.entry(*client).or_default().clone());
             }
-            Seen::Listed { client, listed } => {
+            Observation::Listing { client, listed } => {
                 let spans: Vec<Span> =
                     listed.pieces.iter().filter_map(|(ask, _)| listed_at.get(&(*client, *ask)).copied()).collect();
                 ledger.check_listed(listed, &spans).map_err(|what| {
                     format!("client {client} listed {} of {} at {spans:?}: {what}", listed.dir, listed.group)
                 })?;
             }
-            Seen::Read { ask, client, group, op, result, index, how: How::Kept { told }, .. } => {
+            Observation::Read { ask, client, group, op, result, index, how: ReadSource::Cache { told }, .. } => {
                 let past = asked.remove(&(*client, *ask)).unwrap_or_default();
                 // Assume the earliest state that the client's past allows; it need not know later ones.
                 let spans = ledger.when_true(*group, op, result, index.0);
@@ -129,7 +129,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                     pasts.entry(*client).or_default().merge(&closed);
                 }
             }
-            Seen::Read { ask, since, client, group, op, result, index, how } => {
+            Observation::Read { ask, since, client, group, op, result, index, how } => {
                 if let Some(answer) = ledger.answer_at(*group, op, index.0) {
                     fits(op, result, answer).then_some(()).ok_or_else(|| {
                         format!("client {client} read {op:?} of {group} at {index} as {result:?}, it was {answer:?}")
@@ -147,7 +147,7 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                         history.index(missed, *group)
                     ));
                 }
-                if *how == How::AsOfNow {
+                if *how == ReadSource::Primary {
                     let told = acknowledged.get(group).map_or(&[][..], Vec::as_slice);
                     let before = |number: usize| told.iter().any(|&(at, other)| other == number && at < *since);
                     if let Some((_, missed)) = causes.misses(*group, op, index.0, before) {

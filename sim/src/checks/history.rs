@@ -9,7 +9,7 @@ use metadata::outcome::{Done, Outcome};
 use multicast::command::{Footprint, Key, Mode};
 use multicast::ids::{CommandId, GroupId};
 
-use super::ledger::{Execution, Ledger, Seen};
+use super::ledger::{Execution, Ledger, Observation};
 
 /// Every executed command, with where it was executed.
 #[derive(Debug)]
@@ -77,14 +77,14 @@ impl<'a> History<'a> {
         let mut updates: BTreeMap<(usize, u64), CommandId> = BTreeMap::new();
         for seen in &ledger.seen {
             match seen {
-                Seen::Submitted { client, update, id, .. } if self.numbers.contains_key(id) => {
+                Observation::Submitted { client, update, id, .. } if self.numbers.contains_key(id) => {
                     if let Some(other) = updates.insert((*client, *update), *id)
                         && other != *id
                     {
                         return Err(format!("one update of client {client} was executed as {other} and as {id}"));
                     }
                 }
-                Seen::Replied { id, group, outcome, client, .. } => {
+                Observation::Replied { id, group, outcome, client, .. } => {
                     let number = self.numbers.get(id);
                     let Some(executed) = number.and_then(|&number| self.executions[number].get(group)) else {
                         return Err(format!("{id} was acknowledged to client {client} by {group} and is lost"));
@@ -93,7 +93,10 @@ impl<'a> History<'a> {
                         return Err(format!("{id} gave {:?}, client {client} was told {outcome:?}", executed.outcome));
                     }
                 }
-                Seen::Submitted { .. } | Seen::Asked { .. } | Seen::Read { .. } | Seen::Listed { .. } => {}
+                Observation::Submitted { .. }
+                | Observation::Asked { .. }
+                | Observation::Read { .. }
+                | Observation::Listing { .. } => {}
             }
         }
         Ok(())
@@ -146,14 +149,14 @@ impl<'a> History<'a> {
         let mut begun = BTreeSet::new();
         for seen in &ledger.seen {
             match seen {
-                Seen::Submitted { id, .. } => {
+                Observation::Submitted { id, .. } => {
                     if let (Some(&number), Some(moment)) = (self.numbers.get(id), moment)
                         && begun.insert(number)
                     {
                         graph.add(moment, number);
                     }
                 }
-                Seen::Replied { id, .. } => {
+                Observation::Replied { id, .. } => {
                     let Some(&number) = self.numbers.get(id) else { continue };
                     let next = graph.vertex();
                     graph.add(number, next);
@@ -162,7 +165,7 @@ impl<'a> History<'a> {
                     }
                     moment = Some(next);
                 }
-                Seen::Asked { .. } | Seen::Read { .. } | Seen::Listed { .. } => {}
+                Observation::Asked { .. } | Observation::Read { .. } | Observation::Listing { .. } => {}
             }
         }
     }

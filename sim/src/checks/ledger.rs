@@ -15,7 +15,7 @@ use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, LogIndex};
 use multicast::{Applied, Change};
 
-use crate::task_queue::Listed;
+use crate::task_queue::Listing;
 
 /// One entry as a replica applied it.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub struct Execution {
 
 /// An event in the clients' history.
 #[derive(Clone, Debug)]
-pub enum Seen {
+pub enum Observation {
     /// A client sent a command for the first time.
     Submitted {
         /// The client's number.
@@ -100,26 +100,26 @@ pub enum Seen {
         /// The index of the state read; for a cache hit, the group's newest index at that time.
         index: LogIndex,
         /// The source of the answer.
-        how: How,
+        how: ReadSource,
     },
     /// A client finished a paged listing.
-    Listed {
+    Listing {
         /// The client's number.
         client: usize,
         /// The pages.
-        listed: Listed,
+        listed: Listing,
     },
 }
 
 /// The source of a read's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum ReadSource {
     /// A replica was asked.
-    Asked,
+    Replica,
     /// The primary answered a linearizable read.
-    AsOfNow,
+    Primary,
     /// The client's cache answered.
-    Kept {
+    Cache {
         /// The position of the client's invalidation stream at that time.
         told: LogIndex,
     },
@@ -144,7 +144,7 @@ pub struct Ledger {
     /// Indexes at which a directory entered or left a group, or was unreadable; earlier versions of its names are void.
     pub moved: BTreeMap<(GroupId, InodeId), Vec<LogIndex>>,
     /// The clients' history, in order of time.
-    pub seen: Vec<Seen>,
+    pub seen: Vec<Observation>,
     /// Uploaded blobs, and whether each is still in the bucket.
     pub blobs: BTreeMap<BlobId, bool>,
     /// Violations found while the run was in progress.
@@ -255,7 +255,7 @@ impl Ledger {
     /// How many reads were answered.
     #[must_use]
     pub fn reads(&self) -> u64 {
-        self.seen.iter().filter(|seen| matches!(seen, Seen::Read { .. })).count() as u64
+        self.seen.iter().filter(|seen| matches!(seen, Observation::Read { .. })).count() as u64
     }
 }
 

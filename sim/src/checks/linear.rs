@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::footprint::{Condition, Effect, Operation, Register, Value, initial_value, operation};
-use super::ledger::{Ledger, Seen};
+use super::ledger::{Ledger, Observation};
 
 /// Tries of one search.
 const TRIES_MAX: usize = 20_000;
@@ -58,16 +58,16 @@ fn operations(ledger: &Ledger) -> Vec<Operation> {
     let mut ended = BTreeMap::new();
     for (moment, seen) in ledger.seen.iter().enumerate() {
         match seen {
-            Seen::Submitted { client, update, id, op } => {
+            Observation::Submitted { client, update, id, op } => {
                 begun.entry((*client, *update)).or_insert((moment, op));
                 by_id.insert(*id, (*client, *update));
             }
-            Seen::Replied { id, outcome, .. } => {
+            Observation::Replied { id, outcome, .. } => {
                 if let Some(&update) = by_id.get(id) {
                     ended.entry(update).or_insert((moment, outcome));
                 }
             }
-            Seen::Asked { .. } | Seen::Read { .. } | Seen::Listed { .. } => {}
+            Observation::Asked { .. } | Observation::Read { .. } | Observation::Listing { .. } => {}
         }
     }
     let mut operations: Vec<Operation> = Vec::new();

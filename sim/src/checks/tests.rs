@@ -15,7 +15,7 @@ use multicast::{Applied, Change};
 
 use super::causal;
 use super::history::History;
-use super::ledger::{Entry, Execution, How, Ledger, Seen, query_key};
+use super::ledger::{Entry, Execution, Ledger, Observation, ReadSource, query_key};
 use crate::workload::ROOT;
 
 const HERE: GroupId = GroupId(0);
@@ -99,10 +99,10 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
         ledger.applied(&entry, &MemStore::new());
     }
     let client = 0;
-    ledger.seen.push(Seen::Submitted { client, update: 1, id: id(1), op: Arc::new(own) });
-    ledger.seen.push(Seen::Replied { at: 1, client, id: id(1), group: THERE, outcome });
-    ledger.seen.push(Seen::Asked { client, ask: 2 });
-    ledger.seen.push(Seen::Read {
+    ledger.seen.push(Observation::Submitted { client, update: 1, id: id(1), op: Arc::new(own) });
+    ledger.seen.push(Observation::Replied { at: 1, client, id: id(1), group: THERE, outcome });
+    ledger.seen.push(Observation::Asked { client, ask: 2 });
+    ledger.seen.push(Observation::Read {
         ask: 2,
         since: 2,
         client,
@@ -110,7 +110,7 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
         op: question,
         result: Ok(ReadAnswer::Attr(Box::new(announced))),
         index: LogIndex(told),
-        how: How::Kept { told: LogIndex(told) },
+        how: ReadSource::Cache { told: LogIndex(told) },
     });
     causal::check(&ledger, &History::new(&ledger).unwrap())
 }

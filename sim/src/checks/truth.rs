@@ -9,7 +9,7 @@ use metadata::types::Attr;
 use multicast::ids::{GroupId, LogIndex};
 
 use super::ledger::{Ledger, all_names, query_key};
-use crate::task_queue::Listed;
+use crate::task_queue::Listing;
 
 /// An inclusive range of a group's log indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl Ledger {
     ///
     /// # Errors
     /// If a page is older than its predecessor, or a name is missing, repeated or invented.
-    pub fn check_listed(&self, listed: &Listed, spans: &[Span]) -> Result<(), String> {
+    pub fn check_listed(&self, listed: &Listing, spans: &[Span]) -> Result<(), String> {
         let Some(&Span { from: first, .. }) = spans.first() else { return Ok(()) };
         let mut last = first;
         for span in spans {

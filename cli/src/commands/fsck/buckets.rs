@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use datastore::{BlobStore, Listed, Region};
+use datastore::{BlobStore, ListedObject, Region};
 use futures::StreamExt;
-use metadata::check::Seen;
+use metadata::check::ScanFact;
 use metadata::types::BlobId;
 
 use super::report::BucketSummary;
@@ -34,7 +34,9 @@ async fn list_one(
     let mut stored = BucketSummary { number, region: region.to_owned(), ..BucketSummary::default() };
     let mut listing = store.list(Region(number), None);
     while let Some(listed) = listing.next().await {
-        let Listed::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else { continue };
+        let ListedObject::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else {
+            continue;
+        };
         // Skip copies of other regions' blobs.
         if id.origin != Region(number) {
             continue;
@@ -43,7 +45,7 @@ async fn list_one(
         stored.bytes += len_bytes;
         let blob = BlobId { origin: id.origin.0, writer: id.writer, sequence: id.sequence };
         let is_new = !modified.elapsed().is_ok_and(|age| age >= stray);
-        scan.add_blob(Seen::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
+        scan.add_blob(ScanFact::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
     }
     scan.finish_bucket(number, stored);
     Ok(())

@@ -73,7 +73,7 @@ fn scan(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
     for (node, replica) in replicas {
         let facts = newest.get(&replica.group).is_some_and(|(of, _)| of == node);
         let mut see = |seen| {
-            if let metadata::check::Seen::Rows(rows) = seen {
+            if let metadata::check::ScanFact::Rows(rows) = seen {
                 bar.inc(rows);
             }
             lock().see((replica.group, node), facts, seen)

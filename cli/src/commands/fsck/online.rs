@@ -8,11 +8,11 @@ use std::time::Duration;
 use fs_client::Client;
 use futures::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
-use metadata::check::About;
+use metadata::check::Subject;
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use net::Endpoint;
-use partition_replica::inspect::{self, Standing};
+use partition_replica::inspect::{self, StatePosition};
 use partition_replica::status::{GroupStatus, NodeStatus};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -255,12 +255,12 @@ impl Check<'_> {
             connected.map_err(|_| failed("no answer".into()))?.map_err(|error| failed(error.to_string()))?;
         let lock = || scan.lock().unwrap_or_else(PoisonError::into_inner);
         let mut see = |seen| {
-            if let metadata::check::Seen::Rows(rows) = seen {
+            if let metadata::check::ScanFact::Rows(rows) = seen {
                 bar.inc(rows);
             }
             lock().see((job.group, &job.node.name), job.facts, seen)
         };
-        let begin = |standing: &Standing| bar.inc_length(standing.rows);
+        let begin = |standing: &StatePosition| bar.inc_length(standing.rows);
         let standing = inspect::ask(&connection, (job.group, job.facts), &mut see, begin).await?;
         if job.facts {
             lock().finish_group(job.group, &job.node.name, standing);
@@ -328,7 +328,7 @@ fn outvoted<'a>(sides: impl Iterator<Item = &'a Vec<&'a str>> + Clone, voters: u
 
 /// Keeps the violations of the later scan that the earlier one found too.
 fn still_wrong(before: &ScanResult, mut now: ScanResult) -> ScanResult {
-    let known: BTreeSet<&(GroupId, About)> = before.found.iter().map(|(about, _)| about).collect();
+    let known: BTreeSet<&(GroupId, Subject)> = before.found.iter().map(|(about, _)| about).collect();
     now.found.retain(|(about, _)| known.contains(about));
     now
 }

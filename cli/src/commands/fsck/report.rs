@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use metadata::check::{About, Orphan};
+use metadata::check::{Orphan, Subject};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use serde_json::{Value, json};
@@ -85,7 +85,7 @@ pub struct ScanResult {
     /// Per group: name, scanned node, log index and number of rows.
     pub groups: Vec<(String, String, u64, u64)>,
     /// The problems, each with the group and object it concerns.
-    pub found: Vec<((GroupId, About), Problem)>,
+    pub found: Vec<((GroupId, Subject), Problem)>,
     /// The buckets.
     pub buckets: Vec<BucketSummary>,
 }

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use metadata::check::{About, Cross, Seen, Violation};
+use metadata::check::{CrossCheck, ScanFact, Subject, Violation};
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
-use partition_replica::inspect::Standing;
+use partition_replica::inspect::StatePosition;
 
 use super::report::{BucketSummary, Problem, ScanResult};
 use super::{failed, spill::Spill};
@@ -18,9 +18,9 @@ const PATHS_MAX: usize = 1000;
 /// Accumulates the findings of one pass.
 pub struct Scan<'c> {
     cluster: &'c Cluster,
-    cross: Cross<Spill>,
+    cross: CrossCheck<Spill>,
     /// Per group: the node whose replica supplied the facts, and that replica's position.
-    taken: BTreeMap<GroupId, (String, Standing)>,
+    taken: BTreeMap<GroupId, (String, StatePosition)>,
     rows: BTreeMap<GroupId, u64>,
     /// Violations within a group, each with the nodes whose replicas show it.
     wrong: BTreeMap<Violation, Vec<String>>,
@@ -29,7 +29,7 @@ pub struct Scan<'c> {
 
 impl<'c> Scan<'c> {
     pub fn new(cluster: &'c Cluster) -> Self {
-        let cross = Cross::new(Spill::default());
+        let cross = CrossCheck::new(Spill::default());
         Scan {
             cluster,
             cross,
@@ -45,11 +45,11 @@ impl<'c> Scan<'c> {
         &mut self,
         (group, node): (GroupId, &str),
         facts: bool,
-        seen: Seen,
+        seen: ScanFact,
     ) -> std::result::Result<(), metadata::Error> {
         match seen {
-            Seen::Rows(rows) => *self.rows.entry(group).or_default() += if facts { rows } else { 0 },
-            Seen::Wrong { about, what } => {
+            ScanFact::Rows(rows) => *self.rows.entry(group).or_default() += if facts { rows } else { 0 },
+            ScanFact::Wrong { about, what } => {
                 self.wrong.entry(Violation { group, about, what }).or_default().push(node.to_owned());
             }
             fact if facts => self.cross.add(group, fact)?,
@@ -59,12 +59,12 @@ impl<'c> Scan<'c> {
     }
 
     /// Marks a group's facts as complete.
-    pub fn finish_group(&mut self, group: GroupId, node: &str, standing: Standing) {
+    pub fn finish_group(&mut self, group: GroupId, node: &str, standing: StatePosition) {
         self.taken.insert(group, (node.to_owned(), standing));
     }
 
     /// Records a blob found in a bucket.
-    pub fn add_blob(&mut self, seen: Seen) -> std::result::Result<(), metadata::Error> {
+    pub fn add_blob(&mut self, seen: ScanFact) -> std::result::Result<(), metadata::Error> {
         self.cross.add(GroupId::GLOBAL, seen)
     }
 
@@ -76,7 +76,7 @@ impl<'c> Scan<'c> {
 
     /// Whether the scanned states form a consistent cut: no multi-group command is half executed.
     pub fn is_of_one_moment(&self) -> bool {
-        Standing::are_of_one_moment(self.taken.iter().map(|(group, (_, standing))| (*group, standing)))
+        StatePosition::are_of_one_moment(self.taken.iter().map(|(group, (_, standing))| (*group, standing)))
     }
 
     /// Runs the checks across groups, once everything is recorded.
@@ -91,8 +91,8 @@ impl<'c> Scan<'c> {
             })
             .map_err(failed)?;
         let inodes = found.keys().filter_map(|violation| match violation.about {
-            About::Inode(ino) => Some(ino),
-            About::Group | About::Blob(_) => None,
+            Subject::Inode(ino) => Some(ino),
+            Subject::Group | Subject::Blob(_) => None,
         });
         let inodes: BTreeSet<InodeId> = inodes.take(PATHS_MAX).collect();
         let paths = self.cross.paths(&inodes).map_err(failed)?;
@@ -100,8 +100,8 @@ impl<'c> Scan<'c> {
         let problem = |(violation, nodes): (Violation, Vec<String>)| {
             let Violation { group, about, what } = violation;
             let path = match about {
-                About::Inode(ino) => paths.get(&ino).cloned(),
-                About::Group | About::Blob(_) => None,
+                Subject::Inode(ino) => paths.get(&ino).cloned(),
+                Subject::Group | Subject::Blob(_) => None,
             };
             let name = cluster.group_name(group);
             let on = if nodes.is_empty() { String::new() } else { format!(" (on {})", nodes.join(", ")) };

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
 use metadata::Error;
-use metadata::check::{Heap, PARTS};
+use metadata::check::{PARTS, SpillStore};
 
 /// Bytes held in memory before spilling to files.
 const BYTES_MAX: usize = 64 << 20;
 
-/// A [`Heap`] that spills to one file per part.
+/// A [`SpillStore`] that spills to one file per part.
 #[derive(Default)]
 pub struct Spill {
     parts: Vec<Part>,
@@ -39,7 +39,7 @@ impl Spill {
     }
 }
 
-impl Heap for Spill {
+impl SpillStore for Spill {
     fn put(&mut self, part: usize, record: &[u8]) -> Result<(), Error> {
         if self.parts.is_empty() {
             self.parts.resize_with(2 * PARTS, Part::default);

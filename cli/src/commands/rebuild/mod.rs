@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use metadata::check::Seen;
+use metadata::check::ScanFact;
 use partition_replica::inspect::StoppedNode;
 use partition_replica::status::GroupStatus;
 use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock, NodeConfig};
@@ -93,7 +93,7 @@ fn is_intact(config: &NodeConfig) -> bool {
         let mut node = StoppedNode::open(config.clone()).map_err(text)?;
         node.check_log().map_err(text)?;
         let mut see = |seen| match seen {
-            Seen::Wrong { what, .. } => Err(metadata::Error::StoreFailed(what)),
+            ScanFact::Wrong { what, .. } => Err(metadata::Error::StoreFailed(what)),
             _ => Ok(()),
         };
         for replica in node.replicas().map_err(text)?.into_iter().filter(|replica| replica.quarantine.is_none()) {

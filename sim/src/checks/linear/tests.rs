@@ -59,9 +59,9 @@ fn history(moments: Vec<Moment>) -> Result<SearchStats, String> {
     for moment in moments {
         let id = |sequence| CommandId { session: SessionId(1), sequence };
         ledger.seen.push(match moment {
-            Call(update, op) => Seen::Submitted { client: 0, update, id: id(update), op: Arc::new(op) },
+            Call(update, op) => Observation::Submitted { client: 0, update, id: id(update), op: Arc::new(op) },
             Return(update, outcome) => {
-                Seen::Replied { at: 0, client: 0, id: id(update), group: GroupId::GLOBAL, outcome }
+                Observation::Replied { at: 0, client: 0, id: id(update), group: GroupId::GLOBAL, outcome }
             }
         });
     }

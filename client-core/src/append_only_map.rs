@@ -7,7 +7,7 @@ const ADDED_MAX: usize = 1024;
 
 /// An append-only map. Reads take no lock, and entries never move, so references stay valid while others are added.
 #[derive(Debug)]
-pub struct Growing<K, V> {
+pub struct AppendOnlyMap<K, V> {
     /// The initial entries, sorted by key.
     first: Box<[(K, V)]>,
     added: OnceLock<Box<ListNode<K, V>>>,
@@ -20,7 +20,7 @@ struct ListNode<K, V> {
     next: OnceLock<Box<ListNode<K, V>>>,
 }
 
-impl<K: Ord, V> Growing<K, V> {
+impl<K: Ord, V> AppendOnlyMap<K, V> {
     /// The value of a key.
     #[must_use]
     pub fn get(&self, key: &K) -> Option<&V> {
@@ -77,11 +77,11 @@ impl<K: Ord, V> Growing<K, V> {
     }
 }
 
-impl<K: Ord, V> FromIterator<(K, V)> for Growing<K, V> {
+impl<K: Ord, V> FromIterator<(K, V)> for AppendOnlyMap<K, V> {
     /// The last value of a duplicate key wins.
     fn from_iter<T: IntoIterator<Item = (K, V)>>(entries: T) -> Self {
         let sorted: std::collections::BTreeMap<K, V> = entries.into_iter().collect();
-        Growing { first: sorted.into_iter().collect(), added: OnceLock::new() }
+        AppendOnlyMap { first: sorted.into_iter().collect(), added: OnceLock::new() }
     }
 }
 
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn entries_are_found_where_they_were_put_and_never_replaced() {
-        let map: Growing<u16, &str> = [(3, "three"), (1, "one")].into_iter().collect();
+        let map: AppendOnlyMap<u16, &str> = [(3, "three"), (1, "one")].into_iter().collect();
         let one = map.get(&1);
         assert!(map.add(2, "two") && map.add(0, "zero"));
         assert!(!map.add(1, "another") && !map.add(2, "another"));
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn entries_that_are_added_at_once_are_all_there_once() {
-        let map: Growing<u32, u32> = Growing::from_iter([]);
+        let map: AppendOnlyMap<u32, u32> = AppendOnlyMap::from_iter([]);
         let added: usize = std::thread::scope(|scope| {
             let add = |_| scope.spawn(|| (0..100).filter(|&key| map.add(key, key)).count());
             let adding: Vec<_> = (0..4).map(add).collect();
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn map_is_bounded() {
-        let map: Growing<usize, ()> = Growing::from_iter([]);
+        let map: AppendOnlyMap<usize, ()> = AppendOnlyMap::from_iter([]);
         assert_eq!((0..2 * ADDED_MAX).filter(|&key| map.add(key, ())).count(), ADDED_MAX);
     }
 }

@@ -20,7 +20,7 @@ const OPEN_MAX: usize = 1 << 14;
 
 /// This client's multi-group updates, by sequence number.
 #[derive(Debug, Default)]
-pub struct Across {
+pub struct MultiGroupUpdates {
     answered: BTreeMap<u64, TrackedUpdate>,
     /// Updates without a reply so far.
     open: BTreeMap<u64, TrackedUpdate>,
@@ -34,7 +34,7 @@ struct TrackedUpdate {
     counted: Vec<GroupId>,
 }
 
-impl Across {
+impl MultiGroupUpdates {
     /// Starts tracking an update that is being sent or resent. Ignores single-group updates.
     pub fn expect(&mut self, sequence: u64, op: &Arc<FsOp>, destinations: &Arc<[Destination]>) {
         if destinations.len() < 2 || self.answered.contains_key(&sequence) {
