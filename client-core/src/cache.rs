@@ -9,7 +9,6 @@
 //! Every entry records the log index that it reflects. An invalidation at index `e` drops entries older than `e`. A
 //! fill older than the stream's position is rejected, because it may have missed an invalidation of its key.
 
-#[path = "cache/pages.rs"]
 pub mod pages;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -668,5 +667,4 @@ impl InodeSlot {
 }
 
 #[cfg(test)]
-#[path = "cache_tests.rs"]
 mod tests;

@@ -493,5 +493,4 @@ fn read_without_waiting(file: &File, mut offset: u64, mut buffer: &mut [u8]) -> 
 }
 
 #[cfg(test)]
-#[path = "cache_tests.rs"]
 mod tests;

@@ -258,5 +258,4 @@ fn with_bucket_in_host(cloud: &CloudBucket, endpoint: &str) -> Result<String> {
 }
 
 #[cfg(test)]
-#[path = "clouds_tests.rs"]
 mod tests;

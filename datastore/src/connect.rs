@@ -128,5 +128,4 @@ pub(crate) fn invalid(shown: &str, reason: impl Into<String>) -> Error {
 }
 
 #[cfg(test)]
-#[path = "connect_tests.rs"]
 mod tests;

@@ -327,5 +327,4 @@ impl ObjectStore for FolderStore {
 }
 
 #[cfg(test)]
-#[path = "folder_tests.rs"]
 mod tests;

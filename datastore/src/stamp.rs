@@ -123,5 +123,4 @@ fn short(fingerprint: &str) -> &str {
 }
 
 #[cfg(test)]
-#[path = "stamp_tests.rs"]
 mod tests;

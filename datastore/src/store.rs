@@ -743,5 +743,4 @@ impl fmt::Debug for BlobStore {
 }
 
 #[cfg(test)]
-#[path = "store_tests.rs"]
 mod tests;

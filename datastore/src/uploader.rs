@@ -261,5 +261,4 @@ impl fmt::Debug for Uploader {
 }
 
 #[cfg(test)]
-#[path = "uploader_tests.rs"]
 mod tests;

@@ -390,5 +390,4 @@ impl WriteBuffer {
 }
 
 #[cfg(test)]
-#[path = "buffer_tests.rs"]
 mod tests;

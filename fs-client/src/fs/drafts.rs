@@ -465,5 +465,4 @@ pub(super) fn spawn_keeper(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
 }
 
 #[cfg(test)]
-#[path = "drafts_tests.rs"]
 mod tests;

@@ -324,5 +324,4 @@ fn put(buffer: &mut [u8], from: u64, offset: u64, bytes: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "read_tests.rs"]
 mod tests;

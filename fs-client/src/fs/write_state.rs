@@ -638,5 +638,4 @@ impl ReadOverlay {
 }
 
 #[cfg(test)]
-#[path = "write_state_tests.rs"]
 mod tests;

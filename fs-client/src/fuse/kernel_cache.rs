@@ -581,5 +581,4 @@ impl DownstreamCache for Listener {
 }
 
 #[cfg(test)]
-#[path = "kernel_cache_tests.rs"]
 mod tests;

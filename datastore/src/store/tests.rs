@@ -688,5 +688,4 @@ async fn folder_put_throughput() {
     }
 }
 
-#[path = "store_model_tests.rs"]
 mod model;
