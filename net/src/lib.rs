@@ -7,14 +7,13 @@
 //!   in order, bounded on both sides.
 //! * [`PeerLink`]: a channel to one node that is kept alive; sending never blocks.
 //! * [`runtime`]: the tokio runtime it all should run on.
-//! * [`rpc`]: request ids over a channel. [`codec`]: versioned postcard with a limit.
+//! * [`codec`]: versioned postcard with a limit.
 //! * [`wan`]: delays, jitter, loss and cuts between regions, changed while the processes run.
 //!
 //! Nothing here knows what a frame means, and nothing a peer sends can make it panic or grow without bound.
 
 pub mod codec;
 pub mod pki;
-pub mod rpc;
 pub mod wan;
 
 mod channel;

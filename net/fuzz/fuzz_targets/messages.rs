@@ -1,9 +1,8 @@
-//! Any bytes as a message, as a versioned value and as a description of an emulated network.
+//! Any bytes as a versioned value and as a description of an emulated network.
 #![no_main]
 
-use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use net::{codec, rpc::Message, wan::Matrix};
+use net::{codec, wan::Matrix};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -14,9 +13,6 @@ enum Sample {
 }
 
 fuzz_target!(|data: &[u8]| {
-    if let Ok(message) = Message::decode(Bytes::copy_from_slice(data)) {
-        assert_eq!(message.encode(), data);
-    }
     if data.len() < 1000
         && let Ok(sample) = codec::decode::<Sample>(1, data, 1000)
     {

@@ -1,10 +1,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use net::{
-    ChannelKind, ClusterCa, Endpoint, EndpointConfig, Error, PeerName, Role, TrySendError,
-    rpc::{Calls, Message},
-};
+use net::{ChannelKind, ClusterCa, Endpoint, EndpointConfig, Error, PeerName, Role, TrySendError};
 use tokio::time::timeout;
 
 use crate::common::{Cluster, ECHO, LOCAL, frame, open, serve_echo};
@@ -151,67 +148,6 @@ async fn second_endpoint_on_same_address_fails_naming_it() {
     assert!(error.contains(&node.local_addr().to_string()), "{error}");
     let client = EndpointConfig::node(LOCAL, cluster.identity(Role::Client, "laptop"));
     assert!(Endpoint::bind(client).is_err(), "a client's certificate may not serve");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_pipelined_get_their_own_replies_and_time_out() {
-    let cluster = Cluster::new();
-    let node = cluster.node("us-1");
-    let server = node.clone();
-    tokio::spawn(async move {
-        let mut incoming = server.accept().await.unwrap();
-        let mut held = Vec::new();
-        while let Some(received) = incoming.receiver.recv().await.unwrap() {
-            let Message::Request { id, body } = Message::decode(received).unwrap() else { panic!() };
-            if body == "never" {
-                continue;
-            }
-            // Answer in pairs and in reverse, with an event before.
-            held.push(Message::Reply { id, body });
-            if held.len() == 2 {
-                incoming.sender.send(Message::Event { body: frame("event") }.encode()).await.unwrap();
-                for reply in held.drain(..).rev() {
-                    incoming.sender.send(reply.encode()).await.unwrap();
-                }
-            }
-        }
-    });
-    let client = cluster.client("laptop");
-    let (connection, sender, mut receiver) = open(&client, &node, "us-1").await;
-    let calls = Calls::<Bytes>::new(100);
-    let reading = tokio::spawn({
-        let calls = calls.clone();
-        async move {
-            let mut events = 0;
-            while let Ok(Some(frame)) = receiver.recv().await {
-                match Message::decode(frame).unwrap() {
-                    Message::Reply { id, body } => drop(calls.complete(id, body)),
-                    Message::Event { .. } => events += 1,
-                    Message::Request { .. } => panic!(),
-                }
-            }
-            calls.fail("gone");
-            events
-        }
-    });
-    // All have their places before the first reply can give one back.
-    let begun: Vec<_> = (0..100).map(|_| calls.begin().unwrap()).collect();
-    assert!(matches!(calls.begin(), Err(Error::Full(_))));
-    for (at, (id, _)) in begun.iter().enumerate() {
-        sender.send(Message::Request { id: *id, body: Bytes::from(vec![at as u8]) }.encode()).await.unwrap();
-    }
-    for (at, (_, reply)) in begun.into_iter().enumerate() {
-        assert_eq!(reply.within(SOON).await.unwrap(), vec![at as u8]);
-    }
-    let (id, reply) = calls.begin().unwrap();
-    sender.send(Message::Request { id, body: frame("never") }.encode()).await.unwrap();
-    assert!(matches!(reply.within(Duration::from_millis(50)).await, Err(Error::Timeout { .. })));
-    assert_eq!(calls.waiting(), 0, "a call given up holds nothing");
-    let (_, reply) = calls.begin().unwrap();
-    connection.close("done");
-    assert!(matches!(reply.within(SOON).await, Err(Error::Lost(reason)) if reason == "gone"));
-    assert_eq!(reading.await.unwrap(), 50);
-    assert!(calls.begin().is_err());
 }
 
 #[tokio::test]
