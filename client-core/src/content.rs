@@ -86,13 +86,13 @@ impl FileMap {
         pieces.sort_by_key(|piece| piece.offset);
         let sane = |piece: &Piece| {
             let fits = match &piece.source {
-                Source::Blob(range) => u64::from(range.start) + piece.len <= u64::from(range.blob_len),
+                Source::Blob(range) => u64::from(range.start).saturating_add(piece.len) <= u64::from(range.blob_len),
                 Source::Inline(_) | Source::Zeros => true,
             };
             fits && piece.offset.checked_add(piece.len).is_some()
         };
-        let disjoint = pieces.windows(2).all(|pair| pair[0].end() <= pair[1].offset);
-        if !pieces.iter().all(sane) || !disjoint {
+        let disjoint = || pieces.windows(2).all(|pair| pair[0].end() <= pair[1].offset);
+        if !pieces.iter().all(sane) || !disjoint() {
             return None;
         }
         let to = if more { pieces.last().map_or(offset, Piece::end).min(asked) } else { asked };
@@ -146,4 +146,23 @@ fn from_extents(extents: &[Extent]) -> Vec<Piece> {
             source: extent.source.map_or(Source::Zeros, Source::Blob),
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::types::{BlobId, Extent, FileKind, InodeId, NodeRef};
+    use multicast::ids::GroupId;
+
+    use super::*;
+
+    #[test]
+    fn extents_that_overflow_are_refused() {
+        let attr = Attr::blank(NodeRef { ino: InodeId(7), kind: FileKind::File, home: GroupId::GLOBAL });
+        let map = |extents| FileMap::new(attr.clone(), Content::Extents { extents, more: false }, 0, 1);
+        assert!(map(vec![Extent { offset: u64::MAX - 1, len: 5, source: None }; 2]).is_none());
+        let blob = BlobId { origin: 0, writer: 1, sequence: 1 };
+        let source = Some(BlobRange { blob, blob_len: 9, crc32c: 0, start: 1 });
+        assert!(map(vec![Extent { offset: 0, len: u64::MAX, source }]).is_none());
+        assert!(map(vec![Extent { offset: 0, len: 8, source }]).is_some());
+    }
 }
