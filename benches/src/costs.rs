@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
@@ -33,7 +32,7 @@ pub struct Calibration {
 
 /// The machine on which the costs were measured.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(from = "MachineSection")]
+#[serde(from = "MachineSection", into = "MachineSection")]
 pub struct Machine {
     /// Processor, system, memory.
     pub name: String,
@@ -45,8 +44,9 @@ pub struct Machine {
     pub ahead: f64,
 }
 
-/// [`Machine`] as read from a file: the factors that older versions wrote are ignored, other unknown keys refused.
-#[derive(Deserialize)]
+/// [`Machine`] in files and reports. The last four fields are part of the released format but not of the model: they
+/// are ignored when read, and written with the values that mean "no effect".
+#[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MachineSection {
     name: String,
@@ -54,14 +54,19 @@ struct MachineSection {
     cpus: usize,
     #[serde(default)]
     ahead: f64,
-    #[serde(default, rename = "packs")]
-    _packs: IgnoredAny,
-    #[serde(default, rename = "pace")]
-    _pace: IgnoredAny,
-    #[serde(default, rename = "beside")]
-    _beside: IgnoredAny,
-    #[serde(default, rename = "beside_replicas")]
-    _beside_replicas: IgnoredAny,
+    #[serde(default)]
+    packs: f64,
+    #[serde(default)]
+    pace: f64,
+    beside: Option<Weight>,
+    beside_replicas: Option<Weight>,
+}
+
+impl From<Machine> for MachineSection {
+    fn from(Machine { name, date, cpus, ahead }: Machine) -> MachineSection {
+        let one = Some(Weight { alone: 1.0, among: 1.0 });
+        MachineSection { name, date, cpus, ahead, packs: 0.0, pace: 0.0, beside: one, beside_replicas: one }
+    }
 }
 
 impl From<MachineSection> for Machine {
@@ -321,11 +326,7 @@ mod tests {
     #[test]
     fn file_of_an_older_version_is_read() {
         let text = Calibration::checked_in().to_text().unwrap();
-        let older = text.replace(
-            "[cpu_us]",
-            "packs = 0.9\npace = 136.42\n\n[machine.beside]\nalone = 1.21\namong = 0.97\n\
-             [machine.beside_replicas]\nalone = 1.57\namong = 0.25\n\n[cpu_us]",
-        );
+        let older = text.replace("packs = 0.0", "packs = 0.9").replace("pace = 0.0", "pace = 136.42");
         assert_ne!(older, text);
         assert!(toml::from_str::<Calibration>(&text.replace("ahead", "ahed")).is_err());
         assert_eq!(toml::from_str::<Calibration>(&older).unwrap(), Calibration::checked_in());

@@ -31,7 +31,11 @@ pub use collector::{BlobDeleter, CollectorTimes, Deleted};
 pub use config::{FirstStart, Founded, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
 pub use disk_inventory::DiskInventory;
 pub use error::{Error, ErrorClass, Result, STATE_IS_DAMAGED};
+pub use group::ROUNDS_MAX;
+pub use group::mailbox::{BATCH_DELAY, WAITING_MAX};
 pub use node::Node;
+pub use recovery::SPARE_NEAR_MS;
+pub use replicas::APPLY_BATCH_MAX;
 pub use status::{
     BucketStatus, CollectorStatus, CopyStatus, GroupStatus, MemberStatus, NodeStatus, PeerStatus, SilentGroup,
     StorageStatus, UnfinishedStatus,

@@ -18,6 +18,7 @@ use net::{Endpoint, Role};
 use crate::clock::Clock;
 use crate::config::NodeConfig;
 use crate::error::{Error, Result};
+use crate::group::ROUNDS_MAX;
 use crate::group::log_records;
 use crate::group::mailbox::{Input, Mailbox};
 use crate::members::Members;
@@ -28,7 +29,6 @@ use crate::storage::disk::{Disk, DiskFile, RealDisk};
 use crate::storage::folder::MEMBERS;
 use crate::storage::wal::{Wal, WalConfig, WalRecord};
 
-const ROUNDS_MAX: usize = 8;
 const TURN_MAX: Duration = Duration::from_millis(500);
 const TRIM_EVERY: Duration = Duration::from_secs(1);
 

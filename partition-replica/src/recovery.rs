@@ -197,7 +197,7 @@ fn durable(group: GroupId, applied: LogIndex, wal: &Wal) -> Result<Durable> {
 
 /// How long spare voters of a single-region group may lag. Clients in that region read from the primary, so the others
 /// do not need new entries at once.
-const SPARE_NEAR_MS: u64 = 20;
+pub const SPARE_NEAR_MS: u64 = 20;
 
 /// True if all voters with which the group was founded are in one region.
 fn has_one_region(config: &NodeConfig, group: GroupId) -> bool {

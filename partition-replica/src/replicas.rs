@@ -31,7 +31,7 @@ use crate::storage::hosting::Hosting;
 use crate::storage::state::GroupState;
 
 /// Entries applied in one write of the store: readers wait for no more than that.
-const APPLY_BATCH_MAX: usize = 512;
+pub const APPLY_BATCH_MAX: usize = 512;
 /// Time that a replica may take to answer [`Input::Leave`].
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 

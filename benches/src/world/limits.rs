@@ -1,22 +1,8 @@
 //! The limits and timeouts of the lab's nodes: those of a node with default settings.
 
-use std::time::Duration;
-
 use multicast::Config;
-use partition_replica::{Limits, Timeouts};
-
-// These five are private in `partition-replica`, under the same names, and must be kept equal.
-
-/// Entries applied in one write of the store.
-pub const APPLY_BATCH_MAX: usize = 512;
-/// Rounds of output and execution in one turn of a replica.
-pub const ROUNDS_MAX: usize = 8;
-/// The number of queued inputs that wakes a replica even if none is urgent.
-pub const WAITING_MAX: usize = 64;
-/// How long an update waits to be batched with others.
-pub const COLLECT_PATIENCE: Duration = Duration::from_micros(400);
-/// [`multicast::Timing::spare_ms`] of a group whose voters share a region.
-const SPARE_NEAR_MS: u64 = 20;
+pub use partition_replica::{APPLY_BATCH_MAX, BATCH_DELAY, ROUNDS_MAX, WAITING_MAX};
+use partition_replica::{Limits, SPARE_NEAR_MS, Timeouts};
 
 /// Applies a node's default settings to an ordering core's configuration.
 pub fn apply_node_defaults(config: &mut Config, has_one_region: bool) {

@@ -20,7 +20,7 @@ use replica::{
     StateHeader, Subscriptions, Verdict,
 };
 
-use super::limits::{APPLY_BATCH_MAX, COLLECT_PATIENCE, WAITING_MAX};
+use super::limits::{APPLY_BATCH_MAX, BATCH_DELAY, WAITING_MAX};
 use crate::costs::Cpu;
 use crate::error::{Error, Result};
 use crate::spec::Op;
@@ -102,7 +102,7 @@ impl Mailbox {
     fn updates_due(&self) -> Option<u64> {
         let (since, count) = (self.since?, self.updates.len());
         let is_few = 16 * count < 3 * self.expected && count < WAITING_MAX;
-        Some(if is_few { since + COLLECT_PATIENCE.as_nanos() as u64 } else { since })
+        Some(if is_few { since + BATCH_DELAY.as_nanos() as u64 } else { since })
     }
 
     fn due(&self, now: u64, unhurried: DeferrableInputs) -> Option<u64> {

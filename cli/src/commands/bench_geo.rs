@@ -17,7 +17,7 @@ use crate::bench::geo_measurements::Measurements;
 use crate::bench::{geo_real, watch_interrupt};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::hint;
-use crate::output::{Table, say, say_all, tell};
+use crate::output::{Table, say, say_all};
 use crate::units::{ByteSize, TimeSpan};
 
 /// Options that conflict with `--experiment` and `--measured`, whose files have these settings.

@@ -291,7 +291,7 @@ impl<'c> Window<'c> {
             if let DeferredDelete::Inode(row) = deferred
                 && row.extents != extents()
             {
-                note(Subject::Inode(*ino), format!("the grave of {ino} miscounts its extents"));
+                note(Subject::Inode(*ino), format!("the deferred delete of {ino} miscounts its extents"));
             }
         }
         for ino in self.arriving.iter().filter(|ino| self.inodes.contains_key(ino)) {

@@ -28,7 +28,7 @@ use crate::storage::state::GroupState;
 use crate::storage::wal::{Wal, WalRecord};
 
 /// Most output-and-apply rounds per turn, so that inputs such as heartbeats do not wait behind a long backlog.
-const ROUNDS_MAX: usize = 8;
+pub const ROUNDS_MAX: usize = 8;
 /// The longest sleep between turns.
 const TURN_MAX: Duration = Duration::from_secs(1);
 

@@ -19,11 +19,11 @@ use crate::server::client::Ticket;
 use crate::status::GroupStatus;
 
 /// This many queued inputs are taken even if none is urgent.
-const WAITING_MAX: usize = 64;
+pub const WAITING_MAX: usize = 64;
 /// How long an update waits for others if recent batches were larger: clients that were answered together ask again at
 /// about the same time. Waiting for the batch in flight instead makes larger batches, but leaves processors idle while
 /// the disks flush.
-const BATCH_DELAY: Duration = Duration::from_micros(400);
+pub const BATCH_DELAY: Duration = Duration::from_micros(400);
 
 /// An input to a replica's thread.
 pub enum Input {

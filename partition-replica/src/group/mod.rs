@@ -6,4 +6,4 @@ mod snapshot_reads;
 pub mod view;
 
 pub(crate) use driver::log_records;
-pub use driver::{CopyTransport, Driver, DriverParts};
+pub use driver::{CopyTransport, Driver, DriverParts, ROUNDS_MAX};
