@@ -143,6 +143,10 @@ impl Fs {
     async fn flush_now(&self, file: &Arc<OpenFile>) -> FsResult<()> {
         self.publish_causes(file).await;
         let _work = file.work.lock().await;
+        if self.with_state(file, |state| state.is_flushing()) {
+            // An earlier flush has panicked. Its batch may not be committed, so no later fsync may succeed.
+            return Err(Errno::EIO);
+        }
         self.resolve_in_doubt(file).await?;
         let mut delivery = match self.begin_flush(file) {
             Some(delivery) => delivery,

@@ -88,19 +88,16 @@ impl Fs {
             .map(|pending| RemovalWatch { ended: pending.ended.subscribe(), is_kept: pending.is_kept.clone() })
     }
 
-    /// Waits for the removals that overlapped an open. If the file is not kept for this mount, closes the handle and
-    /// fails.
+    /// Waits for the removals that overlapped an open. Fails if the file is not kept for this mount.
     pub async fn settle_open(self: &Arc<Self>, node: NodeRef, mut removal: RemovalWatch) -> FsResult<()> {
         // Returns when the sender is dropped, after the last removal.
         let _ = removal.ended.changed().await;
-        let error = match self.attr(node).await {
-            Err(error @ (Errno::ESTALE | Errno::ENOENT)) => error,
+        match self.attr(node).await {
+            Err(error @ (Errno::ESTALE | Errno::ENOENT)) => Err(error),
             // The orphan is kept only for other sessions, until they release it.
-            Ok(attr) if attr.nlink == 0 && !removal.is_kept.load(Ordering::Acquire) => Errno::ESTALE,
+            Ok(attr) if attr.nlink == 0 && !removal.is_kept.load(Ordering::Acquire) => Err(Errno::ESTALE),
             // Other errors are reported when the handle is used.
-            Ok(_) | Err(_) => return Ok(()),
-        };
-        self.close_handle(node.ino);
-        Err(error)
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 }

@@ -15,9 +15,9 @@ use crate::config::Consistency;
 use crate::errno::Errno;
 use crate::testing::{Fate, MemCluster};
 
-const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+pub(super) const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
 
-fn node(attr: &Attr) -> NodeRef {
+pub(super) fn node(attr: &Attr) -> NodeRef {
     NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
 }
 
@@ -25,7 +25,7 @@ fn bytes(name: &str) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
 
-async fn make(fs: &Arc<Fs>, parent: NodeRef, name: &str, new: NewNode) -> Attr {
+pub(super) async fn make(fs: &Arc<Fs>, parent: NodeRef, name: &str, new: NewNode) -> Attr {
     let entry = NewEntry { node: new, mode: 0o755, umask: 0, uid: 0, gid: 0 };
     match fs.create(parent, &bytes(name), &entry).await.unwrap() {
         CreateOutcome::New(attr) => attr,
@@ -33,13 +33,13 @@ async fn make(fs: &Arc<Fs>, parent: NodeRef, name: &str, new: NewNode) -> Attr {
     }
 }
 
-async fn make_file(fs: &Arc<Fs>, parent: NodeRef, name: &str) -> (NodeRef, Arc<OpenFile>) {
+pub(super) async fn make_file(fs: &Arc<Fs>, parent: NodeRef, name: &str) -> (NodeRef, Arc<OpenFile>) {
     let node = node(&make(fs, parent, name, NewNode::File).await);
     fs.table.open(node.ino, node.kind, node.home);
     (node, fs.table.file(node.ino).unwrap())
 }
 
-async fn write(fs: &Arc<Fs>, file: &Arc<OpenFile>, offset: u64, bytes: &[u8]) {
+pub(super) async fn write(fs: &Arc<Fs>, file: &Arc<OpenFile>, offset: u64, bytes: &[u8]) {
     fs.write_settled(file, Write { offset, bytes, append: false, kill_privileges: false }).await.unwrap();
 }
 
@@ -928,7 +928,7 @@ fn file_that_is_opened_while_it_is_being_removed_is_kept_or_not_opened() {
             drop(removal);
             let expected = if opened_before { Ok(()) } else { Err(Errno::ESTALE) };
             assert_eq!(opening.await.unwrap(), expected);
-            assert_eq!(fs.table.is_open(node.ino), opened_before);
+            assert!(fs.table.is_open(node.ino), "only the opener closes its handle");
             assert!(fs.removal_of(node.ino).is_none());
         }
     });

@@ -390,9 +390,14 @@ impl<D> WriteState<D> {
         matches!(self.phase, Phase::Closing { .. } | Phase::Closed)
     }
 
+    /// True from [`WriteState::begin_flush`] until [`WriteState::finish_flush`].
+    pub fn is_flushing(&self) -> bool {
+        matches!(self.phase, Phase::Flushing { .. } | Phase::Closing { .. })
+    }
+
     /// True if the file has been dirty for `after`, and no flush is running.
     pub fn is_due(&self, after: Duration, now: Instant) -> bool {
-        !matches!(self.phase, Phase::Flushing { .. } | Phase::Closing { .. })
+        !self.is_flushing()
             && self.is_dirty()
             && self.waiting_since.is_some_and(|since| now.duration_since(since) >= after)
     }

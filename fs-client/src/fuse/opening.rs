@@ -41,15 +41,14 @@ impl FuseFilesystem {
                 fs.see_newest(node).await?;
             }
             fs.ensure_session(node.home).await;
-            let opened = match removal {
-                Some(removal) => fs.settle_open(node, removal).await,
-                None => Ok(()),
-            };
+            if let Some(removal) = removal {
+                fs.settle_open(node, removal).await?;
+            }
             // Decided only now, by the newest attributes.
             let caching = with_keep_cache(caching, &fs, node.ino);
             opening.settle().await;
             opening.end();
-            opened.map(|()| caching)
+            Ok(caching)
         };
         self.answer_to(req, work, move |opened| match opened {
             Ok(caching) => reply.opened(handle, caching),
@@ -87,15 +86,14 @@ impl FuseFilesystem {
             if is_new && let Some(file) = fs.table.file(attr.ino) {
                 file.is_new.store(true, Ordering::Relaxed);
             }
-            let settled = match fs.removal_of(attr.ino) {
-                Some(removal) => fs.settle_open(node, removal).await,
+            // On ESTALE the kernel repeats the lookup and creates a new file.
+            match fs.removal_of(attr.ino) {
+                Some(removal) => fs.settle_open(node, removal).await.map_err(|_| Errno::ESTALE)?,
                 None if fs.is_gone(attr.ino) => return Err(Errno::ESTALE),
-                None => Ok(()),
-            };
+                None => {}
+            }
             opening.settle().await;
             opening.end();
-            // On ESTALE the kernel repeats the lookup and creates a new file.
-            settled.map_err(|_| Errno::ESTALE)?;
             fs.table.remember(&attr);
             Ok::<_, Errno>(file_attr(&fs.show(&attr)))
         };
@@ -242,7 +240,7 @@ impl OpenGuard {
         }
     }
 
-    /// Disarms the guard: the kernel gets the handle, or it is closed already.
+    /// Disarms the guard: the kernel gets the handle.
     pub(super) fn end(mut self) {
         self.ino = None;
     }
