@@ -170,6 +170,24 @@ fn learner_in_another_region_is_read_there_while_that_is_cut_off_and_leaves_noth
 }
 
 #[test]
+fn region_follows_the_groups_that_it_lacks_once() {
+    let cluster = cluster("lan3");
+    let follow = |groups: &[&str]| {
+        let said = cluster.globalfs_ok(&[&["region", "follow", "--json", "ap"], groups].concat());
+        let said: Value = serde_json::from_str(&said).unwrap();
+        let added = said["groups"].as_array().unwrap().iter().filter(|group| group["added"] == true);
+        added.map(|group| group["group"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    let (code, why) = refused(&cluster, &["region", "follow", "ap", "us", "mars"]);
+    assert!(code == 3 && why.contains("mars"), "{code} {why}");
+    assert_eq!(follow(&["us"]), ["us"]);
+    assert_eq!(members(&cluster, "us"), roles(&[("us-1", "voter"), ("ap-2", "learner")]), "on the idle node");
+    assert_eq!(follow(&[]), ["eu"]);
+    assert!(follow(&[]).is_empty());
+    check_digests(&cluster);
+}
+
+#[test]
 fn voters_are_replaced_by_fresh_nodes_while_mounts_write_and_everything_restarts() {
     let mut cluster = cluster("lan3");
     let writers = [Writer::start(cluster.mount("us").join("us/work")), Writer::start(cluster.mount("us").join("root"))];

@@ -8,6 +8,7 @@ pub mod client;
 pub mod collect;
 pub mod completion;
 pub mod explain;
+mod follow;
 pub mod fsck;
 pub mod group;
 pub mod identity;

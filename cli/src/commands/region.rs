@@ -11,7 +11,7 @@ use serde_json::json;
 use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
 use super::usage::{self, Location};
-use super::{place, service, topology};
+use super::{follow, place, service, topology};
 use crate::args::Globals;
 use crate::config::topology::{RegionEntry, portable};
 use crate::config::{Cluster, Region, find};
@@ -27,6 +27,7 @@ const GRACE: Duration = Duration::from_secs(15);
 #[command(after_help = "Examples:
   globalfs region list
   globalfs region add sa --bucket s3://my-bucket/sa
+  globalfs region follow sa
   globalfs region remove sa
 
 Running nodes and mounts pick up changes within seconds. Changes require client.admin.key.")]
@@ -66,6 +67,14 @@ for any nodes.")]
         #[arg(long)]
         json: bool,
     },
+    /// Give a region a replica of every group, so that its mounts read names, attributes and small files nearby
+    #[command(after_help = "Examples:
+  globalfs region follow ap
+  globalfs region follow ap eu --json       only the groups eu and global
+
+Groups without a member in the region get a learner there. Run the command again after an interruption, and after \
+`globalfs group create`. `globalfs group remove-learner` undoes it.")]
+    Follow(follow::FollowArgs),
     /// Remove a region without nodes; if files still need its bucket, list them instead
     #[command(after_help = "Examples:
   globalfs region remove sa
@@ -94,6 +103,10 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
         Action::List { .. } => Ok(Exit::Done),
         Action::Add { region, bucket, no_check, json } => {
             add(client, (&file, &cluster), (region, bucket), !no_check, *json).await
+        }
+        Action::Follow(args) => {
+            let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, shows_progress: !args.json };
+            follow::run(&operator, args).await
         }
         Action::Remove { region, json } => {
             let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, shows_progress: !json };

@@ -130,6 +130,11 @@ impl Operator<'_> {
             match found {
                 Ok(Some(found)) => return Ok(found.members),
                 Err(error) if Instant::now() >= until => return Err(client_failure(error)),
+                Ok(None) if Instant::now() >= until => {
+                    let problem =
+                        format!("the primary of group {} reports no members: see `globalfs status`", group.name);
+                    return Err(Failure::new(Exit::Unavailable, problem));
+                }
                 _ => tokio::time::sleep(PAUSE).await,
             }
         }
