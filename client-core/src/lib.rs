@@ -5,7 +5,7 @@
 //! * [`call`]: one request over all its attempts, with [`backoff`] between them. [`pending`] and [`window`] keep the
 //!   ids under which updates execute once.
 //! * [`cache`]: the answers that need no request, with [`content`] and [`listings`]. [`fill`] derives its entries from
-//!   replies, and [`multi_group`] does so for updates of several groups.
+//!   replies, and [`multi_group`] does so for updates of several groups. [`walk`] decides what to prefetch.
 
 pub mod append_only_map;
 pub mod backoff;
@@ -20,4 +20,5 @@ pub mod pending;
 pub mod progress;
 pub mod route;
 pub mod session;
+pub mod walk;
 pub mod window;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use client_core::cache::pages::Page;
+use client_core::walk::Demand;
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
@@ -13,7 +14,7 @@ use super::{Fs, FsResult};
 use crate::errno::Errno;
 
 /// Entries asked for at once.
-const PAGE_ENTRIES: u32 = 1024;
+pub(super) const PAGE_ENTRIES: u32 = 1024;
 /// No more entries with attributes fit into one reply, unless the kernel's buffer is unusually large.
 const PLUS_ENTRIES_MAX: usize = 256;
 /// Offsets of `.` and `..`; entries' cookies are larger.
@@ -136,8 +137,12 @@ impl Fs {
         let page = match known.filter(|page| !plus || self.are_attrs_known(node.home, page.rest(after))) {
             Some(page) => page,
             None => {
+                if after == 0 {
+                    self.note_inode_miss(Demand::Listing, dir.ino);
+                }
                 let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus };
                 let ReadAnswer::Entries { entries, end } = self.ask(node, op).await? else { return Err(Errno::EIO) };
+                self.note_listed(node, &entries);
                 Arc::new(Page { after, entries, end, plus })
             }
         };

@@ -22,6 +22,7 @@ mod nameless;
 mod names;
 mod newest;
 mod orphans;
+mod prefetch;
 mod ranges;
 mod read;
 mod removals;
@@ -96,6 +97,7 @@ pub struct Fs {
     changed_files: Arc<ChangedFiles>,
     drafts: Arc<drafts::Drafts>,
     walks: newest::Walks,
+    prefetcher: prefetch::Prefetcher,
     keeps_access_times: bool,
     accessed: Arc<accessed::AccessTimes>,
     /// For tasks that outlive their caller.
@@ -144,6 +146,7 @@ impl Fs {
             changed_files: Arc::default(),
             drafts: Arc::new(drafts::Drafts::new(config.creation)),
             walks: newest::Walks::default(),
+            prefetcher: prefetch::Prefetcher::new(&config.limits),
             keeps_access_times: config.access_times,
             accessed: Arc::default(),
             this: this.clone(),

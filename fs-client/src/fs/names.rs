@@ -115,6 +115,7 @@ impl Fs {
         if let Some(dirent) = cache.dirent(parent.home, parent.ino, name) {
             return Ok(dirent.map(|dirent| (dirent, cache.attr(dirent.home, dirent.ino))));
         }
+        self.note_name_miss(parent.ino, name);
         let known = || cache.dirent(parent.home, parent.ino, name);
         match self.ask_unless(parent, ReadOp::Lookup { parent: parent.ino, name: name.clone() }, known).await? {
             Answer::Cache(dirent) => Ok(dirent.map(|dirent| (dirent, cache.attr(dirent.home, dirent.ino)))),

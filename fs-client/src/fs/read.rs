@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client_core::content::{FileMap, Piece, Source};
+use client_core::walk::Demand;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
@@ -22,7 +23,7 @@ use crate::error::Error;
 use crate::waiting;
 
 /// Content is asked for in stretches of this length at least, so that a sequential reader seldom asks.
-const STRETCH_BYTES: u64 = 1 << 30;
+pub(super) const STRETCH_BYTES: u64 = 1 << 30;
 /// A read that starts within this distance of the previous one's end counts as sequential.
 const NEAR_BYTES: u64 = 2 << 20;
 /// Attempts at one read, each with a fresh map, while the file keeps changing.
@@ -132,6 +133,7 @@ impl Fs {
         {
             return Ok(map);
         }
+        self.note_inode_miss(Demand::Content, node.ino);
         let len = STRETCH_BYTES.max(to - offset);
         let op = ReadOp::Content { ino: node.ino, offset, len };
         let ReadAnswer::Content { attr, content } = self.ask(node, op).await? else { return Err(Errno::EIO) };

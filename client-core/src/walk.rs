@@ -1,0 +1,199 @@
+//! Detects programs that work through a directory which they have listed, such as `ls -l`, `find` or `cp -r`.
+//!
+//! Such a program misses the cache once per entry, and pays a round trip each time. The detector remembers recent
+//! listings in chunks. After the second miss of a kind in a chunk it tells the driver to prefetch that kind for the whole
+//! chunk; while a walk goes on, the first miss is enough. Prefetches are ordinary reads, so they cannot affect consistency.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use metadata::footprint::{key_dirent, key_inode};
+use metadata::read::ListEntry;
+use metadata::types::{Dirent, InodeId, NodeRef};
+use multicast::command::Key;
+
+/// Entries that are prefetched together. A program that stops early wastes at most this many reads per two misses.
+const CHUNK_ENTRIES: usize = 256;
+/// Misses in an older listing are not taken for a walk.
+const LISTING_AGE_MAX: Duration = Duration::from_secs(60);
+/// A walk has ended when it has caused no prefetch for this long.
+const WALK_PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// The part of each entry that a walk needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Demand {
+    /// The lookup of its name, with its attributes.
+    Name,
+    /// The map of a file, with its inline bytes.
+    Content,
+    /// The entries of a subdirectory.
+    Listing,
+}
+
+/// Consecutive entries of a directory, as they were listed.
+#[derive(Debug)]
+pub struct Chunk {
+    /// The listed directory.
+    pub dir: NodeRef,
+    /// Names with their inodes.
+    pub entries: Vec<(Bytes, Dirent)>,
+}
+
+impl Chunk {
+    fn keys(&self) -> impl Iterator<Item = Key> {
+        self.entries.iter().flat_map(|(name, dirent)| [key_dirent(self.dir.ino, name), key_inode(dirent.ino)])
+    }
+}
+
+#[derive(Debug)]
+struct TrackedChunk {
+    chunk: Arc<Chunk>,
+    listed_at: Duration,
+    /// By [`Demand`].
+    states: [ChunkState; 3],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ChunkState {
+    Untouched,
+    Missed(Key),
+    Prefetched,
+}
+
+/// Recent listings and the cache misses in them. Times count from any fixed moment.
+#[derive(Debug, Default)]
+pub struct WalkDetector {
+    entries_max: usize,
+    entries: usize,
+    /// Oldest first; the first has the number `dropped`.
+    chunks: VecDeque<TrackedChunk>,
+    dropped: usize,
+    /// The number of the newest chunk that has each name and inode.
+    numbers: BTreeMap<Key, usize>,
+    /// By [`Demand`].
+    last_prefetch: [Option<Duration>; 3],
+}
+
+impl WalkDetector {
+    /// A detector that remembers at most `entries_max` listed entries.
+    #[must_use]
+    pub fn new(entries_max: usize) -> WalkDetector {
+        WalkDetector { entries_max, ..WalkDetector::default() }
+    }
+
+    /// Records a page of a listing. Returns its first chunk.
+    pub fn listed(&mut self, dir: NodeRef, entries: &[ListEntry], now: Duration) -> Option<Arc<Chunk>> {
+        let mut first = None;
+        for entries in entries.chunks(CHUNK_ENTRIES) {
+            // Copies, because a name keeps its reply's whole frame alive.
+            let entries = entries.iter().map(|entry| (Bytes::copy_from_slice(&entry.name), entry.dirent)).collect();
+            let chunk = Arc::new(Chunk { dir, entries });
+            let number = self.dropped + self.chunks.len();
+            self.numbers.extend(chunk.keys().map(|key| (key, number)));
+            self.entries += chunk.entries.len();
+            first.get_or_insert_with(|| chunk.clone());
+            self.chunks.push_back(TrackedChunk { chunk, listed_at: now, states: [ChunkState::Untouched; 3] });
+        }
+        self.trim(now);
+        first
+    }
+
+    /// A lookup has missed the cache. Returns the chunk whose names to prefetch, if any.
+    pub fn name_missed(&mut self, dir: InodeId, name: &[u8], now: Duration) -> Option<Arc<Chunk>> {
+        self.missed(Demand::Name, key_dirent(dir, name), now)
+    }
+
+    /// A read of an inode has missed the cache. Returns the chunk for which to prefetch `demand`, if any.
+    pub fn inode_missed(&mut self, demand: Demand, ino: InodeId, now: Duration) -> Option<Arc<Chunk>> {
+        self.missed(demand, key_inode(ino), now)
+    }
+
+    /// True while a walk with this demand goes on.
+    #[must_use]
+    pub fn is_walking(&self, demand: Demand, now: Duration) -> bool {
+        self.last_prefetch[demand as usize].is_some_and(|at| now.saturating_sub(at) <= WALK_PAUSE_MAX)
+    }
+
+    fn missed(&mut self, demand: Demand, key: Key, now: Duration) -> Option<Arc<Chunk>> {
+        self.trim(now);
+        let is_walking = self.is_walking(demand, now);
+        let tracked = self.chunks.get_mut(self.numbers.get(&key)? - self.dropped)?;
+        let state = &mut tracked.states[demand as usize];
+        match *state {
+            ChunkState::Prefetched => None,
+            // One file that keeps changing is no walk.
+            ChunkState::Missed(first) if first == key => None,
+            ChunkState::Untouched if !is_walking => {
+                *state = ChunkState::Missed(key);
+                None
+            }
+            ChunkState::Untouched | ChunkState::Missed(_) => {
+                *state = ChunkState::Prefetched;
+                self.last_prefetch[demand as usize] = Some(now);
+                Some(tracked.chunk.clone())
+            }
+        }
+    }
+
+    fn trim(&mut self, now: Duration) {
+        while let Some(oldest) = self.chunks.front()
+            && (self.entries > self.entries_max || now.saturating_sub(oldest.listed_at) > LISTING_AGE_MAX)
+        {
+            for key in oldest.chunk.keys() {
+                if self.numbers.get(&key) == Some(&self.dropped) {
+                    self.numbers.remove(&key);
+                }
+            }
+            self.entries -= oldest.chunk.entries.len();
+            self.dropped += 1;
+            self.chunks.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::types::FileKind;
+    use multicast::ids::GroupId;
+
+    use super::*;
+
+    const DIR: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+
+    fn list(detector: &mut WalkDetector, count: u64, second: u64) {
+        let entry = |number: u64| {
+            let dirent = NodeRef { ino: InodeId(100 + number), kind: FileKind::File, ..DIR };
+            ListEntry { cookie: 3 + number, name: number.to_string().into(), dirent, attr: None }
+        };
+        detector.listed(DIR, &(0..count).map(entry).collect::<Vec<_>>(), Duration::from_secs(second));
+    }
+
+    /// The number of entries to prefetch.
+    fn miss(detector: &mut WalkDetector, number: u64, second: u64) -> usize {
+        let chunk = detector.name_missed(DIR.ino, number.to_string().as_bytes(), Duration::from_secs(second));
+        chunk.map_or(0, |chunk| chunk.entries.len())
+    }
+
+    #[test]
+    fn second_name_starts_a_walk_and_each_chunk_is_prefetched_once() {
+        let mut detector = WalkDetector::new(1000);
+        list(&mut detector, 600, 0);
+        assert_eq!([7, 7, 9999, 8, 9].map(|number| miss(&mut detector, number, 0)), [0, 0, 0, 256, 0]);
+        assert!(detector.inode_missed(Demand::Content, InodeId(100), Duration::ZERO).is_none(), "another demand");
+        assert_eq!(miss(&mut detector, 300, 1), 256, "the walk goes on");
+        assert_eq!([520, 521].map(|number| miss(&mut detector, number, 10)), [0, 88], "it had ended");
+    }
+
+    #[test]
+    fn old_listings_make_room_and_take_nothing_of_newer_ones_along() {
+        let mut detector = WalkDetector::new(150);
+        list(&mut detector, 100, 0);
+        list(&mut detector, 60, 0);
+        assert_eq!([80, 81, 1, 2].map(|number| miss(&mut detector, number, 0)), [0, 0, 0, 60]);
+        list(&mut detector, 60, 0);
+        assert_eq!([1, 2].map(|number| miss(&mut detector, number, 61)), [0, 0]);
+        assert_eq!((detector.entries, detector.numbers.len()), (0, 0));
+    }
+}

@@ -1,0 +1,179 @@
+//! Fills the cache ahead of a program that walks through directories: many reads share one round trip.
+
+use std::time::{Duration, Instant};
+
+use client_core::walk::{Chunk, Demand, WalkDetector};
+use metadata::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::types::{FileKind, InodeId, NodeRef};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::Fs;
+use super::dirs::PAGE_ENTRIES;
+use super::read::STRETCH_BYTES;
+use crate::config::Limits;
+
+/// Prefetches in flight. A node takes 1,024 requests of a client at once, and the programs' own must find room.
+const READS_MAX: usize = 512;
+/// A prefetch that takes longer is of no use. It must not keep its permit while a region is cut off.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// Entries that the prefetched subdirectories of one chunk may have together.
+const LISTED_ENTRIES_MAX: u64 = 4096;
+/// The map of a larger file may be long, and its blobs take longer than the round trip for it.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The state of prefetching in one [`Fs`].
+pub(super) struct Prefetcher {
+    detector: Mutex<WalkDetector>,
+    permits: Semaphore,
+    began: Instant,
+}
+
+impl Prefetcher {
+    pub(super) fn new(limits: &Limits) -> Prefetcher {
+        Prefetcher {
+            // Half of the cache's room for names, so that prefetched entries stay until they are used.
+            detector: Mutex::new(WalkDetector::new(limits.cache_entries_max / 4)),
+            permits: Semaphore::new(READS_MAX.min(limits.reads_max / 2)),
+            began: Instant::now(),
+        }
+    }
+
+    fn detect<T>(&self, with: impl FnOnce(&mut WalkDetector, Duration) -> T) -> T {
+        with(&mut self.detector.lock(), self.began.elapsed())
+    }
+}
+
+impl Fs {
+    /// A program has got this page of a directory from a replica.
+    pub(super) fn note_listed(&self, dir: NodeRef, entries: &[ListEntry]) {
+        if !self.is_linearizable() {
+            self.prefetcher.detect(|detector, now| detector.listed(dir, entries, now));
+        }
+    }
+
+    /// A lookup is about to go to a replica.
+    pub(super) fn note_name_miss(&self, dir: InodeId, name: &[u8]) {
+        if let Some(chunk) = self.prefetcher.detect(|detector, now| detector.name_missed(dir, name, now)) {
+            self.prefetch(Demand::Name, &chunk, |other, _| other == name);
+        }
+    }
+
+    /// A read of a file's map or a directory's first page is about to go to a replica.
+    pub(super) fn note_inode_miss(&self, demand: Demand, ino: InodeId) {
+        if let Some(chunk) = self.prefetcher.detect(|detector, now| detector.inode_missed(demand, ino, now)) {
+            self.prefetch(demand, &chunk, |_, other| other == ino);
+        }
+    }
+
+    /// Reads what the cache lacks of a chunk, except for the entry that the program `is_asking` for itself.
+    fn prefetch(&self, demand: Demand, chunk: &Chunk, is_asking: impl Fn(&[u8], InodeId) -> bool) {
+        let (cache, dir, home) = (self.volume.cache(), chunk.dir, chunk.dir.home);
+        let mut room = LISTED_ENTRIES_MAX;
+        for (name, node) in chunk.entries.iter().filter(|(name, node)| !is_asking(name, node.ino)) {
+            let ino = node.ino;
+            // An inode of another group has no size here, and is left out: its region may be far away or cut off.
+            let size_up_to = |max| cache.attr_hint(home, ino).map(|attr| attr.size).filter(|size| *size <= max);
+            match (demand, node.kind) {
+                (Demand::Name, _) if cache.dirent(home, dir.ino, name).is_none() => {
+                    self.spawn_prefetch(dir, ReadOp::Lookup { parent: dir.ino, name: name.clone() });
+                }
+                (Demand::Content, FileKind::File)
+                    if cache.map(home, ino).is_none() && size_up_to(FILE_BYTES_MAX).is_some_and(|size| size > 0) =>
+                {
+                    self.spawn_prefetch(*node, ReadOp::Content { ino, offset: 0, len: STRETCH_BYTES });
+                }
+                (Demand::Listing, FileKind::Directory) if cache.page(home, ino, 0).is_none() => {
+                    // A directory's size is the number of its entries.
+                    let Some(entries) = size_up_to(room) else { continue };
+                    room -= entries;
+                    self.spawn_prefetch(*node, ReadOp::ReadDir { dir: ino, after: 0, limit: PAGE_ENTRIES, plus: true });
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Sends a read whose answer only the cache takes. If it fails, the program asks itself and gets the error.
+    fn spawn_prefetch(&self, node: NodeRef, op: ReadOp) {
+        let Some(fs) = self.this.upgrade() else { return };
+        tokio::spawn(tokio::time::timeout(PATIENCE, async move {
+            let _permit = fs.prefetcher.permits.acquire().await;
+            let Ok(Ok(ReadAnswer::Entries { entries, .. })) = fs.volume.read(node.home, op).await else { return };
+            let Some(chunk) = fs.prefetcher.detect(|detector, now| detector.listed(node, &entries, now)) else {
+                return;
+            };
+            // Not its subdirectories: prefetching stays one level ahead of the program.
+            for demand in [Demand::Name, Demand::Content] {
+                if fs.prefetcher.detect(|detector, now| detector.is_walking(demand, now)) {
+                    fs.prefetch(demand, &chunk, |_, _| false);
+                }
+            }
+        }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::Arc;
+
+    use metadata::op::NewNode;
+
+    use super::super::Directory;
+    use super::super::tests::{ROOT, make, make_file, node, write};
+    use super::*;
+    use crate::testing::MemCluster;
+
+    /// Reads a tree as `grep -r` does. Returns the contents, and how many of its calls the cache could not answer.
+    async fn walk(fs: &Arc<Fs>, dir: NodeRef) -> (Vec<u8>, usize) {
+        // With a single thread, this lets prefetches finish as they would during the program's round trip.
+        let settle = async || {
+            for _ in 0..50 {
+                tokio::task::yield_now().await;
+            }
+        };
+        let (mut contents, mut misses) =
+            (Vec::new(), usize::from(fs.volume.cache().page(dir.home, dir.ino, 0).is_none()));
+        for entry in fs.read_dir(&Directory::new(dir.ino), 0, true).await.unwrap().into_iter().skip(2) {
+            settle().await;
+            misses += usize::from(fs.lookup_cached(dir.ino, &entry.name).is_none());
+            let found = node(&fs.lookup(dir, &entry.name).await.unwrap());
+            if found.kind == FileKind::Directory {
+                let (below, missed) = Box::pin(walk(fs, found)).await;
+                contents.extend(below);
+                misses += missed;
+            } else {
+                misses += usize::from(fs.read_cached(found, 0, 9).is_none());
+                contents.extend(fs.read(found, 0, 9).await.unwrap());
+            }
+        }
+        (contents, misses)
+    }
+
+    #[tokio::test]
+    async fn walk_waits_for_few_reads_and_sees_later_changes() {
+        let (folder, cluster) = (tempfile::tempdir().unwrap(), MemCluster::new(1));
+        let (writer, reader) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
+        let mut files = Vec::new();
+        for dir in 0..10 {
+            let dir = node(&make(&writer, ROOT, &dir.to_string(), NewNode::Directory { placement: None }).await);
+            for name in 0..20 {
+                files.push(make_file(&writer, dir, &name.to_string()).await.1);
+            }
+        }
+        let fill = async |byte| {
+            for file in &files {
+                write(&writer, file, 0, &[byte]).await;
+                writer.flush(file).await.unwrap();
+            }
+        };
+        fill(1).await;
+        let (contents, misses) = walk(&reader, ROOT).await;
+        assert_eq!(contents, [1; 200]);
+        assert!(misses <= 15, "{misses} of 421 calls waited");
+        fill(2).await;
+        assert_eq!(walk(&reader, ROOT).await.0, [2; 200]);
+    }
+}
