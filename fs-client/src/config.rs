@@ -163,6 +163,8 @@ pub struct ClientConfig {
     pub creation: Creation,
     /// Files that are read get a new time of access, as `relatime` has it.
     pub access_times: bool,
+    /// Whether metadata are prefetched for programs that walk through directories.
+    pub prefetch: bool,
     /// The session to go on with; a new one if there is none.
     pub past: Option<SessionResume>,
 }
@@ -182,6 +184,7 @@ impl ClientConfig {
             on_cut: OnCut::default(),
             creation: Creation::default(),
             access_times: false,
+            prefetch: true,
             past: None,
         }
     }

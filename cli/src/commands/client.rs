@@ -45,6 +45,8 @@ pub struct ClientOptions {
     pub creation: Creation,
     /// Whether reads update access times.
     pub access_times: bool,
+    /// Whether metadata are prefetched for programs that walk through directories.
+    pub prefetch: bool,
     /// Memory for caches and buffers.
     pub memory: ByteSize,
     /// Directory and size of the disk cache for blobs.
@@ -70,6 +72,7 @@ impl ClientOptions {
             consistency: Consistency::default(),
             creation: Creation::default(),
             access_times: false,
+            prefetch: true,
             memory: ByteSize(32 << 20),
             cache: None,
             emulated: true,
@@ -94,6 +97,7 @@ impl ClientOptions {
             consistency: Consistency::default(),
             creation: Creation::default(),
             access_times: false,
+            prefetch: true,
             memory: NODE_MEMORY,
             cache: None,
             emulated: true,
@@ -160,6 +164,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         consistency: client_options.consistency,
         creation: client_options.creation,
         access_times: client_options.access_times,
+        prefetch: client_options.prefetch,
         ..ClientConfig::new(client_options.region.clone(), nodes.collect(), groups.collect())
     }
 }

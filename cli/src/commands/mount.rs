@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::client::{self, ClientOptions};
 use super::mount_host::{self, default_log, open_log};
-use super::mount_options::{OptionList, SettingArgs, Settings};
+use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
 use super::renewal::CertificateWatcher;
 use super::service::{self, Parent};
 use super::topology;
@@ -173,6 +173,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
             None => fs_client::Creation::default(),
         },
         access_times: !list.read_only && !list.no_atime,
+        prefetch: settings.prefetch != Some(Prefetch::Off),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
         region,

@@ -91,6 +91,15 @@ impl From<KernelCache> for fs_client::KernelCache {
     }
 }
 
+/// Whether metadata are prefetched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Prefetch {
+    /// Read ahead of programs that walk through directories
+    On,
+    /// Read each entry when a program asks for it
+    Off,
+}
+
 /// Mount options with a value. Each field is a long option, a name after `-o` and, with `env`, an environment variable.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
@@ -130,6 +139,9 @@ pub struct Settings {
     /// What the kernel may cache [default: on]
     #[arg(long, value_enum)]
     pub kernel_cache: Option<KernelCache>,
+    /// Whether to prefetch metadata for programs that walk through directories [default: on]
+    #[arg(long, value_enum, env = "GLOBALFS_PREFETCH", hide_env_values = true)]
+    pub prefetch: Option<Prefetch>,
 }
 
 impl Settings {
@@ -372,6 +384,8 @@ mod tests {
         assert!(parse("on_cut=wait").unwrap_err().contains("block and error"));
         assert!(parse("consistency=strong").unwrap_err().contains("close-to-open and linearizable"));
         assert!(parse("kernel_cache=yes").unwrap_err().contains("on, off and names"));
+        assert_eq!(parse("prefetch=off").unwrap().settings.prefetch, Some(Prefetch::Off));
+        assert!(parse("prefetch=no").unwrap_err().contains("on and off"));
     }
 
     /// Lines of fstab that were written for the first release.

@@ -146,7 +146,7 @@ impl Fs {
             changed_files: Arc::default(),
             drafts: Arc::new(drafts::Drafts::new(config.creation)),
             walks: newest::Walks::default(),
-            prefetcher: prefetch::Prefetcher::new(&config.limits),
+            prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
             keeps_access_times: config.access_times,
             accessed: Arc::default(),
             this: this.clone(),

@@ -24,14 +24,17 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The state of prefetching in one [`Fs`].
 pub(super) struct Prefetcher {
+    /// If false, the detector gets no listings, and so never finds a walk.
+    is_enabled: bool,
     detector: Mutex<WalkDetector>,
     permits: Semaphore,
     began: Instant,
 }
 
 impl Prefetcher {
-    pub(super) fn new(limits: &Limits) -> Prefetcher {
+    pub(super) fn new(limits: &Limits, is_enabled: bool) -> Prefetcher {
         Prefetcher {
+            is_enabled,
             // Half of the cache's room for names, so that prefetched entries stay until they are used.
             detector: Mutex::new(WalkDetector::new(limits.cache_entries_max / 4)),
             permits: Semaphore::new(READS_MAX.min(limits.reads_max / 2)),
@@ -47,7 +50,7 @@ impl Prefetcher {
 impl Fs {
     /// A program has got this page of a directory from a replica.
     pub(super) fn note_listed(&self, dir: NodeRef, entries: &[ListEntry]) {
-        if !self.is_linearizable() {
+        if self.prefetcher.is_enabled && !self.is_linearizable() {
             self.prefetcher.detect(|detector, now| detector.listed(dir, entries, now));
         }
     }
@@ -124,7 +127,8 @@ mod tests {
     use super::super::Directory;
     use super::super::tests::{ROOT, make, make_file, node, write};
     use super::*;
-    use crate::testing::MemCluster;
+    use crate::config::ClientConfig;
+    use crate::testing::{MemCluster, store};
 
     /// Reads a tree as `grep -r` does. Returns the contents, and how many of its calls the cache could not answer.
     async fn walk(fs: &Arc<Fs>, dir: NodeRef) -> (Vec<u8>, usize) {
@@ -175,5 +179,23 @@ mod tests {
         assert!(misses <= 15, "{misses} of 421 calls waited");
         fill(2).await;
         assert_eq!(walk(&reader, ROOT).await.0, [2; 200]);
+    }
+
+    #[tokio::test]
+    async fn walk_without_prefetch_waits_for_every_file() {
+        let (folder, cluster) = (tempfile::tempdir().unwrap(), MemCluster::new(1));
+        let writer = cluster.fs(folder.path()).await;
+        for name in 0..20 {
+            let file = make_file(&writer, ROOT, &name.to_string()).await.1;
+            write(&writer, &file, 0, &[1]).await;
+            writer.flush(&file).await.unwrap();
+        }
+        for prefetch in [true, false] {
+            let config = ClientConfig { prefetch, ..cluster.config() };
+            let reader = Fs::start(cluster.client(), &config, Some(store(folder.path()).await));
+            let (contents, misses) = walk(&reader, ROOT).await;
+            assert_eq!(contents, [1; 20]);
+            assert_eq!(misses < 20, prefetch, "{misses} of 41 calls waited");
+        }
     }
 }
