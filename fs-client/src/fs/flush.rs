@@ -143,10 +143,6 @@ impl Fs {
     async fn flush_now(&self, file: &Arc<OpenFile>) -> FsResult<()> {
         self.publish_causes(file).await;
         let _work = file.work.lock().await;
-        if self.with_state(file, |state| state.is_flushing()) {
-            // An earlier flush has panicked. Its batch may not be committed, so no later fsync may succeed.
-            return Err(Errno::EIO);
-        }
         self.resolve_in_doubt(file).await?;
         let mut delivery = match self.begin_flush(file) {
             Some(delivery) => delivery,
@@ -175,8 +171,12 @@ impl Fs {
     }
 
     /// Sends the update in doubt again, if there is one. Called under `file.work`, before any other update of the file.
-    /// Fails only if the update stays in doubt.
+    /// Fails if the fate of earlier data stays unknown.
     pub(super) async fn resolve_in_doubt(&self, file: &OpenFile) -> FsResult<()> {
+        if self.with_state(file, |state| state.is_flushing()) {
+            // An earlier flush has panicked. Its batch may not be committed, so no later fsync may succeed.
+            return Err(Errno::EIO);
+        }
         let Some((update, delivery)) = self.with_state(file, |state| state.in_doubt()) else { return Ok(()) };
         let result = match self.volume.settle(&update).await {
             Ok(Ok(_)) => {
