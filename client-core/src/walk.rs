@@ -14,7 +14,7 @@ use metadata::read::ListEntry;
 use metadata::types::{Dirent, InodeId, NodeRef};
 use multicast::command::Key;
 
-/// Entries that are prefetched together. A program that stops early wastes at most this many reads per two misses.
+/// Entries that are prefetched together. More would save round trips, and waste more if the program stops early.
 const CHUNK_ENTRIES: usize = 256;
 /// Misses in an older listing are not taken for a walk.
 const LISTING_AGE_MAX: Duration = Duration::from_secs(60);
@@ -110,9 +110,18 @@ impl WalkDetector {
         self.missed(demand, key_inode(ino), now)
     }
 
-    /// True while a walk with this demand goes on.
-    #[must_use]
-    pub fn is_walking(&self, demand: Demand, now: Duration) -> bool {
+    /// True if a recent listing has this name.
+    pub fn tracks(&mut self, dir: InodeId, name: &[u8], now: Duration) -> bool {
+        self.trim(now);
+        self.numbers.contains_key(&key_dirent(dir, name))
+    }
+
+    /// True if the driver should prefetch `demand` for a chunk that the walk has not reached yet.
+    pub fn continues_in(&mut self, demand: Demand, chunk: &Chunk, now: Duration) -> bool {
+        self.is_walking(demand, now) && chunk.keys().next().is_some_and(|key| self.missed(demand, key, now).is_some())
+    }
+
+    fn is_walking(&self, demand: Demand, now: Duration) -> bool {
         self.last_prefetch[demand as usize].is_some_and(|at| now.saturating_sub(at) <= WALK_PAUSE_MAX)
     }
 

@@ -135,7 +135,10 @@ impl Fs {
         }
         let known = self.volume.cache().page(node.home, node.ino, after);
         let page = match known.filter(|page| !plus || self.are_attrs_known(node.home, page.rest(after))) {
-            Some(page) => page,
+            Some(page) => {
+                self.note_listed_again(node, &page.entries);
+                page
+            }
             None => {
                 if after == 0 {
                     self.note_inode_miss(Demand::Listing, dir.ino);

@@ -19,6 +19,8 @@ const READS_MAX: usize = 512;
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Entries that the prefetched subdirectories of one chunk may have together.
 const LISTED_ENTRIES_MAX: u64 = 4096;
+/// Entries asked for beyond a directory's known size: a full page does not show that it is the last.
+const SPARE_ENTRIES: u32 = 16;
 /// The map of a larger file may be long, and its blobs take longer than the round trip for it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -52,6 +54,15 @@ impl Fs {
     pub(super) fn note_listed(&self, dir: NodeRef, entries: &[ListEntry]) {
         if self.prefetcher.is_enabled && !self.is_linearizable() {
             self.prefetcher.detect(|detector, now| detector.listed(dir, entries, now));
+        }
+    }
+
+    /// A program has got this page of a directory from the cache.
+    pub(super) fn note_listed_again(&self, dir: NodeRef, entries: &[ListEntry]) {
+        let is_tracked =
+            |first: &ListEntry| self.prefetcher.detect(|detector, now| detector.tracks(dir.ino, &first.name, now));
+        if !entries.first().is_none_or(is_tracked) {
+            self.note_listed(dir, entries);
         }
     }
 
@@ -90,7 +101,9 @@ impl Fs {
                     // A directory's size is the number of its entries.
                     let Some(entries) = size_up_to(room) else { continue };
                     room -= entries;
-                    self.spawn_prefetch(*node, ReadOp::ReadDir { dir: ino, after: 0, limit: PAGE_ENTRIES, plus: true });
+                    // The node reserves memory for as many entries as a request allows.
+                    let limit = (entries as u32 + SPARE_ENTRIES).min(PAGE_ENTRIES);
+                    self.spawn_prefetch(*node, ReadOp::ReadDir { dir: ino, after: 0, limit, plus: true });
                 }
                 _ => {}
             }
@@ -108,7 +121,7 @@ impl Fs {
             };
             // Not its subdirectories: prefetching stays one level ahead of the program.
             for demand in [Demand::Name, Demand::Content] {
-                if fs.prefetcher.detect(|detector, now| detector.is_walking(demand, now)) {
+                if fs.prefetcher.detect(|detector, now| detector.continues_in(demand, &chunk, now)) {
                     fs.prefetch(demand, &chunk, |_, _| false);
                 }
             }
