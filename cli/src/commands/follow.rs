@@ -17,7 +17,7 @@ pub struct FollowArgs {
     region: String,
     /// Only these groups, and `global`, which every path leads through [default: all]
     groups: Vec<String>,
-    /// Return without waiting until the new learners have caught up
+    /// Return without waiting until the learners have caught up
     #[arg(long)]
     no_wait: bool,
     /// How long to wait for each learner to catch up; it continues after a timeout
@@ -39,10 +39,14 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
         return Err(Failure::new(Exit::Config, problem));
     }
     let is_chosen = |group: &&Group| named.is_empty() || named.contains(&group.id) || group.id == GroupId::GLOBAL;
-    let mut replicas = Vec::new();
+    let (mut replicas, mut learners) = (Vec::new(), Vec::new());
     for group in cluster.groups.iter().filter(is_chosen) {
         let members = operator.members(group).await?;
-        if let Some(node) = nodes.iter().find(|node| members.member(node.id).is_some()) {
+        let has_voter = |node: &&&Node| members.member(node.id).is_some_and(|member| member.is_voter());
+        if let Some(node) = nodes.iter().filter(|node| members.member(node.id).is_some()).max_by_key(has_voter) {
+            if !has_voter(&node) {
+                learners.push((group, *node));
+            }
             replicas.push((group, *node, false));
             continue;
         }
@@ -51,9 +55,10 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
         })?;
         operator.add(group, node, TargetRole::Learner).await?;
         replicas.push((group, node, true));
+        learners.push((group, node));
     }
-    // Only now, so that all learners catch up at the same time.
-    for (group, node, _) in replicas.iter().filter(|(.., is_added)| *is_added && !args.no_wait) {
+    // Only now, so that all learners catch up at the same time. Those of an interrupted run are among them.
+    for (group, node) in learners.into_iter().filter(|_| !args.no_wait) {
         operator.await_member(group, node, TargetRole::Learner).await?;
     }
     if args.json {
