@@ -66,7 +66,15 @@ impl ClientBugs {
                 altered.iter_mut().filter(|other| other.group != *group).for_each(|other| other.footprint.clear());
                 *destinations = altered.into();
             }
-            (_, _, Reply::Read { position, .. } | Reply::Updated { position, .. }) => {
+            (
+                _,
+                Expect::Read { group, .. } | Expect::Update { group, .. },
+                Reply::Read { position, .. } | Reply::Updated { position, .. },
+            ) => {
+                let is_ahead = session.progress().stream(*group).is_none_or(|(_, at)| at < position.index);
+                if bug == Bug::CacheBehindClock && is_ahead {
+                    self.withheld.advance(*group, std::mem::take(&mut position.index));
+                }
                 self.alter_dependencies(&mut position.dependencies);
             }
             _ => {}
