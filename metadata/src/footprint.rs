@@ -18,6 +18,7 @@ use multicast::ids::GroupId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::birth::{Birth, BirthShard};
+use crate::journal::Batch;
 use crate::op::{FsOp, RenameMode};
 use crate::read::ReadOp;
 use crate::types::{FileKind, InodeId, NodeRef};
@@ -202,7 +203,7 @@ impl FsOp {
             }
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
             FsOp::CancelMove { home, dir } => footprint.touch(*home, key_transfer(*dir), Mode::Write),
-            FsOp::Collected { home, .. } | FsOp::ReserveNumbers { home } => {
+            FsOp::Collected { home, .. } | FsOp::ReserveNumbers { home } | FsOp::Batch(Batch { home, .. }) => {
                 footprint.0.entry(*home).or_default();
             }
         }

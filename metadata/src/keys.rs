@@ -31,6 +31,9 @@
 //! | 1a | arriving directory | ino | [`Arriving`](crate::rows::Arriving) |
 //! | 1b | reserved numbers | session | [`Reserved`](crate::rows::Reserved) |
 //! | 1c | topology | | [`Topology`](crate::rows::Topology); in the global group only |
+//! | 1d | journal | session | [`JournalRow`](crate::rows::JournalRow) |
+//! | 1e | leases | ino / 512 | [`LeaseBlock`](crate::rows::LeaseBlock) |
+//! | 1f | contested | | [`Contested`](crate::rows::Contested) |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -70,6 +73,8 @@ pub(crate) const DEPARTING: u8 = 0x18;
 pub(crate) const STALE_COPY: u8 = 0x19;
 pub(crate) const ARRIVING: u8 = 0x1a;
 pub(crate) const RESERVED: u8 = 0x1b;
+pub(crate) const JOURNAL: u8 = 0x1d;
+pub(crate) const LEASES: u8 = 0x1e;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -194,6 +199,18 @@ pub(crate) fn reserved(session: SessionId) -> Vec<u8> {
 
 pub(crate) fn topology() -> Vec<u8> {
     vec![0x1c]
+}
+
+pub(crate) fn journal(session: SessionId) -> Vec<u8> {
+    numbered(JOURNAL, session.0)
+}
+
+pub(crate) fn leases(block: u64) -> Vec<u8> {
+    numbered(LEASES, block)
+}
+
+pub(crate) fn contested() -> Vec<u8> {
+    vec![0x1f]
 }
 
 pub(crate) fn stale_copy(dir: InodeId, cookie: u64) -> Vec<u8> {

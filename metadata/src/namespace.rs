@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use multicast::command::{Command, Key};
-use multicast::ids::{GroupId, SessionId};
-use multicast::{Context, Contributions, Level, Machine};
+use multicast::ids::{GroupId, LogIndex, SessionId};
+use multicast::{Context, Contributions, Level, LockedKeys, Machine};
 use serde::de::DeserializeOwned;
 
 pub use crate::answer::read;
 use crate::error::Error;
 use crate::footprint::key_inode;
+use crate::journal::JOURNAL_LEVEL;
 use crate::op::FsOp;
 use crate::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::rows::{Counters, InodeRow, Volume};
@@ -30,6 +31,18 @@ pub struct Changes {
     pub keys: Vec<Key>,
     /// Inodes that lost their last name and wait for their holders to let go.
     pub orphans: Vec<InodeId>,
+    /// Sessions that have lost the leases of a journal without knowing it. Their copies must stop answering.
+    pub revoked: Vec<SessionId>,
+}
+
+/// The place of an executing command in its group's log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Surroundings<'a> {
+    pub(crate) index: LogIndex,
+    /// An unfinished command is about to change something that this one changes.
+    is_contended: bool,
+    /// All that unfinished commands are about to change.
+    pub(crate) locked: LockedKeys<'a>,
 }
 
 /// The original value of each key that an update has written.
@@ -85,7 +98,7 @@ impl<S: StoreMut> Namespace<S> {
     /// one changes.
     fn contribute_beside(&mut self, is_contended: bool, command: &Command) -> Bytes {
         let contribution = match admit(command).ok().filter(|op| op.level() <= self.level) {
-            Some(op) => self.contribution(&op).and_then(|mut part| {
+            Some(op) => self.contribution_unless_leased(&op).and_then(|mut part| {
                 if part.refusals.is_empty() && !is_contended {
                     part.facts.directories = self.changing_directories(&op)?;
                 }
@@ -100,19 +113,18 @@ impl<S: StoreMut> Namespace<S> {
     /// Executes a command and returns its encoded [`Outcome`]. `contributions` holds those of all its destinations if
     /// there are several.
     pub fn execute(&mut self, now: TimeNs, command: &Command, contributions: &Contributions) -> Bytes {
-        self.execute_beside(now, false, command, contributions)
+        self.execute_beside(now, Surroundings::default(), command, contributions)
     }
 
-    /// As [`Namespace::execute`]. `is_contended`: an unfinished command is about to change something that this one
-    /// changes.
+    /// As [`Namespace::execute`], in a log.
     fn execute_beside(
         &mut self,
         now: TimeNs,
-        is_contended: bool,
+        around: Surroundings<'_>,
         command: &Command,
         contributions: &Contributions,
     ) -> Bytes {
-        let outcome = self.run(now, is_contended, command, contributions);
+        let outcome = self.run(now, around, command, contributions);
         let own = self.changes.keys.len();
         let drained = self.drain();
         self.record_failure(drained);
@@ -196,7 +208,7 @@ impl<S: StoreMut> Namespace<S> {
     fn run(
         &mut self,
         now: TimeNs,
-        is_contended: bool,
+        around: Surroundings<'_>,
         command: &Command,
         contributions: &Contributions,
     ) -> Result<Outcome, Error> {
@@ -209,6 +221,10 @@ impl<S: StoreMut> Namespace<S> {
         let is_known = op.level() <= self.level;
         let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
             return Ok(Err(OpError::Errno(Errno::Malformed)));
+        } else if let FsOp::Batch(batch) = &op {
+            return Ok(Ok(Done::Batch(Box::new(self.run_batch(now, session, batch, around)?))));
+        } else if !command.is_multi_group() && self.level >= JOURNAL_LEVEL && self.recall(now, &op)? {
+            return Ok(Err(OpError::Stale(Vec::new())));
         } else if !op.outline().is_joint {
             (self.run_alone(now, session, &op)?, false)
         } else if command.is_multi_group() {
@@ -220,12 +236,16 @@ impl<S: StoreMut> Namespace<S> {
             let contribution = self.contribution(&op)?;
             self.run_joint(now, session, &op, Some(vec![contribution]))?
         };
+        if outcome.is_err() && command.is_multi_group() && self.level >= JOURNAL_LEVEL {
+            // The contribution has refused for a lease, but could not write the recall.
+            self.recall(now, &op)?;
+        }
         if outcome.is_ok() && !unchanged {
             let footprint = command.footprint(self.group).unwrap_or_default();
             self.changes.keys.extend(footprint.iter().filter(|(_, mode)| mode.changes()).map(|(key, _)| *key));
         }
         match outcome {
-            Ok(done) if !is_contended => {
+            Ok(done) if !around.is_contended => {
                 let mut directories = self.directories_of(&op)?;
                 if !unchanged {
                     directories.append(&mut far);
@@ -277,7 +297,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Decides on an update that may have several destinations, and does this group's part of it. Also says whether it
     /// succeeded without changing anything.
-    fn run_joint(
+    pub(crate) fn run_joint(
         &mut self,
         now: TimeNs,
         session: SessionId,
@@ -311,8 +331,19 @@ impl<S: StoreMut> Namespace<S> {
         Ok((done.ok_or(OpError::Errno(Errno::Malformed)), false))
     }
 
+    /// As [`Namespace::contribution`], for a command of several groups. Leased inodes may change at any moment, so
+    /// nothing is said about them.
+    fn contribution_unless_leased(&self, op: &FsOp) -> Result<Contribution, Error> {
+        if self.level < JOURNAL_LEVEL || self.leases_against(op)?.is_empty() {
+            return self.contribution(op);
+        }
+        let mut part = Contribution { level: self.level, ..Contribution::default() };
+        verdict::note::<()>(&mut part.refusals, Err(EarlyExit::again()))?;
+        Ok(part)
+    }
+
     /// This group's part of the verdict on an update that may have several destinations.
-    fn contribution(&self, op: &FsOp) -> Result<Contribution, Error> {
+    pub(crate) fn contribution(&self, op: &FsOp) -> Result<Contribution, Error> {
         let mut part = Contribution { level: self.level, ..Contribution::default() };
         match op {
             FsOp::Create { .. } => self.check_create(op, &mut part)?,
@@ -332,7 +363,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Executes an update that has one destination by its nature. A refused one leaves nothing behind.
-    fn run_alone(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> Result<Outcome, Error> {
+    pub(crate) fn run_alone(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> Result<Outcome, Error> {
         self.undo = Some(Undo::new());
         let step = match op {
             FsOp::SetAttr { node, set } => self.set_attr(now, *node, set),
@@ -355,6 +386,7 @@ impl<S: StoreMut> Namespace<S> {
             | FsOp::Rmdir { .. }
             | FsOp::Rename { .. }
             | FsOp::StageMove { .. }
+            | FsOp::Batch(_)
             | FsOp::MoveInode { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         };
         let before = self.undo.take().unwrap_or_default();
@@ -393,7 +425,8 @@ impl<S: StoreMut> Machine for Namespace<S> {
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
         let now = TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX));
         self.level = context.level;
-        self.execute_beside(now, context.is_contended, command, contributions)
+        let Context { index, is_contended, locked, .. } = *context;
+        self.execute_beside(now, Surroundings { index, is_contended, locked }, command, contributions)
     }
 
     fn session_opened(&mut self, context: &Context, session: SessionId) {

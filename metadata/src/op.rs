@@ -4,6 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
+use crate::journal::{Batch, JOURNAL_LEVEL};
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
 /// The kind of a new inode, with its kind-specific data.
@@ -417,6 +418,8 @@ pub enum FsOp {
         /// The document.
         document: Bytes,
     },
+    /// The next part of the session's [journal](crate::journal).
+    Batch(Batch),
 }
 
 impl FsOp {
@@ -425,6 +428,7 @@ impl FsOp {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
+            FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }
             | FsOp::SetAttr { set: SetAttr { atime: Some(SetTime::Next(_)), .. }, .. }
             | FsOp::SetAttr { set: SetAttr { mtime: Some(SetTime::Next(_)), .. }, .. }

@@ -3,6 +3,7 @@
 use multicast::ids::{GroupId, SessionId};
 use serde::{Deserialize, Serialize};
 
+use crate::journal::BatchOutcome;
 use crate::op::{LockKind, LockRange};
 use crate::types::{Attr, Dirent, InodeId};
 
@@ -161,6 +162,8 @@ pub enum Done {
         /// The count of consecutive numbers.
         count: u32,
     },
+    /// A batch of a journal was considered; it may have been refused.
+    Batch(Box<BatchOutcome>),
 }
 
 impl Done {
@@ -171,7 +174,7 @@ impl Done {
     #[must_use]
     pub fn directories(&self) -> &[Attr] {
         match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } => &[],
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => &[],
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 directories
             }
@@ -181,7 +184,7 @@ impl Done {
     /// The attributes of the update's subject and target.
     pub(crate) fn inodes_mut(&mut self) -> impl Iterator<Item = &mut Attr> {
         let (attr, target) = match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } => (None, None),
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => (None, None),
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
             Done::Renamed { attr, target, .. } => (Some(attr), target.as_mut()),
         };
@@ -190,7 +193,7 @@ impl Done {
 
     pub(crate) fn with_directories(mut self, exact: Vec<Attr>) -> Self {
         match &mut self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } => {}
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => {}
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 *directories = exact;
             }

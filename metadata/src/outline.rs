@@ -84,6 +84,7 @@ impl FsOp {
             | FsOp::SetTopology { .. }
             | FsOp::CancelMove { .. }
             | FsOp::ReserveNumbers { .. }
+            | FsOp::Batch(_)
             | FsOp::Collected { .. } => alone,
         }
     }

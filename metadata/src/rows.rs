@@ -1,11 +1,14 @@
 //! The values of the namespace's rows: one version byte, then postcard.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use multicast::ids::{GroupId, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::journal::Numbers;
 use crate::op::{LockKind, LockRange};
 use crate::store::Store;
 use crate::types::{Attr, BlobRange, Dirent, FileKind, InodeId, TimeNs};
@@ -226,6 +229,69 @@ pub struct Topology {
     pub version: u64,
     /// The document, opaque to the namespace.
     pub document: Bytes,
+}
+
+/// A session's latest [journal](crate::journal).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalRow {
+    /// The journal's id.
+    pub id: u64,
+    /// The [`LeaseBlock`]s in which it has leases; none once it has ended.
+    pub blocks: BTreeSet<u64>,
+    /// The numbers of its next inodes. They pass to the session's next journal.
+    pub numbers: Numbers,
+    /// Present once another update has met one of its leases.
+    pub recall: Option<Recall>,
+}
+
+/// The recalls that have counted against a journal.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recall {
+    /// The time of the latest.
+    pub counted_at: TimeNs,
+    /// Their number since the journal's last batch.
+    pub since_batch: u8,
+    /// Their number since it began.
+    pub in_all: u8,
+}
+
+/// The leases on 512 consecutive inode numbers. Inodes that are used together were mostly created together.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseBlock {
+    /// Each holder with a bitmap of its inodes.
+    pub holders: Vec<(SessionId, [u64; 8])>,
+}
+
+impl LeaseBlock {
+    /// The number of the block that has an inode's lease.
+    pub(crate) fn number(ino: InodeId) -> u64 {
+        ino.0 / 512
+    }
+
+    fn word_and_bit(ino: InodeId) -> (usize, u64) {
+        ((ino.0 % 512 / 64) as usize, 1 << (ino.0 % 64))
+    }
+
+    pub(crate) fn holder(&self, ino: InodeId) -> Option<SessionId> {
+        let (word, bit) = LeaseBlock::word_and_bit(ino);
+        self.holders.iter().find(|(_, bitmap)| bitmap[word] & bit != 0).map(|(holder, _)| *holder)
+    }
+
+    pub(crate) fn add(&mut self, session: SessionId, ino: InodeId) {
+        let (word, bit) = LeaseBlock::word_and_bit(ino);
+        let at = self.holders.iter().position(|(holder, _)| *holder == session).unwrap_or_else(|| {
+            self.holders.push((session, [0; 8]));
+            self.holders.len() - 1
+        });
+        self.holders[at].1[word] |= bit;
+    }
+}
+
+/// Inodes whose leases were recalled lately.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contested {
+    /// Each with the time of its last recall, the oldest first.
+    pub inodes: Vec<(InodeId, TimeNs)>,
 }
 
 /// Initial buffer size in bytes. Most rows fit, and repeated growth costs more than a few spare bytes.

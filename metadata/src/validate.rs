@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::birth::Birth;
+use crate::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::op::{Ancestor, Change, FsOp, NewNode, RenameMode};
 use crate::outcome::Errno;
 use crate::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX};
@@ -81,6 +82,12 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::StageMove { dir, to, .. } => {
             directory(*dir)?;
             if dir.home == *to { Err(Errno::Invalid) } else { Ok(()) }
+        }
+        FsOp::Batch(batch) => {
+            let fits = batch.entries.len() <= ENTRIES_MAX
+                && batch.requests.len() <= REQUESTS_MAX
+                && batch.requests.iter().all(|request| request.inodes.len() <= REQUESTED_MAX);
+            if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::CancelMove { .. } | FsOp::ReserveNumbers { .. } | FsOp::SetTopology { .. } => Ok(()),
         FsOp::MoveInode { parent, name, node, to } => {

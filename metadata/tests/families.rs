@@ -287,6 +287,7 @@ mod create {
                 time_ns: 9,
                 level: multicast::Level::NEWEST,
                 is_contended,
+                locked: multicast::LockedKeys::default(),
             };
             let outcome = cluster
                 .on(group, |namespace| multicast::Machine::execute(namespace, &context, &command, &contributions));

@@ -10,6 +10,7 @@ use metadata::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
     encode_to_node,
 };
+use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
 use metadata::namespace::left_for_later;
 use metadata::op::{
     Ancestor, Change, FsOp, LockKind, LockRange, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition,
@@ -153,6 +154,14 @@ fn ops() -> Vec<FsOp> {
         },
         FsOp::SetAttr { node: node(3), set: SetAttr { mtime: Some(SetTime::Next(TimeNs(-3))), ..SetAttr::default() } },
         FsOp::SetTopology { after: 300, document: name("{}") },
+        FsOp::Batch(Batch {
+            home: GroupId(0),
+            journal: 300,
+            begins: true,
+            entries: vec![Entry { time: TimeNs(5), op: encode_op(&create(NewNode::File)) }],
+            requests: vec![LeaseRequest { inodes: vec![InodeId(1), InodeId(3)], below: Some(InodeId(1)) }],
+            ends: false,
+        }),
     ]
 }
 
@@ -177,6 +186,15 @@ fn outcomes() -> Vec<Outcome> {
         Err(OpError::Stale(facts)),
         Err(OpError::Moved { ino: InodeId(3), home: GroupId(2) }),
         Err(OpError::LockHeld { session: S, pid: 1, kind: LockKind::Read, range: LockRange { start: 0, end: 1 } }),
+        Ok(Done::Batch(Box::new(BatchOutcome {
+            executed: 300,
+            end: Some(JournalEnd::Refused(OpError::Exists(node(3)))),
+            is_recalled: true,
+            time: TimeNs(5),
+            granted: vec![InodeId(3)],
+            rows: vec![(name("key"), name("value"))],
+            ..BatchOutcome::default()
+        }))),
     ]
 }
 

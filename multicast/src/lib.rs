@@ -34,7 +34,7 @@ pub use by_group::ByGroup;
 pub use config::{Config, Limits, Timing};
 pub use error::{Error, ErrorClass};
 pub use ids::Level;
-pub use machine::{Context, Contributions, Inert, Machine};
+pub use machine::{Context, Contributions, Inert, LockedKeys, Machine};
 pub use membership::{ChangeRefused, ForceRefused, Member, MemberChange, MemberRole, Membership};
 pub use message::Message;
 pub use order::OrderState;

@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use crate::by_group::ByGroup;
-use crate::command::Command;
+use crate::command::{Command, Key};
 use crate::ids::{GroupId, Level, LogIndex, SessionId, Timestamp};
+use crate::order::locks::Locks;
 
 /// The most bytes of one contribution. A longer one is replaced by an empty one, on every replica: a machine must read
 /// an empty contribution where it expects something as a "no".
@@ -14,8 +15,8 @@ pub const CONTRIBUTION_BYTES_MAX: usize = 1 << 20;
 pub type Contributions = ByGroup<Bytes, 2>;
 
 /// Where and when something executes: the same on every replica of the group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Context {
+#[derive(Clone, Copy, Debug)]
+pub struct Context<'a> {
     /// The group whose log this is.
     pub group: GroupId,
     /// The entry that is being applied.
@@ -33,6 +34,20 @@ pub struct Context {
     /// contributes for such a key may be outdated for a client that has seen the other command's effect in another
     /// group.
     pub is_contended: bool,
+    /// The keys that the commands which are prepared here will change.
+    pub locked: LockedKeys<'a>,
+}
+
+/// The keys that unfinished commands of several groups will change. The default has none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LockedKeys<'a>(pub(crate) Option<&'a Locks>);
+
+impl LockedKeys<'_> {
+    /// True if an unfinished command will change the key.
+    #[must_use]
+    pub fn contains(self, key: Key) -> bool {
+        self.0.is_some_and(|locks| locks.is_changing(key))
+    }
 }
 
 /// A deterministic state machine. Everything that it does is a function of its state and of these arguments; it is

@@ -2,7 +2,7 @@
 
 use metadata::types::InodeId;
 use metadata::{Namespace, Overlay, Store, WriteSet};
-use multicast::ids::LogIndex;
+use multicast::ids::{LogIndex, SessionId};
 use multicast::{Applied, Change, Core, Time};
 
 use crate::cacheable::BatchKeys;
@@ -51,11 +51,13 @@ pub(crate) struct Batch {
     pub entries: Vec<(Applied, usize)>,
     pub changed: BatchKeys,
     pub orphans: Vec<InodeId>,
+    pub revoked: Vec<SessionId>,
 }
 
 impl Batch {
     pub fn push(&mut self, applied: Applied, changes: metadata::Changes) {
         self.orphans.extend(changes.orphans);
+        self.revoked.extend(changes.revoked);
         self.entries.push((applied, self.changed.push(changes.keys)));
     }
 }

@@ -472,7 +472,7 @@ impl<T: Ticket> ReplicaCore<T> {
         header: &mut StateHeader,
         subscriptions: &mut Subscriptions<T::Client>,
     ) -> Vec<Key> {
-        let Batch { entries, changed, orphans } = step.batch;
+        let Batch { entries, changed, orphans, revoked } = step.batch;
         let order = self.ordering.order();
         header.applied = step.applied;
         header.dependencies.clone_from(order.depends_on());
@@ -484,6 +484,10 @@ impl<T: Ticket> ReplicaCore<T> {
             header.locked = Arc::new(locked_keys(order));
         }
         let waiting = &mut self.waiting;
+        for session in revoked {
+            // First, so that its stream never passes a change to what it had leased.
+            subscriptions.invalidate_all(session, header.applied, &mut |client, event| waiting.tell(client, event));
+        }
         let mut announced = Vec::new();
         for (at, (applied, end)) in entries.iter().enumerate() {
             match &applied.change {

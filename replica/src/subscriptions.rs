@@ -291,6 +291,11 @@ impl<C: Connection> Subscriptions<C> {
         let Some((&session, _)) = self.subscribers.iter().max_by_key(|(_, subscriber)| subscriber.keys.len()) else {
             return;
         };
+        self.invalidate_all(session, applied, tell);
+    }
+
+    /// Invalidates everything that a session has cached. Its stream then stands at `applied`.
+    pub fn invalidate_all(&mut self, session: SessionId, applied: LogIndex, tell: &mut impl FnMut(&C, Event)) {
         self.forget(session);
         if let Some(subscriber) = self.subscribers.get_mut(&session) {
             let event = Event { invalidate_all: true, ..Event::quiet(self.group, applied) };

@@ -147,7 +147,8 @@ mod tests {
         let contribute = |is_contended| {
             let mut namespace = Namespace::open(group, Overlay::new(&store).unwrap()).unwrap();
             let (index, timestamp, level) = (LogIndex(1), Timestamp(1), Level::NEWEST);
-            let context = Context { group, index, timestamp, time_ns: 1, level, is_contended };
+            let context =
+                Context { group, index, timestamp, time_ns: 1, level, is_contended, locked: Default::default() };
             let mut executor = Executor { namespace: &mut namespace, own_time: Time(1), bug: None, odd: false };
             executor.contribute(&context, &command)
         };

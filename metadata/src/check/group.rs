@@ -9,7 +9,7 @@ use super::{ScanFact, Subject};
 use crate::error::Error;
 use crate::rows::{
     self, BlobRow, COOKIE_RESERVED_MAX, Counters, DeferredDelete, Departing, DirentRow, ExtentRow, InodeRow,
-    ListingRow, LockRow, Reserved, Source,
+    JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, Source,
 };
 use crate::store::{Row, Store, stored_digest};
 use crate::types::{Attr, BlobId, FileKind, InodeId};
@@ -22,6 +22,9 @@ struct GroupRows {
     closing: BTreeSet<SessionId>,
     locked: BTreeSet<(SessionId, InodeId, bool)>,
     reserved: Vec<(SessionId, Reserved)>,
+    journals: Vec<(SessionId, JournalRow)>,
+    /// Each holder with the number of the block.
+    leases: BTreeSet<(SessionId, u64)>,
     unfinished: u64,
     counters: Counters,
 }
@@ -82,6 +85,19 @@ pub(super) fn check<S: Store + ?Sized>(
         if reserved.blocks.iter().any(|block| block.first > last) {
             see(wrong(format!("session {session} has inode numbers that were never given out")))?;
         }
+    }
+    let mut leases = BTreeSet::new();
+    for (session, journal) in &common.journals {
+        if !common.sessions.contains(session) {
+            see(wrong(format!("session {session} has a journal, but is not open")))?;
+        }
+        if journal.numbers.last() > Some(InodeId::new(group, common.counters.inode_last)) {
+            see(wrong(format!("the journal of session {session} has inode numbers that were never given out")))?;
+        }
+        leases.extend(journal.blocks.iter().map(|block| (*session, *block)));
+    }
+    if leases != common.leases {
+        see(wrong("the leases are not those that the journals list".to_owned()))?;
     }
     let Sums { inodes, bytes, deferred, .. } = sums;
     if (common.counters.inodes, common.counters.bytes) != (inodes, bytes) {
@@ -166,6 +182,12 @@ impl GroupRows {
             }
             keys::BIRTHS => {}
             keys::RESERVED => self.reserved.push((SessionId(number(1)?), rows::decode(key, value)?)),
+            keys::JOURNAL => self.journals.push((SessionId(number(1)?), rows::decode(key, value)?)),
+            keys::LEASES => {
+                let (block, LeaseBlock { holders }) = (number(1)?, rows::decode(key, value)?);
+                self.leases.extend(holders.into_iter().map(|(holder, _)| (holder, block)));
+            }
+            _ if key == keys::contested() => drop(rows::decode::<rows::Contested>(key, value)?),
             keys::RETIRED => drop(rows::decode::<rows::Retired>(key, value)?),
             _ if key == keys::unfinished() => self.unfinished = rows::decode::<rows::Unfinished>(key, value)?.count,
             _ if key == keys::moves() => drop(rows::decode::<rows::Moves>(key, value)?),

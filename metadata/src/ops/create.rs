@@ -170,6 +170,10 @@ impl<S: StoreMut> Namespace<S> {
             return self.note_birth(birth);
         }
         let mut counters = self.counters()?;
+        // A journal's numbers were counted when they were set aside.
+        if ino != InodeId::new(self.group, counters.inode_last + 1) {
+            return Ok(());
+        }
         counters.inode_last += 1;
         self.put_counters(&counters)
     }

@@ -1,12 +1,15 @@
 //! The operations, one file per family. Those that may have several destinations come in two halves: a check in each
 //! group before the verdict, and each group's own part after it.
 
+mod batch;
 mod bundle;
 mod collect;
 mod content;
 mod create;
 mod deferred;
 mod entry;
+mod grant;
+mod lease;
 mod link;
 mod lock;
 mod numbers;

@@ -105,6 +105,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         self.remove(&key)?;
         self.remove(&keys::reserved(session))?;
+        self.forget_journal(session)?;
         self.begin_closing(session)
     }
 }

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "explore")]
 mod explore;
-mod locks;
+pub(crate) mod locks;
 mod reply_rows;
 pub mod rows;
 mod sessions;
@@ -18,7 +18,7 @@ use crate::by_command::ByCommand;
 use crate::by_group::ByGroup;
 use crate::command::{Command, Key};
 use crate::ids::{CommandId, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
-use crate::machine::{CONTRIBUTION_BYTES_MAX, Context, Contributions, Machine};
+use crate::machine::{CONTRIBUTION_BYTES_MAX, Context, Contributions, LockedKeys, Machine};
 use crate::membership::Membership;
 use crate::output::{Applied, Change, Elsewhere, Reply};
 use crate::record::{Contribution, Record, Refusal, Rejection};
@@ -266,13 +266,15 @@ impl OrderState {
             footprint.iter().any(|(key, mode)| mode.changes() && self.locks.is_changing_beside(*key, id))
         });
         let context = Context { is_contended, ..self.context(timestamp) };
-        let Some(prepared) = self.prepared.get_mut(id) else { return Change::Skipped(id) };
+        let Some(prepared) = self.prepared.get(id) else { return Change::Skipped(id) };
         let mut value = machine.contribute(&context, &prepared.command);
         if value.len() > CONTRIBUTION_BYTES_MAX {
             value = Bytes::new();
         }
         let contribution = Contribution { value, index: context.index, depends_on };
-        prepared.committed = Some(CommitState { timestamp, contribution });
+        if let Some(prepared) = self.prepared.get_mut(id) {
+            prepared.committed = Some(CommitState { timestamp, contribution });
+        }
         self.dirty.insert(RowKey::Prepared(id));
         Change::Committed(id)
     }
@@ -445,7 +447,7 @@ impl OrderState {
         Some(prepared)
     }
 
-    fn context(&self, timestamp: Timestamp) -> Context {
+    fn context(&self, timestamp: Timestamp) -> Context<'_> {
         Context {
             group: self.group,
             index: self.applied,
@@ -453,11 +455,12 @@ impl OrderState {
             time_ns: timestamp.0,
             level: self.level,
             is_contended: false,
+            locked: LockedKeys(Some(&self.locks)),
         }
     }
 
     /// The context for a command that executes and holds no locks (any more).
-    fn context_of(&self, timestamp: Timestamp, command: &Command) -> Context {
+    fn context_of(&self, timestamp: Timestamp, command: &Command) -> Context<'_> {
         let footprint = command.footprint(self.group).unwrap_or(&[]);
         let is_contended = footprint.iter().any(|(key, mode)| mode.changes() && self.locks.is_changing(*key));
         Context { is_contended, ..self.context(timestamp) }
