@@ -221,7 +221,10 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             // A new size invalidates the cached content.
             if set.size.is_some() { fill.replace(attr) } else { fill.attr(attr) }
         }
-        (FsOp::Write { .. } | FsOp::SetXattr { .. } | FsOp::RemoveXattr { .. }, Done::Node { attr, .. }) => {
+        (
+            FsOp::Write { .. } | FsOp::WriteAndSet { .. } | FsOp::SetXattr { .. } | FsOp::RemoveXattr { .. },
+            Done::Node { attr, .. },
+        ) => {
             fill.replace(attr);
         }
         (FsOp::SetPlacement { .. } | FsOp::MoveInode { .. }, Done::Node { attr, .. }) => fill.replace(attr),

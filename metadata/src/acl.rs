@@ -54,6 +54,12 @@ pub(crate) struct InheritedAcls {
     pub(crate) lists: Vec<(&'static [u8], Vec<u8>)>,
 }
 
+/// The permission bits of an encoded list that says no more than a mode.
+#[must_use]
+pub fn as_mode(value: &[u8]) -> Option<u16> {
+    Acl::decode(value).ok().filter(Acl::is_mode).map(|list| list.mode())
+}
+
 impl Acl {
     /// Reads an extended attribute's value.
     pub(crate) fn decode(value: &[u8]) -> Result<Acl, Errno> {

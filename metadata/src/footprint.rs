@@ -160,6 +160,7 @@ impl FsOp {
             FsOp::Rename { .. } => self.touch_rename(&mut footprint),
             FsOp::SetAttr { node, .. }
             | FsOp::Write { node, .. }
+            | FsOp::WriteAndSet { node, .. }
             | FsOp::SetXattr { node, .. }
             | FsOp::RemoveXattr { node, .. }
             | FsOp::SetPlacement { dir: node, .. } => {

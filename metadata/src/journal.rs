@@ -143,6 +143,7 @@ impl FsOp {
             | FsOp::Rename { .. }
             | FsOp::SetAttr { .. }
             | FsOp::Write { .. }
+            | FsOp::WriteAndSet { .. }
             | FsOp::SetXattr { .. }
             | FsOp::RemoveXattr { .. }
             | FsOp::SetPlacement { .. }

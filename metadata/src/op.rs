@@ -185,6 +185,9 @@ pub struct LockRange {
 /// when the update executes, the outcome is `Stale`.
 pub const UNMASKED: u16 = 0o10000;
 
+/// Groups know [`FsOp::WriteAndSet`] from this level on.
+pub const WRITE_AND_SET_LEVEL: Level = Level(3);
+
 /// An update. The enclosing command identifies the session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FsOp {
@@ -420,6 +423,17 @@ pub enum FsOp {
     },
     /// The next part of the session's [journal](crate::journal).
     Batch(Batch),
+    /// As [`FsOp::Write`] and then [`FsOp::SetAttr`], in one step: the way in which `cp -a` and `tar` finish a file.
+    WriteAndSet {
+        /// The file.
+        node: NodeRef,
+        /// The base of the changes' offsets.
+        at: WriteAt,
+        /// In order; later ones win.
+        changes: Vec<Change>,
+        /// The attributes. Its `kill_privileges` is that of the write.
+        set: SetAttr,
+    },
 }
 
 impl FsOp {
@@ -429,6 +443,7 @@ impl FsOp {
     pub fn level(&self) -> Level {
         match self {
             FsOp::Batch(_) => JOURNAL_LEVEL,
+            FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }
             | FsOp::SetAttr { set: SetAttr { atime: Some(SetTime::Next(_)), .. }, .. }
             | FsOp::SetAttr { set: SetAttr { mtime: Some(SetTime::Next(_)), .. }, .. }

@@ -74,6 +74,7 @@ impl FsOp {
             }
             FsOp::SetAttr { node, .. }
             | FsOp::Write { node, .. }
+            | FsOp::WriteAndSet { node, .. }
             | FsOp::SetXattr { node, .. }
             | FsOp::RemoveXattr { node, .. }
             | FsOp::Lock { node, .. }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::birth::Birth;
 use crate::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
-use crate::op::{Ancestor, Change, FsOp, NewNode, RenameMode};
+use crate::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::outcome::Errno;
 use crate::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX};
 
@@ -61,7 +61,8 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             Some(size) if size > FILE_BYTES_MAX => Err(Errno::FileTooBig),
             _ => Ok(()),
         },
-        FsOp::Write { changes, .. } => content(changes),
+        FsOp::WriteAndSet { set: SetAttr { size: Some(_), .. }, .. } => Err(Errno::Malformed),
+        FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } => content(changes),
         FsOp::SetXattr { name, value, .. } => {
             xattr_name(name)?;
             if value.len() > XATTR_VALUE_BYTES_MAX { Err(Errno::TooBig) } else { Ok(()) }

@@ -162,6 +162,12 @@ fn ops() -> Vec<FsOp> {
             requests: vec![LeaseRequest { inodes: vec![InodeId(1), InodeId(3)], below: Some(InodeId(1)) }],
             ends: false,
         }),
+        FsOp::WriteAndSet {
+            node: node(3),
+            at: WriteAt::Offsets,
+            changes: vec![Change::Inline { offset: 1, bytes: name("ab") }],
+            set: SetAttr { mode: Some(0o640), ..SetAttr::default() },
+        },
     ]
 }
 

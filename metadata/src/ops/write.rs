@@ -4,11 +4,11 @@ use super::content::{FileEdit, pieces_from};
 use super::setattr::{kill_privileges, require_file};
 use crate::keys;
 use crate::namespace::{Namespace, touch_changed, touch_modified};
-use crate::op::{Change, FsOp, WriteAt};
+use crate::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::outcome::{Done, Errno, Fact};
 use crate::rows::{BlobRow, InodeRow, Source};
 use crate::store::StoreMut;
-use crate::types::{BlobId, FILE_BYTES_MAX, TimeNs};
+use crate::types::{BlobId, FILE_BYTES_MAX, NodeRef, TimeNs};
 use crate::verdict::{EarlyExit, OpResult, Rank};
 
 /// Most pieces that one write may replace, in multiples of `step_rows`.
@@ -38,6 +38,18 @@ impl<S: StoreMut> Namespace<S> {
         self.put_inode(&row)?;
         let appended_at = (*at == WriteAt::End).then_some(base);
         Ok(Done::Node { attr: Box::new(row.attr), appended_at, directories: Vec::new() })
+    }
+
+    pub(crate) fn write_and_set(
+        &mut self,
+        now: TimeNs,
+        node: NodeRef,
+        (at, changes): (WriteAt, &[Change]),
+        set: &SetAttr,
+    ) -> OpResult<Done> {
+        let changes = changes.to_vec();
+        self.write(now, &FsOp::Write { node, at, changes, size_min: 0, mtime: None, kill_privileges: false })?;
+        self.set_attr(now, node, set)
     }
 
     /// Applies `changes` and `size_min`, both relative to `base`. The caller must write the returned row.
