@@ -9,6 +9,7 @@
 //! Every entry records the log index that it reflects. An invalidation at index `e` drops entries older than `e`. A
 //! fill older than the stream's position is rejected, because it may have missed an invalidation of its key.
 
+mod leased;
 pub mod pages;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -16,6 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use metadata::footprint::{key_dirent, key_home, key_inode};
+use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{Attr, Dirent, InodeId};
 use multicast::Elsewhere;
 use multicast::command::Key;
@@ -24,6 +26,7 @@ use pages::Pages;
 use parking_lot::Mutex;
 
 use crate::content::FileMap;
+use crate::journal::Journals;
 use crate::listings::{Listings, NameChange};
 use crate::progress::{Epoch, Progress, StreamId, Usable};
 
@@ -60,6 +63,7 @@ pub struct Cache {
     writing: Mutex<BTreeMap<GroupId, RecentInvalidations>>,
     dropped: OnceLock<DropListener>,
     borrower: OnceLock<Arc<dyn DownstreamCache>>,
+    journals: OnceLock<Arc<Mutex<Journals>>>,
     /// Every lookup misses; see [`Cache::mute`].
     is_mute: bool,
 }
@@ -157,6 +161,7 @@ impl Cache {
             writing: Mutex::default(),
             dropped: OnceLock::new(),
             borrower: OnceLock::new(),
+            journals: OnceLock::new(),
             is_mute: false,
         }
     }
@@ -202,7 +207,7 @@ impl Cache {
     /// As [`Cache::attr`], but only if the entry is subscribed.
     #[must_use]
     pub fn noted_attr(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
-        let usable = self.usable(group)?;
+        let usable = self.usable_for(group, ino)?;
         let slot = self.slot(group, ino)?;
         let (stamp, attr) = slot.attr.as_ref()?;
         (stamp.subscribed && self.is_valid(group, usable, stamp)).then(|| attr.clone())
@@ -211,6 +216,10 @@ impl Cache {
     /// Looks up `name` in a directory of `group`. `Some(None)` means that the name is known not to exist.
     #[must_use]
     pub fn dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Option<Dirent>> {
+        let lookup = || ReadOp::Lookup { parent, name: Bytes::copy_from_slice(name) };
+        if let Some(ReadAnswer::Lookup(found)) = self.leased(group, lookup) {
+            return Some(found.map(|(dirent, _)| dirent));
+        }
         match self.name(group, parent, name) {
             Some(slot) => Some(slot.dirent),
             None => self.is_absent(group, parent, name).then_some(None),
@@ -221,7 +230,7 @@ impl Cache {
     fn is_absent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> bool {
         let is_absent =
             |dir: &Attr| self.listings.is_absent((group, key_inode(parent)), parent, dir.data_version, name);
-        self.attr(group, parent).is_some_and(|dir| dir.nlink > 0 && is_absent(&dir))
+        self.committed_attr(group, parent).is_some_and(|dir| dir.nlink > 0 && is_absent(&dir))
     }
 
     /// Records a lookup of an absent name in `parent`. True if the caller should now fetch the complete listing.
@@ -237,7 +246,7 @@ impl Cache {
     }
 
     fn name(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Arc<NameSlot>> {
-        let usable = self.usable(group)?;
+        let usable = self.usable_for(group, parent)?;
         let slot = self.names.get(&(group, key_dirent(parent, name)))?;
         if !self.is_valid(group, usable, &slot.stamp) || slot.parent != parent || slot.name != name {
             return None;
@@ -249,7 +258,14 @@ impl Cache {
     /// The cached attributes of an inode homed in `group`.
     #[must_use]
     pub fn attr(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
-        let usable = self.usable(group)?;
+        match self.leased(group, || ReadOp::GetAttr { ino }) {
+            Some(ReadAnswer::Attr(attr)) => Some(attr.into()),
+            _ => self.committed_attr(group, ino),
+        }
+    }
+
+    fn committed_attr(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
+        let usable = self.usable_for(group, ino)?;
         let slot = self.slot(group, ino)?;
         let (stamp, attr) = slot.attr.as_ref()?;
         self.is_valid(group, usable, stamp).then(|| attr.clone())
@@ -265,7 +281,8 @@ impl Cache {
     /// The last attributes that were known, however old: for hints only.
     #[must_use]
     pub fn attr_hint(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
-        self.slot(group, ino)?.attr.as_ref().map(|(_, attr)| attr.clone())
+        let cached = || self.slot(group, ino)?.attr.as_ref().map(|(_, attr)| attr.clone());
+        self.leased_attr_hint(group, ino).or_else(cached)
     }
 
     /// See [`Progress::seen`].
@@ -283,7 +300,7 @@ impl Cache {
     /// The cached map of a file's content.
     #[must_use]
     pub fn map(&self, group: GroupId, ino: InodeId) -> Option<Arc<FileMap>> {
-        let usable = self.usable(group)?;
+        let usable = self.usable_for(group, ino)?;
         let slot = self.slot(group, ino)?;
         let (stamp, map) = slot.map.as_ref()?;
         self.is_valid(group, usable, stamp).then(|| map.clone())
@@ -292,7 +309,7 @@ impl Cache {
     /// A symlink's target.
     #[must_use]
     pub fn target(&self, group: GroupId, ino: InodeId) -> Option<Bytes> {
-        let usable = self.usable(group)?;
+        let usable = self.usable_for(group, ino)?;
         let slot = self.slot(group, ino)?;
         let (stamp, target) = slot.target.as_ref()?;
         self.is_valid(group, usable, stamp).then(|| target.clone())
@@ -301,7 +318,10 @@ impl Cache {
     /// An xattr's value; `Some(None)` is known not to exist.
     #[must_use]
     pub fn xattr(&self, group: GroupId, ino: InodeId, name: &[u8]) -> Option<Option<Bytes>> {
-        let usable = self.usable(group)?;
+        if matches!(self.leased(group, || ReadOp::GetAttr { ino }), Some(ReadAnswer::Attr(attr)) if attr.xattrs == 0) {
+            return Some(None);
+        }
+        let usable = self.usable_for(group, ino)?;
         let slot = self.slot(group, ino)?;
         if let Some((stamp, attr)) = &slot.attr
             && self.is_valid(group, usable, stamp)

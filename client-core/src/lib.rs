@@ -6,6 +6,7 @@
 //!   ids under which updates execute once.
 //! * [`cache`]: the answers that need no request, with [`content`] and [`listings`]. [`fill`] derives its entries from
 //!   replies, and [`multi_group`] does so for updates of several groups. [`walk`] decides what to prefetch.
+//! * [`journal`]: updates that are answered before they are committed, under leases.
 
 pub mod append_only_map;
 pub mod backoff;
@@ -14,6 +15,7 @@ pub mod call;
 pub mod content;
 pub mod fill;
 pub mod group;
+pub mod journal;
 pub mod listings;
 pub mod multi_group;
 pub mod pending;

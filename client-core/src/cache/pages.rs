@@ -102,7 +102,7 @@ impl Cache {
     /// The cached page that continues a directory of `group` after cookie `after`. It has no attributes.
     #[must_use]
     pub fn page(&self, group: GroupId, dir: InodeId, after: u64) -> Option<Arc<Page>> {
-        let usable = self.usable(group)?;
+        let usable = self.usable_for(group, dir)?;
         let known = self.pages.get(&(group, key_inode(dir))).filter(|known| known.dir == dir)?;
         let (stamp, page) = known.pages.iter().find(|(_, page)| page.holds(after))?;
         self.is_valid(group, usable, stamp).then(|| page.clone())

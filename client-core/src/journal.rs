@@ -1,0 +1,269 @@
+//! A mount's journals (`durability=fsync`): updates of leased inodes are executed on a local copy, answered at once,
+//! and committed in batches. `metadata::journal` has the group's side.
+//!
+//! The driver's duties:
+//!
+//! 1. Pass every update to [`Journals::update`] and every read to [`Journals::read`]. After `Wait`, ask again when a
+//!    batch has been answered.
+//! 2. Send what [`Journals::poll`] returns, each under one command id, and report it to [`Journals::handle_reply`]
+//!    after the session has seen the reply. Poll again at [`Journals::next_poll`], which any call may bring forward.
+//!
+//! **Order.** A journal is committed in order. Every other update waits until the entries that were accepted before
+//! it are committed. So a crash loses only the latest changes, and no other mount sees an effect before its cause.
+//!
+//! Times are measured on any clock that never goes back and that counts sleep.
+
+mod losses;
+mod policy;
+mod running;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use metadata::journal::Batch;
+use metadata::op::FsOp;
+use metadata::outcome::Outcome;
+use metadata::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::types::{Attr, InodeId};
+use multicast::ids::{GroupId, SessionId};
+
+use crate::progress::Progress;
+use losses::Losses;
+pub use losses::{Loss, Origin};
+use policy::Policy;
+use running::{Continuation, Journal};
+
+/// The journals of one session, at most one per group.
+#[derive(Debug)]
+pub struct Journals {
+    session: SessionId,
+    copy_bytes_max: usize,
+    running: BTreeMap<GroupId, Journal>,
+    policy: Policy,
+    losses: Losses,
+    last_id: u64,
+    next: Position,
+}
+
+/// A place in the order in which the mount has accepted entries, over all groups.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position(u64);
+
+/// The circumstances of one update.
+#[derive(Clone, Copy, Debug)]
+pub struct Caller {
+    /// [`Journals::position`] when the call began.
+    pub after: Position,
+    /// `None` for the mount's own background work.
+    pub origin: Option<Origin>,
+    /// False if the update must be a command of its own: it was sent before, or its group has no journals.
+    pub may_journal: bool,
+}
+
+/// The decision on an update.
+#[derive(Debug, PartialEq, Eq)]
+pub enum UpdateStep {
+    /// This is its outcome. If it has succeeded, it is an entry now.
+    Answer(Outcome),
+    /// Send it as a command of its own.
+    Send,
+    /// Ask again later.
+    Wait,
+    /// Fail it: its origin may have built on entries that were lost.
+    Stop,
+}
+
+/// The decision on a read.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ReadStep {
+    /// This is its answer.
+    Answer(ReadResult),
+    /// Ask a replica, then call [`Journals::amend`].
+    Send,
+    /// Ask again later.
+    Wait,
+}
+
+impl Journals {
+    /// No journal is running. One ends when its copy may have grown to `copy_bytes_max`.
+    #[must_use]
+    pub fn new(session: SessionId, copy_bytes_max: usize) -> Journals {
+        let (running, policy, losses) = Default::default();
+        Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next: Position::default() }
+    }
+
+    /// The position after all entries so far.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.next
+    }
+
+    /// Decides on an update.
+    pub fn update(&mut self, now: Duration, progress: &Progress, op: &FsOp, caller: Caller) -> UpdateStep {
+        let inodes = op.guarded_inodes();
+        // Locks are still released.
+        if !inodes.is_empty() && caller.origin.is_some_and(|origin| self.losses.stops(origin)) {
+            return UpdateStep::Stop;
+        }
+        let home = op.journal_home().filter(|_| caller.may_journal);
+        if !self.commit_before(caller.after, |group, _| Some(group) != home) {
+            return UpdateStep::Wait;
+        }
+        if let Some(step) = home.and_then(|home| self.journal(now, progress, home, op, caller.origin)) {
+            return step;
+        }
+        let mut may_send = self.commit_before(caller.after, |_, _| true);
+        for node in &inodes {
+            let Some(journal) = self.running.get_mut(&node.home).filter(|journal| journal.holds(node.ino)) else {
+                continue;
+            };
+            self.policy.note_obstacle(now, inodes.iter().map(|node| node.ino), journal.accepted());
+            journal.end();
+            may_send = false;
+        }
+        if may_send { UpdateStep::Send } else { UpdateStep::Wait }
+    }
+
+    /// Makes the update an entry, or works towards that. `None` if it is better sent as a command of its own.
+    fn journal(
+        &mut self,
+        now: Duration,
+        progress: &Progress,
+        home: GroupId,
+        op: &FsOp,
+        origin: Option<Origin>,
+    ) -> Option<UpdateStep> {
+        let is_held = |ino: &InodeId| self.holds(home, *ino);
+        let missing: Vec<InodeId> =
+            op.guarded_inodes().iter().map(|node| node.ino).filter(|ino| !is_held(ino)).collect();
+        if !missing.is_empty() {
+            let request = self.policy.request(now, op, missing)?;
+            let journal = self.running.entry(home).or_insert_with(|| {
+                self.last_id += 1;
+                Journal::new(home, self.last_id, now)
+            });
+            journal.request(request);
+            return Some(UpdateStep::Wait);
+        }
+        let journal = self.running.get_mut(&home)?;
+        if journal.bytes() > self.copy_bytes_max {
+            journal.end();
+        }
+        let step = journal.append(now, progress, op, (self.next, origin))?;
+        if matches!(step, UpdateStep::Answer(Ok(_))) {
+            self.next.0 += 1;
+            self.policy.note_entry(now, op);
+        }
+        Some(step)
+    }
+
+    /// True if no entry before `position` waits to be committed, of those that change `ino` if one is given. Otherwise
+    /// they are sent without delay. [`Journals::take_loss`] says whether they were lost instead.
+    pub fn commit(&mut self, position: Position, ino: Option<InodeId>) -> bool {
+        self.commit_before(position, |_, inodes| ino.is_none_or(|ino| inodes.contains(&ino)))
+    }
+
+    fn commit_before(&mut self, position: Position, is_meant: impl Fn(GroupId, &[InodeId]) -> bool) -> bool {
+        let mut is_committed = true;
+        for (&group, journal) in &mut self.running {
+            is_committed &= journal.commit_before(position, |inodes| is_meant(group, inodes));
+        }
+        is_committed
+    }
+
+    /// True, once, if a change of this inode was lost. Without an inode: if anything was.
+    pub fn take_loss(&mut self, ino: Option<InodeId>) -> bool {
+        self.losses.take(ino)
+    }
+
+    /// True if a journal holds the inode. Replicas and caches may then be behind.
+    #[must_use]
+    pub fn holds(&self, group: GroupId, ino: InodeId) -> bool {
+        self.running.get(&group).is_some_and(|journal| journal.holds(ino))
+    }
+
+    /// Decides on a causal read that began at `after`.
+    pub fn read(&mut self, progress: &Progress, group: GroupId, op: &ReadOp, after: Position) -> ReadStep {
+        let step = self.peek(progress, group, op);
+        match (&step, op) {
+            (ReadStep::Wait, _) => self.running.get_mut(&group).into_iter().for_each(Journal::hurry),
+            // The group must know the file before it can tell its locks.
+            (ReadStep::Send, ReadOp::TestLock { ino, .. }) if !self.commit(after, Some(*ino)) => return ReadStep::Wait,
+            _ => {}
+        }
+        step
+    }
+
+    /// As [`Journals::read`], for a caller that will not wait.
+    #[must_use]
+    pub fn peek(&self, progress: &Progress, group: GroupId, op: &ReadOp) -> ReadStep {
+        self.running.get(&group).map_or(ReadStep::Send, |journal| journal.read(progress, op))
+    }
+
+    /// The attributes of a held inode in the copy, whether or not its lease still holds.
+    #[must_use]
+    pub fn attr_hint(&self, group: GroupId, ino: InodeId) -> Option<Attr> {
+        self.running.get(&group)?.attr(ino)
+    }
+
+    /// The id of the journal that holds inodes of the group. Take it before a read is sent.
+    #[must_use]
+    pub fn holder(&self, group: GroupId) -> Option<u64> {
+        self.running.get(&group)?.holder()
+    }
+
+    /// Replaces the attributes of held inodes in a replica's answer. False if the read must be repeated: the journal
+    /// `holder` has ended meanwhile, and the answer may lack its entries.
+    #[must_use]
+    pub fn amend(&self, progress: &Progress, group: GroupId, holder: Option<u64>, result: &mut ReadResult) -> bool {
+        if holder.is_some() && holder != self.holder(group) {
+            return false;
+        }
+        let amend =
+            |ino: InodeId, attr: &mut Option<Box<Attr>>| match self.peek(progress, group, &ReadOp::GetAttr { ino }) {
+                ReadStep::Answer(Ok(ReadAnswer::Attr(held))) => *attr = Some(held),
+                ReadStep::Answer(_) | ReadStep::Wait => *attr = None,
+                ReadStep::Send => {}
+            };
+        match result {
+            Ok(ReadAnswer::Lookup(Some((dirent, attr)))) => amend(dirent.ino, attr),
+            Ok(ReadAnswer::Entries { entries, .. }) => {
+                entries.iter_mut().for_each(|entry| amend(entry.dirent.ino, &mut entry.attr));
+            }
+            _ => {}
+        }
+        true
+    }
+
+    /// The batches to send now.
+    pub fn poll(&mut self, now: Duration, progress: &Progress) -> Vec<Batch> {
+        self.running.values_mut().filter_map(|journal| journal.poll(now, progress)).collect()
+    }
+
+    /// When [`Journals::poll`] has something next; `None` if not before a reply or a call.
+    #[must_use]
+    pub fn next_poll(&self) -> Option<Duration> {
+        self.running.values().filter_map(Journal::next_poll).min()
+    }
+
+    /// The batch in `group` was answered, or given up for the reason in `Err`. Returns what that has lost.
+    ///
+    /// `granted` is called with the newly leased inodes before any entry can change them: copies of their attributes in
+    /// other caches must go.
+    pub fn handle_reply(
+        &mut self,
+        now: Duration,
+        group: GroupId,
+        reply: Result<Outcome, String>,
+        granted: impl FnOnce(&[InodeId]),
+    ) -> Option<Loss> {
+        let mut journal = self.running.remove(&group)?;
+        let answered = journal.handle_reply(now, self.session, reply, granted);
+        self.policy.note_reply(now, answered.refused, answered.is_recalled);
+        match answered.continuation {
+            Continuation::Runs => _ = self.running.insert(group, journal),
+            Continuation::Ends(why) => return self.losses.record(group, why, journal.into_uncommitted()),
+        }
+        None
+    }
+}

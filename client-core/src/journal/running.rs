@@ -1,0 +1,338 @@
+//! One journal, from its first request for leases to its end. It has at most one batch under way, and that under one
+//! command id, so no entry executes twice or out of order.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use metadata::codec::encode_op;
+use metadata::journal::{Batch, BatchOutcome, ENTRIES_MAX, Entry, JournalEnd, LeaseRequest, REQUESTS_MAX};
+use metadata::leased_copy::LeasedCopy;
+use metadata::op::FsOp;
+use metadata::outcome::{Done, Outcome};
+use metadata::read::ReadOp;
+use metadata::types::{Attr, InodeId, TimeNs};
+use multicast::ids::{GroupId, LogIndex, SessionId};
+
+use super::losses::Origin;
+use super::{Position, ReadStep, UpdateStep};
+use crate::progress::{Epoch, Progress};
+
+/// An entry waits this long for others, unless a caller waits for it.
+const REST: Duration = Duration::from_millis(20);
+/// A batch follows a reply after this long even if it is empty: only replies tell of recalls.
+const HEARTBEAT: Duration = Duration::from_millis(100);
+/// A journal ends this long after its last update, so that other mounts seldom meet its leases.
+const IDLE: Duration = Duration::from_secs(1);
+/// Updates are answered only this long after a reply, which bounds what a mount that is cut off can lose.
+const TRUST: Duration = Duration::from_secs(1);
+/// Callers wait while so many entries, or bytes of them, are not committed.
+const UNCOMMITTED_MAX: usize = 4096;
+const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
+/// Most bytes of entries in a batch. No entry that the copy accepts is nearly as long.
+const BATCH_BYTES_MAX: usize = 512 << 10;
+/// The estimated memory of a row in the copy, beyond its bytes.
+const ROW_BYTES: usize = 100;
+
+/// A journal that has not ended, as far as the mount knows.
+#[derive(Debug)]
+pub(super) struct Journal {
+    home: GroupId,
+    id: u64,
+    /// `None` until the first batch is answered.
+    leases: Option<Leases>,
+    uncommitted: VecDeque<Uncommitted>,
+    uncommitted_bytes: usize,
+    /// The requests for the next batch.
+    requests: Vec<LeaseRequest>,
+    sent: Option<Sent>,
+    /// A caller waits for the next batch.
+    is_hurried: bool,
+    /// No further entries are accepted.
+    is_ending: bool,
+    used_at: Duration,
+    accepted: u64,
+    /// An upper bound of the copy's memory.
+    bytes: usize,
+    origins: BTreeSet<Origin>,
+}
+
+/// The copy, and what the latest reply has proven about it.
+#[derive(Debug)]
+struct Leases {
+    copy: LeasedCopy,
+    /// The leases held at this index.
+    index: LogIndex,
+    /// They hold as far as the stream of this epoch has come: a revocation invalidates it.
+    epoch: Option<Epoch>,
+    answered_at: Duration,
+    /// The group's time in that reply.
+    group_time: TimeNs,
+    last_time: TimeNs,
+}
+
+/// An entry that was answered and is not committed.
+#[derive(Debug)]
+pub(super) struct Uncommitted {
+    pub entry: Entry,
+    /// The inodes that it changes or creates.
+    pub inodes: Vec<InodeId>,
+    position: Position,
+    since: Duration,
+}
+
+/// The batch that is under way.
+#[derive(Debug)]
+struct Sent {
+    entries: usize,
+    requests: Vec<LeaseRequest>,
+    ends: bool,
+    /// The epoch of the group's stream before the batch left, so before it executed.
+    epoch: Option<Epoch>,
+}
+
+/// The consequences of a reply.
+#[derive(Debug)]
+pub(super) struct Answered {
+    pub continuation: Continuation,
+    /// Requested inodes that were not granted.
+    pub refused: Vec<InodeId>,
+    pub is_recalled: bool,
+}
+
+#[derive(Debug)]
+pub(super) enum Continuation {
+    Runs,
+    /// For this reason. Its uncommitted entries are lost.
+    Ends(String),
+}
+
+impl Journal {
+    pub fn new(home: GroupId, id: u64, now: Duration) -> Journal {
+        Journal {
+            home,
+            id,
+            leases: None,
+            uncommitted: VecDeque::new(),
+            uncommitted_bytes: 0,
+            requests: Vec::new(),
+            sent: None,
+            is_hurried: false,
+            is_ending: false,
+            used_at: now,
+            accepted: 0,
+            bytes: 0,
+            origins: BTreeSet::new(),
+        }
+    }
+
+    pub fn holds(&self, ino: InodeId) -> bool {
+        self.leases.as_ref().is_some_and(|leases| leases.copy.holds(ino))
+    }
+
+    pub fn holder(&self) -> Option<u64> {
+        self.leases.as_ref().map(|_| self.id)
+    }
+
+    pub fn attr(&self, ino: InodeId) -> Option<Attr> {
+        self.leases.as_ref()?.copy.attr(ino)
+    }
+
+    /// The number of its entries so far.
+    pub fn accepted(&self) -> u64 {
+        self.accepted
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
+    pub fn end(&mut self) {
+        self.is_ending = true;
+    }
+
+    /// Adds a request to the next batch, unless it is on its way. Callers ask again after each reply, so one that finds
+    /// no room is only late.
+    pub fn request(&mut self, request: LeaseRequest) {
+        let asked = || self.requests.iter().chain(self.sent.iter().flat_map(|sent| &sent.requests));
+        let is_asked = request.inodes.iter().all(|ino| asked().any(|known| known.inodes.contains(ino)));
+        if !is_asked && !self.is_ending && self.requests.len() < REQUESTS_MAX {
+            self.requests.push(request);
+        }
+    }
+
+    /// The leases, if they held in a state that includes all that the client has seen of the group.
+    fn current(&self, progress: &Progress) -> Option<&Leases> {
+        let leases = self.leases.as_ref()?;
+        let needed = progress.seen(self.home).max(progress.effects(self.home));
+        // The stream does not report an end that the mount has asked for itself.
+        let is_watched = self.sent.as_ref().is_none_or(|sent| !sent.ends);
+        let has_reached = progress.stream(self.home).is_some_and(|(_, position)| position >= needed);
+        // Read after the position, which a revocation advances only after it has changed the epoch.
+        let is_same = progress.stream(self.home).is_some_and(|(epoch, _)| Some(epoch) == leases.epoch);
+        (leases.index >= needed || (is_watched && has_reached && is_same)).then_some(leases)
+    }
+
+    pub fn read(&self, progress: &Progress, op: &ReadOp) -> ReadStep {
+        if !self.leases.as_ref().is_some_and(|leases| leases.copy.can_answer(op)) {
+            return ReadStep::Send;
+        }
+        // After a failure of the copy the read waits for the journal's end.
+        let answer = self.current(progress).and_then(|leases| leases.copy.read(op).ok());
+        answer.map_or(ReadStep::Wait, ReadStep::Answer)
+    }
+
+    /// Executes an update of held inodes, and makes it an entry if it succeeds. `None` if the copy cannot execute it.
+    pub fn append(
+        &mut self,
+        now: Duration,
+        progress: &Progress,
+        op: &FsOp,
+        (position, origin): (Position, Option<Origin>),
+    ) -> Option<UpdateStep> {
+        let is_current = self.current(progress).is_some();
+        let leases = self.leases.as_mut().filter(|leases| leases.copy.can_execute(op))?;
+        self.used_at = now;
+        self.is_ending |= !leases.copy.has_numbers();
+        let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX;
+        if self.is_ending || is_full || !is_current || now.saturating_sub(leases.answered_at) > TRUST {
+            self.is_hurried = true;
+            return Some(UpdateStep::Wait);
+        }
+        let time = leases.next_time(now);
+        let outcome = leases.copy.execute(time, op).inspect_err(|error| {
+            tracing::error!(group = %self.home, %error, "a journal's copy has failed; please report this bug");
+        });
+        let outcome = outcome.ok()?;
+        if let Ok(done) = &outcome {
+            let mut inodes: Vec<InodeId> = op.guarded_inodes().iter().map(|node| node.ino).collect();
+            if let (FsOp::Create { .. }, Done::Node { attr, .. }) = (op, done) {
+                inodes.push(attr.ino);
+            }
+            let entry = Entry { time, op: encode_op(op) };
+            self.accepted += 1;
+            self.bytes += entry.op.len() + 3 * ROW_BYTES;
+            self.uncommitted_bytes += entry.op.len();
+            self.origins.extend(origin);
+            self.uncommitted.push_back(Uncommitted { entry, inodes, position, since: now });
+        }
+        Some(UpdateStep::Answer(outcome))
+    }
+
+    /// True if no selected entry before `position` is uncommitted. Otherwise they are sent without delay.
+    pub fn commit_before(&mut self, position: Position, is_meant: impl Fn(&[InodeId]) -> bool) -> bool {
+        let awaited = self.uncommitted.iter().rposition(|entry| entry.position < position && is_meant(&entry.inodes));
+        let sent = self.sent.as_ref().map_or(0, |sent| sent.entries);
+        self.is_hurried |= awaited.is_some_and(|at| at >= sent);
+        awaited.is_none()
+    }
+
+    pub fn next_poll(&self) -> Option<Duration> {
+        if self.sent.is_some() {
+            return None;
+        }
+        let is_full = self.uncommitted.len() >= ENTRIES_MAX || self.uncommitted_bytes >= BATCH_BYTES_MAX;
+        let is_awaited = self.is_hurried || self.is_ending || !self.requests.is_empty();
+        let Some(leases) = self.leases.as_ref().filter(|_| !is_full && !is_awaited) else {
+            return Some(Duration::ZERO);
+        };
+        Some(self.uncommitted.front().map_or(leases.answered_at + HEARTBEAT, |oldest| oldest.since + REST))
+    }
+
+    pub fn poll(&mut self, now: Duration, progress: &Progress) -> Option<Batch> {
+        self.next_poll().filter(|due| *due <= now)?;
+        self.is_ending |= self.requests.is_empty() && now.saturating_sub(self.used_at) >= IDLE;
+        let mut bytes = 0;
+        let fits = |next: &&Uncommitted| {
+            let is_first = bytes == 0;
+            bytes += next.entry.op.len();
+            is_first || bytes <= BATCH_BYTES_MAX
+        };
+        let entries: Vec<Entry> =
+            self.uncommitted.iter().take(ENTRIES_MAX).take_while(fits).map(|next| next.entry.clone()).collect();
+        let has_all = entries.len() == self.uncommitted.len();
+        self.is_hurried &= !has_all;
+        let requests = Some(std::mem::take(&mut self.requests)).filter(|_| !self.is_ending).unwrap_or_default();
+        let (ends, epoch) = (self.is_ending && has_all, progress.stream(self.home).map(|(epoch, _)| epoch));
+        self.sent = Some(Sent { entries: entries.len(), requests: requests.clone(), ends, epoch });
+        Some(Batch { home: self.home, journal: self.id, begins: self.leases.is_none(), entries, requests, ends })
+    }
+
+    pub fn handle_reply(
+        &mut self,
+        now: Duration,
+        session: SessionId,
+        reply: Result<Outcome, String>,
+        granted: impl FnOnce(&[InodeId]),
+    ) -> Answered {
+        let Some(sent) = self.sent.take() else {
+            return Answered { continuation: Continuation::Runs, refused: Vec::new(), is_recalled: false };
+        };
+        let (continuation, is_recalled) = match reply {
+            Ok(Ok(Done::Batch(outcome))) => (self.apply(now, session, &sent, &outcome, granted), outcome.is_recalled),
+            Ok(other) => (Continuation::Ends(format!("the group has not understood a batch: {other:?}")), false),
+            Err(why) => (Continuation::Ends(format!("a batch got no answer, and may yet be committed: {why}")), false),
+        };
+        // A journal that is recalled gets no leases, but the next one may.
+        let requested = sent.requests.into_iter().flat_map(|request| request.inodes).filter(|_| !is_recalled);
+        Answered { continuation, refused: requested.filter(|ino| !self.holds(*ino)).collect(), is_recalled }
+    }
+
+    fn apply(
+        &mut self,
+        now: Duration,
+        session: SessionId,
+        sent: &Sent,
+        outcome: &BatchOutcome,
+        granted: impl FnOnce(&[InodeId]),
+    ) -> Continuation {
+        for committed in self.uncommitted.drain(..sent.entries.min(outcome.executed as usize)) {
+            self.uncommitted_bytes -= committed.entry.op.len();
+        }
+        match &outcome.end {
+            Some(JournalEnd::Returned) => return Continuation::Ends("the leases were returned".into()),
+            Some(JournalEnd::Revoked) => {
+                return Continuation::Ends("the group has revoked the leases, as this mount was silent".into());
+            }
+            Some(JournalEnd::Refused(error)) => {
+                return Continuation::Ends(format!("the group has refused the first of them: {error:?}"));
+            }
+            None => {}
+        }
+        let (copy, last_time) = match self.leases.take() {
+            Some(Leases { mut copy, last_time, .. }) => (copy.extend(outcome).map(|()| copy), last_time),
+            None => (LeasedCopy::new(self.home, session, outcome), outcome.time),
+        };
+        let copy = match copy {
+            Ok(copy) => copy,
+            Err(error) => return Continuation::Ends(format!("the rows of a lease are unusable: {error}")),
+        };
+        let BatchOutcome { index, time: group_time, .. } = *outcome;
+        self.leases = Some(Leases { copy, index, epoch: sent.epoch, answered_at: now, group_time, last_time });
+        self.bytes += outcome.rows.iter().map(|(key, value)| key.len() + value.len() + ROW_BYTES).sum::<usize>();
+        self.is_ending |= outcome.is_recalled;
+        if !outcome.granted.is_empty() {
+            self.used_at = now;
+            granted(&outcome.granted);
+        }
+        Continuation::Runs
+    }
+
+    /// The entries that are not committed, and the origins of all entries.
+    pub fn into_uncommitted(self) -> (VecDeque<Uncommitted>, BTreeSet<Origin>) {
+        (self.uncommitted, self.origins)
+    }
+}
+
+impl Leases {
+    /// The time of the next entry. It never runs backwards, and is never ahead of the group's time, whatever this
+    /// machine's clock shows.
+    fn next_time(&mut self, now: Duration) -> TimeNs {
+        let passed = i64::try_from(now.saturating_sub(self.answered_at).as_nanos()).unwrap_or(i64::MAX);
+        self.last_time = TimeNs(self.group_time.0.saturating_add(passed).max(self.last_time.0.saturating_add(1)));
+        self.last_time
+    }
+}
