@@ -55,7 +55,8 @@ pub struct Cache {
     names: quick_cache::sync::Cache<CacheKey, Arc<NameSlot>>,
     inodes: quick_cache::sync::Cache<CacheKey, Arc<InodeSlot>>,
     /// A mark per directory with cached names. Removing it invalidates all those names at once, when the directory
-    /// moves to another group or is deleted.
+    /// moves to another group or is deleted. Names from a listing have a second mark, under the directory's inode key:
+    /// it goes with any change in the directory.
     homes: quick_cache::sync::Cache<CacheKey, Arc<HomeMark>>,
     listings: Listings,
     pages: Pages,
@@ -106,6 +107,17 @@ struct NameSlot {
     name: Bytes,
     dirent: Option<Dirent>,
     home: Arc<HomeMark>,
+    /// The name came with a listing, so the session is subscribed to its directory's key instead of its own.
+    is_listed: bool,
+}
+
+/// A cached name that the stream will invalidate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NotedName {
+    /// Its target; `None` if it does not exist.
+    pub dirent: Option<Dirent>,
+    /// The stream reports a change under the directory's [`key_inode`], and not under the name's own key.
+    pub is_listed: bool,
 }
 
 /// Everything cached about one inode. All parts share one invalidation key.
@@ -241,8 +253,9 @@ impl Cache {
 
     /// As [`Cache::dirent`], but only if the entry is subscribed.
     #[must_use]
-    pub fn noted_dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Option<Dirent>> {
-        self.name(group, parent, name).filter(|slot| slot.stamp.subscribed).map(|slot| slot.dirent)
+    pub fn noted_dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<NotedName> {
+        let slot = self.name(group, parent, name).filter(|slot| slot.stamp.subscribed)?;
+        Some(NotedName { dirent: slot.dirent, is_listed: slot.is_listed })
     }
 
     fn name(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<Arc<NameSlot>> {
@@ -251,7 +264,7 @@ impl Cache {
         if !self.is_valid(group, usable, &slot.stamp) || slot.parent != parent || slot.name != name {
             return None;
         }
-        let home = self.homes.get(&(group, key_home(parent)))?;
+        let home = self.homes.get(&(group, if slot.is_listed { key_inode(parent) } else { key_home(parent) }))?;
         Arc::ptr_eq(&home, &slot.home).then_some(slot)
     }
 
@@ -551,14 +564,18 @@ impl Fill<'_> {
         if is_older || [cache_key, home_key].iter().any(|(_, key)| self.is_late(*key)) {
             return;
         }
-        let home = self.cache.homes.get(&home_key).unwrap_or_else(|| {
-            let mark = Arc::new(HomeMark);
-            self.cache.homes.insert(home_key, mark.clone());
-            mark
-        });
         // A name shares its frame's memory with others: a cache must not keep the frame alive.
-        let name = Bytes::copy_from_slice(name);
-        self.cache.names.insert(cache_key, Arc::new(NameSlot { stamp: self.stamp, parent, name, dirent, home }));
+        let (name, home) = (Bytes::copy_from_slice(name), self.mark(home_key));
+        let slot = NameSlot { stamp: self.stamp, parent, name, dirent, home, is_listed: false };
+        self.cache.names.insert(cache_key, Arc::new(slot));
+    }
+
+    fn mark(&self, cache_key: CacheKey) -> Arc<HomeMark> {
+        self.cache.homes.get(&cache_key).unwrap_or_else(|| {
+            let mark = Arc::new(HomeMark);
+            self.cache.homes.insert(cache_key, mark.clone());
+            mark
+        })
     }
 
     /// Caches an inode's attributes, if it is homed in this group.

@@ -38,8 +38,12 @@ pub fn read(cache: &Cache, stream: StreamId, question: &Question<'_>, result: &R
             }
         }
         (ReadOp::GetAttr { .. }, Ok(ReadAnswer::Attr(attr))) => fill.attr(attr),
-        (ReadOp::ReadDir { dir, after, .. }, Ok(ReadAnswer::Entries { entries, end })) => {
+        (ReadOp::ReadDir { dir, after, plus, .. }, Ok(ReadAnswer::Entries { entries, end })) => {
             fill.page(*dir, *after, entries, *end);
+            // Without its attributes, a name would save no request.
+            if *plus {
+                fill.listed_names(*dir, entries);
+            }
             if *after == 0 && *end && entries.len() as u64 <= ASKED_MAX {
                 fill.listing(*dir, entries.iter().map(|entry| &entry.name));
             }
@@ -280,6 +284,7 @@ fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, i
 mod tests {
     #![allow(clippy::unwrap_used)]
     use metadata::footprint::key_inode;
+    use metadata::read::ListEntry;
     use metadata::types::InodeId;
     use multicast::ids::SessionId;
 
@@ -298,6 +303,37 @@ mod tests {
         let op = ReadOp::GetAttr { ino: attr.ino };
         let question = Question { group: THERE, op: &op, asked: LogIndex::ZERO };
         read(cache, stream, &question, &Ok(ReadAnswer::Attr(Box::new(attr.clone()))), LogIndex(10));
+    }
+
+    #[test]
+    fn listed_names_last_until_their_directory_changes_and_displace_no_subscribed_name() {
+        let cache = Cache::new(Arc::new(Progress::new(OWN, [THERE])), 100);
+        let (stream, dir) = (cache.begin_stream(THERE, LogIndex(10)), InodeId(7));
+        let dirent = NodeRef { ino: InodeId(8), kind: FileKind::File, home: THERE };
+        let tell = |op, answer, index| {
+            let question = Question { group: THERE, op: &op, asked: LogIndex::ZERO };
+            read(&cache, stream, &question, &Ok(answer), LogIndex(index));
+        };
+        let list = |names: &[&'static str], index| {
+            let entry = |name: &&'static str| ListEntry { cookie: 3, name: (*name).into(), dirent, attr: None };
+            let entries = names.iter().map(entry).collect();
+            let op = ReadOp::ReadDir { dir, after: 0, limit: 2, plus: true };
+            tell(op, ReadAnswer::Entries { entries, end: false }, index);
+        };
+        let known = || ["asked", "listed"].map(|name| cache.dirent(THERE, dir, name.as_bytes()).is_some());
+        tell(ReadOp::Lookup { parent: dir, name: "asked".into() }, ReadAnswer::Lookup(Some((dirent, None))), 10);
+        list(&["asked", "listed"], 10);
+        assert_eq!(known(), [true, true]);
+        cache.invalidate(THERE, stream, &[key_inode(dir)], (LogIndex(11), LogIndex(11)));
+        assert_eq!(known(), [true, false]);
+        list(&["listed"], 10);
+        assert_eq!(known(), [true, false], "the page is older than the change");
+        list(&["other"], 11);
+        assert_eq!(known(), [true, false], "a later page revives nothing");
+        list(&["listed"], 11);
+        assert_eq!(known(), [true, true]);
+        cache.forget(THERE, [key_inode(dir)]);
+        assert_eq!(known(), [true, false], "an own update");
     }
 
     /// Renames a file into a directory of another group, which prepared the rename at or before 12. `prior`: other

@@ -24,7 +24,9 @@ const WALK_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The part of each entry that a walk needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
-    /// The lookup of its name, with its attributes.
+    /// Its name and attributes, by listing the chunk again.
+    Attributes,
+    /// The lookup of its name, which stays cached while the walk changes the directory.
     Name,
     /// The map of a file, with its inline bytes.
     Content,
@@ -37,6 +39,8 @@ pub enum Demand {
 pub struct Chunk {
     /// The listed directory.
     pub dir: NodeRef,
+    /// The cookie that the chunk follows.
+    pub after: u64,
     /// Names with their inodes.
     pub entries: Vec<(Bytes, Dirent)>,
 }
@@ -52,7 +56,7 @@ struct TrackedChunk {
     chunk: Arc<Chunk>,
     listed_at: Duration,
     /// By [`Demand`].
-    states: [ChunkState; 3],
+    states: [ChunkState; 4],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +77,7 @@ pub struct WalkDetector {
     /// The number of the newest chunk that has each name and inode.
     numbers: BTreeMap<Key, usize>,
     /// By [`Demand`].
-    last_prefetch: [Option<Duration>; 3],
+    last_prefetch: [Option<Duration>; 4],
 }
 
 impl WalkDetector {
@@ -87,22 +91,23 @@ impl WalkDetector {
     pub fn listed(&mut self, dir: NodeRef, entries: &[ListEntry], now: Duration) -> Option<Arc<Chunk>> {
         let mut first = None;
         for entries in entries.chunks(CHUNK_ENTRIES) {
+            let after = entries[0].cookie.saturating_sub(1);
             // Copies, because a name keeps its reply's whole frame alive.
             let entries = entries.iter().map(|entry| (Bytes::copy_from_slice(&entry.name), entry.dirent)).collect();
-            let chunk = Arc::new(Chunk { dir, entries });
+            let chunk = Arc::new(Chunk { dir, after, entries });
             let number = self.dropped + self.chunks.len();
             self.numbers.extend(chunk.keys().map(|key| (key, number)));
             self.entries += chunk.entries.len();
             first.get_or_insert_with(|| chunk.clone());
-            self.chunks.push_back(TrackedChunk { chunk, listed_at: now, states: [ChunkState::Untouched; 3] });
+            self.chunks.push_back(TrackedChunk { chunk, listed_at: now, states: [ChunkState::Untouched; 4] });
         }
         self.trim(now);
         first
     }
 
-    /// A lookup has missed the cache. Returns the chunk whose names to prefetch, if any.
-    pub fn name_missed(&mut self, dir: InodeId, name: &[u8], now: Duration) -> Option<Arc<Chunk>> {
-        self.missed(Demand::Name, key_dirent(dir, name), now)
+    /// A lookup has missed the cache. Returns the chunk for which to prefetch `demand`, if any.
+    pub fn name_missed(&mut self, demand: Demand, dir: InodeId, name: &[u8], now: Duration) -> Option<Arc<Chunk>> {
+        self.missed(demand, key_dirent(dir, name), now)
     }
 
     /// A read of an inode has missed the cache. Returns the chunk for which to prefetch `demand`, if any.
@@ -181,7 +186,7 @@ mod tests {
 
     /// The number of entries to prefetch.
     fn miss(detector: &mut WalkDetector, number: u64, second: u64) -> usize {
-        let chunk = detector.name_missed(DIR.ino, number.to_string().as_bytes(), Duration::from_secs(second));
+        let chunk = detector.name_missed(Demand::Name, DIR.ino, number.to_string().as_bytes(), Duration::from_secs(second));
         chunk.map_or(0, |chunk| chunk.entries.len())
     }
 

@@ -3,17 +3,19 @@
 //! Every change of an entry touches its directory's key (see [`metadata::footprint`]), and a client that has read a
 //! page gets one invalidation for that key. So all pages of a directory are dropped together, and while they are cached
 //! its entries are unchanged. Only consecutive pages from the start of a directory are cached.
+//!
+//! The same key lets the names of a page answer lookups, although the session is not subscribed to them.
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
-use metadata::footprint::key_inode;
+use bytes::{Bytes, BytesMut};
+use metadata::footprint::{key_dirent, key_inode};
 use metadata::read::ListEntry;
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 
-use super::{Cache, CacheKey, Fill, Stamp};
+use super::{Cache, CacheKey, Fill, NameSlot, Stamp};
 
 /// Approximate bound on all pages together; the least used directories are evicted.
 const BYTES_MAX: u64 = 8 << 20;
@@ -110,6 +112,27 @@ impl Cache {
 }
 
 impl Fill<'_> {
+    /// Caches the names of a page for lookups, until any entry of the directory changes.
+    pub fn listed_names(&self, dir: InodeId, entries: &[ListEntry]) {
+        let Fill { cache, group, stamp, .. } = *self;
+        if cache.is_mute || !stamp.subscribed {
+            return;
+        }
+        let home = self.mark((group, key_inode(dir)));
+        for entry in entries {
+            let cache_key = (group, key_dirent(dir, &entry.name));
+            // A name with a subscription of its own outlasts changes of its neighbours.
+            let is_better = |known: Arc<NameSlot>| {
+                !self.is_newer(&known.stamp) || (!known.is_listed && cache.noted_dirent(group, dir, &entry.name).is_some())
+            };
+            if !cache.names.peek(&cache_key).is_some_and(is_better) {
+                let (name, dirent) = (Bytes::copy_from_slice(&entry.name), Some(entry.dirent));
+                let slot = NameSlot { stamp, parent: dir, name, dirent, home: home.clone(), is_listed: true };
+                cache.names.insert(cache_key, Arc::new(slot));
+            }
+        }
+    }
+
     /// Caches the entries that follow cookie `after`, if they continue the cached pages. `end` marks the last page.
     pub fn page(&self, dir: InodeId, after: u64, entries: &[ListEntry], end: bool) {
         let Fill { cache, group, stamp, .. } = self;

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use client_core::content::Source;
 use client_core::walk::{Chunk, Demand, WalkDetector};
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::types::{FileKind, InodeId, NodeRef};
@@ -9,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Fs;
+use super::blobs::blob_ref;
 use super::dirs::PAGE_ENTRIES;
 use super::read::STRETCH_BYTES;
 use crate::config::Limits;
@@ -23,6 +25,8 @@ const LISTED_ENTRIES_MAX: u64 = 4096;
 const SPARE_ENTRIES: u32 = 16;
 /// The map of a larger file may be long, and its blobs take longer than the round trip for it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Bytes in blobs that are prefetched for the files of one chunk. They must fit into memory until they are read.
+const BLOB_BYTES_MAX: u64 = 8 << 20;
 
 /// The state of prefetching in one [`Fs`].
 pub(super) struct Prefetcher {
@@ -66,9 +70,22 @@ impl Fs {
         }
     }
 
+    /// Before a lookup: if the cache cannot answer it and it is part of a walk, lists the name's chunk again, with
+    /// attributes. Waits for that, or the next lookups would miss, too.
+    pub async fn prefetch_for_lookup(&self, dir: InodeId, name: &[u8]) {
+        if self.lookup_cached(dir, name).is_some() {
+            return;
+        }
+        let missed = self.prefetcher.detect(|detector, now| detector.name_missed(Demand::Attributes, dir, name, now));
+        let Some(chunk) = missed else { return };
+        let op = ReadOp::ReadDir { dir, after: chunk.after, limit: chunk.entries.len() as u32, plus: true };
+        let patience = PATIENCE.min(self.deadline / 4);
+        let _ = tokio::time::timeout(patience, self.volume.read(chunk.dir.home, op)).await;
+    }
+
     /// A lookup is about to go to a replica.
     pub(super) fn note_name_miss(&self, dir: InodeId, name: &[u8]) {
-        if let Some(chunk) = self.prefetcher.detect(|detector, now| detector.name_missed(dir, name, now)) {
+        if let Some(chunk) = self.prefetcher.detect(|detector, now| detector.name_missed(Demand::Name, dir, name, now)) {
             self.prefetch(Demand::Name, &chunk, |other, _| other == name);
         }
     }
@@ -83,19 +100,20 @@ impl Fs {
     /// Reads what the cache lacks of a chunk, except for the entry that the program `is_asking` for itself.
     fn prefetch(&self, demand: Demand, chunk: &Chunk, is_asking: impl Fn(&[u8], InodeId) -> bool) {
         let (cache, dir, home) = (self.volume.cache(), chunk.dir, chunk.dir.home);
-        let mut room = LISTED_ENTRIES_MAX;
+        let (mut room, mut blob_room) = (LISTED_ENTRIES_MAX, BLOB_BYTES_MAX);
         for (name, node) in chunk.entries.iter().filter(|(name, node)| !is_asking(name, node.ino)) {
             let ino = node.ino;
             // An inode of another group has no size here, and is left out: its region may be far away or cut off.
             let size_up_to = |max| cache.attr_hint(home, ino).map(|attr| attr.size).filter(|size| *size <= max);
             match (demand, node.kind) {
                 (Demand::Name, _) if cache.dirent(home, dir.ino, name).is_none() => {
-                    self.spawn_prefetch(dir, ReadOp::Lookup { parent: dir.ino, name: name.clone() });
+                    self.spawn_prefetch(dir, ReadOp::Lookup { parent: dir.ino, name: name.clone() }, 0);
                 }
-                (Demand::Content, FileKind::File)
-                    if cache.map(home, ino).is_none() && size_up_to(FILE_BYTES_MAX).is_some_and(|size| size > 0) =>
-                {
-                    self.spawn_prefetch(*node, ReadOp::Content { ino, offset: 0, len: STRETCH_BYTES });
+                (Demand::Content, FileKind::File) if cache.map(home, ino).is_none() => {
+                    let Some(size) = size_up_to(FILE_BYTES_MAX).filter(|size| *size > 0) else { continue };
+                    let blob_bytes = if size <= blob_room { size } else { 0 };
+                    blob_room -= blob_bytes;
+                    self.spawn_prefetch(*node, ReadOp::Content { ino, offset: 0, len: STRETCH_BYTES }, blob_bytes);
                 }
                 (Demand::Listing, FileKind::Directory) if cache.page(home, ino, 0).is_none() => {
                     // A directory's size is the number of its entries.
@@ -103,19 +121,24 @@ impl Fs {
                     room -= entries;
                     // The node reserves memory for as many entries as a request allows.
                     let limit = (entries as u32 + SPARE_ENTRIES).min(PAGE_ENTRIES);
-                    self.spawn_prefetch(*node, ReadOp::ReadDir { dir: ino, after: 0, limit, plus: true });
+                    self.spawn_prefetch(*node, ReadOp::ReadDir { dir: ino, after: 0, limit, plus: true }, 0);
                 }
                 _ => {}
             }
         }
     }
 
-    /// Sends a read whose answer only the cache takes. If it fails, the program asks itself and gets the error.
-    fn spawn_prefetch(&self, node: NodeRef, op: ReadOp) {
+    /// Sends a read whose answer only the cache takes. If it fails, the program asks itself and gets the error. Of a
+    /// file, also fetches blobs of up to `blob_bytes` in total.
+    fn spawn_prefetch(&self, node: NodeRef, op: ReadOp, blob_bytes: u64) {
         let Some(fs) = self.this.upgrade() else { return };
         tokio::spawn(tokio::time::timeout(PATIENCE, async move {
             let _permit = fs.prefetcher.permits.acquire().await;
-            let Ok(Ok(ReadAnswer::Entries { entries, .. })) = fs.volume.read(node.home, op).await else { return };
+            let entries = match fs.volume.read(node.home, op).await {
+                Ok(Ok(ReadAnswer::Entries { entries, .. })) => entries,
+                Ok(Ok(ReadAnswer::Content { .. })) => return fs.prefetch_blobs(node, blob_bytes),
+                _ => return,
+            };
             let Some(chunk) = fs.prefetcher.detect(|detector, now| detector.listed(node, &entries, now)) else {
                 return;
             };
@@ -126,6 +149,18 @@ impl Fs {
                 }
             }
         }));
+    }
+
+    fn prefetch_blobs(&self, file: NodeRef, mut room: u64) {
+        let (Some(blobs), Some(map)) = (&self.blobs, self.volume.cache().map(file.home, file.ino)) else { return };
+        for piece in map.pieces_behind(0) {
+            if let Source::Blob(range) = &piece.source
+                && let Some(left) = room.checked_sub(u64::from(range.blob_len))
+            {
+                room = left;
+                blobs.store.prefetch(&blob_ref(range));
+            }
+        }
     }
 }
 
@@ -195,6 +230,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn looking_at_every_entry_costs_reads_by_the_page() {
+        let (folder, cluster) = (tempfile::tempdir().unwrap(), MemCluster::new(1));
+        let writer = cluster.fs(folder.path()).await;
+        for name in 0..1000 {
+            make(&writer, ROOT, &name.to_string(), NewNode::File).await;
+        }
+        // The root's attributes and its page. If that lacked attributes: four chunks, and the lookup before the walk
+        // is noticed.
+        for (plus, reads) in [(true, 2), (false, 7)] {
+            let (reader, dir) = (cluster.fs(folder.path()).await, Directory::new(ROOT.ino));
+            let before = cluster.counts().1;
+            let mut entries = reader.read_dir(&dir, 0, plus).await.unwrap();
+            while entries.len() < 1002 {
+                entries.extend(reader.read_dir(&dir, entries.last().unwrap().offset, plus).await.unwrap());
+            }
+            for entry in &entries[2..] {
+                reader.prefetch_for_lookup(ROOT.ino, &entry.name).await;
+                assert_eq!(reader.lookup(ROOT, &entry.name).await.unwrap().ino, entry.ino);
+            }
+            assert_eq!(cluster.counts().1 - before, reads, "with attributes: {plus}");
+        }
+    }
+
+    #[tokio::test]
     async fn walk_without_prefetch_waits_for_every_file() {
         let (folder, cluster) = (tempfile::tempdir().unwrap(), MemCluster::new(1));
         let writer = cluster.fs(folder.path()).await;
@@ -208,7 +267,7 @@ mod tests {
             let reader = Fs::start(cluster.client(), &config, Some(store(folder.path()).await));
             let (contents, misses) = walk(&reader, ROOT).await;
             assert_eq!(contents, [1; 20]);
-            assert_eq!(misses < 20, prefetch, "{misses} of 41 calls waited");
+            assert_eq!(misses < 10, prefetch, "{misses} of 41 calls waited");
         }
     }
 }

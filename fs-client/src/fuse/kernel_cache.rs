@@ -240,19 +240,22 @@ impl KernelCaches {
             return Duration::ZERO;
         }
         let Some(usable) = self.cache.usable(home) else { return Duration::ZERO };
-        let is_current = || self.cache.noted_dirent(home, parent, name) == Some(dirent);
-        if !is_current() || !self.lease_name(home, usable, parent, name) {
+        let noted = || self.cache.noted_dirent(home, parent, name);
+        let Some(known) = noted().filter(|known| known.dirent == dirent) else { return Duration::ZERO };
+        let keys = [key_dirent(parent, name), if known.is_listed { key_inode(parent) } else { key_home(parent) }];
+        if !self.lease_name(home, usable, keys) {
             return Duration::ZERO;
         }
+        let is_current = || noted() == Some(known);
         if is_current() && self.cache.usable(home) == Some(usable) { LIFETIME } else { Duration::ZERO }
     }
 
-    fn lease_name(&self, home: GroupId, usable: Usable, parent: InodeId, name: &[u8]) -> bool {
+    fn lease_name(&self, home: GroupId, usable: Usable, [name, dir]: [Key; 2]) -> bool {
         let leases = self.leases_of(home);
         if leases.table.lock().names.len() + 2 > NAMES_MAX {
             self.finish_invalidation(&self.begin_invalidation(Vec::new(), true));
         }
-        leases.lease_name(usable, key_dirent(parent, name).0, key_home(parent).0)
+        leases.lease_name(usable, name.0, dir.0)
     }
 
     /// The kernel has forgotten an inode.

@@ -26,7 +26,10 @@ impl FuseFilesystem {
             return replier.reply_found(found, true, reply);
         }
         let fs = self.fs.clone();
-        let work = async move { fs.lookup(fs.table.directory(dir), &name).await };
+        let work = async move {
+            fs.prefetch_for_lookup(dir, &name).await;
+            fs.lookup(fs.table.directory(dir), &name).await
+        };
         self.answer_to(req, work, move |found| replier.reply_found(found, false, reply));
     }
 
