@@ -186,7 +186,8 @@ mod tests {
 
     /// The number of entries to prefetch.
     fn miss(detector: &mut WalkDetector, number: u64, second: u64) -> usize {
-        let chunk = detector.name_missed(Demand::Name, DIR.ino, number.to_string().as_bytes(), Duration::from_secs(second));
+        let chunk =
+            detector.name_missed(Demand::Name, DIR.ino, number.to_string().as_bytes(), Duration::from_secs(second));
         chunk.map_or(0, |chunk| chunk.entries.len())
     }
 

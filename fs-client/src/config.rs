@@ -255,9 +255,11 @@ pub enum KernelCache {
     /// File pages only.
     Off,
     /// Attributes too.
-    #[default]
     Attributes,
-    /// Names too (Linux 6.16 or newer). When a cached name changes, here or elsewhere, or too many are cached, the
+    /// Also names that exist, for up to a second at a time, if the kernel can expire single names.
+    #[default]
+    On,
+    /// Also names that were looked up, for long, and missing ones (Linux 6.16 or newer). When a cached name changes, here or elsewhere, or too many are cached, the
     /// kernel drops *all* names of the mount, and detaches whatever is mounted on its directories.
     Names,
 }

@@ -60,15 +60,26 @@ fn masks(thread: u32, of: impl FnOnce(&dyn Fn(&str) -> u64) -> u64) -> u64 {
         return 0;
     }
     let Ok(status) = std::fs::read_to_string(format!("/proc/{thread}/status")) else {
-        // The thread may only be hidden: it is another user's, or there is no /proc.
-        let pid = i32::try_from(thread).ok().and_then(Pid::from_raw);
-        let is_gone = pid.is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH));
-        return if is_gone { u64::MAX } else { 0 };
+        return if is_gone(thread) { u64::MAX } else { 0 };
     };
     of(&|field| {
         let line = status.lines().find_map(|line| line.strip_prefix(field));
         line.and_then(|rest| u64::from_str_radix(rest.trim(), 16).ok()).unwrap_or(0)
     })
+}
+
+/// A thread that `/proc` lacks may only be hidden: it is another user's, or there is no `/proc`.
+fn is_gone(thread: u32) -> bool {
+    let pid = i32::try_from(thread).ok().and_then(Pid::from_raw);
+    pid.is_none_or(|pid| test_kill_process(pid) == Err(Errno::SRCH))
+}
+
+/// True if the thread is known to sleep interruptibly, to be stopped, or to be gone. The kernel does none of that
+/// between waking a thread for a reply and applying the reply.
+pub fn is_at_rest(thread: u32) -> bool {
+    let Ok(status) = std::fs::read(format!("/proc/{thread}/status")) else { return thread != 0 && is_gone(thread) };
+    let state = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"State:\t")?.first());
+    state.is_some_and(|state| b"STtZX".contains(state))
 }
 
 /// A visible thread's file system uid: the last of the four in `proc_pid_status(5)`.

@@ -151,6 +151,12 @@ impl Table {
         entry.lookups > 1
     }
 
+    /// True if the kernel knows the inode.
+    #[must_use]
+    pub fn is_known(&self, ino: InodeId) -> bool {
+        self.shard(ino).get(&ino.0).is_some_and(|entry| entry.lookups > 0)
+    }
+
     /// Counts a lookup without new attributes. Returns false if the kernel does not know the inode.
     pub fn remember_again(&self, ino: InodeId) -> bool {
         let mut shard = self.shard(ino);

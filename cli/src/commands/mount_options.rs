@@ -84,7 +84,7 @@ pub enum KernelCache {
 impl From<KernelCache> for fs_client::KernelCache {
     fn from(cache: KernelCache) -> fs_client::KernelCache {
         match cache {
-            KernelCache::On => fs_client::KernelCache::Attributes,
+            KernelCache::On => fs_client::KernelCache::On,
             KernelCache::Off => fs_client::KernelCache::Off,
             KernelCache::Names => fs_client::KernelCache::Names,
         }

@@ -123,7 +123,8 @@ impl Fill<'_> {
             let cache_key = (group, key_dirent(dir, &entry.name));
             // A name with a subscription of its own outlasts changes of its neighbours.
             let is_better = |known: Arc<NameSlot>| {
-                !self.is_newer(&known.stamp) || (!known.is_listed && cache.noted_dirent(group, dir, &entry.name).is_some())
+                !self.is_newer(&known.stamp)
+                    || (!known.is_listed && cache.noted_dirent(group, dir, &entry.name).is_some())
             };
             if !cache.names.peek(&cache_key).is_some_and(is_better) {
                 let (name, dirent) = (Bytes::copy_from_slice(&entry.name), Some(entry.dirent));

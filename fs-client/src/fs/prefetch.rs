@@ -85,7 +85,8 @@ impl Fs {
 
     /// A lookup is about to go to a replica.
     pub(super) fn note_name_miss(&self, dir: InodeId, name: &[u8]) {
-        if let Some(chunk) = self.prefetcher.detect(|detector, now| detector.name_missed(Demand::Name, dir, name, now)) {
+        if let Some(chunk) = self.prefetcher.detect(|detector, now| detector.name_missed(Demand::Name, dir, name, now))
+        {
             self.prefetch(Demand::Name, &chunk, |other, _| other == name);
         }
     }

@@ -12,6 +12,7 @@ use super::convert::{file_attr, nothing};
 use super::directory_aliases::DirectoryAliases;
 use super::interrupts::signalled;
 use super::kernel_cache::KernelCaches;
+use super::name_leases::{DirectoryRequest, Place};
 use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult, Thread, asked_by};
@@ -94,7 +95,8 @@ impl FuseFilesystem {
 
     pub(super) fn entry_replier(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> EntryReplier {
         let (fs, aliases, caches) = (self.fs.clone(), self.aliases.clone(), self.caches.clone());
-        EntryReplier { fs, aliases, caches, asker: asker.pid(), parent, name: name.clone() }
+        let _request = caches.begin_request(parent.0);
+        EntryReplier { fs, aliases, caches, asker: asker.pid(), parent, name: name.clone(), _request }
     }
 }
 
@@ -102,11 +104,12 @@ impl FuseFilesystem {
 pub(super) struct EntryReplier {
     pub(super) fs: Arc<Fs>,
     pub(super) aliases: Arc<DirectoryAliases>,
-    caches: Arc<KernelCaches>,
-    asker: Thread,
+    pub(super) caches: Arc<KernelCaches>,
+    pub(super) asker: Thread,
     /// The directory, by the kernel's number.
     pub(super) parent: INodeNo,
     pub(super) name: Bytes,
+    _request: Option<DirectoryRequest>,
 }
 
 impl EntryReplier {
@@ -147,8 +150,12 @@ impl EntryReplier {
     }
 
     pub(super) fn name_ttl(&self, dirent: Option<Dirent>) -> Duration {
-        let dir = self.aliases.inode(self.parent.0);
-        self.caches.name_ttl(self.fs.table.home(dir), dir, &self.name, dirent)
+        self.caches.name_ttl(self.place(), dirent, self.asker)
+    }
+
+    pub(super) fn place(&self) -> Place<'_> {
+        let dir = self.fs.table.directory(self.aliases.inode(self.parent.0));
+        Place { number: self.parent.0, dir, name: &self.name }
     }
 
     pub(super) fn attr(&self, attr: &Attr) -> FileAttr {

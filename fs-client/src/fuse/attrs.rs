@@ -37,12 +37,13 @@ impl FuseFilesystem {
         if !exact
             && let Some((attr, shown)) = self.fs.seen_attr_cached(ino)
             && self.is_settled()
+            && !self.caches.is_closed(number.0)
         {
             let shown = file_attr(&shown);
             return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
         }
         let (fs, caches) = (self.fs.clone(), self.caches.clone());
-        let asker = fs.clone();
+        let (asker, leases) = (fs.clone(), caches.clone());
         let work = async move {
             if exact {
                 asker.settle_size(ino).await;
@@ -50,7 +51,9 @@ impl FuseFilesystem {
             // A draft has its own attributes. If it became another file, that file lacks its data until a flush.
             let is_other = asker.table.stands_for(ino).is_some();
             let node = if is_other { asker.settled_node(ino).await? } else { asker.node(ino) };
-            asker.seen_attr(node).await
+            let seen = asker.seen_attr(node).await?;
+            leases.settle_names(number.0).await;
+            Ok(seen)
         };
         self.answer_to(req, work, move |seen| {
             give(seen.map(|(attr, shown)| {

@@ -281,7 +281,7 @@ impl Filesystem for FuseFilesystem {
 
     fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         let _span = self.begin(RequestKind::ReadDir, req, ino);
-        self.list(req, fh, offset, reply);
+        self.list(req, ino, fh, offset, reply);
     }
 
     fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {

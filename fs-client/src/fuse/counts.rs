@@ -35,6 +35,11 @@ impl RequestKind {
     pub fn name(self) -> &'static str {
         NAMES[self as usize]
     }
+
+    /// False if the kernel may send such a request in the background, while its thread goes on.
+    pub fn is_awaited(self) -> bool {
+        !matches!(self, RequestKind::Forget | RequestKind::Read | RequestKind::Write | RequestKind::Release)
+    }
 }
 
 /// One counter for each [`RequestKind`].

@@ -4,9 +4,12 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use rustix::io::{Errno, Result};
 
-/// `FUSE_NOTIFY_INVAL_INODE` and `FUSE_NOTIFY_INC_EPOCH` (protocol 7.44, Linux 6.16).
+/// `FUSE_NOTIFY_INVAL_INODE`, `FUSE_NOTIFY_INVAL_ENTRY` and `FUSE_NOTIFY_INC_EPOCH` (protocol 7.44, Linux 6.16).
 const INVAL_INODE: i32 = 2;
+const INVAL_ENTRY: i32 = 3;
 const INC_EPOCH: i32 = 8;
+/// `FUSE_EXPIRE_ONLY`.
+const EXPIRE_ONLY: u32 = 1;
 const HEADER_BYTES: usize = 16;
 
 /// The kernel's end of a mount.
@@ -30,6 +33,18 @@ impl Device {
             Ok(()) => Ok(true),
             Err(Errno::NOENT) => Ok(false),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Makes the kernel look a name up again before its next use, if it has the name. Waits for the directory's lock.
+    /// Needs `FUSE_HAS_EXPIRE_ONLY`: other kernels would also detach what is mounted on the name.
+    pub fn expire_name(&self, parent: u64, name: &[u8]) -> Result<()> {
+        let len = u32::try_from(name.len()).map_err(|_| Errno::TOOBIG)?;
+        let (header, flags) = ([0; HEADER_BYTES], EXPIRE_ONLY.to_ne_bytes());
+        let mut message = [&header[..], &parent.to_ne_bytes(), &len.to_ne_bytes(), &flags, name, &[0]].concat();
+        match self.send(INVAL_ENTRY, &mut message) {
+            Err(Errno::NOENT) => Ok(()),
+            sent => sent,
         }
     }
 

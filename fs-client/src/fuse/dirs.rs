@@ -6,10 +6,11 @@ use std::os::unix::ffi::OsStrExt;
 use fuser::{
     FileAttr, FileHandle, FopenFlags, INodeNo, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, Request,
 };
-use metadata::types::FileKind;
+use metadata::types::{Dirent, FileKind};
 
-use super::answers::{GENERATION, NO_TTL, reply_empty};
+use super::answers::{GENERATION, NO_TTL, attr_ttl, reply_empty};
 use super::convert::{file_attr, file_type};
+use super::name_leases::Place;
 use super::{FuseFilesystem, errno};
 use crate::errno::Errno;
 
@@ -23,10 +24,14 @@ impl FuseFilesystem {
         reply.opened(FileHandle(self.open_dir(node.ino)), FopenFlags::empty());
     }
 
-    pub(super) fn list(&self, req: &Request, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+    pub(super) fn list(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
         let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
-        let fs = self.fs.clone();
-        self.answer_to(req, async move { fs.read_dir(&dir, offset, false).await }, move |listed| match listed {
+        let (fs, request) = (self.fs.clone(), self.caches.begin_request(ino.0));
+        let work = async move {
+            let _request = request;
+            fs.read_dir(&dir, offset, false).await
+        };
+        self.answer_to(req, work, move |listed| match listed {
             Ok(entries) => {
                 for entry in entries {
                     let name = OsStr::from_bytes(&entry.name);
@@ -51,8 +56,10 @@ impl FuseFilesystem {
     ) {
         let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
         let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
-        let asker = fs.clone();
+        let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
+        let request = caches.begin_request(ino.0);
         self.answer_to(req, async move { asker.read_dir(&dir, offset, true).await }, move |listed| {
+            let (_request, dir) = (request, fs.table.directory(aliases.inode(ino.0)));
             let entries = match listed {
                 Ok(entries) => entries,
                 Err(error) => return reply.error(errno(error)),
@@ -65,7 +72,14 @@ impl FuseFilesystem {
                 let counts = !dot && attr.kind == FileKind::Directory;
                 let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
                 let shown = FileAttr { ino: INodeNo(number), ..file_attr(&attr) };
-                if reply.add(shown.ino, entry.offset, name, &NO_TTL, &shown, GENERATION) {
+                let (mut attr_lease, mut name_lease) = (NO_TTL, NO_TTL);
+                if !dot {
+                    let is_known = number == attr.ino.0 && fs.table.is_known(attr.ino);
+                    attr_lease = attr_ttl(&fs, &caches, shown.ino, &attr, &shown, is_known);
+                    let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
+                    name_lease = caches.name_ttl(Place { number: ino.0, dir, name: &entry.name }, Some(there), thread);
+                }
+                if reply.add_with_ttls(shown.ino, entry.offset, name, &attr_lease, &name_lease, &shown, GENERATION) {
                     if counts {
                         aliases.forget(number, 1);
                     }

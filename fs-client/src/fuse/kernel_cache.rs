@@ -19,6 +19,11 @@
 //! The kernel ignores the invalidation of an inode that it does not know, even if a reply that introduces the inode is
 //! on its way. So that reply grants no lease. In case the kernel has forgotten an inode in between, ignored
 //! invalidations are retried.
+//!
+//! Names follow the same three rules. Revoking a short lease on one invalidates its directory's attributes, and
+//! [`super::name_leases`] does the rest.
+
+mod names;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::BuildHasherDefault;
@@ -36,6 +41,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::device::Device;
+use super::name_leases::NameLeases;
 use crate::config::KernelCache;
 use crate::table::InoHasher;
 
@@ -73,6 +79,8 @@ pub struct KernelCaches {
     device: OnceLock<Device>,
     /// The kernel supports [`Device::forget_names`].
     has_epochs: AtomicBool,
+    /// Set if names get short leases.
+    names: OnceLock<Arc<NameLeases>>,
     started: Instant,
     queue: Mutex<Queue>,
     queued: Condvar,
@@ -101,6 +109,8 @@ struct LeaseTable {
     attrs: AttrLeases,
     /// Keys of names, and of the directories that hold them.
     names: Names,
+    /// [`NameLeases`] may have names of this group.
+    has_brief_names: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -111,6 +121,13 @@ struct Lease {
     is_file: bool,
     /// The time of the grant, in seconds since the mount started.
     since: u32,
+}
+
+impl Lease {
+    /// Stands for the attributes of directories, whether they are leased or not.
+    fn of_directories(numbers: impl IntoIterator<Item = u64>) -> Vec<Lease> {
+        numbers.into_iter().map(|number| Lease { number, is_file: false, since: 0 }).collect()
+    }
 }
 
 /// Revoked leases that the revoking thread invalidates itself.
@@ -175,6 +192,7 @@ impl KernelCaches {
             groups: RwLock::default(),
             device: OnceLock::new(),
             has_epochs: AtomicBool::new(false),
+            names: OnceLock::new(),
             started: Instant::now(),
             queue: Mutex::default(),
             queued: Condvar::new(),
@@ -193,7 +211,9 @@ impl KernelCaches {
         if self.mode == KernelCache::Names {
             match device.forget_names() {
                 Ok(()) => self.has_epochs.store(true, Ordering::Release),
-                Err(error) => tracing::info!(%error, "the kernel cannot invalidate names; name caching is off"),
+                Err(error) => {
+                    tracing::info!(%error, "the kernel cannot invalidate all names at once; it keeps them only briefly")
+                }
             }
         }
         self.cache.lend_to(Arc::new(Listener(Arc::downgrade(self))));
@@ -231,31 +251,8 @@ impl KernelCaches {
             return Duration::ZERO;
         }
         // Any change from here on finds the lease.
-        if is_current() && self.cache.usable(attr.home) == Some(usable) { LIFETIME } else { Duration::ZERO }
-    }
-
-    /// Leases a directory entry, or its absence, if possible, and returns its TTL.
-    pub fn name_ttl(&self, home: GroupId, parent: InodeId, name: &[u8], dirent: Option<Dirent>) -> Duration {
-        if !self.has_epochs.load(Ordering::Acquire) || self.device.get().is_none() {
-            return Duration::ZERO;
-        }
-        let Some(usable) = self.cache.usable(home) else { return Duration::ZERO };
-        let noted = || self.cache.noted_dirent(home, parent, name);
-        let Some(known) = noted().filter(|known| known.dirent == dirent) else { return Duration::ZERO };
-        let keys = [key_dirent(parent, name), if known.is_listed { key_inode(parent) } else { key_home(parent) }];
-        if !self.lease_name(home, usable, keys) {
-            return Duration::ZERO;
-        }
-        let is_current = || noted() == Some(known);
-        if is_current() && self.cache.usable(home) == Some(usable) { LIFETIME } else { Duration::ZERO }
-    }
-
-    fn lease_name(&self, home: GroupId, usable: Usable, [name, dir]: [Key; 2]) -> bool {
-        let leases = self.leases_of(home);
-        if leases.table.lock().names.len() + 2 > NAMES_MAX {
-            self.finish_invalidation(&self.begin_invalidation(Vec::new(), true));
-        }
-        leases.lease_name(usable, name.0, dir.0)
+        let is_valid = is_current() && self.cache.usable(attr.home) == Some(usable);
+        if is_valid && !self.is_closed(number) { LIFETIME } else { Duration::ZERO }
     }
 
     /// The kernel has forgotten an inode.
@@ -289,7 +286,7 @@ impl KernelCaches {
                     break;
                 }
                 if !leases.waits_for(stream, usable) || now() >= until {
-                    self.revoke_all(&leases);
+                    self.revoke_all(group, &leases);
                     break;
                 }
                 let _ = tokio::time::timeout(PAUSE, progress).await;
@@ -338,7 +335,10 @@ impl KernelCaches {
         let leases = self.groups.read().get(&group).cloned();
         let Some(leases) = leases else { return };
         let invalidation = leases.change(|table| {
-            let revoked: Vec<Lease> = keys.iter().filter_map(|key| table.attrs.remove(&key.0)).collect();
+            let mut revoked: Vec<Lease> = keys.iter().filter_map(|key| table.attrs.remove(&key.0)).collect();
+            if let Some(names) = self.names.get().filter(|_| table.has_brief_names) {
+                revoked.extend(Lease::of_directories(names.revoke(keys)));
+            }
             let names = keys.iter().any(|key| table.names.contains(&key.0));
             self.begin_invalidation(revoked, names)
         });
@@ -346,12 +346,15 @@ impl KernelCaches {
     }
 
     /// Revokes all leases of a group.
-    fn revoke_all(&self, leases: &GroupLeases) {
+    fn revoke_all(&self, group: GroupId, leases: &GroupLeases) {
         let invalidation = leases.change(|table| {
             table.from = None;
             let revoked = std::mem::take(&mut table.attrs).into_values();
             // They may be many, so all go to the worker.
-            let revoked = revoked.map(|lease| Lease { is_file: true, ..lease }).collect();
+            let mut revoked: Vec<Lease> = revoked.map(|lease| Lease { is_file: true, ..lease }).collect();
+            if let Some(names) = self.names.get().filter(|_| std::mem::take(&mut table.has_brief_names)) {
+                revoked.extend(Lease::of_directories(names.revoke_group(group)));
+            }
             self.begin_invalidation(revoked, !table.names.is_empty())
         });
         self.finish_invalidation(&invalidation);
@@ -484,7 +487,7 @@ impl KernelCaches {
         let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
         for (group, leases) in groups {
             if !leases.holds(self.cache.usable(group)) {
-                self.revoke_all(&leases);
+                self.revoke_all(group, &leases);
             }
             leases.change(|table| table.attrs.retain(|_, lease| lease.since.saturating_add(RECORD_SECONDS) > now));
         }
@@ -496,7 +499,7 @@ impl GroupLeases {
     fn change<T>(&self, change: impl FnOnce(&mut LeaseTable) -> T) -> T {
         let mut table = self.table.lock();
         let result = change(&mut table);
-        self.count.store(table.attrs.len() + table.names.len(), Ordering::Release);
+        self.count.store(table.count(), Ordering::Release);
         result
     }
 
@@ -504,7 +507,7 @@ impl GroupLeases {
     fn holds(&self, usable: Option<Usable>) -> bool {
         self.count.load(Ordering::Acquire) == 0 || {
             let table = self.table.lock();
-            (table.attrs.is_empty() && table.names.is_empty()) || usable.is_some_and(|usable| table.is_within(usable))
+            table.count() == 0 || usable.is_some_and(|usable| table.is_within(usable))
         }
     }
 
@@ -541,8 +544,12 @@ impl GroupLeases {
 }
 
 impl LeaseTable {
+    fn count(&self) -> usize {
+        self.attrs.len() + self.names.len() + usize::from(self.has_brief_names)
+    }
+
     fn may_grant(&mut self, usable: Usable) -> bool {
-        if self.attrs.is_empty() && self.names.is_empty() {
+        if self.count() == 0 {
             self.from = Some(usable);
         }
         let may = self.is_within(usable);
@@ -572,7 +579,7 @@ impl DownstreamCache for Listener {
         let Some(caches) = self.0.upgrade() else { return };
         let leases = caches.groups.read().get(&group).cloned();
         if let Some(leases) = leases {
-            caches.revoke_all(&leases);
+            caches.revoke_all(group, &leases);
         }
     }
 

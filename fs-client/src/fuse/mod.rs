@@ -17,6 +17,7 @@ mod handles;
 mod interrupts;
 mod kernel_cache;
 mod locks;
+mod name_leases;
 mod nameless;
 mod names;
 mod newest;
@@ -50,6 +51,7 @@ use device::Device;
 use directory_aliases::DirectoryAliases;
 use interrupts::Interrupts;
 use kernel_cache::KernelCaches;
+use name_leases::NameLeases;
 pub use newest::SYNC_ATTRIBUTE;
 pub use notify::notify_of_changes;
 use opening::OpenHandle;
@@ -103,7 +105,7 @@ impl FuseFilesystem {
         let kernel_cache = match options.kernel_cache {
             _ if fs.is_linearizable() => KernelCache::Off,
             // Close-to-open revalidates only those names whose lookups reach the mount.
-            KernelCache::Names if fs.asks_at_open() => KernelCache::Attributes,
+            KernelCache::On | KernelCache::Names if fs.asks_at_open() => KernelCache::Attributes,
             kernel_cache => kernel_cache,
         };
         FuseFilesystem {
@@ -134,6 +136,9 @@ impl FuseFilesystem {
     /// Counts a request and enters its span.
     fn begin(&self, kind: RequestKind, request: &Request, ino: INodeNo) -> EnteredSpan {
         self.counts.add(kind);
+        if kind.is_awaited() {
+            self.caches.heard_from(request.pid());
+        }
         tracing::debug_span!("fuse", request = request.request_id().0, op = kind.name(), ino = ino.0).entered()
     }
 
@@ -185,6 +190,8 @@ fn configure(config: &mut KernelConfig) -> InitFlags {
         InitFlags::FUSE_FLOCK_LOCKS,
         // ID-mapped mounts, for containers. Requests then carry ids only if they create an inode.
         InitFlags::FUSE_ALLOW_IDMAP,
+        // Single names can be expired, so the kernel may keep them.
+        InitFlags::FUSE_HAS_EXPIRE_ONLY,
     ];
     for flag in wanted {
         if config.add_capabilities(flag).is_err() {
@@ -225,7 +232,7 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
     config.n_threads = Some(options.threads.max(1));
     config.clone_fd = true;
-    let filesystem = FuseFilesystem::new(fs.clone(), runtime, options);
+    let filesystem = FuseFilesystem::new(fs.clone(), runtime.clone(), options);
     let missing = filesystem.missing.clone();
     let (caches, pages, counts) = (filesystem.caches.clone(), filesystem.pages.clone(), filesystem.counts.clone());
     let mut session = match target {
@@ -243,6 +250,9 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     drop(fs);
     let notifier = session.notifier();
     let unmounter = session.unmount_callable();
+    if !missing.lock().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) {
+        caches.start_names(NameLeases::new(Device::of(&session)?, runtime));
+    }
     caches.start(Device::of(&session)?)?;
     let (over, ended) = tokio::sync::watch::channel(false);
     #[cfg(test)]

@@ -61,8 +61,14 @@ impl FuseFilesystem {
 
     pub(super) fn remove(&self, req: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
+        let entry = self.entry_replier(req, parent, &name);
         let work = async move { fs.remove(fs.table.directory(dir), &name, directory).await };
-        self.answer_to(req, work, move |removed| reply_empty(removed, reply));
+        self.answer_to(req, work, move |removed| {
+            if removed.is_ok() {
+                entry.caches.name_removed(entry.place(), entry.asker);
+            }
+            reply_empty(removed, reply);
+        });
     }
 
     pub(super) fn rename_entry(
@@ -74,6 +80,7 @@ impl FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let (fs, aliases, name, newname) = (self.fs.clone(), self.aliases.clone(), to_name(name), to_name(newname));
+        let (old, new) = (self.entry_replier(req, parent, &name), self.entry_replier(req, newparent, &newname));
         let work = async move {
             let from = (fs.table.directory(aliases.inode(parent.0)), &name);
             let to = (fs.table.directory(aliases.inode(newparent.0)), &newname);
@@ -81,7 +88,12 @@ impl FuseFilesystem {
             aliases.renamed((parent.0, &name), (newparent.0, &newname), mode == RenameMode::Exchange);
             Ok(())
         };
-        self.answer_to(req, work, move |renamed| reply_empty(renamed, reply));
+        self.answer_to(req, work, move |renamed| {
+            if renamed.is_ok() {
+                old.caches.name_renamed((old.place(), new.place()), mode == RenameMode::Exchange, old.asker);
+            }
+            reply_empty(renamed, reply);
+        });
     }
 
     pub(super) fn link_inode(

@@ -79,7 +79,9 @@ impl FuseFilesystem {
             return reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
         }
         drop(context);
+        let request = self.caches.begin_request(parent.0);
         let work = async move {
+            let _request = request;
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
             let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
             let opening = OpenGuard::begin(&fs, node, handle);

@@ -16,6 +16,7 @@ use rustix::fs::{Mode, OFlags, XattrFlags};
 
 mod cuts;
 mod mapped_ids;
+mod names;
 mod pages;
 
 use super::counts::RequestKind;
@@ -109,6 +110,11 @@ macro_rules! in_every_mode {
 
         #[test]
         fn kernel_cache_on() {
+            super::$test(KernelCache::On.into());
+        }
+
+        #[test]
+        fn kernel_cache_attributes() {
             super::$test(KernelCache::Attributes.into());
         }
 
@@ -119,7 +125,7 @@ macro_rules! in_every_mode {
 
         #[test]
         fn deferred_creation() {
-            super::$test(super::Variant { creation: Creation::Deferred, ..KernelCache::Attributes.into() });
+            super::$test(super::Variant { creation: Creation::Deferred, ..KernelCache::On.into() });
         }
 
         #[test]

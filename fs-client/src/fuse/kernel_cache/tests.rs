@@ -113,7 +113,7 @@ fn names_that_are_too_many_go_at_once_and_further_ones_are_lent() {
         let root = kernel.root().await;
         assert_eq!(kernel.told(), [0], "whether the kernel takes such a message is tried at the start");
         let usable = kernel.volume.cache().usable(G).unwrap();
-        let mark = |count: usize| kernel.caches.lease_name(G, usable, [Key(count as u64), key_home(ROOT.ino)]);
+        let mark = |count: usize| kernel.caches.lease_name(G, usable, ROOT.ino, count.to_string().as_bytes());
         // One key is the directory's.
         assert!((0..NAMES_MAX - 2).all(mark) && kernel.told().is_empty());
         assert!(mark(NAMES_MAX));

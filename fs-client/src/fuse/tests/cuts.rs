@@ -26,7 +26,7 @@ fn far_directory(fixture: &Fixture, home: GroupId) -> PathBuf {
 
 #[test]
 fn what_is_mounted_on_top_and_who_works_there_outlive_a_region_that_is_cut_off() {
-    for mode in [KernelCache::Off, KernelCache::Attributes] {
+    for mode in [KernelCache::Off, KernelCache::Attributes, KernelCache::On] {
         let Some(mut fixture) = Fixture::new(1, mode) else { return };
         let home = GroupId(1);
         let far = far_directory(&fixture, home);
