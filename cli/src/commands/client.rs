@@ -51,6 +51,8 @@ pub struct ClientOptions {
     pub memory: ByteSize,
     /// Directory and size of the disk cache for blobs.
     pub cache: Option<(PathBuf, ByteSize)>,
+    /// Without `cache`: the place and size of a disk cache that the client can also do without.
+    pub default_cache: Option<(PathBuf, ByteSize)>,
     /// Whether emulated delays and cuts apply to this client.
     pub emulated: bool,
 }
@@ -75,6 +77,7 @@ impl ClientOptions {
             prefetch: true,
             memory: ByteSize(32 << 20),
             cache: None,
+            default_cache: None,
             emulated: true,
         })
     }
@@ -100,6 +103,7 @@ impl ClientOptions {
             prefetch: true,
             memory: NODE_MEMORY,
             cache: None,
+            default_cache: None,
             emulated: true,
         }
     }
@@ -219,7 +223,14 @@ fn store_with(
             let cache = Cache::open(config);
             Some(cache.or_exit_with(Exit::Config, || format!("cache folder {}", folder.display()))?)
         }
-        _ => None,
+        Some(_) => None,
+        None => client_options.default_cache.as_ref().and_then(|(place, size)| {
+            let opened = super::default_cache::open(place, size.0).inspect_err(|error| {
+                let (place, error) = (place.display(), format!("{error:#}"));
+                tracing::warn!(%place, error, "no disk cache; choose a folder with cache_dir=, or set cache_size=0");
+            });
+            opened.ok()
+        }),
     };
     let link: Arc<dyn Link> = match wan {
         Some(wan) => Arc::new(EmulatedLink { wan, cluster: cluster.clone() }),

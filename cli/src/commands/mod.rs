@@ -7,6 +7,7 @@ pub mod bucket_watch;
 pub mod client;
 pub mod collect;
 pub mod completion;
+mod default_cache;
 pub mod explain;
 mod follow;
 pub mod fsck;

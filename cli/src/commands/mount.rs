@@ -80,9 +80,10 @@ content, in one round trip instead of two. Other mounts see it when it is closed
 (ENOENT, EACCES) are reported by close. create=immediate: the file is created before open returns, as it always is \
 with O_EXCL.
 
-kernel_cache=on (the default): the kernel caches attributes until the mount invalidates them. off: it asks for them \
-every time. names: it also caches names (Linux 6.16 or newer). In that mode a removal or rename on any mount drops \
-all cached names, which unmounts any file system mounted on a directory inside this mount.")]
+kernel_cache=on (the default): the kernel caches attributes, and names for up to a second at a time (Linux 6.5 or \
+newer), until the mount invalidates them. attributes: it asks for names every time. off: it asks for both every time. \
+names: it caches names for longer, also missing ones (Linux 6.16 or newer). In that mode a removal or rename on any \
+mount drops all cached names, which unmounts any file system mounted on a directory inside this mount.")]
 pub struct MountArgs {
     /// Where to mount: an empty directory
     mountpoint: PathBuf,
@@ -176,6 +177,9 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         prefetch: settings.prefetch != Some(Prefetch::Off),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
+        default_cache: super::default_cache::place(&cluster.name, &region)
+            .filter(|place| cache_size.0 > 0 && !place.starts_with(&point))
+            .map(|place| (place, cache_size)),
         region,
         emulated: true,
     };

@@ -73,18 +73,21 @@ impl From<Creation> for fs_client::Creation {
 /// The kernel's caching mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum KernelCache {
-    /// Pages and attributes
+    /// Pages, attributes and, briefly, names
     On,
     /// Pages only
     Off,
-    /// Pages, attributes and names (Linux 6.16 or newer)
+    /// Pages, attributes and, for long, names (Linux 6.16 or newer)
     Names,
+    /// Pages and attributes
+    Attributes,
 }
 
 impl From<KernelCache> for fs_client::KernelCache {
     fn from(cache: KernelCache) -> fs_client::KernelCache {
         match cache {
             KernelCache::On => fs_client::KernelCache::On,
+            KernelCache::Attributes => fs_client::KernelCache::Attributes,
             KernelCache::Off => fs_client::KernelCache::Off,
             KernelCache::Names => fs_client::KernelCache::Names,
         }
@@ -121,10 +124,10 @@ pub struct Settings {
     /// Memory for caches and buffers [default: limits.client_memory of the configuration]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_MEMORY", hide_env_values = true)]
     pub memory: Option<ByteSize>,
-    /// Directory for caching blobs on local disk [default: no disk cache]
+    /// Directory for caching blobs on local disk [default: in /var/cache/globalfs for root, else ~/.cache/globalfs]
     #[arg(long, value_name = "DIR", env = "GLOBALFS_CACHE_DIR", hide_env_values = true)]
     pub cache_dir: Option<PathBuf>,
-    /// Size of the disk cache [default: limits.cache of the configuration]
+    /// Size of the disk cache; 0 turns it off [default: limits.cache of the configuration]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_CACHE_SIZE", hide_env_values = true)]
     pub cache_size: Option<ByteSize>,
     /// Name of the client certificate to use [default: the region's name]
@@ -383,7 +386,7 @@ mod tests {
         assert!(parse("create=late").unwrap_err().contains("immediate and deferred"));
         assert!(parse("on_cut=wait").unwrap_err().contains("block and error"));
         assert!(parse("consistency=strong").unwrap_err().contains("close-to-open and linearizable"));
-        assert!(parse("kernel_cache=yes").unwrap_err().contains("on, off and names"));
+        assert!(parse("kernel_cache=yes").unwrap_err().contains("on, off, names and attributes"));
         assert_eq!(parse("prefetch=off").unwrap().settings.prefetch, Some(Prefetch::Off));
         assert!(parse("prefetch=no").unwrap_err().contains("on and off"));
     }

@@ -287,6 +287,8 @@ impl Cluster {
     pub fn globalfs_within(&self, limit: Duration, arguments: &[&str]) -> Output {
         let mut command = Command::new(binary());
         command.args(arguments).env("GLOBALFS_CONFIG", self.data().join("cluster.toml")).stdin(Stdio::null());
+        // A test's mounts leave nothing in the machine's default cache, and find nothing there.
+        command.env("GLOBALFS_CACHE_SIZE", "0");
         run(command, limit)
     }
 
