@@ -24,7 +24,7 @@ const WALK_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The part of each entry that a walk needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
-    /// Its name and attributes, by listing the chunk again.
+    /// Its name and attributes, by listing the directory again from the chunk on.
     Attributes,
     /// The lookup of its name, which stays cached while the walk changes the directory.
     Name,

@@ -41,8 +41,8 @@ impl Prefetcher {
     pub(super) fn new(limits: &Limits, is_enabled: bool) -> Prefetcher {
         Prefetcher {
             is_enabled,
-            // Half of the cache's room for names, so that prefetched entries stay until they are used.
-            detector: Mutex::new(WalkDetector::new(limits.cache_entries_max / 4)),
+            // With the default memory, more than the 100,000 entries that du and find list before they look at any.
+            detector: Mutex::new(WalkDetector::new(limits.cache_entries_max / 2)),
             permits: Semaphore::new(READS_MAX.min(limits.reads_max / 2)),
             began: Instant::now(),
         }
@@ -70,15 +70,15 @@ impl Fs {
         }
     }
 
-    /// Before a lookup: if the cache cannot answer it and it is part of a walk, lists the name's chunk again, with
-    /// attributes. Waits for that, or the next lookups would miss, too.
+    /// Before a lookup: if the cache cannot answer it and it is part of a walk, lists a page from the name's chunk
+    /// on, with attributes. Waits for that, or the next lookups would miss, too.
     pub async fn prefetch_for_lookup(&self, dir: InodeId, name: &[u8]) {
         if self.lookup_cached(dir, name).is_some() {
             return;
         }
         let missed = self.prefetcher.detect(|detector, now| detector.name_missed(Demand::Attributes, dir, name, now));
         let Some(chunk) = missed else { return };
-        let op = ReadOp::ReadDir { dir, after: chunk.after, limit: chunk.entries.len() as u32, plus: true };
+        let op = ReadOp::ReadDir { dir, after: chunk.after, limit: PAGE_ENTRIES, plus: true };
         let patience = PATIENCE.min(self.deadline / 4);
         let _ = tokio::time::timeout(patience, self.volume.read(chunk.dir.home, op)).await;
     }
@@ -237,9 +237,9 @@ mod tests {
         for name in 0..1000 {
             make(&writer, ROOT, &name.to_string(), NewNode::File).await;
         }
-        // The root's attributes and its page. If that lacked attributes: four chunks, and the lookup before the walk
+        // The root's attributes and its page. If that lacked attributes: the page again, and the lookup before the walk
         // is noticed.
-        for (plus, reads) in [(true, 2), (false, 7)] {
+        for (plus, reads) in [(true, 2), (false, 4)] {
             let (reader, dir) = (cluster.fs(folder.path()).await, Directory::new(ROOT.ino));
             let before = cluster.counts().1;
             let mut entries = reader.read_dir(&dir, 0, plus).await.unwrap();
