@@ -298,7 +298,7 @@ fn heal_and_check(cluster: &Cluster, workers: &mut [Worker]) {
 fn nothing_acknowledged_is_lost_whatever_happens() {
     let seconds = std::env::var("GLOBALFS_CHAOS_SECONDS").map_or(120, |text| text.parse().unwrap());
     let mut random = Random::fresh();
-    let options = Options::default().nodes_per_region(NODES_PER_REGION as u32).limit(seconds * 2 + 300);
+    let options = Options::default().nodes_per_region(NODES_PER_REGION as u32).no_follow().limit(seconds * 2 + 300);
     let mut cluster = Cluster::up(options);
     let deaths = RefCell::new(BTreeMap::new());
     let mut workers = workers_that_expect(&cluster, &mut random, |region| {

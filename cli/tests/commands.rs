@@ -174,6 +174,8 @@ fn up_refuses_what_cannot_work_before_it_starts_anything() {
     let output = up(&["--regions", "us,uk"]);
     assert_eq!(output.status.code(), Some(9));
     assert!(stderr(&output).contains("us,eu,ap"), "{}", stderr(&output));
+    let output = up(&["--no-follow"]);
+    assert!(output.status.code() == Some(9) && stderr(&output).contains("follow = true"), "{}", stderr(&output));
     let output = up(&["--wan", "geo4"]);
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     assert!(stderr(&output).contains("geo3-fast"), "{}", stderr(&output));

@@ -139,19 +139,21 @@ fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it()
     }
     cluster.start();
     for node in ["us-1", "eu-2"] {
-        eventually(Duration::from_secs(90), "the damaged node to be a voter again", || {
+        eventually(Duration::from_secs(90), "the damaged node to be a member again", || {
             let status = cluster.status();
             let seen = objects_with(&status, &["node", "groups", "pid"]);
             let (_, of_node) =
                 seen.iter().map(|seen| (&seen["name"], &seen["groups"])).find(|(name, _)| *name == node)?;
             let number = seen.iter().find(|seen| seen["name"] == node)?["node"].as_u64()?;
-            let is_voter = |replica: &serde_json::Value| {
+            let is_back = |replica: &serde_json::Value| {
                 let incarnation = &replica["incarnation"];
+                let votes = replica["name"] == node[..2] || replica["name"] == "global";
+                let role = if votes { "voter" } else { "learner" };
                 let mut members = replica["members"].as_array().unwrap().iter();
                 incarnation != "0"
-                    && members.any(|m| m["node"] == number && m["role"] == "voter" && m["incarnation"] == *incarnation)
+                    && members.any(|m| m["node"] == number && m["role"] == role && m["incarnation"] == *incarnation)
             };
-            of_node.as_array()?.iter().all(is_voter).then_some(())
+            of_node.as_array()?.iter().all(is_back).then_some(())
         });
         let kept = fs::read_dir(nodes.join(node)).unwrap().map(|entry| entry.unwrap().file_name());
         let kept: Vec<_> = kept.filter(|name| name.to_string_lossy().starts_with("damaged-")).collect();
@@ -189,6 +191,8 @@ fn damaged_node_that_is_needed_does_not_begin_anew() {
     // It has found damage while it ran; but what the disk could not read then, it can read now.
     fs::write(node.join("damaged"), "the state store is damaged: a sector could not be read").unwrap();
     cluster.start();
-    assert_eq!(text(&cluster.path("eu", "us/file-7")), "x");
+    // Only the node itself can take an update; learners would answer reads without it.
+    eventually(Duration::from_secs(60), "an update", || create(&cluster.path("us", "us/after"), b"after").ok());
+    assert_eq!(text(&cluster.path("us", "us/file-7")), "x");
     assert!(!node.join("damaged").exists());
 }

@@ -33,7 +33,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 static NUMBER: AtomicU64 = AtomicU64::new(0);
 
 fn up() -> Cluster {
-    let cluster = Cluster::up(Options::default().nodes_per_region(3).limit(900));
+    let cluster = Cluster::up(Options::default().nodes_per_region(3).no_follow().limit(900));
     fs::create_dir(cluster.path("us", "us/files")).unwrap();
     cluster
 }

@@ -147,7 +147,7 @@ fn blob_of(cluster: &Cluster, name: &str) -> PathBuf {
 
 #[test]
 fn planted_damage_is_found_and_told_by_path() {
-    let mut cluster = Cluster::up(Options::default());
+    let mut cluster = Cluster::up(Options::default().no_follow());
     fs::create_dir(cluster.path("us", "us/files")).unwrap();
     let (lost, short) = (blob_of(&cluster, "lost"), blob_of(&cluster, "short"));
     blob_of(&cluster, "sound");

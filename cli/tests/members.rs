@@ -21,7 +21,7 @@ use common::files::{create, exists, names, text};
 
 /// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region.
 fn cluster(wan: &str) -> Cluster {
-    Cluster::up(Options::wan(wan).nodes_per_region(2).limit(120))
+    Cluster::up(Options::wan(wan).nodes_per_region(2).no_follow().limit(120))
 }
 
 /// A writer makes so many at least.
@@ -185,6 +185,67 @@ fn region_follows_the_groups_that_it_lacks_once() {
     assert_eq!(follow(&[]), ["eu"]);
     assert!(follow(&[]).is_empty());
     check_digests(&cluster);
+}
+
+/// The groups of which each region has a learner.
+fn followed(cluster: &Cluster) -> [Vec<&'static str>; 3] {
+    let all = ["global", "us", "eu", "ap"].map(|group| (group, members(cluster, group)));
+    ["us", "eu", "ap"].map(|region| {
+        let is_learner = |(node, role): &(&String, &String)| node.starts_with(region) && *role == "learner";
+        all.iter().flat_map(|(group, members)| members.iter().filter(is_learner).map(|_| *group)).collect()
+    })
+}
+
+#[test]
+fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
+    let cluster = Cluster::up(Options::wan("geo3-fast").nodes_per_region(2).limit(180));
+    let everything = [["eu", "ap"], ["us", "ap"], ["us", "eu"]];
+    assert_eq!(followed(&cluster), everything);
+    let explained: Value = serde_json::from_str(&cluster.globalfs_ok(&["explain", "/us", "--json"])).unwrap();
+    assert_eq!(explained["followed_in"], serde_json::json!(["eu", "ap"]));
+
+    // What the mount in ap has never seen is read there without any other region.
+    create(&cluster.path("us", "us/file"), b"nearby").unwrap();
+    cluster.sync("us", "ap");
+    eventually(Duration::from_secs(15), "the mount in ap to use the learner", || {
+        exists(&cluster.path("ap", "us/absent"));
+        let learner = replica(&cluster, "ap-2", "us")?;
+        let has_all = learner["applied_index"] == replica(&cluster, "us-1", "us")?["applied_index"];
+        (has_all && learner["subscribers"].as_u64()? > 0).then_some(())
+    });
+    cluster.cut("ap", "*");
+    assert_eq!(text(&cluster.path("ap", "us/file")), "nearby");
+    cluster.heal();
+
+    // A missing learner is shown and added again, unless the file says otherwise.
+    let of_ap = || cluster.status()["regions"][2].clone();
+    cluster.globalfs_ok(&["group", "remove-learner", "us", "ap-2"]);
+    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": true, "missing": ["us"] }));
+    let file = cluster.data().join("cluster.toml");
+    let following = text(&file);
+    fs::write(&file, following.replace("\nfollow = true", "\nfollow = false")).unwrap();
+    cluster.globalfs_ok(&["place", "apply"]);
+    assert_eq!(of_ap(), serde_json::json!({ "name": "ap", "follow": false, "missing": [] }));
+    assert_eq!(followed(&cluster)[2], ["eu"]);
+    fs::write(&file, following).unwrap();
+    assert!(cluster.globalfs_ok(&["place", "apply"]).contains("ap-2 is a learner of group us"));
+
+    // Learners stay in their region.
+    cluster.globalfs_ok(&["node", "drain", "us-2"]);
+    cluster.kill_for_good(&["eu-2"]);
+    let (code, why) = refused(&cluster, &["node", "remove", "eu-2"]);
+    assert!(code == 4 && why.contains("--lost"), "{code} {why}");
+    assert_eq!(members(&cluster, "us")["eu-2"], "learner", "a refused command changes nothing");
+    cluster.globalfs_ok(&["node", "remove", "eu-2", "--lost"]);
+    assert_eq!(followed(&cluster), everything);
+    assert_eq!(members(&cluster, "ap"), roles(&[("ap-1", "voter"), ("us-1", "learner"), ("eu-1", "learner")]));
+
+    // A region that is down does not keep the others from following a new group.
+    cluster.kill_for_good(&["ap-1", "ap-2"]);
+    let created = cluster.globalfs(&["group", "create", "new", "--on", "us-1"]);
+    succeeded(&["group", "create"], &created);
+    assert!(String::from_utf8_lossy(&created.stderr).contains("region ap has no learner of group new"));
+    assert_eq!(members(&cluster, "new"), roles(&[("us-1", "voter"), ("eu-1", "learner")]));
 }
 
 #[test]
@@ -433,7 +494,7 @@ fn node_is_added_to_a_running_cluster_drained_and_removed() {
 
 #[test]
 fn voter_is_replaced_in_a_group_that_cannot_have_more() {
-    let cluster = Cluster::up(Options::default().nodes_per_region(3).limit(240));
+    let cluster = Cluster::up(Options::default().nodes_per_region(3).no_follow().limit(240));
     let writer = Writer::start(cluster.path("us", "us/full"));
     for node in ["eu-1", "eu-2", "ap-1", "ap-2"] {
         cluster.globalfs_ok(&["group", "add-voter", "us", node]);
@@ -507,7 +568,11 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
     let node = ExtraNode::start(&cluster, "sa-1");
     cluster.globalfs_ok(&["group", "create", "sa", "--on", "sa-1,us-1"]);
-    assert_eq!(members(&cluster, "sa"), roles(&[("sa-1", "voter"), ("us-1", "voter")]));
+    let of_sa = roles(&[("sa-1", "voter"), ("us-1", "voter"), ("eu-1", "learner"), ("ap-1", "learner")]);
+    assert_eq!(members(&cluster, "sa"), of_sa);
+    for group in ["global", "us", "eu", "ap"] {
+        assert_eq!(members(&cluster, group)["sa-1"], "learner", "the new region follows {group}");
+    }
     let (code, why) = refused(&cluster, &["group", "create", "sa", "--on", "eu-1"]);
     assert!(code == 9 && why.contains("already"), "{code} {why}");
     fs::create_dir(cluster.path("us", "sa")).unwrap();
@@ -536,15 +601,16 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
             break;
         }
         succeeded(&["group", "create"], &again);
-        assert_eq!(members(&cluster, "sa"), roles(&[("sa-1", "voter"), ("us-1", "voter")]));
+        assert_eq!(members(&cluster, "sa"), of_sa);
         patience += Duration::from_millis(250);
     }
     eventually(Duration::from_secs(15), "the group to be gone", || {
-        ["sa-1", "us-1"].iter().all(|node| replica(&cluster, node, "sa").is_none()).then_some(())
+        of_sa.keys().all(|node| replica(&cluster, node, "sa").is_none()).then_some(())
     });
     let (code, why) = refused(&cluster, &["region", "remove", "sa"]);
     assert!(code == 9 && why.contains("sa-1"), "{code} {why}");
     cluster.globalfs_ok(&["node", "remove", "sa-1"]);
+    assert!(!members(&cluster, "us").contains_key("sa-1"), "its learners have gone with it");
     drop(node);
     let refusal = cluster.globalfs(&["region", "remove", "sa"]);
     assert_eq!((refusal.status.code(), String::from_utf8_lossy(&refusal.stdout).trim()), (Some(9), "/sa/long"));

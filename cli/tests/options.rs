@@ -182,7 +182,7 @@ fn work_at_home(directory: &Path) {
 #[test]
 fn calls_that_need_a_cut_off_region_fail_in_time() {
     const DEADLINE: Duration = Duration::from_secs(3);
-    let cluster = Cluster::up(Options::wan("geo3-fast"));
+    let cluster = Cluster::up(Options::wan("geo3-fast").no_follow());
     let mount = cluster.second_mount("us", &["--on-cut", "error", "-o", "deadline=3s"]);
     let (home, far) = (mount.join("us/home"), mount.join("eu/far"));
     fs::create_dir(&home).unwrap();
@@ -231,7 +231,7 @@ fn calls_that_need_a_cut_off_region_fail_in_time() {
 
 #[test]
 fn calls_that_need_a_cut_off_region_wait_for_it_or_for_ctrl_c() {
-    let cluster = Cluster::up(Options::wan("geo3-fast"));
+    let cluster = Cluster::up(Options::wan("geo3-fast").no_follow());
     let mount = cluster.second_mount("us", &["--on-cut", "block", "--deadline", "2s"]);
     let (home, far) = (mount.join("us/home"), mount.join("eu/far"));
     fs::create_dir(&home).unwrap();
@@ -266,7 +266,7 @@ fn calls_that_need_a_cut_off_region_wait_for_it_or_for_ctrl_c() {
 
 #[test]
 fn ctrl_c_ends_the_wait_of_a_program_that_the_mount_cannot_see() {
-    let cluster = Cluster::up(Options::wan("geo3-fast"));
+    let cluster = Cluster::up(Options::wan("geo3-fast").no_follow());
     fs::create_dir(cluster.path("eu", "eu/listed")).unwrap();
     let point = cluster.folder().join("contained");
     fs::create_dir(&point).unwrap();

@@ -96,6 +96,7 @@ fn volume_opens(archive: &str) {
     check(&cluster, "opened");
     let level = |cluster: &Cluster| cluster.status()["nodes"][0]["status"]["groups"][0]["level"].as_u64().unwrap();
     assert_eq!(level(&cluster), 1, "the program alone changes nothing: the old one could still go on");
+    assert_eq!(cluster.status()["groups"][1]["members"].as_array().unwrap().len(), 1, "nor does it add learners");
     let changed = cluster.path("us", "us");
     fs::write(changed.join("new"), "new").unwrap();
     assert_eq!(fs::read_to_string(cluster.seen("ap", &changed.join("new"))).unwrap(), "new");
@@ -159,7 +160,7 @@ fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
 /// Scripts read these.
 #[test]
 fn released_fields_and_metrics_are_still_told() {
-    let mut cluster = Cluster::up(Options::default());
+    let mut cluster = Cluster::up(Options::default().no_follow());
     fs::write(cluster.path("us", "us/file"), vec![7; 100_000]).unwrap();
     let (us, bench) = (cluster.path("us", "us"), ["--time", "0.2s", "--count", "20", "--size", "1MiB", "--quiet"]);
     let us = us.to_str().unwrap();

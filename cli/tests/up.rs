@@ -276,7 +276,7 @@ fn lab_agrees_with_a_cluster_on_what_distance_costs() {
     if is_reference() {
         return;
     }
-    let cluster = Cluster::up(Options::wan("geo3"));
+    let cluster = Cluster::up(Options::wan("geo3").no_follow());
     let (mounts, out) = (["us", "eu", "ap"].map(|region| cluster.mount(region)), cluster.folder().join("report"));
     let mounts = mounts.map(|mount| mount.to_str().unwrap().to_owned()).join(",");
     let place = out.to_str().unwrap();

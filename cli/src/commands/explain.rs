@@ -144,8 +144,20 @@ impl<'a> Report<'a> {
         }
     }
 
+    /// The regions with a learner, and no voter, of the group in which the path lives or would live.
+    fn followers(&self) -> Vec<String> {
+        let group = self.facts.attr.as_ref().map_or(self.facts.parent.placement, |attr| attr.home);
+        let (replicas, voting) = (self.distances.members.readable(group), self.distances.members.regions(group));
+        let follows = |region: &String| !voting.contains(region) && replicas.iter().any(|node| node.region == *region);
+        self.cluster.region_names().into_iter().filter(follows).collect()
+    }
+
     fn as_text(&self) -> String {
-        let mut text = format!("{}  {}\n\n", bold(self.path), self.lives());
+        let followers = match self.followers().join(", ") {
+            regions if regions.is_empty() => regions,
+            regions => format!("; followed in {regions}"),
+        };
+        let mut text = format!("{}  {}{followers}\n\n", bold(self.path), self.lives());
         let regions = self.cluster.region_names();
         let heading: Vec<String> = regions.iter().map(|region| format!("from {region}")).collect();
         let mut costs =
@@ -232,7 +244,7 @@ impl<'a> Report<'a> {
             "schema": 1, "path": self.path, "exists": attr.is_some(),
             "home": attr.map(|attr| self.cluster.group_name(attr.home)),
             "placement": self.cluster.group_name(attr.map_or(self.facts.parent.placement, |attr| attr.placement)),
-            "actions": actions,
+            "followed_in": self.followers(), "actions": actions,
         })
     }
 }

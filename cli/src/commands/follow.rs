@@ -1,13 +1,16 @@
-//! `globalfs region follow`: gives a region a replica of each group, so that its mounts read nearby.
+//! Gives a region a replica of each group, so that its mounts read nearby: once by `globalfs region follow`, or
+//! whenever the cluster changes if the region has `follow = true`.
 
 use clap::Args;
+use multicast::Membership;
 use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::group::operator::{Operator, TargetRole};
-use crate::config::{Group, Node};
+use super::members::Members;
+use crate::config::{Cluster, Group, Node, Region};
 use crate::exit::{Exit, Failure, Result};
-use crate::output::{Table, say, say_all};
+use crate::output::{Table, say, say_all, tell};
 use crate::units::TimeSpan;
 
 /// Command-line arguments.
@@ -50,9 +53,7 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
             replicas.push((group, *node, false));
             continue;
         }
-        let node = choose_node(operator, &nodes, group).await.ok_or_else(|| {
-            Failure::new(Exit::Unavailable, format!("no node of region {region} answers: see `globalfs status`"))
-        })?;
+        let node = choose_node(operator, &nodes, group).await.ok_or_else(|| silent(region))?;
         operator.add(group, node, TargetRole::Learner).await?;
         replicas.push((group, node, true));
         learners.push((group, node));
@@ -75,6 +76,97 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
         say_all(&table.render());
     }
     Ok(Exit::Done)
+}
+
+/// The groups of which a region with `follow = true` has no replica. A region without nodes cannot have any.
+pub fn missing<'a>(cluster: &'a Cluster, region: &Region, has_replica: impl Fn(&Group) -> bool) -> Vec<&'a Group> {
+    let can_follow = region.follows() && cluster.nodes.iter().any(|node| node.region == region.name);
+    cluster.groups.iter().filter(|group| can_follow && !group.is_closing && !has_replica(group)).collect()
+}
+
+/// The result of [`complete`].
+#[derive(Default)]
+pub struct Completion<'a> {
+    /// The new learners.
+    pub added: Vec<(&'a Group, &'a Node)>,
+    /// The first obstacle, with what to do about it.
+    pub problem: Option<String>,
+}
+
+/// Adds the learners that regions with `follow = true` lack. A region or group that is down does not stop the others.
+pub async fn complete<'a>(operator: &Operator<'a>, waits: bool) -> Completion<'a> {
+    let (cluster, mut completion) = (operator.cluster, Completion::default());
+    if !cluster.regions.iter().any(Region::follows) {
+        return completion;
+    }
+    let known = Members::ask(operator.client, cluster).await;
+    // Each attempt at a group without a primary would wait for one again.
+    let mut failed: Vec<GroupId> = Vec::new();
+    for region in &cluster.regions {
+        let has_replica = |group: &Group| known.readable(group.id).iter().any(|node| node.region == region.name);
+        for group in missing(cluster, region, has_replica) {
+            if failed.contains(&group.id) {
+                continue;
+            }
+            let added = match operator.members(group).await {
+                Ok(members) => add_learner(operator, region, (group, &members), None).await,
+                Err(failure) => {
+                    failed.push(group.id);
+                    Err(failure)
+                }
+            };
+            match added {
+                Ok(node) => completion.added.extend(node.map(|node| (group, node))),
+                Err(failure) => _ = completion.problem.get_or_insert_with(|| lack(region, group, &failure)),
+            }
+        }
+    }
+    // Only now, so that all learners catch up at the same time.
+    for (group, node) in completion.added.iter().filter(|_| waits) {
+        if let Err(failure) = operator.await_member(group, node, TargetRole::Learner).await {
+            completion.problem.get_or_insert(failure.message());
+            break;
+        }
+    }
+    completion
+}
+
+/// After `leaving` has left a group, gives its region a learner on another node if it follows and has no replica left.
+/// Only warns on failure, because the node must be able to leave anyway.
+pub async fn hand_over<'a>(operator: &Operator<'a>, group: &Group, leaving: &Node) -> Option<&'a Node> {
+    let region = operator.cluster.region(&leaving.region).ok().filter(|region| region.follows())?;
+    let add = async { add_learner(operator, region, (group, &operator.members(group).await?), Some(leaving)).await };
+    add.await.inspect_err(|failure| tell!("globalfs: {}", lack(region, group, failure))).ok()?
+}
+
+/// Returns the node of the new learner; `None` if the region has a member already, or no node other than `except`.
+async fn add_learner<'a>(
+    operator: &Operator<'a>,
+    region: &Region,
+    (group, members): (&Group, &Membership),
+    except: Option<&Node>,
+) -> Result<Option<&'a Node>> {
+    let is_candidate = |node: &&Node| node.region == region.name && except.is_none_or(|except| except.id != node.id);
+    let nodes: Vec<&Node> = operator.cluster.nodes.iter().filter(is_candidate).collect();
+    if nodes.is_empty() || nodes.iter().any(|node| members.member(node.id).is_some()) {
+        return Ok(None);
+    }
+    let node = choose_node(operator, &nodes, group).await.ok_or_else(|| silent(&region.name))?;
+    operator.add(group, node, TargetRole::Learner).await?;
+    Ok(Some(node))
+}
+
+fn lack(region: &Region, group: &Group, cause: &Failure) -> String {
+    format!(
+        "region {} has no learner of group {} yet ({}); `globalfs place apply` adds the missing ones",
+        region.name,
+        group.name,
+        cause.message()
+    )
+}
+
+fn silent(region: &str) -> Failure {
+    Failure::new(Exit::Unavailable, format!("no node of region {region} answers: see `globalfs status`"))
 }
 
 /// The live node with the fewest replicas, unless an interrupted run has left a replica of the group on another.

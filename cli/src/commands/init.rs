@@ -51,6 +51,9 @@ pub struct InitArgs {
     /// The first node's port; the following nodes of one host count up from it
     #[arg(long, default_value_t = 4400, value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
+    /// Give the regions no learners of other regions' groups: less traffic between regions, slower reads from afar
+    #[arg(long)]
+    no_follow: bool,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
@@ -59,8 +62,8 @@ pub struct InitArgs {
 /// Writes the files and prints the next steps.
 pub fn run(args: &InitArgs) -> Result<Exit> {
     let regions = addresses(args)?;
-    let limits = Limits::default();
-    let plan = Plan { cluster: args.name.clone(), regions, wan_file: None, limits, volume: new_volume() };
+    let (follow, limits) = (!args.no_follow, Limits::default());
+    let plan = Plan { cluster: args.name.clone(), regions, follow, wan_file: None, limits, volume: new_volume() };
     let cluster = create(&args.dir, &plan, false)?;
     if args.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
@@ -78,6 +81,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         "next, the first time on each machine: globalfs node --config {} --name {name} --found",
         cluster.file.display()
     );
+    say!("once the nodes run: globalfs place apply --config {}", cluster.file.display());
     Ok(Exit::Done)
 }
 
@@ -224,6 +228,7 @@ pub fn plan_of_one_machine(regions: &[String], nodes_per_region: u16) -> Result<
     Ok(Plan {
         cluster: "globalfs".into(),
         regions,
+        follow: true,
         wan_file: Some("net.wan".into()),
         limits: template::limits_of_one_machine(),
         volume: new_volume(),

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::client::ClientOptions;
 use super::group::operator::Operator;
-use super::{place, service, topology};
+use super::{follow, place, service, topology};
 use crate::args::Globals;
 use crate::config::topology::Topology;
 use crate::config::{Cluster, Group, Node, Region, find};
@@ -49,7 +49,8 @@ group`.")]
     #[command(after_help = "Examples:
   globalfs node drain eu-2 && globalfs node remove eu-2
 
-Its entry stays, with `removed = true`: its name and number are never used again. Copy cluster.toml to all machines.")]
+Its entry stays, with `removed = true`: its name and number are never used again. Copy cluster.toml to all machines. \
+In a region with `follow = true`, the node may still have learners: they move to the region's other nodes.")]
     Remove(RemoveArgs),
 }
 
@@ -96,7 +97,7 @@ pub struct DrainArgs {
 pub struct RemoveArgs {
     /// The node
     node: String,
-    /// The node is permanently down: check only that no group lists it as a member
+    /// The node is permanently down: check only that no group still needs it as a member
     #[arg(long)]
     lost: bool,
     /// Print the result as one JSON object
@@ -223,7 +224,10 @@ async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
     for group in &operator.cluster.groups {
         let done = drain_group(operator, group, node, &targets, args.shrink).await;
         match done {
-            Ok(Some(what)) => {
+            Ok(Some(mut what)) => {
+                if let Some(successor) = follow::hand_over(operator, group, node).await {
+                    let _ = write!(what, "; {} follows", successor.name);
+                }
                 if operator.shows_progress {
                     tell!("{what}");
                 }
@@ -327,19 +331,28 @@ async fn target<'a>(
 
 async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> Result<Exit> {
     let node = operator.cluster.node(&args.node)?;
+    // A following region's learners came without an operator's command, so they need none to go.
+    let follows = operator.cluster.region(&node.region).is_ok_and(Region::follows);
+    let mut followed = Vec::new();
     for group in &operator.cluster.groups {
-        if operator.members(group).await?.member(node.id).is_some() {
-            let problem = format!("{} is a member of group {}: drain it first", node.name, group.name);
-            return Err(Failure::new(Exit::Exists, problem));
+        match operator.members(group).await?.member(node.id) {
+            Some(member) if follows && member.role == MemberRole::Learner => followed.push(group),
+            Some(_) => {
+                let problem = format!("{} is a member of group {}: drain it first", node.name, group.name);
+                return Err(Failure::new(Exit::Exists, problem));
+            }
+            None => {}
         }
     }
     match operator.node_status(node.id).await {
-        Some(status) if !status.groups.is_empty() => {
-            let names: Vec<&str> = status.groups.iter().map(|group| group.name.as_str()).collect();
-            let problem = format!("{} hosts replicas of {}: drain it first", node.name, names.join(", "));
-            return Err(Failure::new(Exit::Exists, problem));
+        Some(status) => {
+            let others = status.groups.iter().filter(|hosted| followed.iter().all(|group| group.id.0 != hosted.group));
+            let names: Vec<&str> = others.map(|hosted| hosted.name.as_str()).collect();
+            if !names.is_empty() {
+                let problem = format!("{} hosts replicas of {}: drain it first", node.name, names.join(", "));
+                return Err(Failure::new(Exit::Exists, problem));
+            }
         }
-        Some(_) => {}
         None if args.lost => {}
         None => {
             let problem = format!(
@@ -349,6 +362,10 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
             );
             return Err(Failure::new(Exit::Unavailable, problem));
         }
+    }
+    for group in followed {
+        operator.remove(group, node.id).await?;
+        follow::hand_over(operator, group, node).await;
     }
     if topology::is_supported(operator.client).await? {
         let mark = |next: &mut Topology, _| {

@@ -13,9 +13,9 @@ use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
 use super::members::Members;
 use super::service::{self, Parent};
-use super::topology;
+use super::{follow, topology};
 use crate::args::Globals;
-use crate::config::{Cluster, Placement, find};
+use crate::config::{Cluster, Placement, Region, find};
 use crate::exit::{Exit, Failure, Result};
 use crate::mounts;
 use crate::output::{Table, say, say_all};
@@ -73,8 +73,12 @@ enum Action {
         #[arg(long)]
         json: bool,
     },
-    /// Publish additions in the configuration file to the cluster, and create missing placed directories
-    #[command(after_help = "Examples:\n  globalfs --config /etc/globalfs/cluster.toml place apply")]
+    /// Publish additions in the configuration file to the cluster, and create missing placed directories and learners
+    #[command(after_help = "Examples:
+  globalfs --config /etc/globalfs/cluster.toml place apply
+
+Each region with `follow = true` gets a learner of every group that has no replica there. Exit code 6 if only some \
+learners could be added.")]
     Apply {
         #[command(flatten)]
         parent: Parent,
@@ -130,7 +134,13 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
                 for placement in &cluster.placements {
                     apply(client, &cluster, placement, args.deadline.0).await?;
                 }
-                Ok(Exit::Done)
+                if !cluster.regions.iter().any(Region::follows) {
+                    return Ok(Exit::Done);
+                }
+                // An emulated cut must not hide nodes from the operator.
+                let direct = ClientOptions { emulated: false, ..client_options.clone() };
+                with_client(&cluster, &direct, async |client| add_learners(client, &cluster, args.deadline.0).await)
+                    .await
             }))
         }
     }
@@ -228,6 +238,15 @@ async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadli
         Err(Error::Posix(Errno::EEXIST)) => Ok(()),
         Err(error) => Err(client::path_failure(&placement.path, error)),
     }
+}
+
+async fn add_learners(client: &Client, cluster: &Cluster, deadline: Duration) -> Result<Exit> {
+    let operator = Operator { cluster, client, timeout: deadline, shows_progress: false };
+    let completion = follow::complete(&operator, true).await;
+    for (group, node) in &completion.added {
+        say!("{} is a learner of group {}", node.name, group.name);
+    }
+    completion.problem.map_or(Ok(Exit::Done), |problem| Err(Failure::new(Exit::Partly, problem)))
 }
 
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {

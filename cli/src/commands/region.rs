@@ -53,7 +53,8 @@ enum Action {
   credentials_file = \"minio.keys\" }'
 
 Then, on the machine with ca.key, run `globalfs identity issue sa` for the region's mounts, and `globalfs node add` \
-for any nodes.")]
+for any nodes. If the region follows, the next `globalfs group create` or `globalfs place apply` gives those nodes \
+their learners.")]
     Add {
         /// Name of the new region
         region: String,
@@ -63,6 +64,12 @@ for any nodes.")]
         /// Skip the bucket check, for example if this machine cannot reach the bucket
         #[arg(long)]
         no_check: bool,
+        /// The region is to have a replica of every group [default: if another region has `follow = true`]
+        #[arg(long, conflicts_with = "no_follow")]
+        follow: bool,
+        /// Give the region no learners
+        #[arg(long)]
+        no_follow: bool,
         /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
@@ -72,8 +79,8 @@ for any nodes.")]
   globalfs region follow ap
   globalfs region follow ap eu --json       only the groups eu and global
 
-Groups without a member in the region get a learner there. Run the command again after an interruption, and after \
-`globalfs group create`. `globalfs group remove-learner` undoes it.")]
+Groups without a member in the region get a learner there. Run the command again after an interruption. Later \
+groups get a learner only if the region has `follow = true` in cluster.toml. `globalfs group remove-learner` undoes it.")]
     Follow(follow::FollowArgs),
     /// Remove a region without nodes; if files still need its bucket, list them instead
     #[command(after_help = "Examples:
@@ -101,8 +108,9 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
     let work = async |client: &fs_client::Client| match &args.action {
         Action::List { .. } => Ok(Exit::Done),
-        Action::Add { region, bucket, no_check, json } => {
-            add(client, (&file, &cluster), (region, bucket), !no_check, *json).await
+        Action::Add { region, bucket, no_check, follow, no_follow, json } => {
+            let follow = *follow || (!no_follow && cluster.regions.iter().any(Region::follows));
+            add(client, (&file, &cluster), (region, bucket, follow), !no_check, *json).await
         }
         Action::Follow(args) => {
             let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, shows_progress: !args.json };
@@ -126,16 +134,22 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
             let (name, number, closing) = (&region.name, region.number, region.is_closing);
             json!({
                 "name": name, "number": number, "bucket": region.bucket, "nodes": nodes(region),
-                "closing": closing,
+                "closing": closing, "follow": region.follows(),
             })
         };
         say!("{}", json!({ "schema": 1, "regions": cluster.regions.iter().map(region).collect::<Vec<_>>() }));
         return Exit::Done;
     }
-    let mut table = Table::new(["region", "bucket", "nodes"]);
+    let mut table = Table::new(["region", "bucket", "nodes", "follows"]);
     for region in &cluster.regions {
         let state = if region.is_closing { " (being removed)" } else { "" };
-        table.row(vec![format!("{}{state}", region.name), region.bucket.url.clone(), nodes(region).join(", ")]);
+        let follows = if region.follows() { "yes" } else { "no" };
+        table.row(vec![
+            format!("{}{state}", region.name),
+            region.bucket.url.clone(),
+            nodes(region).join(", "),
+            follows.into(),
+        ]);
     }
     say_all(&table.render());
     Exit::Done
@@ -157,7 +171,7 @@ fn bucket_of(text: &str) -> Result<BucketConfig> {
 async fn add(
     client: &fs_client::Client,
     (file, cluster): (&Cluster, &Cluster),
-    (name, bucket): (&str, &str),
+    (name, bucket, follow): (&str, &str, bool),
     is_checked: bool,
     json: bool,
 ) -> Result<Exit> {
@@ -173,12 +187,12 @@ async fn add(
     let base = file.file.parent().unwrap_or(Path::new("/"));
     let located = crate::config::located(base, bucket_of(bucket)?);
     let bucket = located.map_err(|problem| Failure::new(Exit::Usage, format!("--bucket: {problem}")))?;
-    let region = Region { name: name.to_owned(), number, bucket, is_closing: false };
+    let region = Region { name: name.to_owned(), number, bucket, follow: Some(follow), is_closing: false };
     if is_checked {
         client::open_bucket(cluster, &region).await?;
     }
     let bucket = portable(base, &region.bucket);
-    let entry = RegionEntry { name: name.to_owned(), bucket, closing: false, removed: false };
+    let entry = RegionEntry { name: name.to_owned(), bucket, follow, closing: false, removed: false };
     let add = |next: &mut crate::config::topology::Topology, _| {
         // The bucket is already marked with this region number.
         if next.regions.len() != usize::from(number) {
@@ -189,12 +203,18 @@ async fn add(
     };
     topology::change(client, file, add).await?;
     match json {
-        true => say!("{}", json!({ "schema": 1, "region": name, "number": number, "bucket": region.bucket })),
+        true => say!(
+            "{}",
+            json!({ "schema": 1, "region": name, "number": number, "bucket": region.bucket, "follow": follow })
+        ),
         false => {
             say!("{name} is a region of the cluster; its bucket is {}", region.bucket.url);
             let (certificate, _) = cluster.identity_files(net::Role::Client, name);
             if !certificate.exists() {
                 say!("next: globalfs identity issue {name}, and copy that to its machines: their mounts show it");
+            }
+            if follow {
+                say!("once it has a running node, `globalfs group create` or `globalfs place apply` adds its learners");
             }
         }
     }

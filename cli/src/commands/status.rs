@@ -1,5 +1,6 @@
 //! `globalfs status`: collects every node's status and derives the health of the groups.
 
+mod following;
 mod links;
 mod metrics;
 
@@ -185,6 +186,7 @@ fn verdict(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
 
 fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> serde_json::Value {
     let unreachable = links::as_json(&links::broken(nodes));
+    let regions = following::as_json(cluster, groups);
     let nodes: Vec<_> = nodes
         .iter()
         .map(|node| {
@@ -214,7 +216,10 @@ fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
             })
         })
         .collect();
-    json!({ "schema": 1, "cluster": cluster.name, "nodes": nodes, "groups": groups, "unreachable": unreachable })
+    json!({
+        "schema": 1, "cluster": cluster.name, "regions": regions, "nodes": nodes, "groups": groups,
+        "unreachable": unreachable,
+    })
 }
 
 /// Regions whose buckets do not work, and why.
@@ -227,6 +232,7 @@ fn as_tables(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_
     let mut text = nodes_table(nodes).render();
     text.push('\n');
     text.push_str(&groups_table(cluster, groups).render());
+    text.push_str(&following::describe(cluster, groups));
     let unfinished: Vec<_> = groups
         .iter()
         .filter_map(|view| Some((view, view.best?)))

@@ -17,7 +17,8 @@ use super::mount_options::OptionList;
 use super::service::Parent;
 use super::{client, init, service};
 use crate::args::{Globals, LogFormat};
-use crate::config::{Cluster, find};
+use crate::config::template::Plan;
+use crate::config::{Cluster, Region, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::mounts;
 use crate::output::{Table, bold, green, say, tell};
@@ -65,6 +66,9 @@ pub struct UpArgs {
     /// Nodes in each region [default for a new cluster: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
     nodes_per_region: Option<u16>,
+    /// In a new cluster, give the regions no learners of other regions' groups
+    #[arg(long)]
+    no_follow: bool,
     /// Emulated distances: lan3, geo3, geo3-fast, ec2-9, none, or a file [default: as before; none for a new cluster]
     #[arg(long, value_name = "PRESET|FILE", env = "GLOBALFS_WAN", hide_env_values = true)]
     wan: Option<String>,
@@ -137,7 +141,7 @@ fn cluster(layout: &Layout, args: &UpArgs) -> Result<Cluster> {
             matrix(wanted, &regions)?;
         }
         let plan = init::plan_of_one_machine(&regions, args.nodes_per_region.unwrap_or(1))?;
-        return init::create(&layout.data, &plan, true);
+        return init::create(&layout.data, &Plan { follow: !args.no_follow, ..plan }, true);
     }
     let cluster = Cluster::load(&file)?;
     let known = cluster.region_names();
@@ -151,6 +155,9 @@ fn cluster(layout: &Layout, args: &UpArgs) -> Result<Cluster> {
     let per_region = |name: &String| cluster.nodes.iter().filter(|node| node.region == *name).count();
     if args.nodes_per_region.is_some_and(|wanted| known.iter().any(|name| per_region(name) != usize::from(wanted))) {
         return conflict("--nodes-per-region", format!("{} nodes", cluster.nodes.len()));
+    }
+    if args.no_follow && cluster.regions.iter().any(Region::follows) {
+        return conflict("--no-follow", "regions with `follow = true`".into());
     }
     // `globalfs init` wrote the configuration, and no node has run yet.
     if cluster.nodes.iter().all(|node| !node.data.exists() && !layout.log(&node.name).exists()) {
@@ -244,6 +251,7 @@ async fn bring_up_and_keep(
     cluster: &Cluster,
 ) -> Result {
     let config = cluster.file.clone();
+    let is_new = cluster.nodes.iter().all(|node| node.data.join(partition_replica::INITIALISE_MARKER).exists());
     for node in &cluster.nodes {
         supervisor.start(node_spec(globals, layout, &config, &node.name, &node.region));
     }
@@ -251,11 +259,19 @@ async fn bring_up_and_keep(
     if !nodes_up {
         tell!("globalfs: not all nodes are ready; mounting nevertheless");
     }
+    // Mounts that start after the learners read from them at once. An older cluster may have lost a group, which must
+    // not keep the others from being mounted.
+    let places_first = is_new && nodes_up;
+    if places_first {
+        pump_until(supervisor, place_all(cluster)).await?;
+    }
     for region in cluster.region_names() {
         supervisor.start(mount_spec(globals, &args.options, layout, cluster, &region));
     }
     wait_ready(supervisor, |kind| matches!(kind, Kind::Mount { .. }), None).await?;
-    pump_until(supervisor, place_all(cluster)).await?;
+    if !places_first {
+        pump_until(supervisor, place_all(cluster)).await?;
+    }
     pump_until(supervisor, await_placements(layout, cluster)).await?;
     announce(supervisor, args, layout, cluster)?;
     loop {
@@ -307,7 +323,7 @@ async fn pump_until(supervisor: &mut Supervisor, work: impl Future<Output = Resu
     }
 }
 
-/// Creates the placed directories by a process of its own: the supervisor stays small.
+/// Creates the placed directories and the learners by a process of its own: the supervisor stays small.
 async fn place_all(cluster: &Cluster) -> Result {
     let mut last = String::new();
     loop {
@@ -316,10 +332,15 @@ async fn place_all(cluster: &Cluster) -> Result {
         command.arg("--die-with").arg(std::process::id().to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
         let output = command.output().await.context("placing the regions' directories")?;
+        let last_error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        // The cluster works without the learners that are missing.
+        if output.status.code().and_then(Exit::from_code) == Some(Exit::Partly) {
+            tell!("{last_error}");
+            return Ok(());
+        }
         if output.status.success() {
             return Ok(());
         }
-        let last_error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         if last_error != last {
             tell!(
                 "globalfs: placing the regions' directories: {}; trying again",

@@ -88,7 +88,8 @@ fn regions(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Region>>) ->
         };
         let bucket = bucket_in(source, base, bucket)?;
         // The count is bounded above.
-        regions.push(Region { name: raw.name.into_inner(), number: number as u16, bucket, is_closing: false });
+        let number = number as u16;
+        regions.push(Region { name: raw.name.into_inner(), number, bucket, follow: raw.follow, is_closing: false });
     }
     Ok(regions)
 }

@@ -37,6 +37,7 @@ pub(super) struct File {
 pub(super) struct Region {
     pub name: Spanned<String>,
     pub bucket: Option<Spanned<BucketConfig>>,
+    pub follow: Option<bool>,
 }
 
 #[derive(Deserialize)]

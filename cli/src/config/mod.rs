@@ -78,6 +78,8 @@ pub struct Region {
     pub number: u16,
     /// Its bucket; folders are absolute.
     pub bucket: BucketConfig,
+    /// The `follow` setting; `None` if the file leaves it to the topology.
+    pub follow: Option<bool>,
     /// The region is removed or being removed, so its mounts unmount.
     pub is_closing: bool,
 }
@@ -345,6 +347,13 @@ impl Cluster {
             hint = format!("; there are {}", known.join(", "));
         }
         Failure::new(Exit::Config, format!("{}: no {kind} {name:?}{hint}", self.file.display()))
+    }
+}
+
+impl Region {
+    /// Whether the region is to have a replica of every group.
+    pub fn follows(&self) -> bool {
+        self.follow == Some(true) && !self.is_closing
     }
 }
 

@@ -24,6 +24,8 @@ pub struct Plan {
     pub cluster: String,
     /// Regions with the addresses of their nodes.
     pub regions: Vec<(String, Vec<String>)>,
+    /// Whether every region is to have a replica of every group.
+    pub follow: bool,
     /// A description of an emulated network, if there is to be one.
     pub wan_file: Option<String>,
     /// The `[limits]` section.
@@ -129,6 +131,12 @@ fn regions(out: &mut String, plan: &Plan) {
         put!(out, "#   bucket = {EXAMPLE_MINIO}");
         put!(out, "#   bucket = {EXAMPLE_FOLDER}    on a file system that all machines have there");
     }
+    put!(out, "#");
+    put!(
+        out,
+        "# With `follow = true`, `globalfs place apply` gives a region a learner of each group that has no replica"
+    );
+    put!(out, "# there. Its mounts then read all metadata nearby, and every update crosses to the region once.");
     for (region, _) in &plan.regions {
         put!(out, "");
         put!(out, "[[region]]");
@@ -138,6 +146,7 @@ fn regions(out: &mut String, plan: &Plan) {
         } else {
             put!(out, "bucket = {{ url = \"{}\" }}", BucketConfig::UNCHOSEN);
         }
+        put!(out, "follow = {}", plan.follow);
     }
     put!(out, "");
 }

@@ -15,6 +15,7 @@ fn plan(per_region: usize) -> Plan {
     Plan {
         cluster: "demo".into(),
         regions: ["us", "eu", "ap"].iter().map(|region| ((*region).to_owned(), addresses())).collect(),
+        follow: true,
         wan_file: Some("net.wan".into()),
         limits: Limits::default(),
         volume: Volume::default(),

@@ -37,6 +37,9 @@ pub struct RegionEntry {
     pub name: String,
     /// Its bucket. Relative paths count from the folder of `cluster.toml`, on every machine.
     pub bucket: BucketConfig,
+    /// The region is to have a replica of every group.
+    #[serde(default)]
+    pub follow: bool,
     /// The region is being removed.
     #[serde(default)]
     pub closing: bool,
@@ -118,15 +121,18 @@ impl Topology {
         let base = file.file.parent().unwrap_or(Path::new("/"));
         for region in &file.regions {
             match next.regions.iter_mut().find(|known| known.name == region.name) {
-                Some(known) if known.bucket.url == BucketConfig::UNCHOSEN => {
-                    known.bucket = portable(base, &region.bucket)
+                Some(known) => {
+                    if known.bucket.url == BucketConfig::UNCHOSEN {
+                        known.bucket = portable(base, &region.bucket);
+                    }
+                    known.follow = region.follow.unwrap_or(known.follow);
                 }
-                Some(_) => {}
                 None => {
                     let bucket = portable(base, &region.bucket);
                     next.regions.push(RegionEntry {
                         name: region.name.clone(),
                         bucket,
+                        follow: region.follows(),
                         closing: false,
                         removed: false,
                     });
@@ -174,18 +180,19 @@ impl Topology {
 
 impl Cluster {
     /// Applies the topology. The file still decides machine-local settings of its entries: addresses, folders and
-    /// access to buckets.
+    /// access to buckets. A region's `follow` in the file wins too, so that editing it takes effect.
     #[must_use]
     pub fn with_topology(self, topology: &Topology) -> Cluster {
         let base = self.file.parent().unwrap_or(Path::new("/")).to_owned();
         let region = |(number, entry): (u16, &RegionEntry)| {
             let own = self.regions.iter().find(|region| region.name == entry.name);
+            let follow = own.and_then(|region| region.follow).or(Some(entry.follow));
             let own =
                 own.filter(|region| region.bucket.url != BucketConfig::UNCHOSEN).map(|region| region.bucket.clone());
             let bucket = own.or_else(|| located(&base, entry.bucket.clone()).ok());
             let bucket = bucket.unwrap_or_else(|| entry.bucket.clone());
             let is_closing = entry.closing || entry.removed;
-            (Region { name: entry.name.clone(), number, bucket, is_closing }, entry.removed)
+            (Region { name: entry.name.clone(), number, bucket, follow, is_closing }, entry.removed)
         };
         let (removed_regions, regions) = split_removed((0..).zip(&topology.regions).map(region));
         let own_nodes = || self.nodes.iter().chain(&self.removed);
@@ -270,6 +277,7 @@ mod tests {
         let plan = Plan {
             cluster: "demo".into(),
             regions: regions.iter().enumerate().map(|(at, region)| ((*region).to_owned(), address(at))).collect(),
+            follow: true,
             wan_file: None,
             limits: Limits::default(),
             volume: Volume::default(),
@@ -308,7 +316,7 @@ mod tests {
         assert!(problem.contains("\"ap-1\" has the number 2, which is eu-1's"), "{problem}");
         let mut grown = first(&old);
         let bucket = BucketConfig::new("buckets/ap");
-        grown.regions.push(RegionEntry { name: "ap".into(), bucket, closing: true, removed: false });
+        grown.regions.push(RegionEntry { name: "ap".into(), bucket, follow: false, closing: true, removed: false });
         grown.groups.push(GroupEntry {
             name: "ap".into(),
             voters: vec!["us-1".into()],
@@ -330,6 +338,23 @@ mod tests {
         assert_eq!(joined.groups[2].founded, Some(Founded { disk: Some(Incarnation(0x2f)), level: Level(2) }));
         assert_eq!(names(joined.nodes.iter().map(|node| &node.name)), "us-1");
         assert_eq!(joined.placements.len(), 1, "what was placed on a group that is gone is not placed again");
+    }
+
+    #[test]
+    fn follow_is_as_the_file_says_or_else_the_topology_and_off_without_both() {
+        let with = |follow| {
+            let mut file = file(&["us"]);
+            file.regions[0].follow = follow;
+            file
+        };
+        let follows = |file: Cluster, topology: &Topology| file.with_topology(topology).regions[0].follows();
+        let (on, off) = (first(&with(Some(true))), first(&with(None)));
+        assert!(follows(with(None), &on) && !follows(with(None), &off));
+        assert!(follows(with(Some(true)), &off) && !follows(with(Some(false)), &on));
+        assert_eq!(on.with_file(&with(None), Level(2)), Ok(on.clone()), "a file without the key changes nothing");
+        assert_eq!(on.with_file(&with(Some(false)), Level(2)), Ok(off.clone()));
+        let earlier = serde_json::to_string(&on).unwrap().replace("\"follow\":true,", "");
+        assert_eq!(serde_json::from_str::<Topology>(&earlier).unwrap(), off);
     }
 
     #[test]

@@ -47,6 +47,12 @@ impl Options {
         self
     }
 
+    /// Without learners: for tests that choose the members themselves, or need reads to go far.
+    pub fn no_follow(mut self) -> Self {
+        self.extra.push("--no-follow".into());
+        self
+    }
+
     pub fn limit(mut self, seconds: u64) -> Self {
         self.limit = Duration::from_secs(seconds);
         self
@@ -390,9 +396,9 @@ impl Cluster {
         eventually(Duration::from_secs(10), "killed processes to end", || self.processes().is_empty().then_some(()));
     }
 
-    /// Waits until the voters of every group have executed the same and agree about the state.
+    /// Waits until the members of every group have executed the same and agree about the state.
     pub fn check_digests(&self) {
-        eventually(Duration::from_secs(30), "the voters of every group to agree", || {
+        eventually(Duration::from_secs(30), "the members of every group to agree", || {
             let status = self.status();
             let replicas = objects_with(&status, &["group", "applied_index", "digest", "digests"]);
             let mut digests: BTreeMap<(u64, u64), Vec<String>> = BTreeMap::new();
@@ -410,10 +416,12 @@ impl Cluster {
             for ((group, index), found) in &digests {
                 assert!(found.windows(2).all(|pair| pair[0] == pair[1]), "group {group} differs at {index}: {found:?}");
             }
-            let per_region = self.options.nodes_per_region as usize;
+            let members = |group: u64| status["groups"][group as usize]["members"].as_array().map(Vec::len);
+            let voters = |group: u64| if group == 0 { 3 } else { self.options.nodes_per_region as usize };
             let complete = newest.len() == 4
                 && newest.iter().all(|(group, applied)| {
-                    applied.len() == if *group == 0 { 3 } else { per_region }
+                    applied.len() >= voters(*group)
+                        && Some(applied.len()) == members(*group)
                         && applied.iter().all(|index| *index == applied[0])
                 });
             complete.then_some(())
@@ -426,8 +434,8 @@ impl Cluster {
         let groups = status["groups"].as_array()?;
         let is_whole = |group: &Value| {
             let members = group["members"].as_array().map(Vec::as_slice).unwrap_or_default();
-            members.len() == 3
-                && members.iter().all(|member| member["role"] == "voter")
+            members.iter().filter(|member| member["role"] == "voter").count() == 3
+                && members.iter().all(|member| member["role"] == "voter" || member["role"] == "learner")
                 && group["voters_up"] == 3
                 && group["primary"].is_string()
                 && group["digests_agree"] == true

@@ -148,6 +148,7 @@ mod tests {
         let plan = Plan {
             cluster: "demo".into(),
             regions,
+            follow: true,
             wan_file: None,
             limits: Limits::default(),
             volume: Volume::default(),

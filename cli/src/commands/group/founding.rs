@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::operator::{Operator, TargetRole};
 use super::{ChangeOptions, conclude};
 use crate::commands::client::{ClientOptions, client_failure};
-use crate::commands::topology;
 use crate::commands::usage::{self, Location};
+use crate::commands::{follow, topology};
 use crate::config::topology::{GroupEntry, Topology};
 use crate::config::{Cluster, Group, Node};
 use crate::exit::{Exit, Failure, OrExit, Result};
@@ -43,7 +43,8 @@ pub struct DeleteArgs {
     json: bool,
 }
 
-/// Founds the group on the first node, then adds the others. Resumes if run again after an interruption.
+/// Founds the group on the first node, then adds the others and the learners that regions lack. Resumes if run again
+/// after an interruption.
 pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
     net::pki::check_name(&args.group).or_exit(Exit::Usage)?;
     let nodes = args.on.iter().map(|name| operator.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
@@ -88,6 +89,14 @@ pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) 
         if !args.options.no_wait {
             operator.await_member(group, node, TargetRole::Voter).await?;
         }
+    }
+    let completion = follow::complete(operator, !args.options.no_wait).await;
+    for (group, node) in completion.added.iter().filter(|_| operator.shows_progress) {
+        tell!("{} is a learner of group {}", node.name, group.name);
+    }
+    // The group works without them.
+    if let Some(problem) = completion.problem {
+        tell!("globalfs: {problem}");
     }
     let summary =
         format!("group {} works on {}; `globalfs place set` puts directories there", group.name, args.on.join(", "));

@@ -54,7 +54,9 @@ enum Action {
     /// Create a group; `globalfs place set` puts directories there
     #[command(after_help = "Examples:
   globalfs group create sa --on sa-1
-  globalfs group create sa --on sa-1,sa-2,sa-3      survives the loss of one of them")]
+  globalfs group create sa --on sa-1,sa-2,sa-3      survives the loss of one of them
+
+Each region with `follow = true` then gets a learner of every group that has no replica there.")]
     Create(founding::CreateArgs),
     /// Delete an empty group; if it is not empty, list its files
     #[command(after_help = "Examples:
@@ -66,7 +68,10 @@ enum Action {
   globalfs group add-learner eu us-1 --no-wait --json")]
     AddLearner(Change),
     /// Remove a learner and delete its replica
-    #[command(after_help = "Examples:\n  globalfs group remove-learner eu us-1")]
+    #[command(after_help = "Examples:
+  globalfs group remove-learner eu us-1
+
+In a region with `follow = true`, the next `globalfs place apply`, `group create` or `up` adds a learner again.")]
     RemoveLearner(Change),
     /// Make a learner a voter, once it has caught up
     #[command(after_help = "Examples:\n  globalfs group promote eu us-1")]
