@@ -630,7 +630,6 @@ fn placing_a_big_directory_in_use_loses_no_name() {
                 scope.spawn(move || change_until(stop, &big, expected, &format!("{to}-{region}")))
             });
             let started = Instant::now();
-            // Only the directory: its 20,000 inodes would follow one by one.
             let mut mover = Command::new(binary());
             mover.args(["place", "set", big.to_str().unwrap(), "--group", to]);
             let mut mover = mover.env("GLOBALFS_CONFIG", cluster.data().join("cluster.toml")).spawn().unwrap();

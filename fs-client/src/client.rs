@@ -16,6 +16,7 @@ use crate::config::{ClientConfig, SessionResume};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::{CreateOutcome, Fs, NewEntry, Write};
+use crate::relocation::{self, MoveProgress};
 use crate::session::Engine;
 use crate::volume::Volume;
 
@@ -171,57 +172,36 @@ impl Client {
         Ok(self.fs.remove(parent, &name, attr.kind == FileKind::Directory).await?)
     }
 
-    /// Places a directory on a group, which becomes the home of inodes created below it. With `move_content`, also
-    /// moves the directory and its existing content. Returns the number of moved inodes.
-    pub async fn set_placement(&self, path: &str, group: GroupId, move_content: bool) -> Result<u64> {
+    /// Places a directory on a group, which becomes the home of inodes created below it from now on.
+    pub async fn set_placement(&self, path: &str, group: GroupId) -> Result<()> {
+        self.place(path, group).await.map(drop)
+    }
+
+    /// As [`Client::set_placement`], and moves the directory and all that is below it to the group, calling `report`
+    /// after each step. The tree stays usable throughout. After a failure, another call moves the rest.
+    pub async fn move_tree(
+        &self,
+        path: &str,
+        group: GroupId,
+        report: impl FnMut(MoveProgress),
+    ) -> Result<MoveProgress> {
+        let ino = self.place(path, group).await?.ino;
+        let mut progress = MoveProgress::default();
+        if ino != InodeId::ROOT {
+            let (parent, name) = self.parent_of(path).await?;
+            progress.moved = u64::from(self.fs.move_inode(parent, &name, group).await?);
+        }
+        let top = self.fs.table_or(ino, group);
+        Ok(relocation::move_below(&self.fs, top, group, progress, report).await?)
+    }
+
+    async fn place(&self, path: &str, group: GroupId) -> Result<NodeRef> {
         let (node, attr) = self.walk(path).await?;
         if attr.kind != FileKind::Directory {
             return Err(Errno::ENOTDIR.into());
         }
         self.fs.set_placement(node, group).await?;
-        if !move_content {
-            return Ok(0);
-        }
-        let mut moved = 0;
-        if node.ino != InodeId::ROOT {
-            let (parent, name) = self.parent_of(path).await?;
-            moved += u64::from(self.fs.move_inode(parent, &name, group).await?);
-        }
-        Ok(moved + self.move_below(NodeRef { home: group, ..node }, group).await?)
-    }
-
-    /// Parents before their children, so that what is created meanwhile is born where it belongs.
-    async fn move_below(&self, dir: NodeRef, group: GroupId) -> Result<u64> {
-        let (mut moved, mut is_first) = (0, true);
-        let mut waiting = vec![dir.ino];
-        while let Some(ino) = waiting.pop() {
-            let dir = self.fs.table_or(ino, group);
-            let entries = match self.fs.list(dir).await {
-                // Removed since it was listed.
-                Err(Errno::ENOENT | Errno::ESTALE) if !is_first => continue,
-                entries => entries?,
-            };
-            is_first = false;
-            for entry in entries {
-                let child = entry.dirent;
-                if child.kind == FileKind::Directory {
-                    match self.fs.set_placement(child, group).await {
-                        Err(Errno::ENOENT | Errno::ESTALE) => continue,
-                        placed => placed?,
-                    }
-                }
-                match self.fs.move_inode(dir, &entry.name, group).await {
-                    Ok(was_moved) => moved += u64::from(was_moved),
-                    // Removed, renamed or linked elsewhere since it was listed.
-                    Err(Errno::ENOENT | Errno::ESTALE | Errno::EMLINK | Errno::EBUSY) => continue,
-                    Err(error) => return Err(error.into()),
-                }
-                if child.kind == FileKind::Directory {
-                    waiting.push(child.ino);
-                }
-            }
-        }
-        Ok(moved)
+        Ok(node)
     }
 
     /// Directories placed otherwise than their parents, at most `depth` levels below the root.

@@ -24,6 +24,7 @@ pub(crate) mod testing;
 
 mod client;
 mod mount;
+mod relocation;
 
 pub use client::{Client, Explanation, Placed};
 pub use config::{
@@ -34,3 +35,4 @@ pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};
 pub use fuse::SYNC_ATTRIBUTE;
 pub use mount::{Mount, check_mountpoint};
+pub use relocation::MoveProgress;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use fs_client::{Client, Errno, Error};
+use fs_client::{Client, Errno, Error, MoveProgress};
+use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -15,16 +16,17 @@ use super::members::Members;
 use super::service::{self, Parent};
 use super::{follow, topology};
 use crate::args::Globals;
-use crate::config::{Cluster, Placement, Region, find};
+use crate::config::{Cluster, Group, Placement, Region, find};
 use crate::exit::{Exit, Failure, Result};
 use crate::mounts;
-use crate::output::{Table, say, say_all};
+use crate::output::{Table, say, say_all, tell};
 use crate::units::TimeSpan;
 
 const DIRECTORY_MODE: u16 = 0o755;
 /// How long to wait for a path just created in a mount to reach the replica that this tool reads.
 const CATCH_UP: Duration = Duration::from_secs(5);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
+const BAR_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -47,7 +49,9 @@ enum Action {
     #[command(after_help = "Examples:
   globalfs place set /mnt/globalfs/projects --group eu
   globalfs place set --no-move /mnt/globalfs/projects --group eu      only new entries live there
-  globalfs --config cluster.toml place set /projects --group eu       a path in the volume")]
+  globalfs --config cluster.toml place set /projects --group eu       a path in the volume
+
+The directory stays usable while it moves. After an interruption, run the command again.")]
     Set {
         /// The directory: a path in a mount, or with --config a path in the volume
         path: PathBuf,
@@ -104,15 +108,7 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
             runtime.block_on(with_client(&target.cluster, &client_options, async |client| {
                 target.await_seen(client).await;
-                let moved = client.set_placement(&target.path, group.id, !no_move).await;
-                let moved = moved.map_err(|error| client::path_failure(&target.path, error))?;
-                match json {
-                    true => {
-                        say!("{}", json!({ "schema": 1, "path": target.path, "group": group.name, "moved": moved }))
-                    }
-                    false => say!("{} is placed on group {}; {moved} inodes moved", target.path, group.name),
-                }
-                Ok(Exit::Done)
+                set(client, &target.path, &group, !no_move, *json).await
             }))
         }
         Action::List { depth, json } => {
@@ -218,6 +214,37 @@ impl Target {
             tokio::time::sleep(CATCH_UP_PAUSE).await;
         }
     }
+}
+
+async fn set(client: &Client, path: &str, group: &Group, moves: bool, json: bool) -> Result<Exit> {
+    let bar = if moves && !json { ProgressBar::new(0) } else { ProgressBar::hidden() }.with_style(
+        ProgressStyle::with_template("{spinner} {pos}/~{len} entries {bar:30} {elapsed}")
+            .unwrap_or_else(|_| ProgressStyle::default_bar()),
+    );
+    // Copying a large directory ahead of its move is one long step.
+    bar.enable_steady_tick(BAR_INTERVAL);
+    let show = |progress: MoveProgress| {
+        bar.set_length(progress.found);
+        bar.set_position(progress.done);
+    };
+    let done = match moves {
+        true => client.move_tree(path, group.id, show).await,
+        false => client.set_placement(path, group.id).await.map(|()| MoveProgress::default()),
+    };
+    bar.finish_and_clear();
+    if done.is_err() && bar.position() > 0 {
+        tell!("globalfs: {path} has moved in part and stays usable; the same command moves the rest");
+    }
+    let MoveProgress { moved, kept, .. } = done.map_err(|error| client::path_failure(path, error))?;
+    if json {
+        say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept }));
+        return Ok(Exit::Done);
+    }
+    say!("{path} is placed on group {}; {moved} inodes moved", group.name);
+    if kept > 0 {
+        say!("{kept} inodes stay in their groups: they have several names or locks, or are too large to move");
+    }
+    Ok(Exit::Done)
 }
 
 async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadline: Duration) -> Result {
