@@ -114,6 +114,26 @@ pub fn wait_unmounted(point: &Path, timeout: Duration) -> anyhow::Result<bool> {
     Ok(true)
 }
 
+/// Locks the directory that a mount is about to cover. A process that still has work after the unmount keeps the
+/// result until it ends, for [`wait_finished`].
+pub fn note_unfinished(point: &Path) -> io::Result<fs::File> {
+    let covered = fs::File::open(point)?;
+    covered.try_lock_shared()?;
+    Ok(covered)
+}
+
+/// Waits until the process of an unmounted mount has finished its work. Returns false on timeout.
+pub fn wait_finished(point: &Path, timeout: Duration) -> bool {
+    let (Ok(covered), until) = (fs::File::open(point), Instant::now() + timeout) else { return true };
+    while matches!(covered.try_lock(), Err(fs::TryLockError::WouldBlock)) {
+        if Instant::now() >= until {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    true
+}
+
 /// Ends the kernel's connection to the mount's process, so that calls stuck in it fail. Best effort: the control file
 /// system may not be mounted.
 pub fn abort(entry: &MountEntry) {

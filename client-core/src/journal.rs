@@ -248,17 +248,11 @@ impl Journals {
 
     /// The batch in `group` was answered, or given up for the reason in `Err`. Returns what that has lost.
     ///
-    /// `granted` is called with the newly leased inodes before any entry can change them: copies of their attributes in
-    /// other caches must go.
-    pub fn handle_reply(
-        &mut self,
-        now: Duration,
-        group: GroupId,
-        reply: Result<Outcome, String>,
-        granted: impl FnOnce(&[InodeId]),
-    ) -> Option<Loss> {
+    /// Before the next [`Journals::update`], the driver must drop the attributes of the granted inodes from the
+    /// kernel's cache.
+    pub fn handle_reply(&mut self, now: Duration, group: GroupId, reply: Result<Outcome, String>) -> Option<Loss> {
         let mut journal = self.running.remove(&group)?;
-        let answered = journal.handle_reply(now, self.session, reply, granted);
+        let answered = journal.handle_reply(now, self.session, reply);
         self.policy.note_reply(now, answered.refused, answered.is_recalled);
         match answered.continuation {
             Continuation::Runs => _ = self.running.insert(group, journal),

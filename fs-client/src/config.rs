@@ -49,6 +49,8 @@ pub struct Limits {
     /// Minimum of blobs fetched ahead of a sequential reader: more if the bucket is far and the store has room. Default
     /// 3.
     pub read_ahead_blobs: u32,
+    /// Bytes of one journal's copy of its inodes; at the bound it ends, and another begins. Default 64 MiB.
+    pub leased_bytes_max: usize,
 }
 
 impl Default for Limits {
@@ -61,6 +63,7 @@ impl Default for Limits {
             inline_bytes_max: 4096,
             changes_max: 512,
             read_ahead_blobs: 3,
+            leased_bytes_max: 64 << 20,
         }
     }
 }
@@ -127,6 +130,16 @@ pub enum Creation {
     Deferred,
 }
 
+/// When a change is committed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Durability {
+    /// Before its call returns; written data before close(2) returns.
+    #[default]
+    Call,
+    /// Shortly after its call has returned, in order, and before fsync(2) returns.
+    Fsync,
+}
+
 /// A deadline that never passes in practice.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -161,6 +174,8 @@ pub struct ClientConfig {
     pub on_cut: OnCut,
     /// When new files are created in the metadata.
     pub creation: Creation,
+    /// When changes are committed.
+    pub durability: Durability,
     /// Files that are read get a new time of access, as `relatime` has it.
     pub access_times: bool,
     /// Whether metadata are prefetched for programs that walk through directories.
@@ -183,6 +198,7 @@ impl ClientConfig {
             consistency: Consistency::default(),
             on_cut: OnCut::default(),
             creation: Creation::default(),
+            durability: Durability::default(),
             access_times: false,
             prefetch: true,
             past: None,
@@ -216,6 +232,9 @@ impl ClientConfig {
         }
         if !ids.contains(&GroupId::GLOBAL) {
             return fail("there is no group 0, which holds the root directory".into());
+        }
+        if self.durability == Durability::Fsync && self.consistency == Consistency::Linearizable {
+            return fail("a linearizable client cannot answer updates before they are committed".into());
         }
         if self.limits.dirty_bytes_max < 2 * metadata::types::BLOB_BYTES_MAX as usize {
             return fail("the write buffer must hold at least two blobs (8 MiB)".into());

@@ -3,6 +3,7 @@
 //! * [`Mount`]: a tree behind a mount point. [`Client`]: the same tree by paths, without FUSE.
 //! * `session`: routing, retries until the deadline, clocks and invalidation streams.
 //! * `client_core`: the cache and the session's state, without I/O; the simulator drives it, too.
+//! * `journaling`: between the two with `durability=fsync`; answers updates early and commits them in batches.
 //! * `fs`: POSIX operations over inodes. `fuse` is the only module that names fuser.
 
 pub mod config;
@@ -13,6 +14,8 @@ pub(crate) mod buffer;
 mod counts;
 pub(crate) mod fs;
 mod fuse;
+mod journaling;
+mod origin;
 pub(crate) mod session;
 mod signals;
 pub(crate) mod table;
@@ -28,8 +31,8 @@ mod relocation;
 
 pub use client::{Client, Explanation, Placed};
 pub use config::{
-    ClientConfig, Consistency, Creation, GroupInfo, KernelCache, Limits, MountConfig, MountOptions, NodeInfo, OnCut,
-    SessionResume, Timeouts,
+    ClientConfig, Consistency, Creation, Durability, GroupInfo, KernelCache, Limits, MountConfig, MountOptions,
+    NodeInfo, OnCut, SessionResume, Timeouts,
 };
 pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};

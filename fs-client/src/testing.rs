@@ -26,7 +26,7 @@ use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use parking_lot::Mutex;
 
-use crate::config::{ClientConfig, Consistency, Creation, GroupInfo, NodeInfo};
+use crate::config::{ClientConfig, Consistency, Creation, Durability, GroupInfo, NodeInfo};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::Fs;
@@ -41,6 +41,8 @@ pub struct MemCluster {
     pub consistency: Mutex<Consistency>,
     /// The same.
     pub creation: Mutex<Creation>,
+    /// The same.
+    pub durability: Mutex<Durability>,
     /// While set, updates fail as if no quorum answered.
     pub cut: AtomicBool,
     /// While set, reads are not answered.
@@ -107,6 +109,7 @@ impl MemCluster {
             reads: AtomicU64::new(0),
             consistency: Mutex::default(),
             creation: Mutex::default(),
+            durability: Mutex::default(),
             cut: AtomicBool::new(false),
             mute: AtomicBool::new(false),
             unanswered: Mutex::default(),
@@ -155,6 +158,7 @@ impl MemCluster {
         config.timeouts.deadline = Duration::from_secs(5);
         config.consistency = *self.consistency.lock();
         config.creation = *self.creation.lock();
+        config.durability = *self.durability.lock();
         config
     }
 
@@ -226,7 +230,10 @@ impl State {
             assert_eq!(namespace.failure(), None);
             let changes = namespace.take_changes();
             let at = LogIndex(*index);
-            for (_, cache, orphans, streams) in &self.clients {
+            for (session, cache, orphans, streams) in &self.clients {
+                if changes.revoked.contains(session) {
+                    cache.invalidate_all(group, streams[&group], at);
+                }
                 cache.invalidate(group, streams[&group], &changes.keys, (at, LogIndex::ZERO));
                 orphans.put(group, &changes.orphans);
             }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datastore::{BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Link, Region, StoreLimits, Unreachable};
-use fs_client::{Client, ClientConfig, Consistency, Creation, GroupInfo, Limits, NodeInfo, OnCut, Timeouts};
+use fs_client::{
+    Client, ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, Timeouts,
+};
 use net::wan::{Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Role};
 
@@ -43,6 +45,8 @@ pub struct ClientOptions {
     pub consistency: Consistency,
     /// When new files are created.
     pub creation: Creation,
+    /// When changes are committed.
+    pub durability: Durability,
     /// Whether reads update access times.
     pub access_times: bool,
     /// Whether metadata are prefetched for programs that walk through directories.
@@ -73,6 +77,7 @@ impl ClientOptions {
             on_cut: OnCut::default(),
             consistency: Consistency::default(),
             creation: Creation::default(),
+            durability: Durability::default(),
             access_times: false,
             prefetch: true,
             memory: ByteSize(32 << 20),
@@ -99,6 +104,7 @@ impl ClientOptions {
             on_cut: OnCut::default(),
             consistency: Consistency::default(),
             creation: Creation::default(),
+            durability: Durability::default(),
             access_times: false,
             prefetch: true,
             memory: NODE_MEMORY,
@@ -154,6 +160,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         limits: Limits {
             dirty_bytes_max: usize::try_from(dirty).unwrap_or(usize::MAX),
             cache_entries_max: usize::try_from(entries).unwrap_or(usize::MAX),
+            leased_bytes_max: usize::try_from(client_options.memory.0 / 4).unwrap_or(usize::MAX),
             inline_bytes_max: u32::try_from(cluster.limits.inline.0).unwrap_or(u32::MAX),
             ..default_limits
         },
@@ -167,6 +174,7 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         on_cut: client_options.on_cut,
         consistency: client_options.consistency,
         creation: client_options.creation,
+        durability: client_options.durability,
         access_times: client_options.access_times,
         prefetch: client_options.prefetch,
         ..ClientConfig::new(client_options.region.clone(), nodes.collect(), groups.collect())

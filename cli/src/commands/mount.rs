@@ -160,13 +160,22 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     if deadline < DEADLINE_MIN {
         return Err(Failure::new(Exit::Usage, format!("a deadline of at least {DEADLINE_MIN:?} is required")));
     }
+    let durability = settings.durability.map(Into::into).unwrap_or_default();
+    let consistency = settings.consistency.map(Into::into).unwrap_or_default();
+    let waits_always = list.sync || list.dirsync || consistency == fs_client::Consistency::Linearizable;
+    if durability == fs_client::Durability::Fsync && waits_always {
+        let problem = "durability=fsync answers changes before they are committed, which sync, dirsync and \
+                       consistency=linearizable forbid: leave out one of the two options";
+        return Err(Failure::new(Exit::Usage, problem));
+    }
     let client_options = ClientOptions {
         role: net::Role::Client,
         identity: settings.identity.unwrap_or_else(|| region.clone()),
         label: format!("{host}:{} pid {}", point.display(), std::process::id()),
         deadline,
         on_cut: settings.on_cut.map(Into::into).unwrap_or_default(),
-        consistency: settings.consistency.map(Into::into).unwrap_or_default(),
+        consistency,
+        durability,
         creation: match settings.create {
             Some(create) => create.into(),
             // On a synchronous mount a new file must exist when open(2) returns.
@@ -215,6 +224,9 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             }
         };
         tokio::pin!(ended);
+        // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
+        let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
+        let _unfinished = has_journals.then(|| mounts::note_unfinished(&plan.point));
         let (mount, store) = tokio::select! {
             started = start(&plan) => started?,
             signal = &mut ended => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),

@@ -70,6 +70,24 @@ impl From<Creation> for fs_client::Creation {
     }
 }
 
+/// When a change is committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Durability {
+    /// Before its call returns; written data before close returns
+    Call,
+    /// Moments after its call, and before fsync returns, as on a local disk
+    Fsync,
+}
+
+impl From<Durability> for fs_client::Durability {
+    fn from(durability: Durability) -> fs_client::Durability {
+        match durability {
+            Durability::Call => fs_client::Durability::Call,
+            Durability::Fsync => fs_client::Durability::Fsync,
+        }
+    }
+}
+
 /// The kernel's caching mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum KernelCache {
@@ -121,6 +139,9 @@ pub struct Settings {
     /// When new files are created [default: deferred]
     #[arg(long, value_enum, env = "GLOBALFS_CREATE", hide_env_values = true)]
     pub create: Option<Creation>,
+    /// When changes are committed [default: call]
+    #[arg(long, value_enum, env = "GLOBALFS_DURABILITY", hide_env_values = true)]
+    pub durability: Option<Durability>,
     /// Memory for caches and buffers [default: limits.client_memory of the configuration]
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_MEMORY", hide_env_values = true)]
     pub memory: Option<ByteSize>,
@@ -388,6 +409,7 @@ mod tests {
         assert!(parse("consistency=strong").unwrap_err().contains("close-to-open and linearizable"));
         assert!(parse("kernel_cache=yes").unwrap_err().contains("on, off, names and attributes"));
         assert_eq!(parse("prefetch=off").unwrap().settings.prefetch, Some(Prefetch::Off));
+        assert_eq!(parse("durability=fsync").unwrap().settings.durability, Some(Durability::Fsync));
         assert!(parse("prefetch=no").unwrap_err().contains("on and off"));
     }
 

@@ -10,6 +10,8 @@ use crate::mounts;
 
 /// How long the mount table may take to follow.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than a mount's process takes to commit its journals or give up.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -19,7 +21,7 @@ const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct UmountArgs {
     /// The mount point
     mountpoint: PathBuf,
-    /// Unmount even if in use; calls in progress fail. Closed or synced files are safe
+    /// Unmount even if in use; calls in progress fail. Synced files are safe, and with durability=call closed ones
     #[arg(long, short)]
     force: bool,
 }
@@ -43,6 +45,9 @@ pub fn run(args: &UmountArgs) -> Result<Exit> {
     }
     if !mounts::wait_unmounted(&entry.point, UNMOUNT_TIMEOUT)? {
         return Err(Failure::new(Exit::TimedOut, format!("{shown} is still mounted")));
+    }
+    if !mounts::wait_finished(&entry.point, FINISH_TIMEOUT) {
+        eprintln!("warning: the process of {shown} may not have committed its last changes yet; see its log");
     }
     Ok(Exit::Done)
 }

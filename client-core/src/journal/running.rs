@@ -261,18 +261,12 @@ impl Journal {
         Some(Batch { home: self.home, journal: self.id, begins: self.leases.is_none(), entries, requests, ends })
     }
 
-    pub fn handle_reply(
-        &mut self,
-        now: Duration,
-        session: SessionId,
-        reply: Result<Outcome, String>,
-        granted: impl FnOnce(&[InodeId]),
-    ) -> Answered {
+    pub fn handle_reply(&mut self, now: Duration, session: SessionId, reply: Result<Outcome, String>) -> Answered {
         let Some(sent) = self.sent.take() else {
             return Answered { continuation: Continuation::Runs, refused: Vec::new(), is_recalled: false };
         };
         let (continuation, is_recalled) = match reply {
-            Ok(Ok(Done::Batch(outcome))) => (self.apply(now, session, &sent, &outcome, granted), outcome.is_recalled),
+            Ok(Ok(Done::Batch(outcome))) => (self.apply(now, session, &sent, &outcome), outcome.is_recalled),
             Ok(other) => (Continuation::Ends(format!("the group has not understood a batch: {other:?}")), false),
             Err(why) => (Continuation::Ends(format!("a batch got no answer, and may yet be committed: {why}")), false),
         };
@@ -281,14 +275,7 @@ impl Journal {
         Answered { continuation, refused: requested.filter(|ino| !self.holds(*ino)).collect(), is_recalled }
     }
 
-    fn apply(
-        &mut self,
-        now: Duration,
-        session: SessionId,
-        sent: &Sent,
-        outcome: &BatchOutcome,
-        granted: impl FnOnce(&[InodeId]),
-    ) -> Continuation {
+    fn apply(&mut self, now: Duration, session: SessionId, sent: &Sent, outcome: &BatchOutcome) -> Continuation {
         for committed in self.uncommitted.drain(..sent.entries.min(outcome.executed as usize)) {
             self.uncommitted_bytes -= committed.entry.op.len();
         }
@@ -316,7 +303,6 @@ impl Journal {
         self.is_ending |= outcome.is_recalled;
         if !outcome.granted.is_empty() {
             self.used_at = now;
-            granted(&outcome.granted);
         }
         Continuation::Runs
     }

@@ -94,8 +94,11 @@ impl Fs {
         if set.size.is_some_and(|size| size > FILE_BYTES_MAX) {
             return Err(Errno::EFBIG);
         }
+        if let Some(shown) = self.hold_attrs(node, &set) {
+            return Ok(shown);
+        }
         match self.table.file(node.ino).filter(|file| file.is_unsaved()) {
-            Some(file) if set.size == Some(0) && file.draft().is_none() => {
+            Some(file) if set.size == Some(0) && file.draft().is_none() && !self.holds_attrs(&file) => {
                 // In a task of its own: cancellation would neither discard nor restore the buffered data.
                 let fs = self.clone();
                 let task = spawn_for_asker(waiting::since(), async move { fs.empty(node, &set, &file).await });
@@ -196,11 +199,24 @@ impl Fs {
     }
 
     /// setxattr(2).
-    pub async fn set_xattr(&self, node: NodeRef, name: Bytes, value: Bytes, condition: XattrCondition) -> FsResult<()> {
+    pub async fn set_xattr(
+        self: &Arc<Self>,
+        node: NodeRef,
+        name: Bytes,
+        value: Bytes,
+        condition: XattrCondition,
+    ) -> FsResult<()> {
         check_xattr(&name)?;
         self.check_acl(node, &name)?;
         if value.len() > XATTR_BYTES_MAX {
             return Err(Errno::E2BIG);
+        }
+        if condition == XattrCondition::Any && self.hold_acl(node, &name, &value) {
+            return Ok(());
+        }
+        // A later change of mode or owner would alter an ACL, and drop capabilities.
+        if let Some(file) = self.table.file(node.ino).filter(|file| self.holds_attrs(file)) {
+            self.write_back(&file).await?;
         }
         let mut facts = Facts::new(self.timeouts.deadline);
         loop {

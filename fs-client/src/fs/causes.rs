@@ -36,7 +36,12 @@ pub fn asked_by<T>(thread: Thread, work: impl Future<Output = T>) -> impl Future
 
 /// The thread that this task works for, or [`ANYBODY`].
 pub(super) fn asker() -> Thread {
-    ASKER.try_with(|thread| *thread).unwrap_or(ANYBODY)
+    known_asker().unwrap_or(ANYBODY)
+}
+
+/// The thread that this task works for; `None` in the mount's background work.
+pub fn known_asker() -> Option<Thread> {
+    ASKER.try_with(|thread| *thread).ok()
 }
 
 /// Spawns work that must not be cancelled half-way, on behalf of the same thread. Its deadline starts at `since`.

@@ -290,8 +290,8 @@ impl Fs {
         self.settle_drafts(|draft| draft.parent.ino == dir).await;
     }
 
-    /// fsync(2) of a directory: commits its drafts. Every other change was durable when it was acknowledged.
-    pub async fn sync_dir(self: &Arc<Self>, dir: InodeId) -> FsResult<()> {
+    /// Commits a directory's drafts.
+    pub(super) async fn sync_drafts_in(self: &Arc<Self>, dir: InodeId) -> FsResult<()> {
         let files = self.drafts.matching(|draft| draft.parent.ino == dir);
         let flushes: Vec<_> = files.iter().map(|file| (file, self.spawn_flush(file))).collect();
         let mut result = Ok(());
@@ -305,7 +305,7 @@ impl Fs {
     }
 
     /// True if there are files that the metadata do not have yet.
-    pub fn has_drafts(&self) -> bool {
+    pub(super) fn has_drafts(&self) -> bool {
         !self.drafts.is_empty()
     }
 

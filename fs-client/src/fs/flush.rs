@@ -62,9 +62,14 @@ impl Fs {
     /// As [`Fs::flush`], for fsync or close of one of several handles: a loss is reported once to each.
     pub async fn flush_for(self: &Arc<Self>, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
         let flushed = self.write_back(file).await;
+        self.report_loss(file, &recipient).and(flushed)
+    }
+
+    /// Fails if the handle has yet to hear of a loss of data.
+    pub(super) fn report_loss(&self, file: &OpenFile, recipient: &ErrorRecipient) -> FsResult<()> {
         let lost =
             self.with_state(file, |state| state.report_loss(recipient.handle, recipient.next.load(Ordering::Relaxed)));
-        lost.map_or(flushed, Err)
+        lost.map_or(Ok(()), Err)
     }
 
     /// Commits the data written so far. A loss of data stays recorded, for fsync or close to report.
@@ -346,14 +351,10 @@ impl Fs {
             let update = Arc::new(Update::new(match &draft {
                 // A new file is empty, so appends start at offset zero, too.
                 Some(draft) => draft.op(changes.clone()),
-                None => FsOp::Write {
-                    node: facts.at_home(self.node(file.ino)),
-                    at: delivery.at,
-                    changes: changes.clone(),
-                    size_min: 0,
-                    mtime: None,
-                    kill_privileges: delivery.kill_privileges,
-                },
+                None => {
+                    let node = facts.at_home(self.node(file.ino));
+                    self.write_op((file, node), changes.clone(), delivery).await.map_err(Failure::Retry)?
+                }
             }));
             self.with_state(file, FileState::mark_sent);
             match self.volume.settle(&update).await {

@@ -10,9 +10,11 @@ mod causes;
 mod changed_files;
 mod dirs;
 mod drafts;
+mod durability;
 mod facts;
 mod flush;
 mod flusher;
+mod held_attrs;
 mod kernel_view;
 mod listing;
 mod lock_owners;
@@ -44,9 +46,10 @@ use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::config::{ClientConfig, Consistency, Limits, Timeouts};
+use crate::config::{ClientConfig, Consistency, Creation, Durability, Limits, Timeouts};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
+use crate::journaling::Journaling;
 use crate::table::Table;
 use crate::volume::Volume;
 use blobs::Blobs;
@@ -54,7 +57,7 @@ use changed_files::ChangedFiles;
 use facts::Facts;
 use orphans::UnlinkedInodes;
 
-pub use causes::{Thread, asked_by};
+pub use causes::{Thread, asked_by, known_asker};
 pub use dirs::Directory;
 pub use locks::LockRequest;
 pub use names::{CreateOutcome, NewEntry};
@@ -73,6 +76,8 @@ const LOOK_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// One client's file system.
 pub struct Fs {
     pub(crate) volume: Arc<dyn Volume>,
+    /// With [`Durability::Fsync`]: the same as `volume`.
+    journaling: Option<Arc<Journaling>>,
     pub(crate) table: Table,
     pub(crate) limits: Limits,
     /// As configured, except that `deadline` is that of applications' operations, which may be unlimited.
@@ -89,7 +94,7 @@ pub struct Fs {
     locks: lock_owners::LockOwners,
     lock_releases: Arc<lock_releases::LockReleases>,
     attr_flights: single_flight::SingleFlight,
-    unlinked: Mutex<UnlinkedInodes>,
+    unlinked: Arc<Mutex<UnlinkedInodes>>,
     removals: removals::Removals,
     /// Groups where the session's registration has timed out and continues in the background.
     unregistered: Arc<Mutex<BTreeSet<GroupId>>>,
@@ -127,8 +132,17 @@ impl Fs {
     pub fn start(volume: Arc<dyn Volume>, config: &ClientConfig, store: Option<BlobStore>) -> Arc<Fs> {
         let blobs = store.map(|store| Blobs::new(store, config));
         let (alive, ended) = watch::channel(());
+        let unlinked = Arc::new(Mutex::new(UnlinkedInodes::default()));
+        let journaling = (config.durability == Durability::Fsync).then(|| {
+            // A file whose removal is lost can be opened again.
+            let unlinked = unlinked.clone();
+            Journaling::start(volume.clone(), config, move || *unlinked.lock() = UnlinkedInodes::default())
+        });
+        // A journal answers every create at once, so drafts would add nothing.
+        let creation = if journaling.is_some() { Creation::Immediate } else { config.creation };
         let fs = Arc::new_cyclic(|this| Fs {
-            volume,
+            volume: journaling.clone().map_or(volume, |journaling| journaling),
+            journaling,
             table: Table::default(),
             limits: config.limits.clone(),
             timeouts: Timeouts { deadline: config.patience(), ..config.timeouts.clone() },
@@ -140,11 +154,11 @@ impl Fs {
             locks: lock_owners::LockOwners::default(),
             lock_releases: Arc::default(),
             attr_flights: single_flight::SingleFlight::default(),
-            unlinked: Mutex::default(),
+            unlinked,
             removals: removals::Removals::default(),
             unregistered: Arc::default(),
             changed_files: Arc::default(),
-            drafts: Arc::new(drafts::Drafts::new(config.creation)),
+            drafts: Arc::new(drafts::Drafts::new(creation)),
             walks: newest::Walks::default(),
             prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
             keeps_access_times: config.access_times,
@@ -307,7 +321,7 @@ impl Fs {
         }
     }
 
-    /// Flushes all files and returns the first error. Open handles still get their own reports of lost data.
+    /// Commits all files and journals, and returns the first error. Open handles still get their own reports of lost data.
     pub async fn flush_all(self: &Arc<Self>) -> FsResult<()> {
         let mut result = Ok(());
         let mut flushing = tokio::task::JoinSet::new();
@@ -320,7 +334,7 @@ impl Fs {
         while let Some(flushed) = flushing.join_next().await {
             result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
         }
-        result
+        result.and(self.sync_journals(None).await)
     }
 
     /// As [`Fs::flush_all`], within the configured time.

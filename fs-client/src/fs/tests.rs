@@ -47,7 +47,7 @@ async fn append(fs: &Arc<Fs>, file: &Arc<OpenFile>, bytes: &[u8]) {
     fs.write_settled(file, Write { offset: 0, bytes, append: true, kill_privileges: false }).await.unwrap();
 }
 
-fn run<T>(test: impl Future<Output = T>) -> T {
+pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
 }
 

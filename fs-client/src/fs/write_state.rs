@@ -25,9 +25,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client_core::pending::Update;
-use metadata::op::WriteAt;
+use metadata::op::{SetAttr, WriteAt};
 use metadata::types::{Attr, BlobId};
 
+use super::held_attrs::show_held;
 use crate::buffer::{Data, LOOSE, Overlay, Segment, WriteBuffer};
 use crate::errno::Errno;
 
@@ -40,6 +41,8 @@ pub struct WriteState<D> {
     loss: Option<DataLoss>,
     /// An unprivileged writer wrote some of the buffered data: their flush must clear the set-id bits.
     kill_privileges: bool,
+    /// Changes of attributes that are committed together with the data; see `held_attrs.rs`.
+    held: Option<SetAttr>,
     /// When the wait for the next background flush began: at the oldest buffered write, or at a failed flush.
     waiting_since: Option<Instant>,
     version: Version,
@@ -163,6 +166,7 @@ impl<D> Default for WriteState<D> {
             inode: Inode::Regular,
             loss: None,
             kill_privileges: false,
+            held: None,
             waiting_since: None,
             version: Version(0),
             direct_writes: 0,
@@ -183,9 +187,28 @@ impl<D> WriteState<D> {
         };
         if is_accepted {
             self.kill_privileges |= write.kill_privileges;
+            if let Some(held) = &mut self.held {
+                held.mtime = None;
+            }
             self.waiting_since.get_or_insert(now);
         }
         is_accepted
+    }
+
+    /// Adds to the changes of attributes that the next flush commits. Returns false and changes nothing unless data
+    /// wait for that flush, in at most `segments_max` segments, so that one update carries all.
+    #[must_use]
+    pub fn try_hold(&mut self, set: &SetAttr, segments_max: usize) -> bool {
+        let Phase::Buffering(Buffer::Writes(writes)) = &self.phase else { return false };
+        if writes.is_empty() || writes.count() > segments_max || !matches!(self.inode, Inode::Regular) {
+            return false;
+        }
+        let held = self.held.take().unwrap_or_default();
+        let (mode, uid, gid) = (set.mode.or(held.mode), set.uid.or(held.uid), set.gid.or(held.gid));
+        let (atime, mtime) = (set.atime.or(held.atime), set.mtime.or(held.mtime));
+        let kill_privileges = set.kill_privileges || held.kill_privileges;
+        self.held = Some(SetAttr { mode, uid, gid, atime, mtime, size: None, kill_privileges });
+        true
     }
 
     /// Turns the buffered data into the batch of a flush; `None` if there are none.
@@ -231,11 +254,13 @@ impl<D> WriteState<D> {
         };
         if matches!(result, Err(Failure::Retry(_) | Failure::InDoubt(..))) {
             self.waiting_since.get_or_insert(now);
+        } else if matches!(data, FileData::Layers(_)) {
+            self.held = None;
         }
         let (phase, unused) = match (result, data) {
             (Ok(()), data) => (Phase::Buffering(data.into_buffer()), Vec::new()),
             (Err(Failure::Dropped(errno)), data) => {
-                self.loss = Some(DataLoss { errno, reported_to: Vec::new(), first_exempt: u64::MAX });
+                self.note_loss(errno);
                 (Phase::Buffering(data.into_buffer()), delivery.blobs())
             }
             (Err(Failure::Retry(_)), data) => {
@@ -299,6 +324,11 @@ impl<D> WriteState<D> {
     /// The file will never have an inode.
     pub fn refuse(&mut self, errno: Errno) {
         self.inode = Inode::Refused(errno);
+    }
+
+    /// Data that were acknowledged to writers are lost.
+    pub fn note_loss(&mut self, errno: Errno) {
+        self.loss = Some(DataLoss { errno, reported_to: Vec::new(), first_exempt: u64::MAX });
     }
 
     /// Returns the error of a data loss if it is still owed to `handle`. `next_handle` is the next one to be opened.
@@ -424,6 +454,11 @@ impl<D> WriteState<D> {
         }
     }
 
+    /// The changes of attributes that wait for the data.
+    pub fn held(&self) -> Option<&SetAttr> {
+        self.held.as_ref()
+    }
+
     /// The current [`Version`].
     pub fn version(&self) -> Version {
         self.version
@@ -446,6 +481,7 @@ impl<D> WriteState<D> {
         if self.is_dirty() {
             attr.size = self.size(attr.size);
             attr.mtime.0 = attr.mtime.0.saturating_add(self.direct_writes);
+            self.held.iter().for_each(|held| show_held(held, attr));
         }
     }
 

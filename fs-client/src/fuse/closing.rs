@@ -84,11 +84,11 @@ impl FuseFilesystem {
     }
 
     pub(super) fn sync_file(&self, req: &Request, ino: INodeNo, fh: FileHandle, reply: ReplyEmpty) {
-        let Some(file) = self.fs.table.file(InodeId(ino.0)).filter(|file| file.needs_flush()) else {
+        let Some(file) = self.fs.table.file(InodeId(ino.0)).filter(|file| self.fs.needs_sync(file)) else {
             return reply.ok();
         };
         let (fs, recipient) = (self.fs.clone(), self.recipient(fh));
-        self.answer_to(req, async move { fs.flush_for(&file, recipient).await }, move |flushed| {
+        self.answer_to(req, async move { fs.sync_file(&file, recipient).await }, move |flushed| {
             reply_empty(flushed, reply)
         });
     }

@@ -99,7 +99,7 @@ impl FuseFilesystem {
     }
 
     pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
-        if !self.fs.has_drafts() {
+        if !self.fs.needs_dir_sync() {
             return reply.ok();
         }
         let (fs, dir) = (self.fs.clone(), self.ino(ino));

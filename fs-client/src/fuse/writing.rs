@@ -189,7 +189,7 @@ impl WriteRequest {
             if written == WriteOutcome::Settle {
                 fs.settle(&file).await;
             }
-            if is_synchronous { fs.flush_for(&file, recipient).await } else { Ok(()) }
+            if is_synchronous { fs.sync_file(&file, recipient).await } else { Ok(()) }
         });
         // The data are accepted, but perhaps not durable. After EINTR a program would append them again, so only a
         // fatal signal ends a synchronous append.

@@ -1,0 +1,126 @@
+//! A file system with `durability=fsync` beside one without.
+#![allow(clippy::unwrap_used)]
+
+use metadata::op::{NewNode, RenameMode};
+use metadata::types::NodeRef;
+use multicast::ids::GroupId;
+
+use super::*;
+use crate::config::Durability;
+use crate::fs::asked_by;
+use crate::fs::tests::{ROOT, make, make_file, node, run, write};
+use crate::testing::MemCluster;
+
+const DIRECTORY: NewNode = NewNode::Directory { placement: None };
+
+struct Pair {
+    cluster: Arc<MemCluster>,
+    journaling: Arc<Fs>,
+    plain: Arc<Fs>,
+    _folder: tempfile::TempDir,
+}
+
+async fn pair() -> Pair {
+    let (cluster, folder) = (MemCluster::new(2), tempfile::tempdir().unwrap());
+    let plain = cluster.fs(folder.path()).await;
+    *cluster.durability.lock() = Durability::Fsync;
+    Pair { journaling: cluster.fs(folder.path()).await, plain, cluster, _folder: folder }
+}
+
+impl Pair {
+    async fn is_committed(&self, dir: NodeRef, name: &'static str) -> bool {
+        self.plain.lookup(dir, &name.into()).await.is_ok()
+    }
+
+    /// No batch gets an answer until the journal is given up.
+    async fn lose_journal(&self) {
+        self.cluster.cut.store(true, std::sync::atomic::Ordering::Relaxed);
+        assert_eq!(self.journaling.sync_journals(None).await, Err(Errno::EIO));
+        self.cluster.cut.store(false, std::sync::atomic::Ordering::Relaxed);
+    }
+}
+
+/// On one thread nothing is sent until the test waits.
+fn run_alone(test: impl Future<Output = ()>) {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test);
+}
+
+#[test]
+fn a_new_tree_is_seen_at_once_and_committed_in_batches() {
+    run(async {
+        let pair = pair().await;
+        let fs = &pair.journaling;
+        let dir = node(&make(fs, ROOT, "d", DIRECTORY).await);
+        for number in 0..100 {
+            let (new, file) = make_file(fs, dir, "tmp").await;
+            write(fs, &file, 0, format!("file {number}").as_bytes()).await;
+            fs.flush(&file).await.unwrap();
+            fs.close_handle(new.ino);
+            fs.rename((dir, &"tmp".into()), (dir, &number.to_string().into()), RenameMode::Replace).await.unwrap();
+        }
+        let shown = fs.lookup(dir, &"99".into()).await.unwrap();
+        assert_eq!(fs.read(node(&shown), 0, 100).await.unwrap(), "file 99");
+        assert_eq!(fs.list(dir).await.unwrap().len(), 100);
+        fs.sync_dir(dir.ino).await.unwrap();
+        let trips = pair.cluster.trips();
+        assert!(trips.iter().all(|trip| trip.starts_with("Batch") || trip.starts_with("GetAttr")), "{trips:?}");
+        assert_eq!(pair.plain.lookup(dir, &"99".into()).await.unwrap(), shown);
+        assert_eq!(pair.plain.read(node(&shown), 0, 100).await.unwrap(), "file 99");
+    });
+}
+
+#[test]
+fn another_mount_gets_a_leased_directory_with_all_that_was_answered_there() {
+    run(async {
+        let pair = pair().await;
+        make(&pair.journaling, ROOT, "lock", DIRECTORY).await;
+        let entry = crate::fs::NewEntry { node: DIRECTORY, mode: 0o755, umask: 0, uid: 0, gid: 0 };
+        let second = pair.plain.create(ROOT, &"lock".into(), &entry).await.unwrap();
+        assert!(matches!(second, crate::fs::CreateOutcome::Taken(_)), "{second:?}");
+        make(&pair.plain, ROOT, "theirs", NewNode::File).await;
+        assert!(pair.journaling.lookup(ROOT, &"theirs".into()).await.is_ok());
+        make(&pair.journaling, ROOT, "shared", NewNode::File).await;
+        assert!(pair.is_committed(ROOT, "shared").await, "a contested directory is not leased again");
+    });
+}
+
+#[test]
+fn a_change_in_another_group_follows_the_entries_before_it() {
+    run_alone(async {
+        let pair = pair().await;
+        let far = node(&make(&pair.plain, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) }).await);
+        let fs = &pair.journaling;
+        make(fs, far, "first", NewNode::File).await;
+        make(fs, ROOT, "cause", NewNode::File).await;
+        assert!(pair.is_committed(far, "first").await);
+        make(fs, far, "effect", NewNode::File).await;
+        assert!(pair.is_committed(ROOT, "cause").await);
+        fs.rename((far, &"effect".into()), (ROOT, &"moved".into()), RenameMode::Replace).await.unwrap();
+        assert!(pair.is_committed(ROOT, "moved").await, "an update of two groups is never answered early");
+    });
+}
+
+#[test]
+fn a_loss_is_told_to_every_handle_to_the_directory_and_to_its_origin() {
+    run_alone(asked_by(std::process::id(), async {
+        let pair = pair().await;
+        let fs = &pair.journaling;
+        let (kept, _) = make_file(fs, ROOT, "kept").await;
+        fs.close_handle(kept.ino);
+        fs.sync_dir(ROOT.ino).await.unwrap();
+        let (_, file) = make_file(fs, ROOT, "lost").await;
+        fs.remove(ROOT, &"kept".into(), false).await.unwrap();
+        pair.lose_journal().await;
+
+        let next = Arc::new(std::sync::atomic::AtomicU64::new(3));
+        for (handle, told) in [(1, Err(Errno::EIO)), (2, Err(Errno::EIO)), (1, Ok(())), (3, Ok(()))] {
+            assert_eq!(fs.sync_file(&file, ErrorRecipient { handle, next: next.clone() }).await, told);
+        }
+        assert_eq!(fs.sync_dir(ROOT.ino).await, Err(Errno::EIO));
+        assert_eq!(fs.sync_dir(ROOT.ino).await, Ok(()));
+        assert_eq!(fs.lookup(ROOT, &"lost".into()).await, Err(Errno::ENOENT));
+        assert!(!fs.is_gone(kept.ino));
+        assert_eq!(fs.remove(ROOT, &"kept".into(), false).await, Err(Errno::EIO));
+        assert_eq!(fs.remove(ROOT, &"kept".into(), false).await, Ok(()));
+    }));
+}

@@ -1,0 +1,269 @@
+//! The driver of a mount's [`Journals`]: a [`Volume`] that answers updates of leased inodes at once, and passes
+//! everything else on in the right order. The decisions are in `client-core`.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use client_core::cache::Cache;
+use client_core::journal::{Caller, Journals, Loss, ReadStep, UpdateStep};
+use metadata::footprint::key_inode;
+use metadata::journal::{Batch, JOURNAL_LEVEL};
+use metadata::op::FsOp;
+use metadata::operate::{Directory, Operation};
+use metadata::outcome::{Done, Outcome};
+use metadata::protocol::Reply;
+use metadata::read::{ReadOp, ReadResult};
+use metadata::types::InodeId;
+use multicast::ids::{GroupId, Level, ReplicaId, SessionId};
+use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::Notify;
+
+use crate::config::ClientConfig;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::volume::{BoxFuture, OrphanBox, Update, Volume};
+use crate::{origin, waiting};
+
+/// So many of a journal's lost updates are logged one by one.
+const LOGGED_MAX: usize = 100;
+
+/// The metadata as a mount with `durability=fsync` sees them.
+pub struct Journaling {
+    inner: Arc<dyn Volume>,
+    journals: Arc<Mutex<Journals>>,
+    /// Keeps updates away from new leases until the kernel's copies are revoked. The cache locks `journals` under its
+    /// own lock, so that one cannot serve.
+    granting: Mutex<()>,
+    /// Wakes the sender: a batch is due earlier than it thinks.
+    due: Arc<Notify>,
+    /// Wakes the callers that wait.
+    answered: Notify,
+    patience: Duration,
+    on_loss: Box<dyn Fn() + Send + Sync>,
+}
+
+/// Counts sleep: after it, the leases may long be gone.
+fn now() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
+}
+
+impl Journaling {
+    /// Wraps a volume. `on_loss` runs when answered updates turn out not to have happened. Must be called inside a tokio
+    /// runtime.
+    pub fn start(
+        inner: Arc<dyn Volume>,
+        config: &ClientConfig,
+        on_loss: impl Fn() + Send + Sync + 'static,
+    ) -> Arc<Journaling> {
+        let journals = Arc::new(Mutex::new(Journals::new(inner.session(), config.limits.leased_bytes_max)));
+        inner.cache().defer_to(journals.clone());
+        let (due, answered, patience) = (Arc::new(Notify::new()), Notify::new(), config.patience());
+        let (granting, on_loss) = (Mutex::new(()), Box::new(on_loss));
+        let journaling =
+            Arc::new(Journaling { inner, journals, granting, due: due.clone(), answered, patience, on_loss });
+        tokio::spawn(send_batches(Arc::downgrade(&journaling), due));
+        journaling
+    }
+
+    /// Returns when the accepted changes of an inode, or of all, are committed. Fails once after any was lost.
+    pub async fn sync(&self, ino: Option<InodeId>) -> Result<()> {
+        let position = self.journals.lock().position();
+        let group = ino.map_or(GroupId::GLOBAL, InodeId::birth_group);
+        let is_lost = self.until(group, |journals| journals.commit(position, ino).then(|| journals.take_loss(ino)));
+        if is_lost.await? { Err(Errno::EIO.into()) } else { Ok(()) }
+    }
+
+    fn with<T>(&self, decide: impl FnOnce(&mut Journals) -> T) -> T {
+        let mut journals = self.journals.lock();
+        let before = journals.next_poll();
+        let decision = decide(&mut journals);
+        if journals.next_poll().is_some_and(|due| before.is_none_or(|before| due < before)) {
+            self.due.notify_one();
+        }
+        decision
+    }
+
+    /// Asks after each answered batch until there is a decision, or the deadline has passed.
+    async fn until<T>(&self, group: GroupId, mut decide: impl FnMut(&mut Journals) -> Option<T>) -> Result<T> {
+        let since = waiting::since();
+        loop {
+            let answered = self.answered.notified();
+            let decision = {
+                let _granting = self.granting.lock();
+                self.with(&mut decide)
+            };
+            if let Some(decision) = decision {
+                return Ok(decision);
+            }
+            if tokio::time::timeout_at((since + self.patience).into(), answered).await.is_err() {
+                let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+                let why = "earlier changes of this mount, there or in another group, are not committed".into();
+                return Err(Error::Timeout { group, elapsed_ms, why });
+            }
+        }
+    }
+
+    async fn send(self: Arc<Self>, batch: Batch) {
+        let group = batch.home;
+        let reply = self.inner.update(FsOp::Batch(batch)).await.map_err(|error| error.to_string());
+        let granted: Vec<_> = match &reply {
+            Ok(Ok(Done::Batch(outcome))) => outcome.granted.iter().copied().map(key_inode).collect(),
+            _ => Vec::new(),
+        };
+        let loss = {
+            let _granting = self.granting.lock();
+            let loss = self.with(|journals| journals.handle_reply(now(), group, reply));
+            self.cache().forget(group, granted);
+            loss
+        };
+        if let Some(loss) = loss {
+            log_loss(&loss);
+            (self.on_loss)();
+        }
+        self.answered.notify_waiters();
+    }
+
+    /// A group of a later level may execute an entry otherwise than this program's copy.
+    fn has_journals(&self, group: GroupId) -> bool {
+        (JOURNAL_LEVEL..=Level::NEWEST).contains(&self.level(group)) && self.is_within_reach(group)
+    }
+}
+
+impl Drop for Journaling {
+    fn drop(&mut self) {
+        self.due.notify_one();
+    }
+}
+
+async fn send_batches(journaling: Weak<Journaling>, due: Arc<Notify>) {
+    while let Some(journaling) = journaling.upgrade() {
+        let (batches, next) = {
+            let mut journals = journaling.journals.lock();
+            (journals.poll(now(), journaling.cache().progress()), journals.next_poll())
+        };
+        for batch in batches {
+            tokio::spawn(journaling.clone().send(batch));
+        }
+        drop(journaling);
+        match next {
+            Some(next) => _ = tokio::time::timeout(next.saturating_sub(now()), due.notified()).await,
+            None => due.notified().await,
+        }
+    }
+}
+
+fn log_loss(Loss { group, why, ops }: &Loss) {
+    tracing::error!(%group, count = ops.len(), why, "changes that were answered are lost; repeat the work that made them");
+    for op in ops.iter().take(LOGGED_MAX) {
+        let outline = op.outline();
+        let names: Vec<_> = outline.names.iter().map(|name| name.name.escape_ascii().to_string()).collect();
+        let inodes: Vec<_> = op.guarded_inodes().iter().map(|node| node.ino.0).collect();
+        tracing::warn!(%group, ?names, ?inodes, "lost a change");
+    }
+}
+
+impl Volume for Journaling {
+    fn settle<'a>(&'a self, update: &'a Update) -> BoxFuture<'a, Result<Outcome>> {
+        Box::pin(async move {
+            let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
+            let may_journal = !update.is_uncertain() && self.has_journals(group);
+            let caller = Caller { origin: origin::of_asker(), after: self.journals.lock().position(), may_journal };
+            let decide = |journals: &mut Journals| {
+                let step = journals.update(now(), self.cache().progress(), &update.op, caller);
+                (step != UpdateStep::Wait).then_some(step)
+            };
+            match self.until(group, decide).await? {
+                UpdateStep::Answer(outcome) => Ok(outcome),
+                UpdateStep::Send => self.inner.settle(update).await,
+                UpdateStep::Stop | UpdateStep::Wait => Err(Errno::EIO.into()),
+            }
+        })
+    }
+
+    fn read(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
+        Box::pin(async move {
+            let (progress, after) = (self.cache().progress(), self.journals.lock().position());
+            loop {
+                let decide = |journals: &mut Journals| match journals.read(progress, group, &op, after) {
+                    ReadStep::Answer(result) => Some(Ok(result)),
+                    ReadStep::Send => Some(Err(journals.holder(group))),
+                    ReadStep::Wait => None,
+                };
+                let holder = match self.until(group, decide).await? {
+                    Ok(result) => return Ok(result),
+                    Err(holder) => holder,
+                };
+                let mut result = self.inner.read(group, op.clone()).await?;
+                if self.journals.lock().amend(progress, group, holder, &mut result) {
+                    return Ok(result);
+                }
+            }
+        })
+    }
+
+    fn read_newest(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
+        Box::pin(async move {
+            let position = self.journals.lock().position();
+            self.until(group, |journals| journals.commit(position, None).then_some(())).await?;
+            self.inner.read_newest(group, op).await
+        })
+    }
+
+    fn groups(&self) -> Vec<GroupId> {
+        self.inner.groups()
+    }
+
+    fn cache(&self) -> &Arc<Cache> {
+        self.inner.cache()
+    }
+
+    fn session(&self) -> SessionId {
+        self.inner.session()
+    }
+
+    fn orphans(&self) -> &Arc<OrphanBox> {
+        self.inner.orphans()
+    }
+
+    fn open_session(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
+        self.inner.open_session(group)
+    }
+
+    fn is_session_open(&self, group: GroupId) -> bool {
+        self.inner.is_session_open(group)
+    }
+
+    fn level(&self, group: GroupId) -> Level {
+        self.inner.level(group)
+    }
+
+    fn is_within_reach(&self, group: GroupId) -> bool {
+        self.inner.is_within_reach(group)
+    }
+
+    fn distance(&self) -> Duration {
+        self.inner.distance()
+    }
+
+    fn may_hold(&self, group: GroupId) -> bool {
+        self.inner.may_hold(group)
+    }
+
+    fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>> {
+        self.inner.operate(node, operation)
+    }
+
+    fn node_directory(&self, node: ReplicaId) -> BoxFuture<'_, Result<Directory>> {
+        self.inner.node_directory(node)
+    }
+
+    fn node_status(&self, node: ReplicaId) -> BoxFuture<'_, Result<Bytes>> {
+        self.inner.node_status(node)
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        self.inner.close()
+    }
+}
