@@ -89,6 +89,7 @@ soak() {
   fi
   setup_build
   cargo build --release --locked -p sim
+  "$CARGO_TARGET_DIR/release/sim" --journals --fresh --seeds 500
   # Each failure is told with the command that plays it again; its trace is written beside the others.
   exec "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$minutes" --keep-going --traces "$CARGO_TARGET_DIR/soak"
 }

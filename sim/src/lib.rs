@@ -18,6 +18,7 @@ mod directory;
 mod disk;
 mod executor;
 mod faults;
+pub mod journals;
 mod network;
 mod nodes;
 mod operator;

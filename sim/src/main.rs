@@ -9,6 +9,7 @@ use anyhow::Context;
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 use sim::campaign::{FailedRun, Plan, Summary, play};
+use sim::journals::{self, Coverage, JournalBug};
 use sim::planted::Bug;
 use sim::run::run;
 
@@ -43,6 +44,12 @@ struct Arguments {
     /// Plant a bug: some seed should find it.
     #[arg(long)]
     bug: Option<Bug>,
+    /// Play mounts with journals against groups without replicas, instead of whole clusters.
+    #[arg(long, conflicts_with_all = ["minutes", "threads", "keep_going", "bug", "traces"])]
+    journals: bool,
+    /// Plant a bug there.
+    #[arg(long, requires = "journals")]
+    journal_bug: Option<JournalBug>,
     /// Where traces go.
     #[arg(long, default_value = ".")]
     traces: PathBuf,
@@ -53,12 +60,41 @@ struct Arguments {
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
+    if arguments.journals {
+        return with_journals(&arguments);
+    }
     // Panics are results here: they are caught and reported with their seed.
     std::panic::set_hook(Box::new(|_| {}));
     match arguments.seed {
         Some(seed) => one(&arguments, seed),
         None => many(&arguments),
     }
+}
+
+/// Stops at the first failure.
+fn with_journals(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    let first = arguments.seed.unwrap_or_else(|| if arguments.fresh { fresh_seed() } else { arguments.first });
+    let seeds = if arguments.seed.is_some() { 1 } else { arguments.seeds.unwrap_or(100) };
+    let mut all = Coverage::default();
+    for seed in ProgressBar::new(seeds).wrap_iter(first..first.saturating_add(seeds)) {
+        match journals::run(seed, arguments.journal_bug) {
+            Ok(coverage) => all += coverage,
+            Err(what) => {
+                eprintln!("seed {seed} with --journals: {what}");
+                return Ok(ExitCode::from(10));
+            }
+        }
+    }
+    if arguments.json {
+        println!("{}", serde_json::to_string_pretty(&all)?);
+    } else {
+        let Coverage { committed, lost, local_reads, recalls, revocations } = all;
+        println!(
+            "{seeds} runs of journals from seed {first}, none failed: {committed} entries committed, {lost} reported \
+             lost, {local_reads} reads from copies, {recalls} recalls, {revocations} revocations"
+        );
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 fn one(arguments: &Arguments, seed: u64) -> anyhow::Result<ExitCode> {

@@ -1,0 +1,202 @@
+//! The driver of one mount's journals, and its links to the groups.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use client_core::journal::Journals;
+use client_core::progress::Progress;
+use metadata::codec::encode_op;
+use metadata::op::FsOp;
+use metadata::outcome::Outcome;
+use metadata::types::{NodeRef, TimeNs};
+use multicast::command::Command;
+use multicast::ids::{CommandId, GroupId, LogIndex, SessionId};
+
+use super::workload::Thread;
+use super::{Checked, Event, GROUPS, JournalBug, MOUNTS, MS, Message, World};
+use crate::rng::Rnd;
+
+const THREADS: usize = 2;
+const RESEND_NS: u64 = 700 * MS;
+/// A command is given up after so long. Some cuts last longer.
+const DEADLINE_NS: u64 = 6000 * MS;
+
+pub fn session_of(mount: usize) -> SessionId {
+    SessionId(mount as u64 + 1)
+}
+
+pub fn mount_of(session: SessionId) -> usize {
+    session.0 as usize - 1
+}
+
+pub struct Mount {
+    pub journals: Journals,
+    pub has_journals: bool,
+    pub progress: Progress,
+    pub threads: Vec<Thread>,
+    /// The directories that it has come across.
+    pub directories: Vec<NodeRef>,
+    pub links: [Link; GROUPS.len()],
+    pub frozen_until: u64,
+    unanswered: BTreeMap<CommandId, Unanswered>,
+    next_sequence: u64,
+    poll_at: Option<u64>,
+}
+
+/// The connections to a group's primary, and to the replica that reads and streams.
+#[derive(Clone, Copy, Default)]
+pub struct Link {
+    one_way_ns: u64,
+    pub primary_cut_until: u64,
+    pub replica_cut_until: u64,
+    /// When the replica's latest message arrives: they keep their order.
+    last_arrival: u64,
+    /// Commands below this sequence belong to an expired session.
+    expired_below: u64,
+}
+
+struct Unanswered {
+    command: Arc<Command>,
+    /// `None` for a batch.
+    thread: Option<usize>,
+    since: u64,
+}
+
+impl Mount {
+    pub fn new(number: usize, rnd: &mut Rnd) -> Mount {
+        let progress = Progress::new(session_of(number), GROUPS);
+        GROUPS.iter().for_each(|group| _ = progress.begin_stream(*group, LogIndex::ZERO));
+        Mount {
+            journals: Journals::new(session_of(number), *rnd.pick(&[20_000, 1 << 20])),
+            has_journals: number + 1 < MOUNTS,
+            progress,
+            threads: (0..THREADS).map(|_| Thread::default()).collect(),
+            directories: Vec::new(),
+            links: GROUPS.map(|_| Link { one_way_ns: *rnd.pick(&[1, 1, 10, 70]) * MS, ..Link::default() }),
+            frozen_until: 0,
+            unanswered: BTreeMap::new(),
+            next_sequence: 1,
+            poll_at: None,
+        }
+    }
+
+    pub fn note_expiry(&mut self, group: GroupId) {
+        self.links[usize::from(group.0)].expired_below = self.next_sequence;
+    }
+
+    pub fn has_expired(&self, group: GroupId, id: CommandId) -> bool {
+        id.sequence < self.links[usize::from(group.0)].expired_below
+    }
+}
+
+impl World {
+    /// The delay of a message between a mount and a primary; `None` if it is lost.
+    pub(super) fn delay_to_primary(&mut self, mount: usize, group: GroupId) -> Option<u64> {
+        let link = self.mounts[mount].links[usize::from(group.0)];
+        let is_late = self.checks.has_faults && self.rnd.chance(3);
+        let extra = self.rnd.below(if is_late { 8000 * MS } else { MS });
+        (link.primary_cut_until <= self.now).then_some(link.one_way_ns + extra)
+    }
+
+    pub(super) fn send_by_replica(&mut self, mount: usize, group: GroupId, message: Message) {
+        let link = &mut self.mounts[mount].links[usize::from(group.0)];
+        link.last_arrival = link.last_arrival.max(self.now.max(link.replica_cut_until) + link.one_way_ns);
+        self.queue.push(link.last_arrival, Event::Deliver { mount, group, message });
+    }
+
+    /// Sends an update as a new command, for a thread or else for the group's journal.
+    pub(super) fn submit(&mut self, mount: usize, thread: Option<usize>, op: &FsOp) -> CommandId {
+        let own = &mut self.mounts[mount];
+        let id = CommandId { session: session_of(mount), sequence: own.next_sequence };
+        own.next_sequence += 1;
+        let (clock, destinations, payload) = (own.progress.clock(), op.destinations(), encode_op(op));
+        let command = Arc::new(Command { id, acknowledged_below: 0, clock, destinations, payload });
+        own.unanswered.insert(id, Unanswered { command: command.clone(), thread, since: self.now });
+        self.transmit(command);
+        id
+    }
+
+    fn transmit(&mut self, command: Arc<Command>) {
+        let id = command.id;
+        if let Some(delay) = self.delay_to_primary(mount_of(id.session), command.destinations[0].group) {
+            self.after(delay, Event::Arrive(command));
+        }
+        self.after(RESEND_NS, Event::Resend { id });
+    }
+
+    pub(super) fn resend(&mut self, id: CommandId) -> Checked {
+        let mount = mount_of(id.session);
+        let Some(Unanswered { command, thread, since }) = self.mounts[mount].unanswered.get(&id) else { return Ok(()) };
+        let (command, is_batch) = (command.clone(), thread.is_none());
+        if self.now - since >= DEADLINE_NS {
+            return self.answer(id, None);
+        }
+        if is_batch && self.has(JournalBug::RepeatBatch) {
+            self.mounts[mount].unanswered.remove(&id);
+            let op = metadata::codec::decode_op(&command.payload).map_err(|error| error.to_string())?;
+            self.submit(mount, None, &op);
+        } else {
+            self.transmit(command);
+        }
+        Ok(())
+    }
+
+    pub(super) fn deliver(&mut self, mount: usize, group: GroupId, message: Message) -> Checked {
+        let progress = &self.mounts[mount].progress;
+        match message {
+            Message::Progress { index, invalidates_all } => {
+                if invalidates_all {
+                    progress.void(group);
+                }
+                progress.advance_stream(group, index);
+                Ok(())
+            }
+            Message::Read { thread, result, seen } => {
+                let _ = progress.depend(&seen);
+                self.handle_read(mount, thread, result)
+            }
+            Message::Updated { id, outcome, seen } => {
+                let _ = progress.depend(&seen);
+                self.answer(id, outcome)
+            }
+        }
+    }
+
+    /// Ends a command; without an outcome it is given up.
+    fn answer(&mut self, id: CommandId, outcome: Option<Outcome>) -> Checked {
+        let (mount, now) = (mount_of(id.session), self.time());
+        let Some(Unanswered { command, thread, .. }) = self.mounts[mount].unanswered.remove(&id) else { return Ok(()) };
+        if let Some(thread) = thread {
+            return self.handle_outcome(mount, thread, outcome);
+        }
+        let group = command.destinations[0].group;
+        let loss = self.mounts[mount].journals.handle_reply(now, group, outcome.ok_or_else(String::new));
+        if let Some(loss) = loss {
+            self.checks.lost(mount, &loss)?;
+        }
+        for thread in 0..THREADS {
+            if self.mounts[mount].threads[thread].take_waiting() {
+                self.after(0, Event::Step { mount, thread });
+            }
+        }
+        self.poll(mount)
+    }
+
+    pub(super) fn poll(&mut self, mount: usize) -> Checked {
+        let (now, own) = (self.time(), &mut self.mounts[mount]);
+        for mut batch in own.journals.poll(now, &own.progress) {
+            if self.has(JournalBug::MachineTime) {
+                batch.entries.iter_mut().for_each(|entry| entry.time = TimeNs(self.now as i64));
+            }
+            self.submit(mount, None, &FsOp::Batch(batch));
+        }
+        let own = &mut self.mounts[mount];
+        own.poll_at = own.poll_at.filter(|at| *at > self.now);
+        let due = own.journals.next_poll().map(|due| due.as_nanos() as u64);
+        if let Some(due) = due.filter(|due| own.poll_at.is_none_or(|at| *due < at)) {
+            own.poll_at = Some(due);
+            self.queue.push(due, Event::Poll { mount });
+        }
+        Ok(())
+    }
+}
