@@ -98,6 +98,15 @@ fn pjdfstest_passes_in_the_root_and_in_a_far_subtree() {
     pjdfstest(&cluster, "us", "ap");
 }
 
+#[test]
+fn pjdfstest_and_fsx_pass_with_journals() {
+    let extra = ["-o", "durability=fsync"].map(str::to_owned).to_vec();
+    let cluster = short_cluster("j", Options { extra, ..Options::default().limit(600) });
+    pjdfstest(&cluster, "us", "eu");
+    fsx(&cluster, "us", "us", 1, 3000, (262_144, 65_536));
+    fsx(&cluster, "us", "eu", 5, 3000, (20_000, 6000));
+}
+
 /// Every kind of operation, small and large, short and long files.
 fn fsx_config(file_len: u64, operation_len: u64) -> String {
     format!(
