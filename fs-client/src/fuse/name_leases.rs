@@ -259,7 +259,7 @@ impl NameLeases {
             let Some(dir) = table.directories.get_mut(&number) else { continue };
             let is_home = *key == key_home(dir.ino);
             let revoked = if is_home || *key == key_inode(dir.ino) {
-                dir.leases.extract_if(.., |_, lease| is_home || lease.is_listed).collect()
+                dir.take_leases(|lease| is_home || lease.is_listed)
             } else {
                 Vec::from_iter(dir.leases.remove_entry(key))
             };
@@ -271,9 +271,7 @@ impl NameLeases {
     /// As [`NameLeases::revoke`], for all names in a group's directories.
     pub fn revoke_group(self: &Arc<Self>, group: GroupId) -> Vec<u64> {
         let mut table = self.table.lock();
-        let of_group = |(number, dir): (&u64, &mut Directory)| {
-            (*number, dir.leases.extract_if(.., |_, lease| lease.home == group).collect())
-        };
+        let of_group = |(number, dir): (&u64, &mut Directory)| (*number, dir.take_leases(|lease| lease.home == group));
         let revoked: Vec<_> = table.directories.iter_mut().map(of_group).collect();
         revoked.into_iter().filter_map(|(number, leases)| self.close(&mut table, number, leases)).collect()
     }
@@ -400,6 +398,13 @@ impl NameLeases {
                 .is_ok()
         };
         self.runtime.spawn_blocking(send).await.unwrap_or(false)
+    }
+}
+
+impl Directory {
+    fn take_leases(&mut self, is_meant: impl Fn(&Lease) -> bool) -> Vec<(Key, Lease)> {
+        let keys: Vec<Key> = self.leases.iter().filter(|(_, lease)| is_meant(lease)).map(|(key, _)| *key).collect();
+        keys.iter().filter_map(|key| self.leases.remove_entry(key)).collect()
     }
 }
 

@@ -53,9 +53,11 @@ pub struct Checks {
     pub coverage: Coverage,
     mounts: [Record; MOUNTS],
     leases: BTreeMap<(GroupId, InodeId), usize>,
-    /// Each change of an inode, with the mount if that was its journal's.
-    changes: BTreeMap<(GroupId, InodeId), Vec<(LogIndex, Option<usize>)>>,
+    changes: BTreeMap<(GroupId, InodeId), Changes>,
 }
+
+/// Each change of an inode, with the mount if that was its journal's.
+type Changes = Vec<(LogIndex, Option<usize>)>;
 
 impl Checks {
     /// The number of the mount's entries so far.
