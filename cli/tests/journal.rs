@@ -5,6 +5,7 @@ mod common;
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Barrier;
@@ -143,6 +144,30 @@ fn a_third_region_sees_no_effect_before_its_cause_in_another_group() {
             assert_eq!(text(&cause), "whole", "round {round}");
         }
     });
+}
+
+#[test]
+fn the_kernel_keeps_nothing_of_a_journal_that_another_mount_has_changed_since() {
+    let cluster = journaling("geo3-fast");
+    let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    for round in 0..4 {
+        let directory = format!("us/kept-{round}");
+        let (ours, theirs) = (cluster.path("eu", &directory), cluster.path("us", &directory));
+        fs::create_dir(&ours).unwrap();
+        for name in ["changed", "removed"] {
+            create(&ours.join(name), b"x").unwrap();
+        }
+        // The kernel keeps names only in a directory that has been quiet for a moment.
+        thread::sleep(Duration::from_millis(600));
+        for wanted in [0o640, 0o644] {
+            fs::set_permissions(ours.join("changed"), fs::Permissions::from_mode(wanted)).unwrap();
+            assert!((0..3).all(|_| mode(&ours.join("changed")) == wanted && exists(&ours.join("removed"))));
+        }
+        eventually(Duration::from_secs(20), "the files", || exists(&theirs.join("removed")).then_some(()));
+        shell(&theirs, "chmod 600 changed; rm removed");
+        cluster.sync("us", "eu");
+        assert_eq!((mode(&ours.join("changed")), exists(&ours.join("removed"))), (0o600, false), "round {round}");
+    }
 }
 
 #[test]

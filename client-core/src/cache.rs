@@ -216,9 +216,12 @@ impl Cache {
         self.progress.stream(group).map(|(epoch, _)| epoch)
     }
 
-    /// As [`Cache::attr`], but only if the entry is subscribed.
+    /// As [`Cache::attr`], but only if a [`DownstreamCache`] will hear of its change.
     #[must_use]
     pub fn noted_attr(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {
+        if let Some(ReadAnswer::Attr(attr)) = self.lend_leased(group, || (ReadOp::GetAttr { ino }, key_inode(ino))) {
+            return Some(attr.into());
+        }
         let usable = self.usable_for(group, ino)?;
         let slot = self.slot(group, ino)?;
         let (stamp, attr) = slot.attr.as_ref()?;
@@ -251,9 +254,13 @@ impl Cache {
         !self.is_mute && self.listings.miss((group, key_inode(parent)))
     }
 
-    /// As [`Cache::dirent`], but only if the entry is subscribed.
+    /// As [`Cache::dirent`], but only if a [`DownstreamCache`] will hear of its change.
     #[must_use]
     pub fn noted_dirent(&self, group: GroupId, parent: InodeId, name: &[u8]) -> Option<NotedName> {
+        let lookup = || (ReadOp::Lookup { parent, name: Bytes::copy_from_slice(name) }, key_dirent(parent, name));
+        if let Some(ReadAnswer::Lookup(Some((dirent, _)))) = self.lend_leased(group, lookup) {
+            return Some(NotedName { dirent: Some(dirent), is_listed: false });
+        }
         let slot = self.name(group, parent, name).filter(|slot| slot.stamp.subscribed)?;
         Some(NotedName { dirent: slot.dirent, is_listed: slot.is_listed })
     }

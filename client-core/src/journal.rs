@@ -7,6 +7,8 @@
 //!    batch has been answered.
 //! 2. Send what [`Journals::poll`] returns, each under one command id, and report it to [`Journals::handle_reply`]
 //!    after the session has seen the reply. Poll again at [`Journals::next_poll`], which any call may bring forward.
+//! 3. After each of these calls, and before any other of them or a batch's departure, drop [`Journals::outdated`] from
+//!    the kernel's cache and call [`Journals::forget_outdated`].
 //!
 //! **Order.** A journal is committed in order. Every other update waits until the entries that were accepted before
 //! it are committed. So a crash loses only the latest changes, and no other mount sees an effect before its cause.
@@ -20,11 +22,13 @@ mod running;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use metadata::footprint::key_inode;
 use metadata::journal::Batch;
 use metadata::op::FsOp;
-use metadata::outcome::Outcome;
+use metadata::outcome::{Done, Outcome};
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::types::{Attr, InodeId};
+use multicast::command::Key;
 use multicast::ids::{GroupId, SessionId};
 
 use crate::progress::Progress;
@@ -43,6 +47,7 @@ pub struct Journals {
     losses: Losses,
     last_id: u64,
     next: Position,
+    outdated: Vec<(GroupId, Key)>,
 }
 
 /// A place in the order in which the mount has accepted entries, over all groups.
@@ -88,8 +93,8 @@ impl Journals {
     /// No journal is running. One ends when its copy may have grown to `copy_bytes_max`.
     #[must_use]
     pub fn new(session: SessionId, copy_bytes_max: usize) -> Journals {
-        let (running, policy, losses) = Default::default();
-        Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next: Position::default() }
+        let (running, policy, losses, next, outdated) = Default::default();
+        Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next, outdated }
     }
 
     /// The position after all entries so far.
@@ -153,6 +158,7 @@ impl Journals {
         if matches!(step, UpdateStep::Answer(Ok(_))) {
             self.next.0 += 1;
             self.policy.note_entry(now, op);
+            self.outdated.append(&mut journal.take_lent(Some(op)));
         }
         Some(step)
     }
@@ -197,7 +203,31 @@ impl Journals {
     /// As [`Journals::read`], for a caller that will not wait.
     #[must_use]
     pub fn peek(&self, progress: &Progress, group: GroupId, op: &ReadOp) -> ReadStep {
-        self.running.get(&group).map_or(ReadStep::Send, |journal| journal.read(progress, op))
+        match self.running.get(&group).map_or(ReadStep::Send, |journal| journal.read(progress, op)) {
+            // Nobody may see a change while the kernel can still show the state before it.
+            ReadStep::Answer(_) if !self.outdated.is_empty() => ReadStep::Wait,
+            step => step,
+        }
+    }
+
+    /// As [`Journals::peek`], if the kernel may keep the answer: its `key` will be [`Journals::outdated`] before it
+    /// changes, or else the group's stream invalidates everything.
+    pub fn lend(&mut self, progress: &Progress, group: GroupId, op: &ReadOp, key: Key) -> Option<ReadAnswer> {
+        let ReadStep::Answer(Ok(answer)) = self.peek(progress, group, op) else { return None };
+        // Most names that are missing are created next.
+        let exists = answer != ReadAnswer::Lookup(None);
+        (exists && self.running.get_mut(&group)?.lend(progress, key)).then_some(answer)
+    }
+
+    /// The keys that the kernel may have cached and must drop now.
+    #[must_use]
+    pub fn outdated(&self) -> &[(GroupId, Key)] {
+        &self.outdated
+    }
+
+    /// The [`Journals::outdated`] keys are being dropped, and every further reply to the kernel waits for that.
+    pub fn forget_outdated(&mut self) {
+        self.outdated.clear();
     }
 
     /// The attributes of a held inode in the copy, whether or not its lease still holds.
@@ -237,7 +267,16 @@ impl Journals {
 
     /// The batches to send now.
     pub fn poll(&mut self, now: Duration, progress: &Progress) -> Vec<Batch> {
-        self.running.values_mut().filter_map(|journal| journal.poll(now, progress)).collect()
+        let mut batches = Vec::new();
+        for journal in self.running.values_mut() {
+            let Some(batch) = journal.poll(now, progress) else { continue };
+            if batch.ends {
+                // No replica will tell of later changes.
+                self.outdated.append(&mut journal.take_lent(None));
+            }
+            batches.push(batch);
+        }
+        batches
     }
 
     /// When [`Journals::poll`] has something next; `None` if not before a reply or a call.
@@ -247,16 +286,20 @@ impl Journals {
     }
 
     /// The batch in `group` was answered, or given up for the reason in `Err`. Returns what that has lost.
-    ///
-    /// Before the next [`Journals::update`], the driver must drop the attributes of the granted inodes from the
-    /// kernel's cache.
     pub fn handle_reply(&mut self, now: Duration, group: GroupId, reply: Result<Outcome, String>) -> Option<Loss> {
         let mut journal = self.running.remove(&group)?;
+        if let Ok(Ok(Done::Batch(outcome))) = &reply {
+            // The stream would report the journal's changes too late.
+            self.outdated.extend(outcome.granted.iter().map(|ino| (group, key_inode(*ino))));
+        }
         let answered = journal.handle_reply(now, self.session, reply);
         self.policy.note_reply(now, answered.refused, answered.is_recalled);
         match answered.continuation {
             Continuation::Runs => _ = self.running.insert(group, journal),
-            Continuation::Ends(why) => return self.losses.record(group, why, journal.into_uncommitted()),
+            Continuation::Ends(why) => {
+                self.outdated.append(&mut journal.take_lent(None));
+                return self.losses.record(group, why, journal.into_uncommitted());
+            }
         }
         None
     }

@@ -7,11 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use client_core::cache::Cache;
 use client_core::journal::{Caller, Journals, Loss, ReadStep, UpdateStep};
-use metadata::footprint::key_inode;
 use metadata::journal::{Batch, JOURNAL_LEVEL};
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
-use metadata::outcome::{Done, Outcome};
+use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
 use metadata::types::InodeId;
@@ -33,9 +32,9 @@ const LOGGED_MAX: usize = 100;
 pub struct Journaling {
     inner: Arc<dyn Volume>,
     journals: Arc<Mutex<Journals>>,
-    /// Keeps updates away from new leases until the kernel's copies are revoked. The cache locks `journals` under its
-    /// own lock, so that one cannot serve.
-    granting: Mutex<()>,
+    /// Held from a decision until the kernel's outdated copies are revoked. The cache locks `journals` under its own
+    /// lock, so that one cannot serve.
+    deciding: Mutex<()>,
     /// Wakes the sender: a batch is due earlier than it thinks.
     due: Arc<Notify>,
     /// Wakes the callers that wait.
@@ -60,9 +59,9 @@ impl Journaling {
         let journals = Arc::new(Mutex::new(Journals::new(inner.session(), config.limits.leased_bytes_max)));
         inner.cache().defer_to(journals.clone());
         let (due, answered, patience) = (Arc::new(Notify::new()), Notify::new(), config.patience());
-        let (granting, on_loss) = (Mutex::new(()), Box::new(on_loss));
+        let (deciding, on_loss) = (Mutex::new(()), Box::new(on_loss));
         let journaling =
-            Arc::new(Journaling { inner, journals, granting, due: due.clone(), answered, patience, on_loss });
+            Arc::new(Journaling { inner, journals, deciding, due: due.clone(), answered, patience, on_loss });
         tokio::spawn(send_batches(Arc::downgrade(&journaling), due));
         journaling
     }
@@ -76,11 +75,20 @@ impl Journaling {
     }
 
     fn with<T>(&self, decide: impl FnOnce(&mut Journals) -> T) -> T {
+        let _deciding = self.deciding.lock();
         let mut journals = self.journals.lock();
         let before = journals.next_poll();
         let decision = decide(&mut journals);
         if journals.next_poll().is_some_and(|due| before.is_none_or(|before| due < before)) {
             self.due.notify_one();
+        }
+        let outdated = journals.outdated().to_vec();
+        drop(journals);
+        if !outdated.is_empty() {
+            for keys in outdated.chunk_by(|one, next| one.0 == next.0) {
+                self.cache().forget(keys[0].0, keys.iter().map(|(_, key)| *key));
+            }
+            self.journals.lock().forget_outdated();
         }
         decision
     }
@@ -90,11 +98,7 @@ impl Journaling {
         let since = waiting::since();
         loop {
             let answered = self.answered.notified();
-            let decision = {
-                let _granting = self.granting.lock();
-                self.with(&mut decide)
-            };
-            if let Some(decision) = decision {
+            if let Some(decision) = self.with(&mut decide) {
                 return Ok(decision);
             }
             if tokio::time::timeout_at((since + self.patience).into(), answered).await.is_err() {
@@ -108,17 +112,7 @@ impl Journaling {
     async fn send(self: Arc<Self>, batch: Batch) {
         let group = batch.home;
         let reply = self.inner.update(FsOp::Batch(batch)).await.map_err(|error| error.to_string());
-        let granted: Vec<_> = match &reply {
-            Ok(Ok(Done::Batch(outcome))) => outcome.granted.iter().copied().map(key_inode).collect(),
-            _ => Vec::new(),
-        };
-        let loss = {
-            let _granting = self.granting.lock();
-            let loss = self.with(|journals| journals.handle_reply(now(), group, reply));
-            self.cache().forget(group, granted);
-            loss
-        };
-        if let Some(loss) = loss {
+        if let Some(loss) = self.with(|journals| journals.handle_reply(now(), group, reply)) {
             log_loss(&loss);
             (self.on_loss)();
         }
@@ -139,10 +133,8 @@ impl Drop for Journaling {
 
 async fn send_batches(journaling: Weak<Journaling>, due: Arc<Notify>) {
     while let Some(journaling) = journaling.upgrade() {
-        let (batches, next) = {
-            let mut journals = journaling.journals.lock();
-            (journals.poll(now(), journaling.cache().progress()), journals.next_poll())
-        };
+        let progress = journaling.cache().progress();
+        let (batches, next) = journaling.with(|journals| (journals.poll(now(), progress), journals.next_poll()));
         for batch in batches {
             tokio::spawn(journaling.clone().send(batch));
         }
@@ -196,7 +188,7 @@ impl Volume for Journaling {
                     Err(holder) => holder,
                 };
                 let mut result = self.inner.read(group, op.clone()).await?;
-                if self.journals.lock().amend(progress, group, holder, &mut result) {
+                if self.with(|journals| journals.amend(progress, group, holder, &mut result)) {
                     return Ok(result);
                 }
             }

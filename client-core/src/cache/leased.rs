@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{Attr, InodeId};
+use multicast::command::Key;
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
@@ -32,6 +33,13 @@ impl Cache {
             ReadStep::Answer(result) => result.ok(),
             ReadStep::Send | ReadStep::Wait => None,
         }
+    }
+
+    /// As [`Cache::leased`], if a downstream cache may keep the answer under `key`.
+    pub(super) fn lend_leased(&self, group: GroupId, op: impl FnOnce() -> (ReadOp, Key)) -> Option<ReadAnswer> {
+        let journals = self.journals.get()?;
+        let (op, key) = op();
+        journals.lock().lend(&self.progress, group, &op, key)
     }
 
     pub(super) fn leased_attr_hint(&self, group: GroupId, ino: InodeId) -> Option<Arc<Attr>> {

@@ -11,10 +11,12 @@ use metadata::op::FsOp;
 use metadata::outcome::{Done, Outcome};
 use metadata::read::ReadOp;
 use metadata::types::{Attr, InodeId, TimeNs};
+use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 
 use super::losses::Origin;
 use super::{Position, ReadStep, UpdateStep};
+use crate::fill;
 use crate::progress::{Epoch, Progress};
 
 /// An entry waits this long for others, unless a caller waits for it.
@@ -54,6 +56,8 @@ pub(super) struct Journal {
     /// An upper bound of the copy's memory.
     bytes: usize,
     origins: BTreeSet<Origin>,
+    /// The keys under which the kernel may have answers of the copy.
+    lent: BTreeSet<Key>,
 }
 
 /// The copy, and what the latest reply has proven about it.
@@ -122,6 +126,7 @@ impl Journal {
             accepted: 0,
             bytes: 0,
             origins: BTreeSet::new(),
+            lent: BTreeSet::new(),
         }
     }
 
@@ -168,12 +173,32 @@ impl Journal {
     fn current(&self, progress: &Progress) -> Option<&Leases> {
         let leases = self.leases.as_ref()?;
         let needed = progress.seen(self.home).max(progress.effects(self.home));
-        // The stream does not report an end that the mount has asked for itself.
-        let is_watched = self.sent.as_ref().is_none_or(|sent| !sent.ends);
         let has_reached = progress.stream(self.home).is_some_and(|(_, position)| position >= needed);
-        // Read after the position, which a revocation advances only after it has changed the epoch.
-        let is_same = progress.stream(self.home).is_some_and(|(epoch, _)| Some(epoch) == leases.epoch);
-        (leases.index >= needed || (is_watched && has_reached && is_same)).then_some(leases)
+        // In this order: a revocation advances the position only after it has changed the epoch.
+        (leases.index >= needed || (has_reached && self.is_watched(progress))).then_some(leases)
+    }
+
+    /// True if the group's stream will tell when the leases end. It does not tell of an end that the mount asks for.
+    fn is_watched(&self, progress: &Progress) -> bool {
+        let proven = self.leases.as_ref().and_then(|leases| leases.epoch);
+        progress.stream(self.home).is_some_and(|(epoch, _)| Some(epoch) == proven)
+            && self.sent.as_ref().is_none_or(|sent| !sent.ends)
+    }
+
+    /// Records that the kernel keeps an answer; false if it may not.
+    pub fn lend(&mut self, progress: &Progress, key: Key) -> bool {
+        let may = self.is_watched(progress);
+        self.lent.extend(may.then_some(key));
+        may
+    }
+
+    /// Takes the lent keys that an update has changed, or all.
+    pub fn take_lent(&mut self, op: Option<&FsOp>) -> Vec<(GroupId, Key)> {
+        let keys: Vec<Key> = match op.filter(|_| !self.lent.is_empty()) {
+            Some(op) => fill::changed(&op.destinations(), self.home).filter(|key| self.lent.remove(key)).collect(),
+            None => std::mem::take(&mut self.lent).into_iter().collect(),
+        };
+        keys.into_iter().map(|key| (self.home, key)).collect()
     }
 
     pub fn read(&self, progress: &Progress, op: &ReadOp) -> ReadStep {

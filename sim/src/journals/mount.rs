@@ -191,6 +191,8 @@ impl World {
             self.submit(mount, None, &FsOp::Batch(batch));
         }
         let own = &mut self.mounts[mount];
+        // Every call is followed by a poll, and there is no kernel.
+        own.journals.forget_outdated();
         own.poll_at = own.poll_at.filter(|at| *at > self.now);
         let due = own.journals.next_poll().map(|due| due.as_nanos() as u64);
         if let Some(due) = due.filter(|due| own.poll_at.is_none_or(|at| *due < at)) {
