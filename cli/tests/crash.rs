@@ -187,7 +187,8 @@ fn a_client_gives_up_at_its_deadline_and_recovers_by_itself() {
         create(&impatient.join("eu/elsewhere"), b"elsewhere").unwrap();
         killer.join().unwrap();
     });
-    eventually(Duration::from_secs(10), "the mount to recover", || fs::read(&known).ok());
+    // A write, because the region's learner has answered reads all along.
+    eventually(Duration::from_secs(10), "the mount to recover", || fs::write(&known, b"again").ok());
     // What timed out may have happened or not, once.
     match create(&fresh, b"fresh") {
         Ok(()) => {}
