@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Barrier;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -204,19 +205,27 @@ fn a_holder_that_is_cut_off_loses_its_directory_and_is_told() {
     fs::create_dir(&ours).unwrap();
     let directory = File::open(&ours).unwrap();
     directory.sync_all().unwrap();
+    let begun = AtomicUsize::new(0);
     let (answered, stopped) = thread::scope(|scope| {
         // It works on into the cut, until its call waits.
         let holder = scope.spawn(|| {
-            (0_usize..).find_map(|number| {
+            (0..5000).find_map(|number| {
                 thread::sleep(Duration::from_millis(5));
+                begun.store(number, Ordering::Relaxed);
                 Some((number, fs::create_dir(ours.join(number.to_string())).err()?))
             })
         });
         eventually(Duration::from_secs(20), "the holder's work", || exists(&theirs.join("10")).then_some(()));
         cluster.cut("us", "ap");
+        // A recall that still reached the holder would end its journal without a loss.
+        eventually(Duration::from_secs(20), "the holder to wait", || {
+            let before = begun.load(Ordering::Relaxed);
+            thread::sleep(Duration::from_millis(500));
+            (begun.load(Ordering::Relaxed) == before).then_some(())
+        });
         fs::create_dir(theirs.join("taken")).unwrap();
         cluster.heal();
-        holder.join().unwrap().unwrap()
+        holder.join().unwrap().expect("the holder is told of its loss")
     });
     refused(Err::<(), _>(stopped), Errno::IO);
     refused(directory.sync_all(), Errno::IO);

@@ -116,6 +116,8 @@ pub fn run(globals: &Globals, args: &WanArgs) -> Result<Exit> {
         return Ok(Exit::Done);
     }
     change(&file, &args.action)?;
+    // The user's next command must meet the changed network.
+    std::thread::sleep(2 * wan::POLL_INTERVAL);
     Ok(Exit::Done)
 }
 

@@ -47,7 +47,8 @@ pub(crate) use timer::{DelayQueue, Job, SLACK};
 
 use crate::{Error, Result};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a process looks whether the file of its emulated network has changed.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The network as it is emulated now. Shared by everything in a process that wants to know distances.
