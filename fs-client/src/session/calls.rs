@@ -31,7 +31,12 @@ impl Engine {
         // An update of several groups counts against another one, so that it cannot starve the coordinator's own.
         let counted = groups.iter().copied().find(|id| *id != group).unwrap_or(group);
         let _permit = self.permits(counted)?.updates.acquire().await.map_err(|_| Error::Closing)?;
-        let call = self.run(Call::update(group, update.clone()), self.config.patience());
+        let call = async {
+            for &group in &groups {
+                self.renew_session(group).await?;
+            }
+            self.run(Call::update(group, update.clone()), self.config.patience()).await
+        };
         match self.watched(&groups, Purpose::Quorum, call).await.inspect_err(|_| update.rest())? {
             Reply::Updated { outcome, .. } => Ok(outcome),
             _ => unreachable!("only an outcome answers an update"),
@@ -97,6 +102,19 @@ impl Engine {
         if !group.is_registered() {
             self.register(id).await?;
             self.choose_stream(id);
+        }
+        Ok(())
+    }
+
+    /// Registers the session again if the group may have closed it. An update that went first would often fail: once an
+    /// attempt has no answer, its outcome in an expired session cannot be learned.
+    async fn renew_session(&self, group: GroupId) -> Result<()> {
+        let is_in_doubt = || self.core().may_have_expired(group, now_ms());
+        if is_in_doubt() {
+            let _registering = self.permits(group)?.registering.lock().await;
+            if is_in_doubt() {
+                self.register(group).await?;
+            }
         }
         Ok(())
     }
