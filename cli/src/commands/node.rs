@@ -146,6 +146,8 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     };
     service::end_within(STOP_TIMEOUT, if failure.is_some() { Exit::Failed } else { Exit::Done });
     node.shutdown();
+    // Other threads wait on the runtime's timers until the process ends, and would panic without them.
+    std::mem::forget(runtime);
     match failure {
         Some(failure) => Err(Failure::new(Exit::Failed, format!("node {name} has stopped: {failure}"))),
         None => Ok(Exit::Done),
