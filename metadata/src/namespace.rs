@@ -29,6 +29,8 @@ pub const STEP_ROWS_MAX: usize = 2048;
 pub struct Changes {
     /// Keys whose cached answers are invalid. May repeat.
     pub keys: Vec<Key>,
+    /// Keys of inodes that are no longer as the command's outcome shows them. They count as changed after it.
+    pub outdated: Vec<Key>,
     /// Inodes that lost their last name and wait for their holders to let go.
     pub orphans: Vec<InodeId>,
     /// Sessions that have lost the leases of a journal without knowing it. Their copies must stop answering.
@@ -130,7 +132,7 @@ impl<S: StoreMut> Namespace<S> {
         self.record_failure(drained);
         let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
             // All destinations must return the same outcome.
-            true => Ok(outcome),
+            true => self.note_outdated(&outcome).map(|()| outcome),
             false => self.refresh_allocated(outcome, own),
         });
         self.record_failure(outcome.map(|outcome| codec::encode_outcome(&outcome)))
@@ -151,6 +153,17 @@ impl<S: StoreMut> Namespace<S> {
             }
         }
         Ok(outcome)
+    }
+
+    /// Deferred deletes take no locks, so they may have changed `allocated` since this group's contribution.
+    fn note_outdated(&mut self, outcome: &Outcome) -> Result<(), Error> {
+        for attr in outcome.iter().flat_map(Done::inodes).filter(|attr| attr.kind == FileKind::File) {
+            if attr.home == self.group && self.inode(attr.ino)?.is_some_and(|row| row.attr.allocated != attr.allocated)
+            {
+                self.changes.outdated.push(key_inode(attr.ino));
+            }
+        }
+        Ok(())
     }
 
     /// A session was registered in this group.

@@ -182,6 +182,16 @@ impl Done {
     }
 
     /// The attributes of the update's subject and target.
+    pub fn inodes(&self) -> impl Iterator<Item = &Attr> {
+        let (attr, target) = match self {
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => (None, None),
+            Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
+            Done::Renamed { attr, target, .. } => (Some(attr), target.as_ref()),
+        };
+        attr.into_iter().chain(target).map(|attr| &**attr)
+    }
+
+    /// As [`Done::inodes`].
     pub(crate) fn inodes_mut(&mut self) -> impl Iterator<Item = &mut Attr> {
         let (attr, target) = match self {
             Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => (None, None),

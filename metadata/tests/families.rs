@@ -963,6 +963,25 @@ mod contents {
         assert_eq!(told.allocated, cluster.attr(file).allocated);
     }
 
+    /// All its groups answer alike, with the blocks of the contribution. Its client must not keep them.
+    #[test]
+    fn outcome_of_several_groups_is_outdated_by_steps_that_free_its_blocks() {
+        let mut cluster = cluster(2);
+        let far = cluster.create(S, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) });
+        let file = cluster.mkfile(S, ROOT, "f");
+        cluster.write(S, file, (0..20).map(|at| put_blob(at * 20, 10, at)).collect()).unwrap();
+        cluster.step_rows = 4;
+        cluster
+            .submit(S, &FsOp::SetAttr { node: file, set: SetAttr { size: Some(15), ..SetAttr::default() } })
+            .unwrap();
+        for (link, outdated) in [("during", vec![key_inode(file.ino)]), ("after", Vec::new())] {
+            let told = node_of(&cluster.submit(S, &FsOp::Link { node: file, parent: far, name: name(link) }));
+            assert_eq!(told.allocated == cluster.attr(file).allocated, outdated.is_empty(), "{link}");
+            assert_eq!(cluster.changes[&file.home].outdated, outdated, "{link}");
+            cluster.drain();
+        }
+    }
+
     #[test]
     fn split_extents_count_their_blob_and_lose_it_once() {
         let mut cluster = cluster(1);

@@ -59,6 +59,7 @@ impl Batch {
         self.orphans.extend(changes.orphans);
         self.revoked.extend(changes.revoked);
         self.entries.push((applied, self.changed.push(changes.keys)));
+        self.changed.push(changes.outdated);
     }
 }
 

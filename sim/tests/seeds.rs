@@ -24,7 +24,7 @@ fn assert_clean(summary: &Summary) {
 }
 
 /// Of earlier versions: the mistakes that they have shown have tests by hand, too.
-const REGRESSIONS: [u64; 17] = [
+const REGRESSIONS: [u64; 18] = [
     10,
     11,
     20,
@@ -42,6 +42,7 @@ const REGRESSIONS: [u64; 17] = [
     700_039_724,
     900_008_652,
     1_832_961_845_262_974,
+    6_192_174_226_162_343,
 ];
 
 #[test]

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use metadata::op::{FsOp, RenameMode};
 use metadata::outcome::Done;
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::Attr;
+use metadata::types::{Attr, FileKind};
 use multicast::command::{Key, Mode};
 use multicast::ids::GroupId;
 
@@ -43,7 +43,7 @@ type Changes = BTreeMap<(GroupId, Key), Vec<(u64, usize)>>;
 
 /// A directory's attributes as predicted in the reply to a client's own update, before the directory's group has
 /// executed it. If that group orders a commuting update first, it never has this state: the client sees its own update
-/// before one that it does not know of.
+/// before one that it does not know of. Also a file's, see [`Causes::without_blocks`].
 struct AnnouncedAttr {
     attr: Attr,
     number: usize,
@@ -70,6 +70,8 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
     let mut acknowledged: BTreeMap<GroupId, Vec<(u64, usize)>> = BTreeMap::new();
     let mut listed_at: HashMap<(usize, u64), Span> = HashMap::new();
     let mut announced: HashMap<usize, Vec<AnnouncedAttr>> = HashMap::new();
+    // Each client's own commands of several groups, with the files in their outcomes.
+    let mut contributed: HashMap<usize, Vec<AnnouncedAttr>> = HashMap::new();
     // The highest position of each client's streams: a new stream may start behind an earlier one.
     let mut told_most: HashMap<(usize, GroupId), u64> = HashMap::new();
     for seen in &ledger.seen {
@@ -86,6 +88,11 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let elsewhere = directories.filter(|attr| attr.home != *group);
                 let told = elsewhere.map(|attr| AnnouncedAttr { attr: attr.clone(), number });
                 announced.entry(*client).or_default().extend(told);
+                if history.executions[number].len() > 1 {
+                    let files = outcome.iter().flat_map(Done::inodes).filter(|attr| attr.kind == FileKind::File);
+                    let files = files.map(|attr| AnnouncedAttr { attr: attr.clone(), number });
+                    contributed.entry(*client).or_default().extend(files);
+                }
                 acknowledged.entry(*group).or_default().push((*at, number));
                 let closed = causes.close(number);
                 pasts.entry(*client).or_default().merge(&closed);
@@ -103,7 +110,8 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
             Observation::Read { ask, client, group, op, result, index, how: ReadSource::Cache { told }, .. } => {
                 let past = asked.remove(&(*client, *ask)).unwrap_or_default();
                 // Assume the earliest state that the client's past allows; it need not know later ones.
-                let spans = ledger.when_true(*group, op, result, index.0);
+                let files = contributed.get(client).map_or(&[][..], Vec::as_slice);
+                let spans = ledger.when_true(*group, op, &causes.without_blocks(result, files, told.0), index.0);
                 let misses = |span: &Span| causes.misses(*group, op, span.until, |number| past.has(number));
                 let shown = spans.iter().find(|span| misses(span).is_none()).map(|span| span.from);
                 let own = announced.get(client).map_or(&[][..], Vec::as_slice);
@@ -262,6 +270,17 @@ impl<'a> Causes<'a> {
             (executed > position && is_beside_another && shows && self.misses(group, op, contributed, missed).is_none())
                 .then_some(contributed)
         })
+    }
+
+    /// The result with no blocks allocated, which fits any number, if it shows a file as the outcome of one of these
+    /// commands does. A truncated file may have lost blocks since its contribution, and its client learns that only
+    /// when the stream, at `position`, passes the command.
+    fn without_blocks(&self, result: &ReadResult, files: &[AnnouncedAttr], position: u64) -> ReadResult {
+        let Ok(ReadAnswer::Attr(told)) = result else { return result.clone() };
+        let is_ahead = |number| self.history.index(number, told.home).is_none_or(|executed| executed >= position);
+        let is_contributed = files.iter().any(|file| file.attr == **told && is_ahead(file.number));
+        let allocated = if is_contributed { 0 } else { told.allocated };
+        Ok(ReadAnswer::Attr(Box::new(Attr { allocated, ..Attr::clone(told) })))
     }
 
     /// The commands whose effect a read at that index shows.
