@@ -9,6 +9,7 @@
 //!    after the session has seen the reply. Poll again at [`Journals::next_poll`], which any call may bring forward.
 //! 3. After each of these calls, and before any other of them or a batch's departure, drop [`Journals::outdated`] from
 //!    the kernel's cache and call [`Journals::forget_outdated`].
+//! 4. Report the end of each upload that an entry waits for to [`Journals::handle_upload`].
 //!
 //! **Order.** A journal is committed in order. Every other update waits until the entries that were accepted before
 //! it are committed. So a crash loses only the latest changes, and no other mount sees an effect before its cause.
@@ -63,6 +64,9 @@ pub struct Caller {
     pub origin: Option<Origin>,
     /// False if the update must be a command of its own: it was sent before, or its group has no journals.
     pub may_journal: bool,
+    /// The update names blobs that are not in the bucket yet. Its entry, and all behind it, stay in the mount until
+    /// they are. After [`UpdateStep::Send`] the driver must wait for them itself.
+    pub is_uploading: bool,
 }
 
 /// The decision on an update.
@@ -114,7 +118,7 @@ impl Journals {
         if !self.commit_before(caller.after, |group, _| Some(group) != home) {
             return UpdateStep::Wait;
         }
-        if let Some(step) = home.and_then(|home| self.journal(now, progress, home, op, caller.origin)) {
+        if let Some(step) = home.and_then(|home| self.journal(now, progress, home, op, caller)) {
             return step;
         }
         let mut may_send = self.commit_before(caller.after, |_, _| true);
@@ -136,7 +140,7 @@ impl Journals {
         progress: &Progress,
         home: GroupId,
         op: &FsOp,
-        origin: Option<Origin>,
+        caller: Caller,
     ) -> Option<UpdateStep> {
         let is_held = |ino: &InodeId| self.holds(home, *ino);
         let missing: Vec<InodeId> =
@@ -154,13 +158,19 @@ impl Journals {
         if journal.bytes() > self.copy_bytes_max {
             journal.end();
         }
-        let step = journal.append(now, progress, op, (self.next, origin))?;
+        let step = journal.append(now, progress, op, (self.next, caller))?;
         if matches!(step, UpdateStep::Answer(Ok(_))) {
             self.next.0 += 1;
             self.policy.note_entry(now, op);
             self.outdated.append(&mut journal.take_lent(Some(op)));
         }
         Some(step)
+    }
+
+    /// The blobs of the entry that was accepted at `position` are in the bucket, or never will be for the reason in
+    /// `Err`. Then its journal commits the entries before it, and loses the others.
+    pub fn handle_upload(&mut self, position: Position, result: &Result<(), String>) {
+        self.running.values_mut().for_each(|journal| journal.handle_upload(position, result));
     }
 
     /// True if no entry before `position` waits to be committed, of those that change `ino` if one is given. Otherwise

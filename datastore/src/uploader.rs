@@ -192,6 +192,12 @@ impl Uploader {
         self.shared.uploads.lock().get(&id).map(|upload| upload.data.clone())
     }
 
+    /// As [`UploaderStatus::bytes`], without a look at each blob.
+    #[must_use]
+    pub fn buffered_bytes(&self) -> usize {
+        self.shared.config.buffer_bytes_max - self.shared.buffer.available_permits()
+    }
+
     /// Counts the blobs and bytes in the buffer.
     #[must_use]
     pub fn status(&self) -> UploaderStatus {

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client_core::cache::Cache;
-use client_core::journal::{Caller, Journals, Loss, ReadStep, UpdateStep};
+use client_core::journal::{Caller, Journals, Loss, Position, ReadStep, UpdateStep};
 use metadata::journal::{Batch, JOURNAL_LEVEL};
 use metadata::op::FsOp;
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
-use metadata::types::InodeId;
+use metadata::types::{InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
@@ -72,6 +72,35 @@ impl Journaling {
         let group = ino.map_or(GroupId::GLOBAL, InodeId::birth_group);
         let is_lost = self.until(group, |journals| journals.commit(position, ino).then(|| journals.take_loss(ino)));
         if is_lost.await? { Err(Errno::EIO.into()) } else { Ok(()) }
+    }
+
+    /// True if a journal holds the inode, so that its next update is likely to be answered at once.
+    pub fn holds(&self, node: NodeRef) -> bool {
+        self.journals.lock().holds(node.home, node.ino)
+    }
+
+    /// The outcome of an update in a journal, and the position of its entry if it has succeeded. `None` if it is to be
+    /// sent as a command of its own. See [`Caller::is_uploading`].
+    pub async fn append(&self, update: &Update, is_uploading: bool) -> Result<Option<(Outcome, Position)>> {
+        let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
+        let may_journal = !update.is_uncertain() && self.has_journals(group);
+        let (origin, after) = (origin::of_asker(), self.journals.lock().position());
+        let caller = Caller { after, origin, may_journal, is_uploading };
+        let decide = |journals: &mut Journals| {
+            let position = journals.position();
+            match journals.update(now(), self.cache().progress(), &update.op, caller) {
+                UpdateStep::Answer(outcome) => Some(Ok(Some((outcome, position)))),
+                UpdateStep::Send => Some(Ok(None)),
+                UpdateStep::Stop => Some(Err(Errno::EIO.into())),
+                UpdateStep::Wait => None,
+            }
+        };
+        self.until(group, decide).await?
+    }
+
+    /// See [`Journals::handle_upload`].
+    pub fn handle_upload(&self, position: Position, result: &Result<(), String>) {
+        self.with(|journals| journals.handle_upload(position, result));
     }
 
     fn with<T>(&self, decide: impl FnOnce(&mut Journals) -> T) -> T {
@@ -159,17 +188,9 @@ fn log_loss(Loss { group, why, ops }: &Loss) {
 impl Volume for Journaling {
     fn settle<'a>(&'a self, update: &'a Update) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(async move {
-            let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
-            let may_journal = !update.is_uncertain() && self.has_journals(group);
-            let caller = Caller { origin: origin::of_asker(), after: self.journals.lock().position(), may_journal };
-            let decide = |journals: &mut Journals| {
-                let step = journals.update(now(), self.cache().progress(), &update.op, caller);
-                (step != UpdateStep::Wait).then_some(step)
-            };
-            match self.until(group, decide).await? {
-                UpdateStep::Answer(outcome) => Ok(outcome),
-                UpdateStep::Send => self.inner.settle(update).await,
-                UpdateStep::Stop | UpdateStep::Wait => Err(Errno::EIO.into()),
+            match self.append(update, false).await? {
+                Some((outcome, _)) => Ok(outcome),
+                None => self.inner.settle(update).await,
             }
         })
     }

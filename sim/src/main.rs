@@ -88,10 +88,11 @@ fn with_journals(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&all)?);
     } else {
-        let Coverage { committed, lost, local_reads, recalls, revocations } = all;
+        let Coverage { committed, lost, local_reads, recalls, revocations, failed_uploads } = all;
         println!(
             "{seeds} runs of journals from seed {first}, none failed: {committed} entries committed, {lost} reported \
-             lost, {local_reads} reads from copies, {recalls} recalls, {revocations} revocations"
+             lost, {local_reads} reads from copies, {recalls} recalls, {revocations} revocations, {failed_uploads} \
+             failed uploads"
         );
     }
     Ok(ExitCode::SUCCESS)

@@ -15,7 +15,7 @@ use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 
 use super::losses::Origin;
-use super::{Position, ReadStep, UpdateStep};
+use super::{Caller, Position, ReadStep, UpdateStep};
 use crate::fill;
 use crate::progress::{Epoch, Progress};
 
@@ -25,7 +25,8 @@ const REST: Duration = Duration::from_millis(20);
 const HEARTBEAT: Duration = Duration::from_millis(100);
 /// A journal ends this long after its last update, so that other mounts seldom meet its leases.
 const IDLE: Duration = Duration::from_secs(1);
-/// Updates are answered only this long after a reply, which bounds what a mount that is cut off can lose.
+/// Updates are answered only this long after a reply, and after the start of an upload that has not ended. That bounds
+/// what a mount can lose that is cut off from its group or its bucket.
 const TRUST: Duration = Duration::from_secs(1);
 /// Callers wait while so many entries, or bytes of them, are not committed.
 const UNCOMMITTED_MAX: usize = 4096;
@@ -82,6 +83,16 @@ pub(super) struct Uncommitted {
     pub inodes: Vec<InodeId>,
     position: Position,
     since: Duration,
+    upload: Upload,
+}
+
+/// The state of the blobs that an entry names.
+#[derive(Debug, PartialEq, Eq)]
+enum Upload {
+    /// Also if it names none.
+    Done,
+    Running,
+    Failed(String),
 }
 
 /// The batch that is under way.
@@ -216,14 +227,16 @@ impl Journal {
         now: Duration,
         progress: &Progress,
         op: &FsOp,
-        (position, origin): (Position, Option<Origin>),
+        (position, caller): (Position, Caller),
     ) -> Option<UpdateStep> {
         let is_current = self.current(progress).is_some();
         let leases = self.leases.as_mut().filter(|leases| leases.copy.can_execute(op))?;
         self.used_at = now;
         self.is_ending |= !leases.copy.has_numbers();
         let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX;
-        if self.is_ending || is_full || !is_current || now.saturating_sub(leases.answered_at) > TRUST {
+        let waiting = self.uncommitted.front().filter(|oldest| oldest.upload == Upload::Running);
+        let trusted_since = waiting.map_or(leases.answered_at, |oldest| oldest.since.min(leases.answered_at));
+        if self.is_ending || is_full || !is_current || now.saturating_sub(trusted_since) > TRUST {
             self.is_hurried = true;
             return Some(UpdateStep::Wait);
         }
@@ -241,10 +254,23 @@ impl Journal {
             self.accepted += 1;
             self.bytes += entry.op.len() + 3 * ROW_BYTES;
             self.uncommitted_bytes += entry.op.len();
-            self.origins.extend(origin);
-            self.uncommitted.push_back(Uncommitted { entry, inodes, position, since: now });
+            self.origins.extend(caller.origin);
+            let upload = if caller.is_uploading { Upload::Running } else { Upload::Done };
+            self.uncommitted.push_back(Uncommitted { entry, inodes, position, since: now, upload });
         }
         Some(UpdateStep::Answer(outcome))
+    }
+
+    /// Does nothing if the entry is not one of this journal.
+    pub fn handle_upload(&mut self, position: Position, result: &Result<(), String>) {
+        if let Ok(at) = self.uncommitted.binary_search_by_key(&position, |entry| entry.position) {
+            self.uncommitted[at].upload = result.clone().map_or_else(Upload::Failed, |()| Upload::Done);
+            self.is_ending |= result.is_err();
+        }
+    }
+
+    fn upload_of(&self, at: usize) -> Option<&Upload> {
+        self.uncommitted.get(at).map(|entry| &entry.upload)
     }
 
     /// True if no selected entry before `position` is uncommitted. Otherwise they are sent without delay.
@@ -258,6 +284,11 @@ impl Journal {
     pub fn next_poll(&self) -> Option<Duration> {
         if self.sent.is_some() {
             return None;
+        }
+        if let (Some(leases), Some(Upload::Running), true) = (&self.leases, self.upload_of(0), self.requests.is_empty())
+        {
+            // However urgent it is, no entry can leave.
+            return Some(leases.answered_at + HEARTBEAT);
         }
         let is_full = self.uncommitted.len() >= ENTRIES_MAX || self.uncommitted_bytes >= BATCH_BYTES_MAX;
         let is_awaited = self.is_hurried || self.is_ending || !self.requests.is_empty();
@@ -274,11 +305,11 @@ impl Journal {
         let fits = |next: &&Uncommitted| {
             let is_first = bytes == 0;
             bytes += next.entry.op.len();
-            is_first || bytes <= BATCH_BYTES_MAX
+            next.upload == Upload::Done && (is_first || bytes <= BATCH_BYTES_MAX)
         };
         let entries: Vec<Entry> =
             self.uncommitted.iter().take(ENTRIES_MAX).take_while(fits).map(|next| next.entry.clone()).collect();
-        let has_all = entries.len() == self.uncommitted.len();
+        let has_all = matches!(self.upload_of(entries.len()), None | Some(Upload::Failed(_)));
         self.is_hurried &= !has_all;
         let requests = Some(std::mem::take(&mut self.requests)).filter(|_| !self.is_ending).unwrap_or_default();
         let (ends, epoch) = (self.is_ending && has_all, progress.stream(self.home).map(|(epoch, _)| epoch));
@@ -305,7 +336,12 @@ impl Journal {
             self.uncommitted_bytes -= committed.entry.op.len();
         }
         match &outcome.end {
-            Some(JournalEnd::Returned) => return Continuation::Ends("the leases were returned".into()),
+            Some(JournalEnd::Returned) => {
+                return Continuation::Ends(match self.upload_of(0) {
+                    Some(Upload::Failed(why)) => format!("the data of the first of them were not stored: {why}"),
+                    _ => "the leases were returned".into(),
+                });
+            }
             Some(JournalEnd::Revoked) => {
                 return Continuation::Ends("the group has revoked the leases, as this mount was silent".into());
             }

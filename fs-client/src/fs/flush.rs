@@ -226,7 +226,13 @@ impl Fs {
             }
             // Other bytes of the file are inline already: these become a blob.
         }
-        self.upload_new(file, delivery).await?;
+        match &self.blobs {
+            Some(blobs) if self.may_close_early(blobs, file, delivery) => {
+                let submitted = self.pack(blobs, &mut delivery.segments).await;
+                submitted.map_err(|error| Failure::Retry(log_errno(&Error::Data(error))))?;
+            }
+            _ => self.upload_new(file, delivery).await?,
+        }
         while !delivery.segments.is_empty() {
             delivery.sent = delivery.segments.len().min(self.limits.changes_max.max(1));
             let changes = delivery.segments[..delivery.sent].iter().filter_map(blob_change).collect();
@@ -357,7 +363,7 @@ impl Fs {
                 }
             }));
             self.with_state(file, FileState::mark_sent);
-            match self.volume.settle(&update).await {
+            match self.settle_write(&update, delivery).await {
                 Ok(Ok(_)) => {
                     if draft.is_some() {
                         self.end_draft(file);

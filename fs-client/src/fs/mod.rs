@@ -11,6 +11,7 @@ mod changed_files;
 mod dirs;
 mod drafts;
 mod durability;
+mod early_close;
 mod facts;
 mod flush;
 mod flusher;

@@ -448,7 +448,10 @@ fn truncate_waits_for_what_became_of_a_write_before_it() {
 }
 
 /// A file system over a bucket that fails when told to.
-fn with_faulty_bucket(cluster: &Arc<MemCluster>, folder: &std::path::Path) -> (Arc<Fs>, datastore::faulty::Faults) {
+pub(super) fn with_faulty_bucket(
+    cluster: &Arc<MemCluster>,
+    folder: &std::path::Path,
+) -> (Arc<Fs>, datastore::faulty::Faults) {
     use datastore::{BlobStore, Cache, CacheConfig, Direct, Region, StoreLimits};
     let (bucket, faults) = datastore::faulty::memory_bucket("b");
     let cache = Cache::open(CacheConfig::new(folder.join("cache"))).unwrap();

@@ -27,6 +27,8 @@ struct Answered {
     attr: Option<Attr>,
     /// The inodes whose `fsync` must cover it.
     inodes: Vec<InodeId>,
+    /// Its blobs are in the bucket.
+    is_stored: bool,
     is_committed: bool,
     is_lost: bool,
 }
@@ -72,8 +74,21 @@ impl Checks {
         };
         let inodes =
             op.guarded_inodes().iter().map(|node| node.ino).chain(attr.as_ref().map(|attr| attr.ino)).collect();
-        let entry = Answered { group, thread, op: op.clone(), attr, inodes, is_committed: false, is_lost: false };
+        let entry = Answered {
+            group,
+            thread,
+            op: op.clone(),
+            attr,
+            inodes,
+            is_stored: true,
+            is_committed: false,
+            is_lost: false,
+        };
         self.mounts[mount].entries.push(entry);
+    }
+
+    pub fn set_stored(&mut self, mount: usize, entry: usize, is_stored: bool) {
+        self.mounts[mount].entries[entry].is_stored = is_stored;
     }
 
     /// An update goes into the journal of `home`, or else out as a command. The first `after` entries precede it.
@@ -218,6 +233,9 @@ impl Checks {
             let mut candidates = entries.iter().enumerate().skip(next).filter(|(_, told)| told.group == group);
             let found = candidates.find(|(_, told)| is_it(told) || !told.is_lost).filter(|(_, told)| is_it(told));
             let at = found.ok_or_else(|| format!("{op:?} of mount {mount} is out of order, or not as it was told"))?.0;
+            if !entries[at].is_stored {
+                return Err(format!("{op:?} of mount {mount} is committed without its data"));
+            }
             for &ino in &entries[at].inodes {
                 self.leases.insert((group, ino), mount);
                 self.changes.entry((group, ino)).or_default().push((index, Some(mount)));

@@ -1,5 +1,5 @@
 //! Mounts with journals in virtual time: the shipped [`client_core::journal::Journals`], namespace and ordering state,
-//! under cuts, delays, duplicates, freezes and expired sessions.
+//! under cuts, delays, duplicates, freezes, expired sessions and failed uploads.
 //!
 //! A group is one log here, without replicas: [`crate::run`] tests those. That leaves the time for what journals add,
 //! which takes seconds of silence and thousands of calls to show.
@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use client_core::journal::Position;
 use metadata::outcome::Outcome;
 use metadata::read::{ReadOp, ReadResult};
 use multicast::command::Command;
@@ -53,6 +54,8 @@ pub enum JournalBug {
     ForgetLoss,
     /// Whoever has lost entries goes on.
     IgnoreOrigin,
+    /// An entry does not wait for its upload.
+    SkipUpload,
 }
 
 /// What runs have covered.
@@ -68,6 +71,8 @@ pub struct Coverage {
     pub recalls: u64,
     /// Journals that were revoked, or whose session has expired.
     pub revocations: u64,
+    /// Entries whose upload has failed.
+    pub failed_uploads: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -77,6 +82,7 @@ impl std::ops::AddAssign for Coverage {
         self.local_reads += other.local_reads;
         self.recalls += other.recalls;
         self.revocations += other.revocations;
+        self.failed_uploads += other.failed_uploads;
     }
 }
 
@@ -92,6 +98,11 @@ enum Event {
     },
     Poll {
         mount: usize,
+    },
+    /// The upload of a mount's entry with this number and position ends.
+    Uploaded {
+        mount: usize,
+        entry: (usize, Position),
     },
     /// A mount sends a command again, or gives it up.
     Resend {
@@ -189,7 +200,10 @@ impl World {
     }
 
     fn handle(&mut self, event: Event) -> Checked {
-        if let Event::Step { mount, .. } | Event::Poll { mount } | Event::Deliver { mount, .. } = event
+        if let Event::Step { mount, .. }
+        | Event::Poll { mount }
+        | Event::Uploaded { mount, .. }
+        | Event::Deliver { mount, .. } = event
             && self.mounts[mount].frozen_until > self.now
         {
             self.queue.push(self.mounts[mount].frozen_until, event);
@@ -198,6 +212,7 @@ impl World {
         match event {
             Event::Step { mount, thread } => self.step(mount, thread),
             Event::Poll { mount } => self.poll(mount),
+            Event::Uploaded { mount, entry } => self.end_upload(mount, entry),
             Event::Resend { id } => self.resend(id),
             Event::Arrive(command) => self.arrive(&command),
             Event::Commit { group, id } => self.commit(group, id),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client_core::journal::Journals;
+use client_core::journal::{Journals, Position};
 use client_core::progress::Progress;
 use metadata::codec::encode_op;
 use metadata::op::FsOp;
@@ -179,6 +179,23 @@ impl World {
                 self.after(0, Event::Step { mount, thread });
             }
         }
+        self.poll(mount)
+    }
+
+    pub(super) fn begin_upload(&mut self, mount: usize, entry: (usize, Position)) {
+        self.checks.set_stored(mount, entry.0, false);
+        let is_slow = self.checks.has_faults && self.rnd.chance(10);
+        let delay = self.rnd.range(1, if is_slow { 15_000 } else { 150 }) * MS;
+        self.after(delay, Event::Uploaded { mount, entry });
+    }
+
+    pub(super) fn end_upload(&mut self, mount: usize, (number, position): (usize, Position)) -> Checked {
+        let fails = self.checks.has_faults && self.rnd.chance(10);
+        self.checks.set_stored(mount, number, !fails);
+        self.checks.coverage.failed_uploads += u64::from(fails);
+        self.mounts[mount]
+            .journals
+            .handle_upload(position, &if fails { Err("the bucket is full".into()) } else { Ok(()) });
         self.poll(mount)
     }
 

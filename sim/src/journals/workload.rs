@@ -152,8 +152,12 @@ impl World {
     fn update(&mut self, mount: usize, thread: usize, after: (Position, usize), op: &FsOp) -> Checked<bool> {
         let origin = (!self.has(JournalBug::IgnoreOrigin)).then_some(Origin(thread as u64));
         let position = if self.has(JournalBug::SkipOrder) { Position::default() } else { after.0 };
+        // Journals do not look at contents, so inline bytes can stand for a blob.
+        let uploads = matches!(op, FsOp::Write { .. }) && self.rnd.chance(500);
+        let is_uploading = uploads && !self.has(JournalBug::SkipUpload);
         let (now, own) = (self.time(), &mut self.mounts[mount]);
-        let caller = Caller { after: position, origin, may_journal: own.has_journals };
+        let caller = Caller { after: position, origin, may_journal: own.has_journals, is_uploading };
+        let entry = (self.checks.accepted(mount), own.journals.position());
         match own.journals.update(now, &own.progress, op, caller) {
             UpdateStep::Wait => return Ok(true),
             UpdateStep::Stop => {
@@ -171,6 +175,9 @@ impl World {
                 if let (Ok(done), Some(home)) = (&outcome, op.journal_home()) {
                     self.checks.released((mount, thread), after.1, Some(home))?;
                     self.checks.accept((mount, thread), home, op, done);
+                    if uploads {
+                        self.begin_upload(mount, entry);
+                    }
                 }
                 self.handle_outcome(mount, thread, Some(outcome))?;
             }

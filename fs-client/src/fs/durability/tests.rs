@@ -1,6 +1,9 @@
 //! A file system with `durability=fsync` beside one without.
 #![allow(clippy::unwrap_used)]
 
+use std::time::Duration;
+
+use datastore::faulty::{Fault, Faults, Operation};
 use metadata::op::{NewNode, RenameMode};
 use metadata::types::NodeRef;
 use multicast::ids::GroupId;
@@ -8,7 +11,7 @@ use multicast::ids::GroupId;
 use super::*;
 use crate::config::Durability;
 use crate::fs::asked_by;
-use crate::fs::tests::{ROOT, make, make_file, node, run, write};
+use crate::fs::tests::{ROOT, make, make_file, node, run, with_faulty_bucket, write};
 use crate::testing::MemCluster;
 
 const DIRECTORY: NewNode = NewNode::Directory { placement: None };
@@ -27,7 +30,27 @@ async fn pair() -> Pair {
     Pair { journaling: cluster.fs(folder.path()).await, plain, cluster, _folder: folder }
 }
 
+/// The journaling file system has a bucket of its own, which fails when told to.
+async fn pair_with_faults() -> (Pair, Faults) {
+    let pair = pair().await;
+    let (journaling, faults) = with_faulty_bucket(&pair.cluster, &pair._folder.path().join("faulty"));
+    (Pair { journaling, ..pair }, faults)
+}
+
 impl Pair {
+    /// Creates, writes and closes a file that is too long to be inline.
+    async fn write_blob(&self, name: &'static str) -> FsResult<NodeRef> {
+        let (new, file) = make_file(&self.journaling, ROOT, name).await;
+        write(&self.journaling, &file, 0, &[7; 50_000]).await;
+        let closed = self.journaling.flush(&file).await;
+        self.journaling.close_handle(new.ino);
+        closed.map(|()| new)
+    }
+
+    async fn committed_size(&self, name: &'static str) -> Option<u64> {
+        self.plain.lookup(ROOT, &name.into()).await.ok().map(|attr| attr.size)
+    }
+
     async fn is_committed(&self, dir: NodeRef, name: &'static str) -> bool {
         self.plain.lookup(dir, &name.into()).await.is_ok()
     }
@@ -123,4 +146,50 @@ fn a_loss_is_told_to_every_handle_to_the_directory_and_to_its_origin() {
         assert_eq!(fs.remove(ROOT, &"kept".into(), false).await, Err(Errno::EIO));
         assert_eq!(fs.remove(ROOT, &"kept".into(), false).await, Ok(()));
     }));
+}
+
+#[test]
+fn close_does_not_wait_for_the_upload_and_no_group_hears_of_the_data_before_it_ends() {
+    run_alone(async {
+        let (pair, faults) = pair_with_faults().await;
+        let fs = &pair.journaling;
+        make(fs, ROOT, "lease", NewNode::File).await;
+        faults.always(Operation::Put, Some(Fault::Delay(Duration::from_millis(200))));
+        let file = pair.write_blob("first").await.unwrap();
+        pair.write_blob("second").await.unwrap();
+        let uploader = &fs.blobs.as_ref().unwrap().uploader;
+        assert_eq!(uploader.status().pending, 2);
+        assert_eq!(fs.read(file, 49_998, 10).await.unwrap(), [7, 7][..]);
+
+        let watch = async {
+            while pair.committed_size("second").await != Some(50_000) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            assert_eq!(uploader.status().pending, 0);
+        };
+        assert_eq!(tokio::join!(fs.sync_journals(None), watch).0, Ok(()));
+    });
+}
+
+#[test]
+fn a_failed_upload_loses_what_follows_it_and_later_files_hear_of_the_bucket_at_close() {
+    run_alone(async {
+        let (pair, faults) = pair_with_faults().await;
+        let fs = &pair.journaling;
+        pair.write_blob("original").await.unwrap();
+        fs.sync_journals(None).await.unwrap();
+        faults.next(Operation::Put, [Some(Fault::Hang)]);
+        faults.always(Operation::Put, Some(Fault::Full));
+        pair.write_blob("compressed").await.unwrap();
+        fs.remove(ROOT, &"original".into(), false).await.unwrap();
+        assert_eq!(fs.sync_journals(None).await, Err(Errno::EIO));
+        assert_eq!(pair.committed_size("compressed").await, Some(0));
+        assert_eq!(pair.committed_size("original").await, Some(50_000));
+        assert_eq!(pair.write_blob("next").await, Err(Errno::ENOSPC));
+
+        faults.heal();
+        pair.write_blob("again").await.unwrap();
+        fs.sync_journals(None).await.unwrap();
+        assert_eq!(pair.committed_size("again").await, Some(50_000));
+    });
 }
