@@ -24,6 +24,7 @@ usage() {
 ./x unit [FILTER]    only the tests that need no cluster
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
+./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x setup [tests]    only install what building (or testing) needs
 ./x run ARGS...      build, then run globalfs with ARGS
 TXT
@@ -60,7 +61,7 @@ cargo_tool() { # name, version, root
 
 setup_tests() {
   setup_build
-  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils
+  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2
   # The reports of the lab are looked at in a browser.
   command -v chromium >/dev/null || packages chromium
   cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version
@@ -94,6 +95,19 @@ soak() {
   exec "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$minutes" --keep-going --traces "$CARGO_TARGET_DIR/soak"
 }
 
+peers() {
+  packages python3
+  case " $* " in
+    *" -h "* | *" --help "*) ;;
+    *)
+      setup_build
+      packages iproute2 git ceph-mon ceph-osd ceph-mds ceph-fuse ceph-common glusterfs-server glusterfs-client redis-server
+      build
+      ;;
+  esac
+  exec python3 -B benches/peers/compare.py --globalfs "$binary" "$@"
+}
+
 command=${1:-help}
 [ $# -eq 0 ] || shift
 case $command in
@@ -103,6 +117,7 @@ case $command in
   run) setup_build; build; exec "$binary" "$@" ;;
   lint) setup_build; lint ;;
   unit) setup_tests; cargo nextest run --release --locked --workspace --exclude cli "$@" ;;
+  peers) peers "$@" ;;
   soak) soak "$@" ;;
   conformance) setup_tests; build; cargo nextest run --release --locked -p cli --test conformance "$@" ;;
   test)
