@@ -60,6 +60,8 @@ pub struct StoreLimits {
     pub memory_bytes_max: usize,
     /// Insert written blobs into the cache. Default yes.
     pub cache_writes: bool,
+    /// Shorter written blobs are cached only in memory: a file for each costs as much as its upload. Default 0.
+    pub disk_write_bytes_min: u32,
 }
 
 impl Default for StoreLimits {
@@ -75,6 +77,7 @@ impl Default for StoreLimits {
             fetch_bytes_max: 64 << 20,
             memory_bytes_max: 48 << 20,
             cache_writes: true,
+            disk_write_bytes_min: 0,
         }
     }
 }
@@ -274,9 +277,13 @@ impl BlobStore {
     pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
         let shared = &self.shared;
         let cached = async {
-            if shared.limits.cache_writes {
-                shared.cache_blob(blob, &data, false).await;
+            if !shared.limits.cache_writes {
+                return;
             }
+            if blob.len_bytes < shared.limits.disk_write_bytes_min {
+                return shared.memory.lock().insert(*blob, data.clone(), shared.limits.memory_bytes_max, false);
+            }
+            shared.cache_blob(blob, &data, false).await;
         };
         let (put, ()) = tokio::join!(shared.put(blob, data.clone()), cached);
         put

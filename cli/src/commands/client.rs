@@ -251,6 +251,7 @@ fn store_with(
         deadline: client_options.deadline,
         fetch_bytes_max: fetched.clamp(8 << 20, 256 << 20),
         memory_bytes_max: kept,
+        disk_write_bytes_min: 64 << 10,
         ..StoreLimits::default()
     };
     let local = Region(cluster.region_number(&client_options.region));
