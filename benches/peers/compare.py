@@ -19,10 +19,10 @@ from pathlib import Path
 from network import connect_far_site
 from processes import Failed, wait_for
 from systems import SYSTEMS, Setting
-from workloads import Far, Near, settle_disk
+from workloads import FAR_SECONDS_MAX, Far, Near, settle_disk
 
 EXAMPLES = """examples:
-  ./x peers                                    about half an hour
+  ./x peers                                    about three quarters of an hour
   ./x peers --juicefs ~/bin/juicefs --json
   ./x peers --only globalfs,glusterfs --site near --runs 1"""
 
@@ -130,6 +130,8 @@ def table(heading, rows, systems):
         if not figures:
             return "failed"
         median = statistics.median(figures)
+        if median == FAR_SECONDS_MAX:
+            return f"over {median}"
         return f"{median:,.0f}" if median >= 10 else f"{median:.2f}"
 
     lines = [[heading] + [system.name for system in systems], ["---"] * (len(systems) + 1)]

@@ -15,7 +15,8 @@ THREADS = 16
 MIB = 1 << 20
 # Longer than the times for which the peers keep names and attributes without asking.
 SETTLE = 1.5
-COMMAND_TIMEOUT = 900
+FAR_SECONDS_MAX = 900
+COMMAND_TIMEOUT = 1200
 
 
 def write_tree(root, files, lengths):
@@ -146,7 +147,9 @@ class Far:
         wait_for(f"{far} to appear", far.is_dir)
 
     def measure(self, script, far):
-        return seconds(["sh", "-ec", script, "sh", self.folder], cwd=far)
+        """A command that is still at work after `FAR_SECONDS_MAX` is stopped, and counts as having taken that long."""
+        limited = f'timeout {FAR_SECONDS_MAX} sh -ec "$0" sh "$1" || [ $? = 124 ]'
+        return min(FAR_SECONDS_MAX, seconds(["sh", "-c", limited, script, self.folder], cwd=far))
 
     def check(self, near):
         def has_all():
