@@ -93,6 +93,10 @@ pub enum Command {
     Status(commands::status::StatusArgs),
     /// Show or change where subtrees live
     Place(commands::place::PlaceArgs),
+    /// Show or change in which regions file contents are kept
+    Data(commands::data::DataArgs),
+    /// Copy file contents into a region's bucket, beside its nodes
+    Replicate(commands::replicate::ReplicateArgs),
     /// Show, add or remove regions
     Region(commands::region::RegionArgs),
     /// Create or delete replica groups, show or change their members

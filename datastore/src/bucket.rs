@@ -344,6 +344,19 @@ impl Bucket {
         }
     }
 
+    /// False until the bucket's stamp has named the expected owner.
+    pub(crate) fn is_confirmed(&self) -> bool {
+        self.ownership.as_ref().is_none_or(|ownership| ownership.is_confirmed.load(Ordering::Relaxed))
+    }
+
+    /// As [`Bucket::verify`], but also fails without a stamp: an empty folder of the same path may be on any machine.
+    pub(crate) async fn confirm(&self) -> Result<(), Failure> {
+        self.verify().await?;
+        let reason = "it has no stamp that can be read, so it may not be the region's: check its `url` and credentials, \
+                      and mount the region once";
+        if self.is_confirmed() { Ok(()) } else { Err(Failure::new(FailureKind::Foreign, reason)) }
+    }
+
     /// Whether this is a folder that was never used as a bucket: its disk is not mounted, or it is local to this
     /// machine.
     pub(crate) fn is_bare(&self) -> bool {

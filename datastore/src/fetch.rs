@@ -120,9 +120,9 @@ impl StoreInner {
             return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });
         };
         let started = Instant::now();
-        let data = match self.fetch_verified(blob, deadline).await {
+        let data = match self.fetch_verified(blob, None, deadline).await {
             Err(_) if self.await_new_region(blob.id.origin, deadline).await => {
-                self.fetch_verified(blob, deadline).await?
+                self.fetch_verified(blob, None, deadline).await?
             }
             fetched => fetched?,
         };
@@ -147,9 +147,15 @@ impl StoreInner {
     }
 
     /// Tries the buckets in order, and repeats until the deadline while one of them may still succeed.
-    async fn fetch_verified(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
+    pub(crate) async fn fetch_verified(
+        &self,
+        blob: &BlobRef,
+        except: Option<Region>,
+        deadline: Instant,
+    ) -> Result<Bytes> {
         let path = Path::from(blob.id.object_path());
         let mut sources = self.sources(blob.id.origin);
+        sources.retain(|source| Some(source.backend.region) != except);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         loop {
             let mut asked = false;

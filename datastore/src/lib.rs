@@ -16,6 +16,7 @@ mod cache;
 mod clouds;
 mod config;
 mod connect;
+mod copy;
 mod credentials;
 mod error;
 mod failure;

@@ -1,4 +1,5 @@
-//! The view over all regions' buckets: put and delete. Reading is in `fetch.rs`, listing in `listing.rs`.
+//! The view over all regions' buckets: put and delete. Reading is in `fetch.rs`, listing in `listing.rs`,
+//! copying in `copy.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -276,6 +277,7 @@ impl BlobStore {
 
     pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
         let shared = &self.shared;
+        let backend = shared.backends.get(shared.local).ok_or(Error::NoBucket { region: shared.local })?;
         let cached = async {
             if !shared.limits.cache_writes {
                 return;
@@ -285,7 +287,7 @@ impl BlobStore {
             }
             shared.cache_blob(blob, &data, false).await;
         };
-        let (put, ()) = tokio::join!(shared.put(blob, data.clone()), cached);
+        let (put, ()) = tokio::join!(shared.put(&backend, blob, data.clone(), false), cached);
         put
     }
 
@@ -365,7 +367,7 @@ impl BlobStore {
         failed.into_iter().collect()
     }
 
-    fn check_range(&self, blob: &BlobRef, range: &Range<u32>) -> Result<()> {
+    pub(crate) fn check_range(&self, blob: &BlobRef, range: &Range<u32>) -> Result<()> {
         let len_bytes_max = self.shared.limits.blob_len_bytes_max;
         if blob.len_bytes > len_bytes_max {
             return Err(Error::TooLong { id: blob.id, len_bytes: u64::from(blob.len_bytes), len_bytes_max });
@@ -379,8 +381,8 @@ impl BlobStore {
 }
 
 impl StoreInner {
-    async fn put(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
-        let backend = &*self.backends.get(self.local).ok_or(Error::NoBucket { region: self.local })?;
+    /// `is_copy`: the metadata refer to the blob already, so another object of its name is wrong and is replaced.
+    pub(crate) async fn put(&self, backend: &Backend, blob: &BlobRef, data: Bytes, is_copy: bool) -> Result<()> {
         let started = Instant::now();
         let path = Path::from(blob.id.object_path());
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
@@ -425,6 +427,10 @@ impl StoreInner {
                 FailureKind::Transient | FailureKind::Unreachable | FailureKind::Revoked => true,
                 FailureKind::Corrupt => attempts < CORRUPT_ATTEMPTS_MAX,
                 FailureKind::Exists if state.different < CORRUPT_ATTEMPTS_MAX => true,
+                FailureKind::Exists if is_copy && !state.overwrite => {
+                    state.overwrite = true;
+                    true
+                }
                 FailureKind::Exists => {
                     return Err(Error::Conflict { id: blob.id, url: backend.bucket.url().to_owned() });
                 }
@@ -438,8 +444,8 @@ impl StoreInner {
             let next = Instant::now() + backoff.next_pause();
             let is_exhausted = attempts >= SHARED_ATTEMPTS_MAX && next >= started + self.limits.deadline;
             if !again || next >= until() || is_exhausted {
-                if state.overwrite {
-                    // The corrupt object must not block a later put.
+                if state.overwrite && !is_copy {
+                    // The corrupt object must not block a later put. A copy may be another replicator's good one.
                     let _ = timeout(self.limits.stall_timeout, backend.bucket.delete_one(&path)).await;
                 }
                 return Err(put_error(blob, backend, attempts, started, failure));
@@ -504,7 +510,7 @@ impl StoreInner {
 
     /// Sends one request to a bucket, after waiting for its breaker, a free slot and the link. `None` if the breaker
     /// stays open until the deadline.
-    async fn request<T>(
+    pub(crate) async fn request<T>(
         &self,
         backend: &Backend,
         deadline: Instant,

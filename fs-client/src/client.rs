@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use metadata::copies::{COPIES_LEVEL, CopyStatus};
 use metadata::op::{FsOp, NewNode, RenameMode, SetAttr};
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
@@ -330,18 +331,34 @@ impl Client {
 
     /// The cluster's topology, if its version is later than `known`. Only operators may change it.
     pub async fn topology(&self, known: u64) -> Result<Option<Topology>> {
-        if self.engine.level(GroupId::GLOBAL) < TOPOLOGY_LEVEL {
-            // The known level may be outdated, or not reported yet.
-            self.engine.ask_levels();
-            let _ = self.query(GroupId::GLOBAL, ReadOp::GetAttr { ino: InodeId::ROOT }).await?;
-        }
-        if self.engine.level(GroupId::GLOBAL) < TOPOLOGY_LEVEL {
+        if !self.has_reached(GroupId::GLOBAL, TOPOLOGY_LEVEL).await? {
             return Ok(None);
         }
         match self.query(GroupId::GLOBAL, ReadOp::Topology { known }).await? {
             Ok(ReadAnswer::Topology(found)) => Ok(found),
             _ => Err(Errno::EIO.into()),
         }
+    }
+
+    /// A group's data policy and backlogs; `None` below the level of copies.
+    pub async fn copies(&self, group: GroupId) -> Result<Option<CopyStatus>> {
+        if !self.has_reached(group, COPIES_LEVEL).await? {
+            return Ok(None);
+        }
+        match self.query(group, ReadOp::Copies).await? {
+            Ok(ReadAnswer::Copies(status)) => Ok(Some(status)),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// As [`Client::level`], but opens no session.
+    async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
+        if self.engine.level(group) < level {
+            // The known level may be outdated, or not reported yet.
+            self.engine.ask_levels();
+            let _ = self.query(group, ReadOp::GetAttr { ino: InodeId::ROOT }).await?;
+        }
+        Ok(self.engine.level(group) >= level)
     }
 
     /// Forgets groups that have been removed.

@@ -14,7 +14,7 @@ use crate::store::Store;
 use crate::types::{BlobId, Content, Dirent, Extent, FileKind, InodeId, NodeRef};
 use crate::validate::BATCH_MAX;
 use crate::verdict::{EarlyExit, OpResult, Rank};
-use crate::{keys, verdict};
+use crate::{copies, keys, verdict};
 
 /// Most entries of one listing.
 pub const ENTRIES_MAX: usize = 1024;
@@ -47,6 +47,10 @@ pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result
         ReadOp::Garbage { limit } => reader.garbage(*limit),
         ReadOp::BlobsInUse { blobs } => reader.blobs_in_use(blobs),
         ReadOp::Topology { known } => reader.topology(*known),
+        ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
+        ReadOp::PendingCopies { direction, queue } => {
+            Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))
+        }
     };
     match step {
         Ok(answer) => Ok(Ok(answer)),

@@ -5,6 +5,7 @@
 //! groups are then joined a part at a time ([`CrossCheck`]). So a large namespace need not fit into memory: only its
 //! directories do, and the facts may be spilled to disk ([`SpillStore`]).
 
+mod copies;
 mod cross;
 mod group;
 mod window;
@@ -130,7 +131,8 @@ pub fn check_group<S: Store + ?Sized>(
     store: &S,
     see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    group::check(group, store, ROWS_AT_ONCE, see)
+    group::check(group, store, ROWS_AT_ONCE, see)?;
+    copies::check(store, see)
 }
 
 /// Checks all groups in memory, and returns the violations found.

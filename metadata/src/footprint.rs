@@ -204,7 +204,11 @@ impl FsOp {
             }
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
             FsOp::CancelMove { home, dir } => footprint.touch(*home, key_transfer(*dir), Mode::Write),
-            FsOp::Collected { home, .. } | FsOp::ReserveNumbers { home } | FsOp::Batch(Batch { home, .. }) => {
+            FsOp::Collected { home, .. }
+            | FsOp::SetData { home, .. }
+            | FsOp::Replicate { home, .. }
+            | FsOp::ReserveNumbers { home }
+            | FsOp::Batch(Batch { home, .. }) => {
                 footprint.0.entry(*home).or_default();
             }
         }
@@ -247,7 +251,11 @@ impl ReadOp {
             ReadOp::Ancestors { dir } => vec![key_parent(*dir), key_home(*dir)],
             ReadOp::TestLock { ino, .. } => vec![key_locks(*ino), key_home(*ino)],
             ReadOp::Topology { .. } => vec![key_topology()],
-            ReadOp::Usage | ReadOp::Garbage { .. } | ReadOp::BlobsInUse { .. } => Vec::new(),
+            ReadOp::Usage
+            | ReadOp::Garbage { .. }
+            | ReadOp::BlobsInUse { .. }
+            | ReadOp::Copies
+            | ReadOp::PendingCopies { .. } => Vec::new(),
         }
     }
 
@@ -255,20 +263,10 @@ impl ReadOp {
     /// ([`crate::outcome::Errno::StaleHandle`]): it may be about to be created here, or to move here.
     #[must_use]
     pub fn keys_if_missing(&self, group: GroupId) -> Vec<Key> {
-        match self {
-            ReadOp::Lookup { parent: ino, .. }
-            | ReadOp::GetAttr { ino }
-            | ReadOp::ReadDir { dir: ino, .. }
-            | ReadOp::ReadLink { ino }
-            | ReadOp::Content { ino, .. }
-            | ReadOp::GetXattr { ino, .. }
-            | ReadOp::ListXattr { ino }
-            | ReadOp::Ancestors { dir: ino }
-            | ReadOp::TestLock { ino, .. } => match Birth::of_inode(*ino) {
-                Some(birth) if ino.birth_group() == group => vec![key_births(group, birth.shard), key_home(*ino)],
-                _ => vec![key_home(*ino)],
-            },
-            ReadOp::Usage | ReadOp::Garbage { .. } | ReadOp::BlobsInUse { .. } | ReadOp::Topology { .. } => Vec::new(),
+        let Some(ino) = self.subject() else { return Vec::new() };
+        match Birth::of_inode(ino) {
+            Some(birth) if ino.birth_group() == group => vec![key_births(group, birth.shard), key_home(ino)],
+            _ => vec![key_home(ino)],
         }
     }
 }

@@ -160,6 +160,8 @@ impl FsOp {
             | FsOp::CreateNameless { .. }
             | FsOp::Accessed { .. }
             | FsOp::SetTopology { .. }
+            | FsOp::SetData { .. }
+            | FsOp::Replicate { .. }
             | FsOp::Batch(_) => SmallVec::new(),
         }
     }
@@ -202,7 +204,12 @@ impl ReadOp {
             | ReadOp::ListXattr { ino }
             | ReadOp::Ancestors { dir: ino }
             | ReadOp::TestLock { ino, .. } => Some(*ino),
-            ReadOp::Usage | ReadOp::Garbage { .. } | ReadOp::BlobsInUse { .. } | ReadOp::Topology { .. } => None,
+            ReadOp::Usage
+            | ReadOp::Garbage { .. }
+            | ReadOp::BlobsInUse { .. }
+            | ReadOp::Topology { .. }
+            | ReadOp::Copies
+            | ReadOp::PendingCopies { .. } => None,
         }
     }
 }

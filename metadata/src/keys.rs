@@ -34,13 +34,18 @@
 //! | 1d | journal | session | [`JournalRow`](crate::rows::JournalRow) |
 //! | 1e | leases | ino / 512 | [`LeaseBlock`](crate::rows::LeaseBlock) |
 //! | 1f | contested | | [`Contested`](crate::rows::Contested) |
+//! | 20 | data policy | | [`Policy`](crate::copies::Policy) |
+//! | 21 | copies | origin, writer, sequence | [`BlobCopies`](crate::copies::BlobCopies) |
+//! | 22 | pending copy | target, origin, queue, due, number | [`PendingCopy`](crate::copies::PendingCopy) |
+//! | 23 | backlog | target, origin | [`Backlog`](crate::copies::Backlog) |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
 
 use multicast::ids::SessionId;
 
-use crate::types::{BlobId, InodeId};
+use crate::copies::{Direction, Queue, Slot};
+use crate::types::{BlobId, InodeId, TimeNs};
 
 /// The first kind byte that the namespace never uses.
 pub const FOREIGN_KIND_MIN: u8 = 0x40;
@@ -75,6 +80,9 @@ pub(crate) const ARRIVING: u8 = 0x1a;
 pub(crate) const RESERVED: u8 = 0x1b;
 pub(crate) const JOURNAL: u8 = 0x1d;
 pub(crate) const LEASES: u8 = 0x1e;
+pub(crate) const COPIES: u8 = 0x21;
+pub(crate) const PENDING: u8 = 0x22;
+pub(crate) const BACKLOG: u8 = 0x23;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -156,7 +164,20 @@ pub(crate) fn locked(session: SessionId, ino: InodeId, flock: bool) -> Vec<u8> {
 }
 
 pub(crate) fn blob(blob: BlobId) -> Vec<u8> {
-    let mut key = vec![BLOB];
+    of_blob(BLOB, blob)
+}
+
+pub(crate) fn copies(blob: BlobId) -> Vec<u8> {
+    of_blob(COPIES, blob)
+}
+
+/// The blob in the key of its row or of its copies.
+pub(crate) fn blob_of(key: &[u8]) -> Option<BlobId> {
+    Some(BlobId { origin: region_at(key, 1)?, writer: number_at(key, 3)?, sequence: number_at(key, 11)? })
+}
+
+fn of_blob(kind: u8, blob: BlobId) -> Vec<u8> {
+    let mut key = vec![kind];
     key.extend_from_slice(&blob.origin.to_be_bytes());
     key.extend_from_slice(&blob.writer.to_be_bytes());
     key.extend_from_slice(&blob.sequence.to_be_bytes());
@@ -211,6 +232,47 @@ pub(crate) fn leases(block: u64) -> Vec<u8> {
 
 pub(crate) fn contested() -> Vec<u8> {
     vec![0x1f]
+}
+
+pub(crate) fn policy() -> Vec<u8> {
+    vec![0x20]
+}
+
+pub(crate) fn backlog(direction: Direction) -> Vec<u8> {
+    of_direction(BACKLOG, direction)
+}
+
+/// The prefix of a queue's pending copies.
+pub(crate) fn queue(direction: Direction, queue: Queue) -> Vec<u8> {
+    let mut key = of_direction(PENDING, direction);
+    key.push(queue as u8);
+    key
+}
+
+/// Due times are never negative, so their bytes are in order.
+pub(crate) fn pending(direction: Direction, slot: Slot) -> Vec<u8> {
+    let mut key = queue(direction, slot.queue);
+    key.extend_from_slice(&slot.due.0.to_be_bytes());
+    key.extend_from_slice(&slot.number.to_be_bytes());
+    key
+}
+
+fn of_direction(kind: u8, direction: Direction) -> Vec<u8> {
+    [&[kind][..], &direction.target.to_be_bytes(), &direction.origin.to_be_bytes()].concat()
+}
+
+/// The direction in the key of a backlog or a pending copy.
+pub(crate) fn direction_of(key: &[u8]) -> Option<Direction> {
+    Some(Direction { target: region_at(key, 1)?, origin: region_at(key, 3)? })
+}
+
+pub(crate) fn slot_of(key: &[u8]) -> Option<Slot> {
+    let (queue, due) = (*Queue::ALL.get(usize::from(*key.get(5)?))?, i64::try_from(number_at(key, 6)?).ok()?);
+    Some(Slot { queue, due: TimeNs(due), number: number_at(key, 14)? })
+}
+
+fn region_at(key: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_be_bytes(key.get(at..at + 2)?.try_into().ok()?))
 }
 
 pub(crate) fn stale_copy(dir: InodeId, cookie: u64) -> Vec<u8> {

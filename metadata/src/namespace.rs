@@ -19,7 +19,7 @@ use crate::store::{Store, StoreMut};
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::validate::validate;
 use crate::verdict::{self, Contribution, EarlyExit, OpResult, Rank};
-use crate::{codec, keys, rows};
+use crate::{codec, copies, keys, rows};
 
 /// Most rows that one log entry creates or removes beyond those it names; the rest is deferred to later entries.
 pub const STEP_ROWS_MAX: usize = 2048;
@@ -67,6 +67,8 @@ pub struct Namespace<S> {
     /// The group's feature level. Behaviour that differs from the first release must be conditional on it or, for
     /// updates that may have several destinations, on the level in [`verdict::Agreement`].
     pub(crate) level: Level,
+    /// The time of the log entry that is being applied.
+    pub(crate) now: TimeNs,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -77,7 +79,7 @@ impl<S: StoreMut> Namespace<S> {
             return Err(Error::OtherGroup { found: volume.group, expected: group });
         }
         let (changes, step_rows, level) = (Changes::default(), STEP_ROWS_MAX, Level::NEWEST);
-        Ok(Namespace { group, volume, store, changes, failure: None, undo: None, step_rows, level })
+        Ok(Namespace { group, volume, store, changes, failure: None, undo: None, step_rows, level, now: TimeNs(0) })
     }
 
     /// Overrides the level, which defaults to the newest. When driven by a log, every entry sets it.
@@ -126,6 +128,7 @@ impl<S: StoreMut> Namespace<S> {
         command: &Command,
         contributions: &Contributions,
     ) -> Bytes {
+        self.now = now;
         let outcome = self.run(now, around, command, contributions);
         let own = self.changes.keys.len();
         let drained = self.drain();
@@ -184,7 +187,7 @@ impl<S: StoreMut> Namespace<S> {
 
     /// Continues deferred work.
     pub fn tick(&mut self) {
-        let drained = self.drain();
+        let drained = self.drain().and_then(|()| self.scan_for_copies());
         self.record_failure(drained);
     }
 
@@ -394,6 +397,8 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::CreateNameless { .. } => self.create_nameless(now, session, op),
             FsOp::Accessed { files, .. } => self.accessed(now, files),
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
+            FsOp::SetData { regions, .. } => self.set_data(regions),
+            FsOp::Replicate { direction, reports, claim, .. } => self.replicate(*direction, reports, *claim),
             FsOp::Create { .. }
             | FsOp::Link { .. }
             | FsOp::Unlink { .. }
@@ -430,31 +435,42 @@ pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
     Ok(rows::read(store, &keys::unfinished())?.map_or(0, |unfinished: rows::Unfinished| unfinished.count))
 }
 
+/// True while a tick has work to do.
+pub fn needs_ticks(store: &(impl Store + ?Sized)) -> Result<bool, Error> {
+    Ok(left_for_later(store)? > 0 || copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some()))
+}
+
+impl<S> Namespace<S> {
+    fn enter(&mut self, context: &Context) {
+        self.level = context.level;
+        self.now = TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX));
+    }
+}
+
 impl<S: StoreMut> Machine for Namespace<S> {
     fn contribute(&mut self, context: &Context, command: &Command) -> Bytes {
-        self.level = context.level;
+        self.enter(context);
         self.contribute_beside(context.is_contended, command)
     }
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
-        let now = TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX));
-        self.level = context.level;
+        self.enter(context);
         let Context { index, is_contended, locked, .. } = *context;
-        self.execute_beside(now, Surroundings { index, is_contended, locked }, command, contributions)
+        self.execute_beside(self.now, Surroundings { index, is_contended, locked }, command, contributions)
     }
 
     fn session_opened(&mut self, context: &Context, session: SessionId) {
-        self.level = context.level;
+        self.enter(context);
         Namespace::session_opened(self, session);
     }
 
     fn session_closed(&mut self, context: &Context, session: SessionId) {
-        self.level = context.level;
+        self.enter(context);
         Namespace::session_closed(self, session);
     }
 
     fn tick(&mut self, context: &Context) {
-        self.level = context.level;
+        self.enter(context);
         Namespace::tick(self);
     }
 }

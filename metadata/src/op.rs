@@ -4,6 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
+use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction};
 use crate::journal::{Batch, JOURNAL_LEVEL};
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
@@ -434,6 +435,24 @@ pub enum FsOp {
         /// The attributes. Its `kill_privileges` is that of the write.
         set: SetAttr,
     },
+    /// Replaces a group's [policy](crate::copies::Policy).
+    SetData {
+        /// The group.
+        home: GroupId,
+        /// The regions that are to keep all its blobs, ascending.
+        regions: Vec<u16>,
+    },
+    /// A replicator reports on its tasks, and claims further ones.
+    Replicate {
+        /// The group.
+        home: GroupId,
+        /// The direction of all of them.
+        direction: Direction,
+        /// Those that match no pending copy are skipped.
+        reports: Vec<CopyReport>,
+        /// `None` if it wants no more.
+        claim: Option<Claim>,
+    },
 }
 
 impl FsOp {
@@ -442,6 +461,7 @@ impl FsOp {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
+            FsOp::SetData { .. } | FsOp::Replicate { .. } => COPIES_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }

@@ -3,6 +3,7 @@
 use multicast::ids::{GroupId, SessionId};
 use serde::{Deserialize, Serialize};
 
+use crate::copies::CopyTask;
 use crate::journal::BatchOutcome;
 use crate::op::{LockKind, LockRange};
 use crate::types::{Attr, Dirent, InodeId};
@@ -164,6 +165,8 @@ pub enum Done {
     },
     /// A batch of a journal was considered; it may have been refused.
     Batch(Box<BatchOutcome>),
+    /// A replicator's next tasks.
+    Claimed(Vec<CopyTask>),
 }
 
 impl Done {
@@ -174,7 +177,7 @@ impl Done {
     #[must_use]
     pub fn directories(&self) -> &[Attr] {
         match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => &[],
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => &[],
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 directories
             }
@@ -184,7 +187,9 @@ impl Done {
     /// The attributes of the update's subject and target.
     pub fn inodes(&self) -> impl Iterator<Item = &Attr> {
         let (attr, target) = match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => (None, None),
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {
+                (None, None)
+            }
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
             Done::Renamed { attr, target, .. } => (Some(attr), target.as_ref()),
         };
@@ -194,7 +199,9 @@ impl Done {
     /// As [`Done::inodes`].
     pub(crate) fn inodes_mut(&mut self) -> impl Iterator<Item = &mut Attr> {
         let (attr, target) = match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => (None, None),
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {
+                (None, None)
+            }
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
             Done::Renamed { attr, target, .. } => (Some(attr), target.as_mut()),
         };
@@ -203,7 +210,7 @@ impl Done {
 
     pub(crate) fn with_directories(mut self, exact: Vec<Attr>) -> Self {
         match &mut self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => {}
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {}
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 *directories = exact;
             }

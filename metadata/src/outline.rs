@@ -83,6 +83,8 @@ impl FsOp {
             FsOp::ReleaseOrphans { .. }
             | FsOp::Accessed { .. }
             | FsOp::SetTopology { .. }
+            | FsOp::SetData { .. }
+            | FsOp::Replicate { .. }
             | FsOp::CancelMove { .. }
             | FsOp::ReserveNumbers { .. }
             | FsOp::Batch(_)

@@ -5,6 +5,7 @@ use multicast::command::Key;
 use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
+use crate::copies::{CopyStatus, Direction, PendingCopy, Queue};
 use crate::footprint::key_inode;
 use crate::op::{LockKind, LockRange};
 use crate::outcome::OpError;
@@ -99,6 +100,15 @@ pub enum ReadOp {
         /// The version that the client has; 0: none.
         known: u64,
     },
+    /// The group's data policy and backlogs. Requires level 4, as does the next.
+    Copies,
+    /// The first pending copies of a queue.
+    PendingCopies {
+        /// Their direction.
+        direction: Direction,
+        /// The queue.
+        queue: Queue,
+    },
 }
 
 /// One entry of a directory listing.
@@ -166,6 +176,10 @@ pub enum ReadAnswer {
     },
     /// To `Topology`: none if the client has the latest, or if there is none.
     Topology(Option<crate::rows::Topology>),
+    /// To `Copies`.
+    Copies(CopyStatus),
+    /// To `PendingCopies`.
+    PendingCopies(Vec<PendingCopy>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -193,6 +207,8 @@ impl ReadAnswer {
             | ReadAnswer::Usage { .. }
             | ReadAnswer::Garbage(_)
             | ReadAnswer::BlobsInUse { .. }
+            | ReadAnswer::Copies(_)
+            | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => Vec::new(),
         }
     }
@@ -222,6 +238,8 @@ impl ReadAnswer {
             | ReadAnswer::Usage { .. }
             | ReadAnswer::Garbage(_)
             | ReadAnswer::BlobsInUse { .. }
+            | ReadAnswer::Copies(_)
+            | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => {}
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::birth::Birth;
+use crate::copies::{REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
 use crate::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::outcome::Errno;
@@ -88,6 +89,16 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             let fits = batch.entries.len() <= ENTRIES_MAX
                 && batch.requests.len() <= REQUESTS_MAX
                 && batch.requests.iter().all(|request| request.inodes.len() <= REQUESTED_MAX);
+            if fits { Ok(()) } else { Err(Errno::Malformed) }
+        }
+        FsOp::SetData { regions, .. } => {
+            let fits = regions.len() <= REGIONS_MAX && regions.is_sorted_by(|a, b| a < b);
+            if fits { Ok(()) } else { Err(Errno::Malformed) }
+        }
+        FsOp::Replicate { reports, claim, .. } => {
+            let fits = reports.len() <= TASKS_MAX
+                && reports.iter().flat_map(|report| &report.failure).all(|reason| reason.len() <= REASON_BYTES_MAX)
+                && claim.is_none_or(|claim| claim.lasts_ms > 0);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::CancelMove { .. } | FsOp::ReserveNumbers { .. } | FsOp::SetTopology { .. } => Ok(()),

@@ -393,6 +393,7 @@ mod lists {
             FsOp::CreateNameless { parent: ROOT, mode: 0o666, uid: 1, gid: 1 },
             FsOp::Accessed { home: GroupId(0), files: vec![(file.ino, TimeNs(0))] },
             FsOp::SetTopology { after: 0, document: name("{}") },
+            FsOp::SetData { home: GroupId(0), regions: vec![1] },
             with_mode(rename((ROOT, "f", file), (ROOT, "h", None), vec![]), RenameMode::Whiteout { uid: 0, gid: 0 }),
         ] {
             assert_eq!(submit(&unknown), errno(Errno::Malformed), "{unknown:?}");

@@ -10,6 +10,9 @@ use metadata::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
     encode_to_node,
 };
+use metadata::copies::{
+    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, PendingCopy, Policy, Queue, QueueHead,
+};
 use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
 use metadata::namespace::left_for_later;
 use metadata::op::{
@@ -168,7 +171,20 @@ fn ops() -> Vec<FsOp> {
             changes: vec![Change::Inline { offset: 1, bytes: name("ab") }],
             set: SetAttr { mode: Some(0o640), ..SetAttr::default() },
         },
+        FsOp::SetData { home: GroupId(1), regions: vec![1, 300] },
+        FsOp::Replicate {
+            home: GroupId(1),
+            direction: DIRECTION,
+            reports: vec![CopyReport { blob: source().blob, number: 300, failure: Some("full".into()) }],
+            claim: Some(Claim { bytes_max: 400, lasts_ms: 500, is_in_target: true }),
+        },
     ]
+}
+
+const DIRECTION: Direction = Direction { target: 2, origin: 1 };
+
+fn task() -> CopyTask {
+    CopyTask { number: 300, blob: source().blob, len: 400, crc32c: 500, may_exist: true }
 }
 
 fn outcomes() -> Vec<Outcome> {
@@ -201,6 +217,7 @@ fn outcomes() -> Vec<Outcome> {
             rows: vec![(name("key"), name("value"))],
             ..BatchOutcome::default()
         }))),
+        Ok(Done::Claimed(vec![task()])),
     ]
 }
 
@@ -221,6 +238,8 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::Garbage { limit: 5 },
         ReadOp::BlobsInUse { blobs: vec![source().blob] },
         ReadOp::Topology { known: 300 },
+        ReadOp::Copies,
+        ReadOp::PendingCopies { direction: DIRECTION, queue: Queue::Failed },
     ]
 }
 
@@ -250,6 +269,26 @@ fn answers() -> Vec<ReadAnswer> {
             moves: metadata::rows::Moves { departed: 1, arrived: 2 },
         },
         ReadAnswer::Topology(Some(metadata::rows::Topology { version: 300, document: name("{}") })),
+        ReadAnswer::Copies(CopyStatus {
+            policy: Some(Policy { regions: vec![1, 2], unscanned: Some((InodeId(3), 4)) }),
+            backlogs: vec![(
+                DIRECTION,
+                Backlog {
+                    queues: [1, 2, 3, 4].map(|count| QueueHead { count, due: TimeNs(5) }),
+                    bytes: 6,
+                    last_number: 7,
+                    copied: 8,
+                    copied_bytes: 9,
+                    claimed_there: TimeNs(10),
+                },
+            )],
+        }),
+        ReadAnswer::PendingCopies(vec![PendingCopy {
+            task: task(),
+            since: TimeNs(5),
+            failures: 2,
+            reason: "full".into(),
+        }]),
     ]
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use metadata::copies::{self, Queue};
 use multicast::Level;
 use multicast::core::{RoleName, Unfinished, Wait};
 use multicast::membership::MemberRole;
@@ -201,6 +202,37 @@ pub struct GroupStatus {
     /// The reason for the replica's quarantine, if its state has diverged from its group's.
     #[serde(default)]
     pub quarantine: Option<String>,
+    /// One entry for each region of the group's data policy.
+    #[serde(default)]
+    pub missing_copies: Vec<MissingCopies>,
+}
+
+/// The copies of a group's blobs that a region lacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingCopies {
+    /// The region's number.
+    pub region: u16,
+    /// How many.
+    pub blobs: u64,
+    /// Their bytes.
+    pub bytes: u64,
+    /// Those that wait for another attempt.
+    pub failed: u64,
+}
+
+impl MissingCopies {
+    pub(crate) fn of(status: &copies::CopyStatus) -> Vec<MissingCopies> {
+        let of_region = |&region: &u16| {
+            let mut missing = MissingCopies { region, ..MissingCopies::default() };
+            for (_, backlog) in status.backlogs.iter().filter(|(direction, _)| direction.target == region) {
+                missing.blobs += backlog.pending();
+                missing.bytes += backlog.bytes;
+                missing.failed += backlog.queue(Queue::Failed).count;
+            }
+            missing
+        };
+        status.policy.iter().flat_map(|policy| &policy.regions).map(of_region).collect()
+    }
 }
 
 /// A group that does not answer.

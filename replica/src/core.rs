@@ -330,8 +330,8 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         if self.tick_at.is_some_and(|due| due <= now) {
             self.tick_at = None;
-            // Deferred deletes must advance in an idle group too.
-            if metadata::namespace::left_for_later(store)? > 0 && self.ordering.is_ready() {
+            // Deferred work must advance in an idle group too.
+            if metadata::namespace::needs_ticks(store)? && self.ordering.is_ready() {
                 self.ordering.handle_tick(now);
             }
         }
@@ -455,7 +455,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.is_diverged(now) {
             return Ok(None);
         }
-        if metadata::namespace::left_for_later(namespace.store())? > 0 {
+        if metadata::namespace::needs_ticks(namespace.store())? {
             self.tick_soon(now);
         }
         let order_rows = self.ordering.order_mut().drain_changes();

@@ -537,7 +537,12 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
         Done::Node { attr, .. } | Done::Renamed { attr, .. } => {
             Some(NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home })
         }
-        Done::Removed { .. } | Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => None,
+        Done::Removed { .. }
+        | Done::Nothing
+        | Done::Staged { .. }
+        | Done::Reserved { .. }
+        | Done::Claimed(_)
+        | Done::Batch(_) => None,
     }
 }
 

@@ -159,7 +159,8 @@ async fn delete(removed: &[config::Region], store: &BlobStore, free: &[BlobId]) 
     Outcome { gone, problem, again }
 }
 
-fn name(blob: BlobId) -> datastore::BlobId {
+/// A blob of the metadata, as buckets name it.
+pub fn name(blob: BlobId) -> datastore::BlobId {
     datastore::BlobId::new(Region(blob.origin), blob.writer, blob.sequence)
 }
 

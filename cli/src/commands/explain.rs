@@ -195,8 +195,8 @@ impl<'a> Report<'a> {
                    lives.\n"
                 .into(),
             ref buckets => format!(
-                "\nIts content is in the bucket of {}, and there only: it stays there if the file is moved. Mounts \
-                 that have read it may have a copy.\n",
+                "\nIts content is in the bucket of {}, and stays there if the file is moved. The tables count neither \
+                 copies in other regions (`globalfs data status`) nor mounts' caches.\n",
                 buckets.join(" and of ")
             ),
         });

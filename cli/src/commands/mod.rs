@@ -7,6 +7,7 @@ pub mod bucket_watch;
 pub mod client;
 pub mod collect;
 pub mod completion;
+pub mod data;
 mod default_cache;
 pub mod explain;
 mod follow;
@@ -24,6 +25,8 @@ pub mod place;
 pub mod rebuild;
 pub mod region;
 pub mod renewal;
+pub mod replicate;
+mod replicator;
 pub mod service;
 pub mod status;
 pub mod sync;
@@ -47,7 +50,7 @@ const LOG_TOOL: &str = "error";
 pub fn run(cli: Cli) -> Result<Exit> {
     let service = match &cli.command {
         Command::Node(args) => args.is_service(),
-        command => matches!(command, Command::Mount(_)),
+        command => matches!(command, Command::Mount(_) | Command::Replicate(_)),
     };
     telemetry::init(cli.globals.log_format, if service { LOG_SERVICE } else { LOG_TOOL });
     let globals = &cli.globals;
@@ -60,6 +63,8 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Sync(args) => sync::run(&args),
         Command::Status(args) => status::run(globals, &args),
         Command::Place(args) => place::run(globals, &args),
+        Command::Data(args) => data::run(globals, &args),
+        Command::Replicate(args) => replicate::run(globals, &args),
         Command::Region(args) => region::run(globals, &args),
         Command::Group(args) => group::run(globals, &args),
         Command::Upgrade(args) => upgrade::run(globals, &args),

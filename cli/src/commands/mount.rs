@@ -28,6 +28,7 @@ use crate::config::topology::Topology;
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::tell;
+use crate::units::ByteSize;
 use crate::{mounts, telemetry};
 
 /// Limit for flushing, unmounting and closing the session.
@@ -112,6 +113,8 @@ struct Plan {
     options: MountOptions,
     point: PathBuf,
     log: Option<PathBuf>,
+    /// The rate of the mount's replicator, if it has one.
+    replicate: Option<ByteSize>,
 }
 
 /// Mounts; without `--foreground` returns when the mount answers.
@@ -205,7 +208,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         threads: settings.threads.unwrap_or(default.threads),
         kernel_cache: settings.kernel_cache.map_or(default.kernel_cache, Into::into),
     };
-    Ok(Plan { file, cluster, client_options, options, point, log: settings.log })
+    Ok(Plan { file, cluster, client_options, options, point, log: settings.log, replicate: settings.replicate })
 }
 
 /// Mounts and serves until a signal or an unmount.
@@ -231,6 +234,15 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             started = start(&plan) => started?,
             signal = &mut ended => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
         };
+        if let Some(rate) = plan.replicate {
+            // A client of its own, with none of the mount's options for waiting and reading.
+            let client_options = ClientOptions {
+                identity: plan.client_options.identity.clone(),
+                label: format!("replicator of {}", plan.client_options.label),
+                ..ClientOptions::tool(&plan.cluster, Some(&plan.client_options.region), plan.cluster.timeouts.deadline)?
+            };
+            tokio::spawn(super::replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
+        }
         let point = plan.point.display().to_string();
         if detached {
             Parent::unbind()?;

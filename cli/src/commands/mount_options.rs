@@ -166,6 +166,9 @@ pub struct Settings {
     /// Whether to prefetch metadata for programs that walk through directories [default: on]
     #[arg(long, value_enum, env = "GLOBALFS_PREFETCH", hide_env_values = true)]
     pub prefetch: Option<Prefetch>,
+    /// Also copy file contents into this region's bucket, up to so many bytes per second; see `globalfs data`
+    #[arg(long, value_name = "SIZE", value_parser = super::replicate::rate)]
+    pub replicate: Option<ByteSize>,
 }
 
 impl Settings {

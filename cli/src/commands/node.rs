@@ -23,6 +23,7 @@ use super::collect::{self, Deleter, Sweep};
 use super::node_admin::{self, NodeAction};
 use super::rebuild::{self, RunningNode};
 use super::renewal::{self, CertificateWatcher};
+use super::replicator::Replicator;
 use super::service::{self, Parent};
 use super::{bucket_watch, topology};
 use crate::args::Globals;
@@ -32,7 +33,7 @@ use crate::config::{self, Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::units::ByteSize;
 
-/// How often the node is asked whether it has failed.
+/// How often the node is asked whether it has failed, and which copies its groups lack.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the node polls the topology. `group create` waits for the next poll.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
@@ -120,6 +121,10 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let (news, endpoint) = follow(&cluster, live, cluster.node(name)?, &runtime)?;
     let mut certificates = CertificateWatcher::watch(&cluster, Role::Node, name);
     let bucket = bucket_watch::watch(&cluster, cluster.node(name)?, &runtime)?;
+    let client_options = ClientOptions::of_node(cluster.node(name)?, "replicator", cluster.timeouts.deadline);
+    let replicator =
+        (cluster.limits.replicate.0 > 0).then(|| Replicator::new(client_options, cluster.limits.replicate));
+    let mut present = cluster.clone();
     let failure = loop {
         if let Some(signal) = signals.wait(&runtime, WATCH_INTERVAL) {
             tracing::info!(signal, "stopping");
@@ -131,6 +136,13 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
         }
         if let Ok((cluster, topology)) = news.try_recv() {
             learn(&node, &cluster, &topology, &data).map_err(rebuild::start_failure)?;
+            present = cluster;
+        }
+        if let Some(replicator) = &replicator {
+            let _inside = runtime.enter();
+            for (group, status, is_primary) in node.copies() {
+                replicator.consider(&present, group, &status, is_primary);
+            }
         }
         if let Ok(status) = bucket.try_recv() {
             node.note_bucket(status);

@@ -14,7 +14,7 @@ use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
 use super::members::Members;
 use super::service::{self, Parent};
-use super::{follow, topology};
+use super::{data, follow, topology};
 use crate::args::Globals;
 use crate::config::{Cluster, Group, Placement, Region, find};
 use crate::exit::{Exit, Failure, Result};
@@ -108,6 +108,7 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
             runtime.block_on(with_client(&target.cluster, &client_options, async |client| {
                 target.await_seen(client).await;
+                data::inherit(client, &target.cluster, &group).await?;
                 set(client, &target.path, &group, !no_move, *json).await
             }))
         }
@@ -254,6 +255,7 @@ async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadli
     if let Some(group) = cluster.groups.iter().find(|group| group.id == placement.group) {
         // A new group may not have a primary yet.
         Operator { cluster, client, timeout: deadline, shows_progress: false }.primary(group).await?;
+        data::inherit(client, cluster, group).await?;
     }
     let created = client.mkdir(&placement.path, DIRECTORY_MODE, Some(placement.group)).await;
     match created {

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
 use super::usage::{self, Location};
-use super::{follow, place, service, topology};
+use super::{data, follow, place, service, topology};
 use crate::args::Globals;
 use crate::config::topology::{RegionEntry, portable};
 use crate::config::{Cluster, Region, find};
@@ -239,9 +239,15 @@ async fn remove(
         return Err(Failure::new(Exit::Exists, format!("{name} is the cluster's last region")));
     }
     let is_needed = async || {
+        let groups = data::groups_kept_in(operator.client, operator.cluster, region).await?.join(", ");
+        if !groups.is_empty() {
+            let problem =
+                format!("region {name} keeps copies for the groups {groups}: leave it out with `globalfs data set`");
+            return Err(Failure::new(Exit::Exists, problem));
+        }
         let usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
         let remedy = "on a mount of another region `cp -a --reflink=never FILE NEW && mv NEW FILE` stores a file there";
-        let what = format!("the bucket of region {name} alone has the contents of");
+        let what = format!("the bucket of region {name} has the original contents of");
         if usage.count > 0 { Err(usage.refuse(&what, remedy)) } else { Ok(()) }
     };
     let mark = async |closing: bool, removed: bool| {

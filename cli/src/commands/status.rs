@@ -1,5 +1,6 @@
 //! `globalfs status`: collects every node's status and derives the health of the groups.
 
+mod copies;
 mod following;
 mod links;
 mod metrics;
@@ -28,8 +29,8 @@ use crate::units::{ByteSize, TimeSpan};
   globalfs status --json | jq '.groups[] | {name, primary, lag}'
   globalfs status --metrics >/var/lib/node_exporter/globalfs.prom
 
-Exit code 0 if all is well; 5 if a node is down, a group has no primary, a region's bucket fails or nodes cannot \
-reach each other; 4 if no node answers.")]
+Exit code 0 if all is well; 5 if a node is down, a group has no primary, a region's bucket or a copy fails, or nodes \
+cannot reach each other; 4 if no node answers.")]
 pub struct StatusArgs {
     /// Print one JSON object: `nodes` with each node's full status, `groups` as their primaries see them
     #[arg(long)]
@@ -180,6 +181,7 @@ fn verdict(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
         || nodes.iter().any(node_bad)
         || !links::broken(nodes).is_empty()
         || broken_buckets(nodes).next().is_some()
+        || copies::missing(groups).any(|(_, missing)| missing.failed > 0)
         || groups.iter().any(|group| !group.has_primary || !group.digests_agree);
     if bad { Exit::Problems } else { Exit::Done }
 }
@@ -233,6 +235,7 @@ fn as_tables(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_
     text.push('\n');
     text.push_str(&groups_table(cluster, groups).render());
     text.push_str(&following::describe(cluster, groups));
+    text.push_str(&copies::describe(cluster, groups));
     let unfinished: Vec<_> = groups
         .iter()
         .filter_map(|view| Some((view, view.best?)))

@@ -1,10 +1,10 @@
-//! Finds the files that depend on a bucket or a group before it is removed.
+//! Finds the files that depend on a bucket, a group or some blobs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use metadata::check::{CrossCheck, ScanFact};
-use metadata::types::InodeId;
+use metadata::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 use partition_replica::inspect;
 
@@ -19,13 +19,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most inodes whose paths are resolved.
 const PATHS_MAX: usize = 100_000;
 
-/// The bucket or group to examine.
+/// What the files depend on.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Location {
+pub enum Location<'a> {
     /// File contents in the bucket of the region with this number.
     Bucket(u16),
     /// Inodes homed in this group.
     Group(GroupId),
+    /// File contents in these blobs.
+    Blobs(&'a BTreeSet<BlobId>),
 }
 
 /// The files and directories that depend on a [`Location`].
@@ -35,6 +37,8 @@ pub struct Usage {
     pub count: u64,
     /// Their paths. Files that are unlinked but still open have none.
     pub paths: Vec<String>,
+    /// For [`Location::Blobs`], the paths of each blob's files.
+    pub by_blob: BTreeMap<BlobId, Vec<String>>,
 }
 
 impl Usage {
@@ -54,15 +58,20 @@ impl Usage {
 }
 
 /// Scans every group on its primary: followers may lack the latest writes.
-pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location) -> Result<Usage> {
+pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location<'_>) -> Result<Usage> {
     let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
     let (mut cross, mut count) = (CrossCheck::new(Spill::default()), 0);
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
-    let mut last = None;
+    let (mut last, mut references) = (None, BTreeSet::new());
     for group in &operator.cluster.groups {
         let unseen = |why: &str| {
-            let problem =
-                format!("group {} cannot be looked through, and may need it: {why}; nothing was removed", group.name);
+            let problem = match location {
+                Location::Blobs(_) => format!("group {} cannot be looked through: {why}", group.name),
+                _ => format!(
+                    "group {} cannot be looked through, and may need it: {why}; nothing was removed",
+                    group.name
+                ),
+            };
             Failure::new(Exit::Unavailable, problem)
         };
         let primary = operator.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
@@ -73,6 +82,11 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
         let mut see = |seen: ScanFact| {
             let ino = match &seen {
                 ScanFact::Reference { ino, blob, .. } if location == Location::Bucket(blob.origin) => Some(*ino),
+                ScanFact::Reference { ino, blob, .. } if matches!(location, Location::Blobs(all) if all.contains(blob)) =>
+                {
+                    references.extend((references.len() < PATHS_MAX).then_some((*blob, *ino)));
+                    Some(*ino)
+                }
                 ScanFact::Inode { ino, .. } if location == Location::Group(group.id) => Some(*ino),
                 _ => None,
             };
@@ -89,5 +103,9 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
     }
     endpoint.close().await;
     let paths = cross.paths(&found).map_err(|error| Failure::new(Exit::Failed, error))?;
-    Ok(Usage { count, paths: paths.into_values().collect::<BTreeSet<String>>().into_iter().collect() })
+    let mut by_blob: BTreeMap<BlobId, Vec<String>> = BTreeMap::new();
+    for (blob, ino) in references {
+        by_blob.entry(blob).or_default().extend(paths.get(&ino).cloned());
+    }
+    Ok(Usage { count, by_blob, paths: paths.into_values().collect::<BTreeSet<String>>().into_iter().collect() })
 }

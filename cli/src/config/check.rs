@@ -27,6 +27,7 @@ pub(super) const GROUPS_MAX: usize = 4096;
 const CREATED_MAX_S: u64 = 9_000_000_000;
 const PATH_LEN_MAX: usize = 4095;
 
+const REPLICATE: RangeInclusive<u64> = super::REPLICATE_MIN.0..=1 << 40;
 const NODE_MEMORY: RangeInclusive<u64> = 32 << 20..=1 << 40;
 /// The minimum holds two log segments and the next one.
 const NODE_LOG: RangeInclusive<u64> = 96 << 20..=1 << 44;
@@ -283,6 +284,10 @@ fn limits(source: &Source<'_>, raw: file::Limits) -> Checked<Limits> {
         client_memory: within("client_memory", raw.client_memory, default.client_memory, CLIENT_MEMORY)?,
         inline: within("inline", raw.inline, default.inline, INLINE)?,
         cache: within("cache", raw.cache, default.cache, CACHE)?,
+        replicate: match raw.replicate {
+            Some(off) if off.get_ref().0 == 0 => ByteSize(0),
+            rate => within("replicate", rate, default.replicate, REPLICATE)?,
+        },
     })
 }
 

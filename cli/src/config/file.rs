@@ -94,6 +94,7 @@ pub(super) struct Limits {
     pub cache: Option<Spanned<ByteSize>>,
     pub collect_rate: Option<Spanned<u32>>,
     pub sweep_rate: Option<Spanned<u32>>,
+    pub replicate: Option<Spanned<ByteSize>>,
 }
 
 #[derive(Default, Deserialize)]

@@ -33,6 +33,8 @@ use crate::units::ByteSize;
 
 /// Longest `cluster.toml` that is read: a wrong path must not read a disk image.
 const FILE_BYTES_MAX: u64 = 4 << 20;
+/// The lowest rate of a replicator, per second. Below it a claim would expire before its one blob may leave.
+pub const REPLICATE_MIN: ByteSize = ByteSize(64 << 10);
 /// The client certificate that `status` and other tools use.
 pub const TOOL_CLIENT: &str = "admin";
 
@@ -157,6 +159,8 @@ pub struct Limits {
     pub collect_rate: u32,
     /// Objects per second that a region checks for never-referenced blobs; 0 disables the sweep.
     pub sweep_rate: u32,
+    /// Bytes per second that a node copies between buckets; 0 leaves that to others.
+    pub replicate: ByteSize,
 }
 
 /// Timeouts and grace periods.
@@ -190,6 +194,7 @@ impl Default for Limits {
             cache: ByteSize(1 << 30),
             collect_rate: 100,
             sweep_rate: 0,
+            replicate: ByteSize(64 << 20),
         }
     }
 }

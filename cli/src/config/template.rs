@@ -267,6 +267,8 @@ fn rest(out: &mut String, plan: &Plan) {
     );
     put!(out, "# 0 turns it off.");
     put!(out, "sweep_rate = {}", limits.sweep_rate);
+    put!(out, "# Bytes per second that a node copies between buckets (see `globalfs data set`); 0 turns it off.");
+    put!(out, "replicate = \"{}\"", limits.replicate);
     put!(out, "");
     put!(out, "[timeouts]");
     put!(out, "# How long a call on a mount waits for nodes or buckets before it fails with ETIMEDOUT or EIO.");

@@ -12,8 +12,8 @@ use crate::rows::{
     JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, Source,
 };
 use crate::store::{Row, Store, stored_digest};
-use crate::types::{Attr, BlobId, FileKind, InodeId};
-use crate::{keys, validate};
+use crate::types::{Attr, FileKind, InodeId};
+use crate::{copies, keys, validate};
 
 /// The decoded rows that belong to no inode.
 #[derive(Default)]
@@ -173,7 +173,7 @@ impl GroupRows {
             }
             keys::BLOB => {
                 let BlobRow { references, beyond, garbage } = rows::decode(key, value)?;
-                let (blob, garbage) = (blob_of(key).ok_or_else(corrupt)?, garbage.map(|number| (number, beyond)));
+                let (blob, garbage) = (keys::blob_of(key).ok_or_else(corrupt)?, garbage.map(|number| (number, beyond)));
                 return Ok(Some(ScanFact::Blob { blob, references, garbage }));
             }
             kind @ (keys::GARBAGE | keys::DOUBTFUL) => {
@@ -181,6 +181,10 @@ impl GroupRows {
                 return Ok(Some(ScanFact::Garbage { blob: rows::decode(key, value)?, number }));
             }
             keys::BIRTHS => {}
+            keys::COPIES => drop(rows::decode::<copies::BlobCopies>(key, value)?),
+            keys::PENDING => drop(rows::decode::<copies::PendingCopy>(key, value)?),
+            keys::BACKLOG => drop(rows::decode::<copies::Backlog>(key, value)?),
+            _ if key == keys::policy() => drop(rows::decode::<copies::Policy>(key, value)?),
             keys::RESERVED => self.reserved.push((SessionId(number(1)?), rows::decode(key, value)?)),
             keys::JOURNAL => self.journals.push((SessionId(number(1)?), rows::decode(key, value)?)),
             keys::LEASES => {
@@ -497,9 +501,4 @@ impl<'c> Window<'c> {
         sums.inodes += self.inodes.len() as u64;
         sums.deferred += self.deferred.len() as u64;
     }
-}
-
-fn blob_of(key: &[u8]) -> Option<BlobId> {
-    let origin = u16::from_be_bytes(key.get(1..3)?.try_into().ok()?);
-    Some(BlobId { origin, writer: keys::number_at(key, 3)?, sequence: keys::number_at(key, 11)? })
 }

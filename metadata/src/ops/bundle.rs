@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use multicast::ids::GroupId;
 
+use super::copies::Reference;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::rows::{BlobRow, ExtentRow, InodeRow, Source};
@@ -76,6 +77,7 @@ impl<S: StoreMut> Namespace<S> {
             let left = counted.references.saturating_sub(references);
             if left == 0 {
                 self.remove(&key)?;
+                self.forget_copies(blob)?;
             } else {
                 self.put(key, rows::encode(&BlobRow { references: left, beyond: true, ..counted }))?;
             }
@@ -106,6 +108,11 @@ impl<S: StoreMut> Namespace<S> {
         let blobs = blob_counts(&bundle.extents);
         for (&blob, &references) in &blobs {
             self.add_references(blob, i64::try_from(references).unwrap_or_default(), true)?;
+        }
+        for (_, extent) in &bundle.extents {
+            if let Source::Blob(range) = &extent.source {
+                self.want_copies(range, Reference::Arrived)?;
+            }
         }
         if !blobs.is_empty() {
             self.note_arrival(ino, now)?;

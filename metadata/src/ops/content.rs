@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
+use super::copies::Reference;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::rows::{BlobRow, ExtentRow, InodeRow, Source};
 use crate::store::{Store, StoreMut};
-use crate::types::{Attr, BlobId, InodeId};
+use crate::types::{Attr, BlobId, BlobRange, InodeId};
 use crate::{keys, rows};
 
 const PAGE: usize = 256;
@@ -93,13 +94,15 @@ pub(crate) struct FileEdit<'n, S> {
     /// Nothing has happened to the file since it was made: it has no piece yet, nor any that is still to be removed.
     is_untouched: bool,
     references: BTreeMap<BlobId, i64>,
+    /// The blobs of new pieces. Even a mere remainder counts: it may now lie behind the scan for copies.
+    added: BTreeMap<BlobId, BlobRange>,
 }
 
 impl<'n, S: StoreMut> FileEdit<'n, S> {
     pub(crate) fn new(namespace: &'n mut Namespace<S>, row: InodeRow) -> Self {
         let allocated_before = row.attr.allocated;
         let is_untouched = row.extents == 0 && row.attr.ctime == row.attr.btime;
-        FileEdit { namespace, row, allocated_before, is_untouched, references: BTreeMap::new() }
+        FileEdit { namespace, row, allocated_before, is_untouched, references: BTreeMap::new(), added: BTreeMap::new() }
     }
 
     /// Makes a range a hole.
@@ -224,7 +227,10 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
     /// Updates the blobs' reference counts and the group's totals.
     pub(crate) fn finish(self) -> Result<InodeRow, Error> {
         for (blob, change) in &self.references {
-            self.namespace.add_references(*blob, *change, false)?;
+            let is_referenced = self.namespace.add_references(*blob, *change, false)? > 0;
+            if let Some(range) = self.added.get(blob).filter(|_| is_referenced) {
+                self.namespace.want_copies(range, Reference::Written)?;
+            }
         }
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         self.namespace.account(0, signed(self.row.attr.allocated) - signed(self.allocated_before))?;
@@ -237,7 +243,10 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         self.row.attr.allocated = self.row.attr.allocated.saturating_add(len);
         match &piece.source {
             Source::Zero => {}
-            Source::Blob(range) => *self.references.entry(range.blob).or_default() += 1,
+            Source::Blob(range) => {
+                *self.references.entry(range.blob).or_default() += 1;
+                self.added.insert(range.blob, *range);
+            }
             Source::Inline(bytes) => self.row.inline_bytes = self.row.inline_bytes.saturating_add(bytes.len() as u32),
         }
         let row = ExtentRow { len, source: piece.source };
@@ -259,13 +268,13 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
 
 impl<S: StoreMut> Namespace<S> {
     /// Changes how often a blob is referred to here. One that nothing refers to any more becomes garbage; `beyond` says
-    /// that another group may refer to it.
-    pub(super) fn add_references(&mut self, blob: BlobId, change: i64, beyond: bool) -> Result<(), Error> {
+    /// that another group may refer to it. Returns the new count.
+    pub(super) fn add_references(&mut self, blob: BlobId, change: i64, beyond: bool) -> Result<u64, Error> {
         let key = keys::blob(blob);
         let found: Option<BlobRow> = self.read(&key)?;
         // A blob that was added and removed within one update has no row yet, but is garbage all the same.
-        if change == 0 && found.is_some() {
-            return Ok(());
+        if let Some(row) = found.filter(|_| change == 0) {
+            return Ok(row.references);
         }
         let mut row = found.unwrap_or_default();
         row.references = row.references.saturating_add_signed(change);
@@ -281,10 +290,12 @@ impl<S: StoreMut> Namespace<S> {
                 row.garbage = Some(counters.garbage_last);
                 self.put_counters(&counters)?;
                 self.put(keys::numbered(kind, counters.garbage_last), rows::encode(&blob))?;
+                self.forget_copies(blob)?;
             }
             Some(_) | None => {}
         }
         row.beyond |= beyond;
-        self.put(key, rows::encode(&row))
+        self.put(key, rows::encode(&row))?;
+        Ok(row.references)
     }
 }

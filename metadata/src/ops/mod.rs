@@ -5,6 +5,7 @@ mod batch;
 mod bundle;
 mod collect;
 mod content;
+mod copies;
 mod create;
 mod deferred;
 mod entry;

@@ -298,7 +298,8 @@ pub fn take_directories(outcome: &mut Outcome) -> Vec<Attr> {
         Ok(Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. }) => {
             std::mem::take(directories)
         }
-        Ok(Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_)) | Err(_) => Vec::new(),
+        Ok(Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_))
+        | Err(_) => Vec::new(),
     }
 }
 

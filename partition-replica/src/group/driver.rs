@@ -23,7 +23,7 @@ use crate::recovery::is_member;
 use crate::request_log;
 use crate::server::client::Ticket;
 use crate::server::peers::{Outbox, Router};
-use crate::status::GroupStatus;
+use crate::status::{GroupStatus, MissingCopies};
 use crate::storage::state::GroupState;
 use crate::storage::wal::{Wal, WalRecord};
 
@@ -494,6 +494,7 @@ impl Driver {
             status.role = "quarantined".into();
         }
         status.removals_left = metadata::namespace::left_for_later(&self.parts.state).unwrap_or_default();
+        status.missing_copies = MissingCopies::of(&metadata::copies::status(&self.parts.state).unwrap_or_default());
         status
     }
 }

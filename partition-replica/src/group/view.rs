@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use metadata::answer::garbage_after;
+use metadata::copies::{self, CopyStatus};
 use metadata::protocol::{Event, Reply, ToClient};
 use metadata::types::BlobId;
 use multicast::Time;
@@ -245,6 +246,12 @@ impl View {
         let _header = self.header.read();
         let listed = garbage_after(&self.state, doubtful, after, limit);
         self.state.record_damage(listed.map_err(|error| Error::of_store(&error))).ok()
+    }
+
+    /// The data policy and its backlogs; nothing if the state cannot be read.
+    pub fn copies(&self) -> Option<CopyStatus> {
+        let _header = self.header.read();
+        self.state.record_damage(copies::status(&self.state).map_err(|error| Error::of_store(&error))).ok()
     }
 
     /// Retries parked reads and returns their next deadline, if any. Called on the network runtime when `progress` is

@@ -223,6 +223,14 @@ impl Node {
         Ok(())
     }
 
+    /// The copies that each hosted group lacks, and whether this node is its primary.
+    #[must_use]
+    pub fn copies(&self) -> Vec<(GroupId, metadata::copies::CopyStatus, bool)> {
+        let own = Some(self.shared.config.number);
+        let groups = self.shared.replicas.all().into_iter();
+        groups.filter_map(|group| Some((group.id, group.view.copies()?, group.view.primary() == own))).collect()
+    }
+
     /// Stops the node gracefully, within about two seconds. Acknowledged updates are durable either way.
     pub fn shutdown(mut self) {
         self.stop(true);

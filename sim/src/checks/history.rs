@@ -206,7 +206,7 @@ fn is_told(executed: &Outcome, told: &Outcome) -> bool {
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 directories.clear();
             }
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Batch(_) => {}
+            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {}
         }
     }
     executed == *told

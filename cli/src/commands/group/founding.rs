@@ -11,7 +11,7 @@ use super::operator::{Operator, TargetRole};
 use super::{ChangeOptions, conclude};
 use crate::commands::client::{ClientOptions, client_failure};
 use crate::commands::usage::{self, Location};
-use crate::commands::{follow, topology};
+use crate::commands::{data, follow, topology};
 use crate::config::topology::{GroupEntry, Topology};
 use crate::config::{Cluster, Group, Node};
 use crate::exit::{Exit, Failure, OrExit, Result};
@@ -90,6 +90,7 @@ pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) 
             operator.await_member(group, node, TargetRole::Voter).await?;
         }
     }
+    data::inherit(operator.client, &cluster, group).await?;
     let completion = follow::complete(operator, !args.options.no_wait).await;
     for (group, node) in completion.added.iter().filter(|_| operator.shows_progress) {
         tell!("{} is a learner of group {}", node.name, group.name);

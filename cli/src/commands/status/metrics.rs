@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use multicast::ids::GroupId;
+use partition_replica::status::MissingCopies;
 
-use super::{GroupView, NodeReport, lag};
+use super::{GroupView, NodeReport, copies, lag};
+use crate::commands::data::region_name;
 use crate::config::Cluster;
 
 /// One labelled value of a metric.
@@ -41,6 +43,15 @@ pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
     put(&mut text, "group_lag_entries", "Log entries that a member is behind, if any", lags);
     waiting(&mut text, cluster, groups);
     connectivity(&mut text, nodes);
+    let of_copies = |value: fn(&MissingCopies) -> u64| {
+        copies::missing(groups).map(move |(group, missing)| {
+            let labels = labels(&[("group", group), ("region", &region_name(cluster, missing.region))]);
+            Sample { labels, value: value(missing) as f64 }
+        })
+    };
+    put(&mut text, "copies_missing", "Blobs of a group that a region lacks", of_copies(|missing| missing.blobs));
+    put(&mut text, "copies_missing_bytes", "Their bytes", of_copies(|missing| missing.bytes));
+    put(&mut text, "copies_failed", "Those whose last attempt has failed", of_copies(|missing| missing.failed));
     text
 }
 

@@ -1,0 +1,212 @@
+//! Makes the copies that groups lack. `metadata::copies` has the groups' side.
+//!
+//! One worker per group and direction claims tasks, copies them, and reports with its next claim. A worker that dies
+//! leaves nothing behind but claims, which expire.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime};
+
+use datastore::{BlobRef, BlobStore, Region};
+use fs_client::Client;
+use futures::StreamExt;
+use metadata::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
+use metadata::op::FsOp;
+use metadata::outcome::Done;
+use metadata::types::{BLOB_BYTES_MAX, TimeNs};
+use multicast::ids::GroupId;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::client::{self, ClientOptions};
+use super::{collect, node};
+use crate::config::Cluster;
+use crate::exit::{Exit, Failure, Result};
+use crate::units::ByteSize;
+
+/// Copies under way per worker, and their bytes per origin.
+const BLOBS_AT_ONCE: usize = 64;
+const BYTES_AT_ONCE: usize = 32 << 20;
+/// A claim is for so much of the allowed rate, and at most for so many bytes.
+const CLAIM_SECONDS: u64 = 4;
+const CLAIM_BYTES_MAX: u64 = 64 << 20;
+const CLAIM_LASTS_MAX: Duration = Duration::from_secs(120);
+/// A worker without tasks keeps its session for so long. An open session delays the removal of unlinked files.
+const LINGER: Duration = Duration::from_secs(10);
+/// The pauses of a worker whose copies all fail.
+const PAUSE_FIRST: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// A region's own replicators count as absent if none has claimed for so long while a copy has been due for so long.
+const ABSENT: Duration = Duration::from_secs(60);
+const OVERDUE: Duration = Duration::from_secs(3);
+
+/// The workers of one process.
+pub struct Replicator {
+    client_options: ClientOptions,
+    /// Bytes per second.
+    rate: u64,
+    /// The time until which the rate is used up.
+    paced_until: Mutex<Instant>,
+    workers: Mutex<BTreeMap<(GroupId, Direction), Arc<Worker>>>,
+    /// The memory for each origin's blobs: an origin that is away keeps only its own.
+    budgets: Mutex<BTreeMap<u16, Arc<Semaphore>>>,
+    /// Lives while a worker does.
+    client: Mutex<Weak<Client>>,
+    store: Mutex<Option<BlobStore>>,
+}
+
+#[derive(Default)]
+struct Worker {
+    is_due: Notify,
+    /// The target's own replicators are back.
+    is_relieved: AtomicBool,
+}
+
+/// The time since a group's `time`, by this machine's clock; `None` if it has not come.
+pub fn age(time: TimeNs) -> Option<Duration> {
+    (SystemTime::UNIX_EPOCH + Duration::from_nanos(time.0.max(0).unsigned_abs())).elapsed().ok()
+}
+
+fn is_unattended(backlog: &Backlog) -> bool {
+    age(backlog.claimed_there).is_some_and(|silence| silence >= ABSENT)
+}
+
+impl Replicator {
+    /// A replicator for the region of `client_options` that copies up to `rate` per second.
+    pub fn new(client_options: ClientOptions, rate: ByteSize) -> Arc<Replicator> {
+        let (workers, budgets, client, store) = Default::default();
+        let (rate, paced_until) = (rate.0.max(1), Mutex::new(Instant::now()));
+        Arc::new(Replicator { client_options, rate, paced_until, workers, budgets, client, store })
+    }
+
+    /// Starts or wakes the workers that a group has tasks for. With `stands_in`, also for other regions that have no
+    /// replicator at work. Must be called inside a runtime.
+    pub fn consider(self: &Arc<Self>, cluster: &Cluster, group: GroupId, status: &CopyStatus, stands_in: bool) {
+        let own = cluster.region_number(&self.client_options.region);
+        for (direction, backlog) in &status.backlogs {
+            let (key, overdue) = ((group, *direction), backlog.next_due().and_then(age));
+            let is_ours = direction.target == own || (stands_in && is_unattended(backlog));
+            let is_due = is_ours && overdue.is_some_and(|overdue| direction.target == own || overdue >= OVERDUE);
+            let mut workers = self.workers.lock();
+            if let Some(worker) = workers.get(&key) {
+                worker.is_relieved.store(!is_ours, Ordering::Relaxed);
+                if is_due {
+                    worker.is_due.notify_one();
+                }
+            } else if is_due {
+                let worker = workers.entry(key).or_default().clone();
+                tokio::spawn(self.clone().run(cluster.clone(), key, worker));
+            }
+        }
+    }
+
+    async fn run(self: Arc<Self>, cluster: Cluster, key: (GroupId, Direction), worker: Arc<Worker>) {
+        let worked = async {
+            let (store, client) = (self.store(&cluster)?, self.client(&cluster)?);
+            let worked = self.work(&cluster, (&client, &store), key, &worker).await;
+            if let Some(client) = Arc::into_inner(client)
+                && let Err(error) = client.close().await
+            {
+                tracing::debug!(%error, "a replicator's sessions were not closed");
+            }
+            worked
+        };
+        if let Err(failure) = worked.await {
+            let (group, problem) = (cluster.group_name(key.0), failure.message());
+            tracing::warn!(group, problem, "copying is postponed; see `globalfs status`");
+            sleep(LINGER).await;
+        }
+        self.workers.lock().remove(&key);
+    }
+
+    fn store(&self, cluster: &Cluster) -> Result<BlobStore> {
+        let mut kept = self.store.lock();
+        if let Some(store) = &*kept {
+            client::learn_regions(cluster, store);
+            return Ok(store.clone());
+        }
+        Ok(kept.insert(client::store_unchecked(cluster, &self.client_options, node::wan(cluster)?)?).clone())
+    }
+
+    fn client(&self, cluster: &Cluster) -> Result<Arc<Client>> {
+        let mut shared = self.client.lock();
+        if let Some(client) = shared.upgrade() {
+            return Ok(client);
+        }
+        let client = Arc::new(client::connect(cluster, &self.client_options)?);
+        *shared = Arc::downgrade(&client);
+        Ok(client)
+    }
+
+    async fn work(
+        &self,
+        cluster: &Cluster,
+        (client, store): (&Client, &BlobStore),
+        (home, direction): (GroupId, Direction),
+        worker: &Worker,
+    ) -> Result {
+        let claim = Claim {
+            bytes_max: self.rate.saturating_mul(CLAIM_SECONDS).min(CLAIM_BYTES_MAX),
+            // A copy that arrives after its blob was collected would stay as a stray.
+            lasts_ms: CLAIM_LASTS_MAX.min(cluster.timeouts.collect / 4).as_millis().max(1) as u32,
+            is_in_target: store.local().0 == direction.target,
+        };
+        let (mut reports, mut pause): (Vec<CopyReport>, _) = (Vec::new(), PAUSE_FIRST);
+        loop {
+            let failure = reports.first().and_then(|first| first.failure.clone());
+            let failure = failure.filter(|_| reports.iter().all(|report| report.failure.is_some()));
+            let is_relieved = worker.is_relieved.load(Ordering::Relaxed);
+            let claim = (failure.is_none() && !is_relieved).then_some(claim);
+            let op = FsOp::Replicate { home, direction, reports: std::mem::take(&mut reports), claim };
+            let tasks = match client.update(op).await.map_err(client::client_failure)? {
+                Ok(Done::Claimed(tasks)) => tasks,
+                other => return Err(Failure::new(Exit::Failed, format!("the group answered {other:?}"))),
+            };
+            if let Some(problem) = failure {
+                tracing::warn!(group = cluster.group_name(home), problem, "copies fail; see `globalfs data status`");
+                sleep(pause).await;
+                pause = (pause * 2).min(PAUSE_MAX);
+            } else if is_relieved || (tasks.is_empty() && timeout(LINGER, worker.is_due.notified()).await.is_err()) {
+                return Ok(());
+            }
+            let copies = futures::stream::iter(tasks).map(|task| self.copy(store, direction, task));
+            reports = copies.buffer_unordered(BLOBS_AT_ONCE).collect().await;
+            if reports.iter().any(|report| report.failure.is_none()) {
+                pause = PAUSE_FIRST;
+            }
+        }
+    }
+
+    async fn copy(&self, store: &BlobStore, direction: Direction, task: CopyTask) -> CopyReport {
+        let budget = {
+            let mut budgets = self.budgets.lock();
+            budgets.entry(direction.origin).or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE))).clone()
+        };
+        let _room = budget.acquire_many(task.len.min(BLOB_BYTES_MAX)).await;
+        sleep_until(self.reserve(task.len)).await;
+        let blob = BlobRef { id: collect::name(task.blob), len_bytes: task.len, crc32c: task.crc32c };
+        let copied = store.copy(&blob, Region(direction.target), task.may_exist).await;
+        CopyReport {
+            blob: task.blob,
+            number: task.number,
+            failure: copied.err().map(|error| shortened(error.to_string())),
+        }
+    }
+
+    /// The time at which the rate allows so many more bytes.
+    fn reserve(&self, bytes: u32) -> Instant {
+        let mut paced_until = self.paced_until.lock();
+        let start = Instant::now().max(*paced_until);
+        *paced_until = start + Duration::from_secs_f64(f64::from(bytes) / self.rate as f64);
+        start
+    }
+}
+
+fn shortened(mut reason: String) -> String {
+    while reason.len() > REASON_BYTES_MAX {
+        reason.pop();
+    }
+    reason
+}

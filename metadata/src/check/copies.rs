@@ -1,0 +1,89 @@
+//! Checks that a group's rows about copies agree with each other, with its policy and with its references.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+
+use super::{ROWS_AT_ONCE, ScanFact, Subject};
+use crate::copies::{self, BlobCopies, Direction, PendingCopy, Policy, Slot};
+use crate::error::Error;
+use crate::rows::BlobRow;
+use crate::store::Store;
+use crate::{keys, rows};
+
+/// Reads each row of a kind. Unreadable ones are skipped: the scan of the group reports them.
+fn each<T: DeserializeOwned, S: Store + ?Sized>(
+    store: &S,
+    kind: u8,
+    mut look: impl FnMut(&[u8], T) -> Result<Option<()>, Error>,
+) -> Result<(), Error> {
+    let mut start = Vec::new();
+    loop {
+        let page = store.scan(&[kind], &start, ROWS_AT_ONCE)?;
+        for (key, value) in &page {
+            match rows::decode(key, value).and_then(|row| look(key, row)) {
+                Ok(_) | Err(Error::CorruptRow { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        start = [last, &[0][..]].concat();
+    }
+}
+
+pub(super) fn check<S: Store + ?Sized>(
+    store: &S,
+    see: &mut dyn FnMut(ScanFact) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let status = match copies::status(store) {
+        Err(Error::CorruptRow { .. }) => return Ok(()),
+        status => status?,
+    };
+    let mut wrong = |about, what: String| see(ScanFact::Wrong { about, what }).map(Some);
+    let copies_of = |blob| Ok(rows::read::<BlobCopies, _>(store, &keys::copies(blob))?.unwrap_or_default().regions);
+
+    if let Some(Policy { regions, unscanned: None }) = &status.policy {
+        each(store, keys::BLOB, |key, row: BlobRow| {
+            let Some(blob) = keys::blob_of(key).filter(|_| row.references > 0) else { return Ok(None) };
+            let known: Vec<(u16, Option<Slot>)> = copies_of(blob)?;
+            if known.iter().map(|(region, _)| region).eq(regions.iter().filter(|region| **region != blob.origin)) {
+                return Ok(None);
+            }
+            wrong(Subject::Blob(blob), format!("the copies of blob {blob} are not those of the policy"))
+        })?;
+    }
+    each(store, keys::COPIES, |key, row: BlobCopies| {
+        let Some(blob) = keys::blob_of(key) else { return Ok(None) };
+        let mut is_right = rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0);
+        for (target, slot) in row.regions {
+            let key = slot.map(|slot| keys::pending(Direction { target, origin: blob.origin }, slot));
+            is_right &= key.map_or(Ok(true), |key| store.get(&key).map(|row| row.is_some()))?;
+        }
+        if is_right {
+            return Ok(None);
+        }
+        wrong(Subject::Blob(blob), format!("blob {blob} has copies without a reference, or lacks a pending one"))
+    })?;
+
+    let backlogs: BTreeMap<_, _> = status.backlogs.into_iter().collect();
+    let mut counted: BTreeMap<Direction, ([u64; 4], u64)> = backlogs.keys().map(|key| (*key, ([0; 4], 0))).collect();
+    each(store, keys::PENDING, |key, PendingCopy { task, .. }| {
+        let Some((direction, slot)) = keys::direction_of(key).zip(keys::slot_of(key)) else { return Ok(None) };
+        let (counts, bytes) = counted.entry(direction).or_default();
+        counts[slot.queue as usize] += 1;
+        *bytes += u64::from(task.len);
+        let is_reached = backlogs.get(&direction).is_some_and(|backlog| backlog.queue(slot.queue).due <= slot.due);
+        if is_reached && copies_of(task.blob)?.contains(&(direction.target, Some(slot))) {
+            return Ok(None);
+        }
+        wrong(Subject::Blob(task.blob), format!("a pending copy of blob {} cannot be found", task.blob))
+    })?;
+    for (direction, counted) in counted {
+        if backlogs.get(&direction).map(|backlog| (backlog.queues.map(|head| head.count), backlog.bytes))
+            != Some(counted)
+        {
+            wrong(Subject::Group, format!("the pending copies of {direction:?} are miscounted"))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,315 @@
+//! Copies of blobs: the groups' rows against a model of the buckets, with replicators that die, fail and come late.
+#![allow(clippy::unwrap_used)]
+
+mod support;
+
+use std::collections::BTreeSet;
+
+use metadata::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, Queue};
+use metadata::namespace::needs_ticks;
+use metadata::op::{Change, FsOp, SetAttr};
+use metadata::outcome::Done;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::{BlobId, BlobRange, Content, NodeRef};
+use multicast::ids::{GroupId, SessionId};
+use proptest::prelude::*;
+use support::{Cluster, ROOT, name};
+
+const S: SessionId = SessionId(7);
+const HERE: GroupId = GroupId(0);
+const THERE: GroupId = GroupId(1);
+const REGIONS: u16 = 3;
+const BLOB_BYTES: u32 = 1000;
+const CLAIM_MS: u32 = 60_000;
+const EAST: Direction = Direction { target: 1, origin: 0 };
+
+/// Two groups, four files, and the buckets.
+struct World {
+    cluster: Cluster,
+    files: Vec<NodeRef>,
+    /// Each region with the blobs that it has.
+    buckets: BTreeSet<(u16, BlobId)>,
+    /// Tasks that were claimed and not reported.
+    claimed: Vec<(GroupId, Direction, CopyTask)>,
+    blobs: u64,
+}
+
+impl World {
+    fn new() -> World {
+        let mut cluster = Cluster::new(2);
+        cluster.open_session(S);
+        let files = (0..4).map(|number| cluster.mkfile(S, ROOT, &number.to_string())).collect();
+        // The scan takes one extent at a time.
+        cluster.step_rows = 8;
+        World { cluster, files, buckets: BTreeSet::new(), claimed: Vec::new(), blobs: 0 }
+    }
+
+    fn set(&mut self, home: GroupId, regions: &[u16]) {
+        self.cluster.submit(S, &FsOp::SetData { home, regions: regions.to_vec() }).unwrap();
+    }
+
+    fn write(&mut self, file: usize, origin: u16, (offset, len): (u64, u64)) -> BlobId {
+        self.blobs += 1;
+        let blob = BlobId { origin, writer: 5, sequence: self.blobs };
+        self.buckets.insert((origin, blob));
+        let source = BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 1, start: 0 };
+        self.change(file, Change::Blob { offset, len, source, fresh: true });
+        blob
+    }
+
+    fn change(&mut self, file: usize, change: Change) {
+        // It may be refused while the file's truncation goes on, or share a blob of another group.
+        let _ = self.cluster.write(S, self.files[file], vec![change]);
+    }
+
+    fn truncate(&mut self, file: usize, size: u64) {
+        let set = SetAttr { size: Some(size), ..SetAttr::default() };
+        let _ = self.cluster.submit(S, &FsOp::SetAttr { node: self.files[file], set });
+    }
+
+    fn move_away(&mut self, file: usize) {
+        let (node, name) = (self.files[file], name(&file.to_string()));
+        let to = GroupId(1 - node.home.0);
+        if self.cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name, node, to }).is_ok() {
+            self.files[file].home = to;
+        }
+    }
+
+    fn ranges(&self, file: usize) -> Vec<BlobRange> {
+        let node = self.files[file];
+        match self.cluster.read(node.home, &ReadOp::Content { ino: node.ino, offset: 0, len: u64::MAX }) {
+            Ok(ReadAnswer::Content { content: Content::Extents { extents, .. }, .. }) => {
+                extents.into_iter().filter_map(|extent| extent.source).collect()
+            }
+            Ok(ReadAnswer::Content { .. }) => Vec::new(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn status(&self, group: GroupId) -> CopyStatus {
+        let Ok(ReadAnswer::Copies(status)) = self.cluster.read(group, &ReadOp::Copies) else { panic!() };
+        status
+    }
+
+    fn backlog(&self, group: GroupId, direction: Direction) -> Backlog {
+        let found = self.status(group).backlogs.into_iter().find(|(other, _)| *other == direction);
+        found.map(|(_, backlog)| backlog).unwrap_or_default()
+    }
+
+    fn tick(&mut self, group: GroupId) {
+        self.cluster.on(group, |namespace| namespace.tick());
+    }
+
+    fn finish_scan(&mut self, group: GroupId) {
+        while needs_ticks(&self.cluster.stores[&group]).unwrap() {
+            self.tick(group);
+        }
+    }
+
+    fn wait(&mut self, seconds: i64) {
+        self.cluster.now += seconds * 1_000_000_000;
+    }
+
+    fn claim(&mut self, home: GroupId, direction: Direction, blobs: u64) -> Vec<CopyTask> {
+        let claim = Some(Claim { bytes_max: blobs * u64::from(BLOB_BYTES), lasts_ms: CLAIM_MS, is_in_target: true });
+        let outcome = self.cluster.submit(S, &FsOp::Replicate { home, direction, reports: Vec::new(), claim });
+        let Ok(Done::Claimed(tasks)) = outcome else { panic!("{outcome:?}") };
+        self.claimed.extend(tasks.iter().map(|task| (home, direction, *task)));
+        tasks
+    }
+
+    fn report(&mut self, (home, direction, task): (GroupId, Direction, CopyTask), succeeds: bool) {
+        self.buckets.extend(succeeds.then_some((direction.target, task.blob)));
+        let failure = (!succeeds).then(|| "the bucket is full".to_owned());
+        let reports = vec![CopyReport { blob: task.blob, number: task.number, failure }];
+        self.cluster.submit(S, &FsOp::Replicate { home, direction, reports, claim: None }).unwrap();
+    }
+
+    /// What a group with a finished scan does not list as pending, its regions have.
+    fn check(&self) {
+        self.cluster.check();
+        for (file, node) in self.files.iter().enumerate() {
+            let Some(policy) = self.status(node.home).policy.filter(|policy| policy.unscanned.is_none()) else {
+                continue;
+            };
+            for (range, &target) in
+                self.ranges(file).iter().flat_map(|range| policy.regions.iter().map(move |to| (range, to)))
+            {
+                let direction = Direction { target, origin: range.blob.origin };
+                let is_pending = Queue::ALL.into_iter().any(|queue| {
+                    let listed = self.cluster.read(node.home, &ReadOp::PendingCopies { direction, queue });
+                    matches!(listed, Ok(ReadAnswer::PendingCopies(all)) if all.iter().any(|copy| copy.task.blob == range.blob))
+                });
+                assert!(is_pending || self.buckets.contains(&(target, range.blob)), "{target} lacks {}", range.blob);
+            }
+        }
+    }
+
+    /// Healthy replicators work until nothing is pending.
+    fn settle(&mut self) {
+        for group in [HERE, THERE] {
+            self.finish_scan(group);
+            self.wait(3600);
+            for (direction, _) in self.status(group).backlogs {
+                for task in self.claim(group, direction, 1000) {
+                    self.report((group, direction, task), true);
+                }
+                assert_eq!(self.backlog(group, direction).pending(), 0);
+            }
+        }
+        self.check();
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Set(u16, BTreeSet<u16>),
+    Write(usize, u16, (u64, u64)),
+    Share(usize, usize, u64),
+    Punch(usize, (u64, u64)),
+    Truncate(usize, u64),
+    Move(usize),
+    Tick(u16),
+    Wait(i64),
+    Claim(u16, Direction, u64),
+    /// Any earlier task, also again.
+    Report(usize, bool),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let (file, group, region) = (|| 0..4_usize, || 0..2_u16, || 0..REGIONS);
+    let range = || (0..300_u64, 1..120_u64);
+    prop_oneof![
+        2 => (group(), prop::collection::btree_set(region(), 0..3)).prop_map(|(group, all)| Step::Set(group, all)),
+        6 => (file(), region(), range()).prop_map(|(file, origin, range)| Step::Write(file, origin, range)),
+        2 => (file(), file(), 0..300_u64).prop_map(|(from, to, offset)| Step::Share(from, to, offset)),
+        3 => (file(), range()).prop_map(|(file, range)| Step::Punch(file, range)),
+        1 => (file(), 0..300_u64).prop_map(|(file, size)| Step::Truncate(file, size)),
+        2 => file().prop_map(Step::Move),
+        6 => group().prop_map(Step::Tick),
+        1 => (1..100_i64).prop_map(Step::Wait),
+        6 => (group(), region(), region(), 1..6_u64)
+            .prop_map(|(group, target, origin, blobs)| Step::Claim(group, Direction { target, origin }, blobs)),
+        5 => (any::<usize>(), prop::bool::weighted(0.7)).prop_map(|(which, succeeds)| Step::Report(which, succeeds)),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn a_region_has_what_is_not_pending_and_in_the_end_everything(steps in prop::collection::vec(step(), 1..90)) {
+        let mut world = World::new();
+        for step in steps {
+            match step {
+                Step::Set(group, regions) => world.set(GroupId(group), &Vec::from_iter(regions)),
+                Step::Write(file, origin, range) => _ = world.write(file, origin, range),
+                Step::Share(from, to, offset) => {
+                    if let Some(source) = world.ranges(from).pop() {
+                        world.change(to, Change::Blob { offset, len: 10, source, fresh: false });
+                    }
+                }
+                Step::Punch(file, (offset, len)) => world.change(file, Change::Hole { offset, len }),
+                Step::Truncate(file, size) => world.truncate(file, size),
+                Step::Move(file) => world.move_away(file),
+                Step::Tick(group) => world.tick(GroupId(group)),
+                Step::Wait(seconds) => world.wait(seconds),
+                Step::Claim(group, direction, blobs) => _ = world.claim(GroupId(group), direction, blobs),
+                Step::Report(which, succeeds) if !world.claimed.is_empty() => {
+                    world.report(world.claimed[which % world.claimed.len()], succeeds);
+                }
+                Step::Report(..) => {}
+            }
+            world.check();
+        }
+        world.settle();
+    }
+}
+
+#[test]
+fn a_piece_that_is_cut_behind_the_scan_is_not_missed() {
+    let mut world = World::new();
+    world.write(0, 0, (0, 10));
+    world.write(0, 0, (10, 100));
+    world.set(HERE, &[1]);
+    world.tick(HERE);
+    // The scan stands at the piece that ends at 110, which now ends at 20.
+    world.change(0, Change::Hole { offset: 20, len: 90 });
+    world.finish_scan(HERE);
+    assert_eq!(world.backlog(HERE, EAST).pending(), 2);
+}
+
+#[test]
+fn new_blobs_get_three_quarters_of_a_claim_however_many_old_ones_wait() {
+    let mut world = World::new();
+    let old: Vec<BlobId> = (0..20).map(|at| world.write(0, 0, (at * 10, 10))).collect();
+    world.set(HERE, &[0, 1]);
+    world.finish_scan(HERE);
+    (0..20).for_each(|at| _ = world.write(1, 0, (at * 10, 10)));
+    let tasks = world.claim(HERE, EAST, 8);
+    assert_eq!((tasks.len(), tasks.iter().filter(|task| old.contains(&task.blob)).count()), (8, 2));
+    assert!(tasks.iter().all(|task| task.may_exist == old.contains(&task.blob)));
+}
+
+#[test]
+fn a_claim_expires_and_a_failed_copy_steps_aside_for_longer_each_time() {
+    let mut world = World::new();
+    world.set(HERE, &[1]);
+    let (first, second) = (world.write(0, 0, (0, 10)), world.write(1, 0, (0, 10)));
+    let task = world.claim(HERE, EAST, 1)[0];
+    assert_eq!((task.blob, world.claim(HERE, EAST, 9)[0].blob), (first, second));
+    world.report(world.claimed[1], true);
+    world.wait(59);
+    assert_eq!(world.claim(HERE, EAST, 9), []);
+    world.wait(1);
+    assert_eq!(world.claim(HERE, EAST, 9), [task]);
+    for pause in [5, 10, 20] {
+        world.report((HERE, EAST, task), false);
+        world.wait(pause - 1);
+        assert_eq!(world.claim(HERE, EAST, 9), []);
+        world.wait(1);
+        assert_eq!(world.claim(HERE, EAST, 9), [task]);
+    }
+}
+
+#[test]
+fn a_late_report_does_not_settle_a_later_request() {
+    let mut world = World::new();
+    world.set(HERE, &[1]);
+    world.write(0, 0, (0, 10));
+    let task = world.claim(HERE, EAST, 1)[0];
+    for regions in [&[][..], &[1]] {
+        world.set(HERE, regions);
+        world.finish_scan(HERE);
+    }
+    world.report((HERE, EAST, task), true);
+    assert_eq!(world.backlog(HERE, EAST).pending(), 1);
+}
+
+#[test]
+fn pending_copies_go_with_the_last_reference_and_a_moved_file_follows_its_new_group() {
+    let mut world = World::new();
+    world.set(HERE, &[1]);
+    world.set(THERE, &[2]);
+    world.write(0, 0, (0, 10));
+    world.write(1, 0, (0, 10));
+    world.truncate(0, 0);
+    world.move_away(1);
+    assert_eq!(world.backlog(HERE, EAST).pending(), 0);
+    assert_eq!(world.backlog(THERE, Direction { target: 2, origin: 0 }).pending(), 1);
+}
+
+#[test]
+fn the_check_finds_each_missing_row() {
+    use metadata::StoreMut;
+    let mut world = World::new();
+    world.set(HERE, &[1]);
+    world.finish_scan(HERE);
+    world.write(0, 0, (0, 10));
+    for kind in [0x21, 0x22, 0x23] {
+        let mut stores = world.cluster.stores.clone();
+        let store = stores.get_mut(&HERE).unwrap();
+        let key = store.rows().find(|(key, _)| key[0] == kind).unwrap().0.to_vec();
+        store.delete(&key).unwrap();
+        let found = metadata::check::check(&stores).unwrap();
+        assert!(found.iter().any(|violation| violation.what.contains("cop")), "{kind:#x}: {found:?}");
+    }
+}
