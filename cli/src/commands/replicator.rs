@@ -26,7 +26,7 @@ use crate::config::Cluster;
 use crate::exit::{Exit, Failure, Result};
 use crate::units::ByteSize;
 
-/// Copies under way per worker, and their bytes per origin.
+/// Copies under way per worker, and their bytes per direction.
 const BLOBS_AT_ONCE: usize = 64;
 const BYTES_AT_ONCE: usize = 32 << 20;
 /// A claim is for so much of the allowed rate, and at most for so many bytes.
@@ -50,8 +50,8 @@ pub struct Replicator {
     /// The time until which the rate is used up.
     paced_until: Mutex<Instant>,
     workers: Mutex<BTreeMap<(GroupId, Direction), Arc<Worker>>>,
-    /// The memory for each origin's blobs: an origin that is away keeps only its own.
-    budgets: Mutex<BTreeMap<u16, Arc<Semaphore>>>,
+    /// The memory for each direction's blobs, so that a bucket that hangs, at either end, holds up no other.
+    budgets: Mutex<BTreeMap<Direction, Arc<Semaphore>>>,
     /// Lives while a worker does.
     client: Mutex<Weak<Client>>,
     store: Mutex<Option<BlobStore>>,
@@ -182,7 +182,7 @@ impl Replicator {
     async fn copy(&self, store: &BlobStore, direction: Direction, task: CopyTask) -> CopyReport {
         let budget = {
             let mut budgets = self.budgets.lock();
-            budgets.entry(direction.origin).or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE))).clone()
+            budgets.entry(direction).or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE))).clone()
         };
         let _room = budget.acquire_many(task.len.min(BLOB_BYTES_MAX)).await;
         sleep_until(self.reserve(task.len)).await;
