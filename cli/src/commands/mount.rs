@@ -230,10 +230,6 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
         let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
         let _unfinished = has_journals.then(|| mounts::note_unfinished(&plan.point));
-        let (mount, store) = tokio::select! {
-            started = start(&plan) => started?,
-            signal = &mut ended => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
-        };
         if let Some(rate) = plan.replicate {
             // A client of its own, with none of the mount's options for waiting and reading.
             let client_options = ClientOptions {
@@ -243,6 +239,10 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             };
             tokio::spawn(super::replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
         }
+        let (mount, store) = tokio::select! {
+            started = start(&plan) => started?,
+            signal = &mut ended => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
+        };
         let point = plan.point.display().to_string();
         if detached {
             Parent::unbind()?;
