@@ -61,7 +61,7 @@ pub struct StoreLimits {
     pub memory_bytes_max: usize,
     /// Insert written blobs into the cache. Default yes.
     pub cache_writes: bool,
-    /// Shorter written blobs are cached only in memory: a file for each costs as much as its upload. Default 0.
+    /// Shorter written blobs are cached only in memory: creating a file for each slows small writes. Default 0.
     pub disk_write_bytes_min: u32,
 }
 
