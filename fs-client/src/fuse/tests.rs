@@ -596,12 +596,19 @@ fn mount_never_looks_back(mode: Variant) {
     }
     let over = std::sync::atomic::AtomicBool::new(false);
     let load = || over.load(std::sync::atomic::Ordering::Acquire);
+    // Linux marks attributes as valid before it has stored them, and reads them without a lock. So a `stat` that
+    // overlaps another one of the same file can return the old ones, whatever the mount does.
+    let turns = [(); 2].map(parking_lot::Mutex::new);
+    let time_of = |name: usize| {
+        let _turn = turns[name].lock();
+        fs::metadata(&names[name].1).unwrap().mtime()
+    };
     std::thread::scope(|scope| {
         for _ in 0..4 {
             scope.spawn(|| {
                 let mut newest = 0;
                 while !load() {
-                    let [b, a] = [1, 0].map(|name: usize| fs::metadata(&names[name].1).unwrap().mtime());
+                    let [b, a] = [1, 0].map(time_of);
                     assert!(a >= b && a >= newest, "a of {a}, b of {b}, {newest} was seen");
                     newest = a;
                 }
