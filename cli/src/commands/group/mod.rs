@@ -26,7 +26,7 @@ const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 #[command(after_help = "Examples:
   globalfs group list
   globalfs group create sa --on sa-1         a new group
-  globalfs group add-learner eu us-1         us reads what is placed on eu from a replica of its own
+  globalfs group add-learner eu us-2         us-2 gets a replica of what is placed on eu
   globalfs group replace eu eu-2 eu-4        eu-4 votes in place of eu-2
   globalfs group recover eu --from ap-1      a quorum of eu's disks is lost for good
 
@@ -64,8 +64,8 @@ Each region with `follow = true` then gets a learner of every group that has no 
     Delete(founding::DeleteArgs),
     /// Add a non-voting replica, from which mounts in its region read
     #[command(after_help = "Examples:
-  globalfs group add-learner eu us-1
-  globalfs group add-learner eu us-1 --no-wait --json")]
+  globalfs group add-learner eu us-2
+  globalfs group add-learner eu us-2 --no-wait --json")]
     AddLearner(Change),
     /// Remove a learner and delete its replica
     #[command(after_help = "Examples:
@@ -242,7 +242,10 @@ async fn replace(
     let members = operator.members(group).await?;
     // An interrupted run may have done half of the work.
     let known = members.member(new.id);
-    if members.member(old.id).is_none() && known.is_none() {
+    // A learner may merely follow, unless it waits for the place that `old` has left in a full group.
+    let has_room_for_one = members.voters().count() + 1 == multicast::membership::VOTERS_MAX;
+    let is_begun = known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
+    if members.member(old.id).is_none() && !is_begun {
         return Err(Failure::new(Exit::Exists, format!("{} is no member of group {}", old.name, group.name)));
     }
     if options.no_wait && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
