@@ -60,6 +60,8 @@ pub struct Position(u64);
 pub struct Caller {
     /// [`Journals::position`] when the call began.
     pub after: Position,
+    /// [`Journals::losses`] when the call began.
+    pub losses: u64,
     /// `None` for the mount's own background work.
     pub origin: Option<Origin>,
     /// False if the update must be a command of its own: it was sent before, or its group has no journals.
@@ -107,11 +109,17 @@ impl Journals {
         self.next
     }
 
+    /// The number of journals that have lost entries.
+    #[must_use]
+    pub fn losses(&self) -> u64 {
+        self.losses.count()
+    }
+
     /// Decides on an update.
     pub fn update(&mut self, now: Duration, progress: &Progress, op: &FsOp, caller: Caller) -> UpdateStep {
         let inodes = op.guarded_inodes();
         // Locks are still released.
-        if !inodes.is_empty() && caller.origin.is_some_and(|origin| self.losses.stops(origin)) {
+        if !inodes.is_empty() && caller.origin.is_some_and(|origin| self.losses.stops(origin, caller.losses)) {
             return UpdateStep::Stop;
         }
         let home = op.journal_home().filter(|_| caller.may_journal);
@@ -155,7 +163,8 @@ impl Journals {
             return Some(UpdateStep::Wait);
         }
         let journal = self.running.get_mut(&home)?;
-        if journal.bytes() > self.copy_bytes_max {
+        // Even a grant that exceeds the bound serves one update, or it would be requested for ever.
+        if journal.bytes() > self.copy_bytes_max && journal.accepted() > 0 {
             journal.end();
         }
         let step = journal.append(now, progress, op, (self.next, caller))?;
@@ -312,5 +321,14 @@ impl Journals {
             }
         }
         None
+    }
+
+    /// Gives up all journals, because the session ends. Returns what that loses.
+    pub fn abandon(&mut self) -> Vec<Loss> {
+        let why = "the mount has ended before they were committed; some may yet arrive";
+        let running = std::mem::take(&mut self.running).into_iter();
+        running
+            .filter_map(|(group, journal)| self.losses.record(group, why.into(), journal.into_uncommitted()))
+            .collect()
     }
 }

@@ -86,6 +86,7 @@ impl From<&Error> for Errno {
             Error::Data(datastore::Error::Full { by_quota: true, .. }) => Errno::EDQUOT,
             Error::SessionLost { .. }
             | Error::Overtaken { .. }
+            | Error::AfterLoss
             | Error::Refused { .. }
             | Error::Data(_)
             | Error::Net(_)

@@ -47,6 +47,9 @@ pub enum Error {
         /// The group.
         group: GroupId,
     },
+    /// A change was not made, because it may build on earlier ones that a journal has lost.
+    #[error("a change was refused, because earlier ones of the same login or service were lost")]
+    AfterLoss,
     /// A node refused a request as invalid: client and node are incompatible.
     #[error("node {node} refused a request: {why}")]
     Refused {
@@ -103,7 +106,7 @@ impl Error {
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
-            Error::Posix(_) => ErrorClass::Application,
+            Error::Posix(_) | Error::AfterLoss => ErrorClass::Application,
             Error::Timeout { .. }
             | Error::Unreachable { .. }
             | Error::SessionLost { .. }

@@ -84,14 +84,17 @@ impl Journaling {
     pub async fn append(&self, update: &Update, is_uploading: bool) -> Result<Option<(Outcome, Position)>> {
         let group = update.destinations.first().map_or(GroupId::GLOBAL, |destination| destination.group);
         let may_journal = !update.is_uncertain() && self.has_journals(group);
-        let (origin, after) = (origin::of_asker(), self.journals.lock().position());
-        let caller = Caller { after, origin, may_journal, is_uploading };
+        let origin = origin::of_asker();
+        let caller = {
+            let journals = self.journals.lock();
+            Caller { after: journals.position(), losses: journals.losses(), origin, may_journal, is_uploading }
+        };
         let decide = |journals: &mut Journals| {
             let position = journals.position();
             match journals.update(now(), self.cache().progress(), &update.op, caller) {
                 UpdateStep::Answer(outcome) => Some(Ok(Some((outcome, position)))),
                 UpdateStep::Send => Some(Ok(None)),
-                UpdateStep::Stop => Some(Err(Errno::EIO.into())),
+                UpdateStep::Stop => Some(Err(Error::AfterLoss)),
                 UpdateStep::Wait => None,
             }
         };
@@ -277,6 +280,7 @@ impl Volume for Journaling {
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
+        self.with(Journals::abandon).iter().for_each(log_loss);
         self.inner.close()
     }
 }

@@ -11,9 +11,20 @@ const NO_LOGIN: u32 = u32::MAX;
 /// Keeps the numbers of logins apart from those of sessions.
 const LOGIN: u64 = 1 << 32;
 
+tokio::task_local! {
+    /// The thread whose `close` or `fsync` a flush serves. A flush has no asker, which would make it wait for drafts.
+    static WRITER: Option<Thread>;
+}
+
+/// Runs a flush whose updates count as those of `writer`.
+pub(crate) fn written_by<T>(writer: Option<Thread>, flush: impl Future<Output = T>) -> impl Future<Output = T> {
+    WRITER.scope(writer, flush)
+}
+
 /// The origin of the thread that this task works for; `None` in the mount's background work.
 pub(crate) fn of_asker() -> Option<Origin> {
-    known_asker().map(|thread| Origin(login(thread).or_else(|| session(thread)).unwrap_or(0)))
+    let thread = known_asker().or_else(|| WRITER.try_with(|writer| *writer).ok()?)?;
+    Some(Origin(login(thread).or_else(|| session(thread)).unwrap_or(0)))
 }
 
 fn login(thread: Thread) -> Option<u64> {

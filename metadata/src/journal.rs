@@ -131,7 +131,7 @@ impl Numbers {
 
 impl FsOp {
     /// The existing inodes whose leases this update must respect; a name counts as its directory. Locks, access times
-    /// and the release of orphans need no lease: no outcome of an entry depends on them.
+    /// and the release of orphans need no lease: the mount's copy executes nothing that depends on them.
     #[must_use]
     pub fn guarded_inodes(&self) -> SmallVec<[NodeRef; 4]> {
         match self {

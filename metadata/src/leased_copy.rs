@@ -89,7 +89,8 @@ impl LeasedCopy {
         let (node, changes) = match op {
             FsOp::Write { node, changes, .. } => (node, &changes[..]),
             FsOp::SetAttr { node, set } if set.size.is_some() => (node, &[][..]),
-            _ => return true,
+            // The group may have deleted an orphan since. Only a change of content proves that it is still open.
+            _ => return op.guarded_inodes().iter().all(|node| self.attr(node.ino).is_none_or(|attr| attr.nlink > 0)),
         };
         let shared = changes.iter().filter(|change| matches!(change, Change::Blob { fresh: false, .. }));
         self.inodes.get(&node.ino) == Some(&Held::Whole)

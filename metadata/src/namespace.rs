@@ -64,6 +64,8 @@ pub struct Namespace<S> {
     /// The undo log, present while an update may still be refused after it has written.
     pub(crate) undo: Option<Undo>,
     pub(crate) step_rows: usize,
+    /// The number of updates in the executing command, which share `step_rows` for their deletions.
+    pub(crate) updates: usize,
     /// The group's feature level. Behaviour that differs from the first release must be conditional on it or, for
     /// updates that may have several destinations, on the level in [`verdict::Agreement`].
     pub(crate) level: Level,
@@ -79,7 +81,8 @@ impl<S: StoreMut> Namespace<S> {
             return Err(Error::OtherGroup { found: volume.group, expected: group });
         }
         let (changes, step_rows, level) = (Changes::default(), STEP_ROWS_MAX, Level::NEWEST);
-        Ok(Namespace { group, volume, store, changes, failure: None, undo: None, step_rows, level, now: TimeNs(0) })
+        let (failure, undo, now) = (None, None, TimeNs(0));
+        Ok(Namespace { group, volume, store, changes, failure, undo, step_rows, updates: 1, level, now })
     }
 
     /// Overrides the level, which defaults to the newest. When driven by a log, every entry sets it.
@@ -238,7 +241,10 @@ impl<S: StoreMut> Namespace<S> {
         let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
             return Ok(Err(OpError::Errno(Errno::Malformed)));
         } else if let FsOp::Batch(batch) = &op {
-            return Ok(Ok(Done::Batch(Box::new(self.run_batch(now, session, batch, around)?))));
+            self.updates = batch.entries.len().max(1);
+            let outcome = self.run_batch(now, session, batch, around);
+            self.updates = 1;
+            return Ok(Ok(Done::Batch(Box::new(outcome?))));
         } else if !command.is_multi_group() && self.level >= JOURNAL_LEVEL && self.recall(now, &op)? {
             return Ok(Err(OpError::Stale(Vec::new())));
         } else if !op.outline().is_joint {

@@ -238,7 +238,7 @@ pub struct JournalRow {
     pub id: u64,
     /// The [`LeaseBlock`]s in which it has leases; none once it has ended.
     pub blocks: BTreeSet<u64>,
-    /// The numbers of its next inodes. They pass to the session's next journal.
+    /// The numbers of its next inodes.
     pub numbers: Numbers,
     /// Present once another update has met one of its leases.
     pub recall: Option<Recall>,

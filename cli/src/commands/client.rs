@@ -316,7 +316,7 @@ pub fn client_failure(error: fs_client::Error) -> Failure {
         Error::MountPoint { why, .. } if why.contains("os error") => Exit::Failed,
         Error::MountPoint { .. } => Exit::Exists,
         Error::Posix(errno) => return posix_failure(*errno, error),
-        Error::Kernel { .. } => return Failure::from(error),
+        Error::Kernel { .. } | Error::AfterLoss => return Failure::from(error),
     };
     Failure { exit, error: error.into() }
 }

@@ -249,6 +249,12 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         let mut warnings = [mount.warnings(), &mount_host::warnings()].concat();
         warnings.extend(log.warning());
+        if let (None, None, Some((place, _))) =
+            (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
+        {
+            let remedy = "choose a folder on a local disk with cache_dir=, or set cache_size=0";
+            warnings.push(format!("this mount has no disk cache, as {} cannot hold one: {remedy}", place.display()));
+        }
         let (region, pid) = (&plan.client_options.region, std::process::id());
         let mut details = json!({ "mount": point, "region": region, "pid": pid });
         if !warnings.is_empty() {

@@ -11,6 +11,8 @@ use super::running::Uncommitted;
 
 /// Bound of the inodes with an unreported loss. Beyond it the oldest inodes are forgotten.
 const INODES_MAX: usize = 1 << 20;
+/// So many of the latest losses stop the calls that were waiting when they happened.
+const RECENT_MAX: usize = 64;
 
 /// Programs that may depend on each other's changes: a login, a script with its commands, a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +35,8 @@ pub(super) struct Losses {
     inodes: BTreeSet<InodeId>,
     /// Their next update fails: `gzip` must not remove a file whose compressed copy is lost.
     origins: BTreeSet<Origin>,
+    /// The latest losses, each with its number and origins. A login may have many calls waiting.
+    recent: VecDeque<(u64, BTreeSet<Origin>)>,
     is_any: bool,
 }
 
@@ -47,6 +51,8 @@ impl Losses {
             return None;
         }
         self.is_any = true;
+        self.recent.push_back((self.count() + 1, origins.clone()));
+        self.recent.drain(..self.recent.len().saturating_sub(RECENT_MAX));
         self.origins.append(&mut origins);
         self.inodes.extend(entries.iter().flat_map(|lost| &lost.inodes));
         while self.inodes.len() > INODES_MAX {
@@ -55,8 +61,14 @@ impl Losses {
         Some(Loss { group, why, ops: entries.iter().filter_map(|lost| decode_op(&lost.entry.op).ok()).collect() })
     }
 
-    pub fn stops(&mut self, origin: Origin) -> bool {
-        self.origins.remove(&origin)
+    pub fn count(&self) -> u64 {
+        self.recent.back().map_or(0, |(number, _)| *number)
+    }
+
+    /// True if a call must fail that began after `count` losses.
+    pub fn stops(&mut self, origin: Origin, count: u64) -> bool {
+        let mut since = self.recent.iter().rev().take_while(|(number, _)| *number > count);
+        self.origins.remove(&origin) || since.any(|(_, origins)| origins.contains(&origin))
     }
 
     pub fn take(&mut self, ino: Option<InodeId>) -> bool {

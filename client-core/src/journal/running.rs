@@ -28,6 +28,8 @@ const IDLE: Duration = Duration::from_secs(1);
 /// Updates are answered only this long after a reply, and after the start of an upload that has not ended. That bounds
 /// what a mount can lose that is cut off from its group or its bucket.
 const TRUST: Duration = Duration::from_secs(1);
+/// The longest round trip that is taken for the link's own, rather than for an outage.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
 /// Callers wait while so many entries, or bytes of them, are not committed.
 const UNCOMMITTED_MAX: usize = 4096;
 const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
@@ -70,6 +72,10 @@ struct Leases {
     /// They hold as far as the stream of this epoch has come: a revocation invalidates it.
     epoch: Option<Epoch>,
     answered_at: Duration,
+    /// How long that reply took.
+    took: Duration,
+    /// It took much longer than the one before, so it may be a stored reply from before an outage.
+    is_late: bool,
     /// The group's time in that reply.
     group_time: TimeNs,
     last_time: TimeNs,
@@ -98,6 +104,7 @@ enum Upload {
 /// The batch that is under way.
 #[derive(Debug)]
 struct Sent {
+    at: Duration,
     entries: usize,
     requests: Vec<LeaseRequest>,
     ends: bool,
@@ -236,7 +243,8 @@ impl Journal {
         let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX;
         let waiting = self.uncommitted.front().filter(|oldest| oldest.upload == Upload::Running);
         let trusted_since = waiting.map_or(leases.answered_at, |oldest| oldest.since.min(leases.answered_at));
-        if self.is_ending || is_full || !is_current || now.saturating_sub(trusted_since) > TRUST {
+        let is_trusted = !leases.is_late && now.saturating_sub(trusted_since) <= TRUST;
+        if self.is_ending || is_full || !is_current || !is_trusted {
             self.is_hurried = true;
             return Some(UpdateStep::Wait);
         }
@@ -313,7 +321,7 @@ impl Journal {
         self.is_hurried &= !has_all;
         let requests = Some(std::mem::take(&mut self.requests)).filter(|_| !self.is_ending).unwrap_or_default();
         let (ends, epoch) = (self.is_ending && has_all, progress.stream(self.home).map(|(epoch, _)| epoch));
-        self.sent = Some(Sent { entries: entries.len(), requests: requests.clone(), ends, epoch });
+        self.sent = Some(Sent { at: now, entries: entries.len(), requests: requests.clone(), ends, epoch });
         Some(Batch { home: self.home, journal: self.id, begins: self.leases.is_none(), entries, requests, ends })
     }
 
@@ -350,6 +358,8 @@ impl Journal {
             }
             None => {}
         }
+        let took = now.saturating_sub(sent.at);
+        let is_late = took > TRUST + self.leases.as_ref().map_or(Duration::ZERO, |last| last.took.min(ROUND_TRIP_MAX));
         let (copy, last_time) = match self.leases.take() {
             Some(Leases { mut copy, last_time, .. }) => (copy.extend(outcome).map(|()| copy), last_time),
             None => (LeasedCopy::new(self.home, session, outcome), outcome.time),
@@ -359,7 +369,8 @@ impl Journal {
             Err(error) => return Continuation::Ends(format!("the rows of a lease are unusable: {error}")),
         };
         let BatchOutcome { index, time: group_time, .. } = *outcome;
-        self.leases = Some(Leases { copy, index, epoch: sent.epoch, answered_at: now, group_time, last_time });
+        let (epoch, answered_at) = (sent.epoch, now);
+        self.leases = Some(Leases { copy, index, epoch, answered_at, took, is_late, group_time, last_time });
         self.bytes += outcome.rows.iter().map(|(key, value)| key.len() + value.len() + ROW_BYTES).sum::<usize>();
         self.is_ending |= outcome.is_recalled;
         if !outcome.granted.is_empty() {

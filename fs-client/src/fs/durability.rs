@@ -5,7 +5,7 @@ use std::sync::Arc;
 use metadata::types::InodeId;
 
 use super::file::{ErrorRecipient, OpenFile};
-use super::{Fs, FsResult, log_errno};
+use super::{Fs, FsResult, known_asker, log_errno};
 use crate::errno::Errno;
 
 impl Fs {
@@ -21,7 +21,7 @@ impl Fs {
 
     /// Commits a file's data and attributes. In a journal that includes its name and all earlier changes in its group.
     pub async fn sync_file(self: &Arc<Self>, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
-        let flushed = self.write_back(file).await;
+        let flushed = self.write_back_for(file, known_asker()).await;
         let committed = self.sync_journals(Some(file.ino)).await;
         if committed == Err(Errno::EIO) {
             // The journal reports a loss once, but every open handle must hear of it.

@@ -28,10 +28,11 @@ use super::blobs::{Blobs, blob_id, blob_range};
 use super::facts::Facts;
 use super::file::{ErrorRecipient, FileState, OpenFile};
 use super::write_state::{Delivery, Failure};
-use super::{Fs, FsResult, log_errno};
+use super::{Fs, FsResult, Thread, known_asker, log_errno};
 use crate::buffer::{Data, LOOSE, Segment, WriteBuffer};
 use crate::errno::Errno;
 use crate::error::Error;
+use crate::origin;
 use crate::volume::Update;
 use crate::waiting::note_progress;
 
@@ -61,7 +62,7 @@ impl Fs {
 
     /// As [`Fs::flush`], for fsync or close of one of several handles: a loss is reported once to each.
     pub async fn flush_for(self: &Arc<Self>, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
-        let flushed = self.write_back(file).await;
+        let flushed = self.write_back_for(file, known_asker()).await;
         self.report_loss(file, &recipient).and(flushed)
     }
 
@@ -74,10 +75,17 @@ impl Fs {
 
     /// Commits the data written so far. A loss of data stays recorded, for fsync or close to report.
     pub async fn write_back(self: &Arc<Self>, file: &Arc<OpenFile>) -> FsResult<()> {
+        self.write_back_for(file, None).await
+    }
+
+    /// As [`Fs::write_back`]. The data are a change of `writer`'s, so they are dropped if its earlier ones were lost.
+    pub(super) async fn write_back_for(self: &Arc<Self>, file: &Arc<OpenFile>, writer: Option<Thread>) -> FsResult<()> {
         if !file.is_unsaved() {
             return Ok(());
         }
-        let flushed = self.spawn_flush(file).await.unwrap_or(Err(Errno::EIO));
+        let (fs, file) = (self.clone(), file.clone());
+        let flush = origin::written_by(writer, async move { fs.flush_now(&file).await });
+        let flushed = tokio::spawn(flush).await.unwrap_or(Err(Errno::EIO));
         if flushed.is_ok() {
             note_progress();
         }
@@ -447,6 +455,7 @@ fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
         _ if update.is_uncertain() => Failure::InDoubt(errno, update.clone()),
         // The outcome will never be known, and a repeated append might appear twice.
         Error::SessionLost { .. } | Error::Overtaken { .. } if at == WriteAt::End => Failure::Dropped(errno),
+        Error::AfterLoss => Failure::Dropped(errno),
         _ => Failure::Retry(errno),
     }
 }

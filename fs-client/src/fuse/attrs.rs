@@ -10,6 +10,7 @@ use metadata::types::{FileKind, NAME_BYTES_MAX};
 
 use super::answers::{NO_TTL, attr_ttl, reply_xattr};
 use super::convert::{file_attr, name as to_name};
+use super::name_leases::DirectoryRequest;
 use super::opening::Caller;
 use super::{FuseFilesystem, SYNC_ATTRIBUTE, errno};
 use crate::errno::Errno;
@@ -63,8 +64,16 @@ impl FuseFilesystem {
         });
     }
 
+    /// Notes a request during which the kernel locks the inode, if that is a directory: expiring a name there would
+    /// block beyond the reach of signals.
+    pub(super) fn begin_locked(&self, number: INodeNo) -> Option<DirectoryRequest> {
+        let is_directory = self.fs.node(self.ino(number)).kind == FileKind::Directory;
+        is_directory.then(|| self.caches.begin_request(number.0))?
+    }
+
     /// `set.kill_privileges` arrives as the kernel's flag, which older kernels never set.
     pub(super) fn set_attr(&self, req: &Request, ino: INodeNo, mut set: SetAttr, reply: ReplyAttr) {
+        let request = self.begin_locked(ino);
         let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
         // Set-id bits are cleared when the owner changes, and when an unprivileged caller changes the content.
         let changes_owner = node.kind != FileKind::Directory && (set.uid.is_some() || set.gid.is_some());
@@ -72,6 +81,7 @@ impl FuseFilesystem {
         set.kill_privileges = set.mode.is_none() && (set.kill_privileges || changes_owner || truncates);
         let fs = self.fs.clone();
         let work = async move {
+            let _request = request;
             let node = fs.settled_node(ino).await?;
             if set == SetAttr::default() { fs.stat(node).await } else { fs.set_attr(node, set).await }
         };

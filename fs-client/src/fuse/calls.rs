@@ -315,9 +315,12 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let _span = self.begin(RequestKind::Xattr, req, ino);
-        let condition = xattr_condition(flags);
+        let (condition, request) = (xattr_condition(flags), self.begin_locked(ino));
         let (fs, ino, name, value) = (self.fs.clone(), self.ino(ino), to_name(name), Bytes::copy_from_slice(value));
-        let work = async move { fs.set_xattr(fs.settled_node(ino).await?, name, value, condition).await };
+        let work = async move {
+            let _request = request;
+            fs.set_xattr(fs.settled_node(ino).await?, name, value, condition).await
+        };
         self.answer_to(req, work, move |set| reply_empty(set, reply));
     }
 
@@ -335,8 +338,11 @@ impl Filesystem for FuseFilesystem {
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let _span = self.begin(RequestKind::Xattr, req, ino);
-        let (fs, ino, name) = (self.fs.clone(), self.ino(ino), to_name(name));
-        let work = async move { fs.remove_xattr(fs.settled_node(ino).await?, name).await };
+        let (request, fs, ino, name) = (self.begin_locked(ino), self.fs.clone(), self.ino(ino), to_name(name));
+        let work = async move {
+            let _request = request;
+            fs.remove_xattr(fs.settled_node(ino).await?, name).await
+        };
         self.answer_to(req, work, move |removed| reply_empty(removed, reply));
     }
 

@@ -102,7 +102,11 @@ impl FuseFilesystem {
         if !self.fs.needs_dir_sync() {
             return reply.ok();
         }
-        let (fs, dir) = (self.fs.clone(), self.ino(ino));
-        self.answer_to(req, async move { fs.sync_dir(dir).await }, move |synced| reply_empty(synced, reply));
+        let (fs, dir, request) = (self.fs.clone(), self.ino(ino), self.begin_locked(ino));
+        let work = async move {
+            let _request = request;
+            fs.sync_dir(dir).await
+        };
+        self.answer_to(req, work, move |synced| reply_empty(synced, reply));
     }
 }

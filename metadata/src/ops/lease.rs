@@ -91,7 +91,8 @@ impl<S: StoreMut> Namespace<S> {
         self.put(keys::leases(number), rows::encode(&block))
     }
 
-    /// Ends all leases of a journal, and returns what is left of its row.
+    /// Ends all leases of a journal, and returns what is left of its row. Its unused numbers are dropped: programs may
+    /// still have files open that lost entries had created under them.
     pub(super) fn end_journal(&mut self, session: SessionId, journal: JournalRow) -> Result<JournalRow, Error> {
         for &number in &journal.blocks {
             let key = keys::leases(number);
@@ -99,7 +100,7 @@ impl<S: StoreMut> Namespace<S> {
             block.holders.retain(|(holder, _)| *holder != session);
             if block.holders.is_empty() { self.remove(&key)? } else { self.put(key, rows::encode(&block))? }
         }
-        let ended = JournalRow { id: journal.id, numbers: journal.numbers, ..JournalRow::default() };
+        let ended = JournalRow { id: journal.id, ..JournalRow::default() };
         self.put(keys::journal(session), rows::encode(&ended))?;
         Ok(ended)
     }

@@ -20,7 +20,7 @@ impl<S: StoreMut> Namespace<S> {
         let mut holders = self.sessions()?;
         holders.retain(|known| *known != session || holder == Some(session));
         if holders.is_empty() {
-            return self.delete_inode(row, self.step_rows);
+            return self.delete_inode(row, self.step_rows / self.updates);
         }
         self.put_inode(&row)?;
         self.changes.orphans.push(row.attr.ino);

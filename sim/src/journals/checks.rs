@@ -237,7 +237,9 @@ impl Checks {
                 return Err(format!("{op:?} of mount {mount} is committed without its data"));
             }
             for &ino in &entries[at].inodes {
-                self.leases.insert((group, ino), mount);
+                if let Some(other) = self.leases.insert((group, ino), mount).filter(|other| *other != mount) {
+                    return Err(format!("{op:?} of mount {mount} changes {ino}, which mount {other} holds"));
+                }
                 self.changes.entry((group, ino)).or_default().push((index, Some(mount)));
             }
             (entries[at].is_committed, next) = (true, at + 1);

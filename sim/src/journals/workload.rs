@@ -156,7 +156,8 @@ impl World {
         let uploads = matches!(op, FsOp::Write { .. }) && self.rnd.chance(500);
         let is_uploading = uploads && !self.has(JournalBug::SkipUpload);
         let (now, own) = (self.time(), &mut self.mounts[mount]);
-        let caller = Caller { after: position, origin, may_journal: own.has_journals, is_uploading };
+        let losses = own.journals.losses();
+        let caller = Caller { after: position, losses, origin, may_journal: own.has_journals, is_uploading };
         let entry = (self.checks.accepted(mount), own.journals.position());
         match own.journals.update(now, &own.progress, op, caller) {
             UpdateStep::Wait => return Ok(true),

@@ -149,6 +149,55 @@ fn a_loss_is_told_to_every_handle_to_the_directory_and_to_its_origin() {
 }
 
 #[test]
+fn fsync_of_a_file_commits_its_name() {
+    run_alone(async {
+        let pair = pair().await;
+        let (_, file) = make_file(&pair.journaling, ROOT, "synced").await;
+        assert!(pair.journaling.journaling.as_ref().unwrap().holds(ROOT));
+        assert!(!pair.is_committed(ROOT, "synced").await);
+        pair.journaling.sync_file(&file, ErrorRecipient::mount()).await.unwrap();
+        assert!(pair.is_committed(ROOT, "synced").await);
+    });
+}
+
+#[test]
+fn the_number_of_a_lost_file_is_never_given_to_another() {
+    run_alone(async {
+        let pair = pair().await;
+        let (lost, _still_open) = make_file(&pair.journaling, ROOT, "lost").await;
+        pair.lose_journal().await;
+        assert!(make(&pair.journaling, ROOT, "next", NewNode::File).await.ino > lost.ino);
+    });
+}
+
+#[test]
+fn a_loss_stops_every_waiting_call_of_its_origin_and_its_next_write() {
+    run_alone(asked_by(std::process::id(), async {
+        let pair = pair().await;
+        let fs = &pair.journaling;
+        let far = node(&make(&pair.plain, ROOT, "far", NewNode::Directory { placement: Some(GroupId(1)) }).await);
+        for name in ["one", "two", "manifest"] {
+            make(&pair.plain, far, name, NewNode::File).await;
+            fs.lookup(far, &name.into()).await.unwrap();
+        }
+        let manifest = node(&fs.lookup(far, &"manifest".into()).await.unwrap());
+        make(fs, ROOT, "compressed", NewNode::File).await;
+        let remove = async |name: &'static str| fs.remove(far, &name.into(), false).await;
+        let (one, two, ()) = tokio::join!(remove("one"), remove("two"), pair.lose_journal());
+        assert_eq!([one, two], [Err(Errno::EIO); 2]);
+
+        make(fs, ROOT, "copied", NewNode::File).await;
+        pair.lose_journal().await;
+        fs.table.open(manifest.ino, manifest.kind, manifest.home);
+        let file = fs.table.file(manifest.ino).unwrap();
+        write(fs, &file, 0, b"copied").await;
+        assert_eq!(fs.flush_for(&file, ErrorRecipient::mount()).await, Err(Errno::EIO));
+        fs.write_back(&file).await.unwrap();
+        assert_eq!(pair.plain.attr(manifest).await.unwrap().size, 0);
+    }));
+}
+
+#[test]
 fn close_does_not_wait_for_the_upload_and_no_group_hears_of_the_data_before_it_ends() {
     run_alone(async {
         let (pair, faults) = pair_with_faults().await;
