@@ -97,7 +97,11 @@ pub enum Command {
     Data(commands::data::DataArgs),
     /// Copy file contents into a region's bucket, beside its nodes
     Replicate(commands::replicate::ReplicateArgs),
-    /// Show, add or remove regions
+    /// Run a cache node, or add, list and remove them
+    Cache(commands::cache::CacheArgs),
+    /// Load files into the cache before they are read
+    Warmup(commands::warmup::WarmupArgs),
+    /// Show, add or remove regions; make mirrors; go on without a lost region
     Region(commands::region::RegionArgs),
     /// Create or delete replica groups, show or change their members
     Group(commands::group::GroupArgs),

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use common::cluster::{Cluster, Options, Part, REGIONS};
+use common::cluster::{Cluster, Options, Part, REGIONS, eventually};
 use common::files::Random;
 
 const BLOB: usize = 200_000;
@@ -53,26 +53,9 @@ fn check(cluster: &Cluster, files: &BTreeMap<String, Vec<u8>>) {
     }
 }
 
-/// A cluster whose garbage goes soon.
-fn cluster(settings: &[(&str, &str)]) -> Cluster {
-    let mut cluster = Cluster::up(Options::default());
-    cluster.stop();
-    let file = cluster.data().join("cluster.toml");
-    let mut text = fs::read_to_string(&file).unwrap();
-    for (key, value) in settings {
-        let line = text.lines().find(|line| line.starts_with(&format!("{key} = "))).unwrap().to_owned();
-        text = text.replace(&line, &format!("{key} = {value}"));
-    }
-    fs::write(&file, text).unwrap();
-    // Caches must not answer for what has left the buckets.
-    fs::remove_dir_all(cluster.data().join("cache")).unwrap();
-    cluster.start();
-    cluster
-}
-
 #[test]
 fn buckets_shrink_to_what_is_referenced_also_when_a_node_is_killed() {
-    let cluster = cluster(&[("collect", "\"2s\"")]);
+    let cluster = Cluster::with(Options::default(), &[("collect", "\"2s\"")]);
     let mut random = Random::new(7);
     let mut files = BTreeMap::new();
     let mut write = |path: &str, region: &str, files: &mut BTreeMap<String, Vec<u8>>| {
@@ -122,6 +105,22 @@ fn buckets_shrink_to_what_is_referenced_also_when_a_node_is_killed() {
     assert!(nodes.iter().map(collected).sum::<u64>() > 0, "{nodes:?}");
 }
 
+#[test]
+fn a_blob_that_has_moved_stays_for_the_grace_period_of_its_last_group() {
+    const GRACE: Duration = Duration::from_secs(6);
+    let cluster = Cluster::with(Options::default(), &[("collect", "\"6s\"")]);
+    for (from, to) in [("us/up", "eu/up"), ("eu/down", "us/down")] {
+        fs::write(cluster.path("us", from), vec![1; 100_000]).unwrap();
+        fs::rename(cluster.path("us", from), cluster.path("us", to)).unwrap();
+    }
+    std::thread::sleep(GRACE - Duration::from_secs(1));
+    let removed = Instant::now();
+    ["eu/up", "us/down"].iter().for_each(|path| fs::remove_file(cluster.path("us", path)).unwrap());
+    eventually(Duration::from_secs(60), "the first deletion", || (blobs(&cluster).len() < 2).then_some(()));
+    assert!(removed.elapsed() >= GRACE, "deleted after {:?}", removed.elapsed());
+    wait_for_blobs(&cluster, 0);
+}
+
 /// As a client leaves it that dies between upload and update.
 fn stray(cluster: &Cluster, region: &str, sequence: u64, age: Duration) -> PathBuf {
     let id = datastore::BlobId::new(datastore::Region(0), 0xdead, sequence);
@@ -134,7 +133,7 @@ fn stray(cluster: &Cluster, region: &str, sequence: u64, age: Duration) -> PathB
 
 #[test]
 fn sweep_deletes_old_strays_and_neither_young_ones_nor_what_is_in_use() {
-    let cluster = cluster(&[("sweep_rate", "100000"), ("stray", "\"1h\"")]);
+    let cluster = Cluster::with(Options::default(), &[("sweep_rate", "100000"), ("stray", "\"1h\"")]);
     let mut random = Random::new(8);
     let (used, content) = (cluster.path("us", "us/used"), random.bytes(BLOB));
     fs::write(&used, &content).unwrap();

@@ -5,10 +5,9 @@ mod common;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -16,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use common::cluster::{Cluster, Options, Part, binary, eventually, objects_with, succeeded};
+use common::cluster::{Cluster, Options, Part, Service, eventually, objects_with, succeeded};
 use common::files::{create, exists, names, text};
 
 /// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region.
@@ -384,34 +383,15 @@ fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says()
     assert!(cluster.data().join("nodes/ap-2/stamp").exists() && cluster.data().join("nodes/ap-2/log").exists());
 }
 
-/// A node that the supervisor knows nothing of; its process ends with the value.
-struct ExtraNode(Child);
-
-impl ExtraNode {
-    fn start(cluster: &Cluster, name: &str) -> ExtraNode {
-        let log = fs::File::create(cluster.folder().join(format!("{name}.log"))).unwrap();
-        let mut command = Command::new(binary());
-        command.arg("--config").arg(cluster.data().join("cluster.toml")).args(["node", "--name", name, "--initialise"]);
-        let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        assert!(line.starts_with("ready"), "{line}");
-        ExtraNode(child)
-    }
-}
-
-impl Drop for ExtraNode {
-    fn drop(&mut self) {
-        let _gone_already = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_node(cluster: &Cluster, name: &str) -> Service {
+    Service::start(cluster, name, &["node", "--name", name, "--initialise"])
 }
 
 /// The node's disk is replaced by an empty one.
-fn start_on_new_disk(cluster: &Cluster, name: &str) -> ExtraNode {
+fn start_on_new_disk(cluster: &Cluster, name: &str) -> Service {
     cluster.kill_for_good(&[name]);
     fs::remove_dir_all(cluster.data().join("nodes").join(name)).unwrap();
-    ExtraNode::start(cluster, name)
+    start_node(cluster, name)
 }
 
 #[test]
@@ -466,7 +446,7 @@ fn node_is_added_to_a_running_cluster_drained_and_removed() {
     cluster.globalfs_ok(&["node", "add", "eu-3", "--region", "eu", "--address", &address]);
     let (code, why) = refused(&cluster, &["node", "add", "eu-3", "--region", "eu", "--address", "127.0.0.1:1"]);
     assert!(code == 9 && why.contains("already"), "{code} {why}");
-    let node = ExtraNode::start(&cluster, "eu-3");
+    let node = start_node(&cluster, "eu-3");
     let writer = Writer::start(cluster.mount("us").join("eu/work"));
     cluster.globalfs_ok(&["group", "replace", "eu", "eu-1", "eu-3"]);
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-3", "voter")]));
@@ -528,7 +508,7 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
     fs::write(&file, real + added).unwrap();
     let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
-    let _node = ExtraNode::start(&cluster, "sa-1");
+    let _node = start_node(&cluster, "sa-1");
     // The group begins there. Nobody else starts anew.
     cluster.kill(&cluster.process(&Part::Node("us-1".into())));
     eventually(Duration::from_secs(30), "the new group", || replica(&cluster, "us-1", "sa"));
@@ -566,7 +546,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
-    let node = ExtraNode::start(&cluster, "sa-1");
+    let node = start_node(&cluster, "sa-1");
     cluster.globalfs_ok(&["group", "create", "sa", "--on", "sa-1,us-1"]);
     let of_sa = roles(&[("sa-1", "voter"), ("us-1", "voter"), ("eu-1", "learner"), ("ap-1", "learner")]);
     assert_eq!(members(&cluster, "sa"), of_sa);

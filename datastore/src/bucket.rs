@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind, ignore_missing, is_not_implemented};
 use crate::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
-use crate::{BlobId, BucketConfig, Error, Owner, Result, connect, folder};
+use crate::{BlobId, BucketConfig, Error, Owner, Region, Result, connect, folder};
 
 /// Folder of the objects that [`Bucket::check`] writes.
 const PROBE_FOLDER: &str = "probe";
@@ -191,6 +191,14 @@ impl Bucket {
         }
     }
 
+    /// As [`Bucket::check`], for credentials that may only read: compares the stamp, if there is one.
+    pub async fn check_readable(&self) -> Result<()> {
+        match (self.check_step("read from it", async || self.read_stamp().await).await?, &self.ownership) {
+            (Some(stamp), Some(ownership)) => self.compare(ownership, &stamp),
+            _ => Ok(()),
+        }
+    }
+
     async fn check_step<T>(
         &self,
         step: &'static str,
@@ -314,11 +322,16 @@ impl Bucket {
     }
 
     pub(crate) async fn read_stamp(&self) -> Result<Option<Bytes>, Failure> {
-        let found = match self.answer(&Path::from(STAMP)).await {
+        self.read_small(STAMP).await
+    }
+
+    /// An object beside the blobs' folder, if it exists.
+    pub(crate) async fn read_small(&self, name: &str) -> Result<Option<Bytes>, Failure> {
+        let found = match self.answer(&Path::from(name)).await {
             Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
             found => found?,
         };
-        // An oversized stamp is returned as empty, and so reported as damaged.
+        // An oversized one is returned as empty, and so reported as damaged.
         Ok(Some(if found.meta.size > STAMP_LEN_MAX { Bytes::new() } else { found.bytes().await? }))
     }
 
@@ -342,6 +355,24 @@ impl Bucket {
             Err(failure) if failure.kind == FailureKind::Denied => Ok(()),
             Err(failure) => Err(failure),
         }
+    }
+
+    /// Whether the object exists.
+    pub(crate) async fn exists(&self, path: &Path) -> Result<bool, Failure> {
+        match self.store.head(path).await {
+            Ok(_) => Ok(true),
+            Err(error) => ignore_missing(error).map(|()| false),
+        }
+    }
+
+    /// The expected owner.
+    pub(crate) fn owner(&self) -> Option<&Owner> {
+        self.ownership.as_ref().map(|ownership| &ownership.owner)
+    }
+
+    /// Whether this is also the bucket of that region.
+    pub(crate) fn is_home_of(&self, region: Region) -> bool {
+        self.owner().is_some_and(|owner| owner.is_home_of(region))
     }
 
     /// False until the bucket's stamp has named the expected owner.

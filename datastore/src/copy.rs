@@ -6,23 +6,29 @@ use tokio::time::Instant;
 
 use crate::failure::{Failure, FailureKind};
 use crate::store::{Backend, StoreInner, bucket_error};
-use crate::{BlobRef, BlobStore, Error, Region, Result};
+use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result};
 
 impl BlobStore {
     /// Makes sure that the bucket of `target` has the blob durably, replacing a wrong object of that name. With
-    /// `may_exist` it looks there before it fetches. Bypasses the caches and the fetch budget: the caller bounds the
-    /// memory.
+    /// `may_exist` it looks there before it fetches. Fills no cache and bypasses the fetch budget: the caller bounds
+    /// the memory.
     pub async fn copy(&self, blob: &BlobRef, target: Region, may_exist: bool) -> Result<()> {
         let shared = &self.shared;
         self.check_range(blob, &(0..blob.len_bytes))?;
         let backend = &*shared.backends.get(target).ok_or(Error::NoBucket { region: target })?;
-        if !backend.bucket.is_confirmed() {
-            shared.ask_once(backend, "verify", 0, backend.bucket.confirm()).await?;
-        }
+        shared.confirm(backend).await?;
         if may_exist && shared.has(backend, blob).await? {
             return Ok(());
         }
-        let data = shared.fetch_verified(blob, Some(target), Instant::now() + shared.limits.deadline).await?;
+        let data = match shared.read_cached(blob, 0..blob.len_bytes).await {
+            Some(data) => data,
+            None => match shared.fetch_verified(blob, Some(target), Instant::now() + shared.limits.deadline).await {
+                Ok((data, _)) => data,
+                // An earlier attempt may have made the copy before the source was lost.
+                Err(_) if !may_exist && shared.has(backend, blob).await.unwrap_or(false) => return Ok(()),
+                Err(error) => return Err(error),
+            },
+        };
         shared.put(backend, blob, data, true).await?;
         // A bucket may damage what it stores. From far away, reading it back would double the traffic.
         if target == shared.local && !shared.has(backend, blob).await? {
@@ -31,23 +37,56 @@ impl BlobStore {
         }
         Ok(())
     }
+
+    /// Reads a blob in one region's bucket: true if it is there with the right bytes.
+    pub async fn verify(&self, blob: &BlobRef, region: Region) -> Result<bool> {
+        self.check_range(blob, &(0..blob.len_bytes))?;
+        let backend = &*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
+        self.shared.has(backend, blob).await
+    }
+
+    /// Reads an object of this length, and returns it as a blob with its actual checksum. `None` if there is no such one.
+    pub async fn describe_stored(&self, id: BlobId, len_bytes: u32, region: Region) -> Result<Option<BlobRef>> {
+        let backend = &*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
+        if len_bytes > self.shared.limits.blob_len_bytes_max {
+            return Ok(None);
+        }
+        self.shared.read_stored(backend, id, len_bytes).await
+    }
+
+    /// Fails unless a region's bucket has that region's stamp.
+    pub async fn confirm(&self, region: Region) -> Result<()> {
+        self.shared.confirm(&*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?).await
+    }
 }
 
 impl StoreInner {
+    pub(crate) async fn confirm(&self, backend: &Backend) -> Result<()> {
+        if backend.bucket.is_confirmed() {
+            Ok(())
+        } else {
+            self.ask_once(backend, "verify", 0, backend.bucket.confirm()).await
+        }
+    }
+
     async fn has(&self, backend: &Backend, blob: &BlobRef) -> Result<bool> {
-        let path = Path::from(blob.id.object_path());
+        Ok(self.read_stored(backend, blob.id, blob.len_bytes).await? == Some(*blob))
+    }
+
+    async fn read_stored(&self, backend: &Backend, id: BlobId, len_bytes: u32) -> Result<Option<BlobRef>> {
+        let path = Path::from(id.object_path());
         let read = async {
-            match backend.bucket.read(&path, u64::from(blob.len_bytes), self.limits.stall_timeout).await {
-                Ok(data) => Ok(blob.matches(&data)),
-                Err(failure) if [FailureKind::Missing, FailureKind::Corrupt].contains(&failure.kind) => Ok(false),
+            match backend.bucket.read(&path, u64::from(len_bytes), self.limits.stall_timeout).await {
+                Ok(data) => Ok(BlobRef::of(id, &data)),
+                Err(failure) if [FailureKind::Missing, FailureKind::Corrupt].contains(&failure.kind) => Ok(None),
                 Err(failure) => Err(failure),
             }
         };
-        self.ask_once(backend, "read", blob.len_bytes as usize, read).await
+        self.ask_once(backend, "read", len_bytes as usize, read).await
     }
 
-    /// A failed copy is tried again later, so these requests are not.
-    async fn ask_once<T>(
+    /// A request without retries, for work that is repeated later anyway.
+    pub(crate) async fn ask_once<T>(
         &self,
         backend: &Backend,
         doing: &'static str,
@@ -70,7 +109,7 @@ mod tests {
 
     use super::*;
     use crate::faulty::{Fault, Faults, Operation, memory_bucket};
-    use crate::{BlobId, Bucket, Direct, Owner, StoreLimits};
+    use crate::{Bucket, Direct, Fallback, Owner, StoreLimits, Uploader, UploaderConfig};
 
     const ORIGIN: Region = Region(0);
     const TARGET: Region = Region(1);
@@ -146,6 +185,61 @@ mod tests {
             world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap();
             assert!(world.target_has_it().await, "{fault:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_copy_that_was_made_and_not_reported_counts_when_its_source_is_gone() {
+        let world = World::new().await;
+        world.plant(TARGET, DATA).await;
+        world.faults(ORIGIN).always_all(Some(Fault::Deny));
+        world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reader_learns_to_ask_the_nearest_bucket_with_copies_and_no_other() {
+        for has_copies in [true, false] {
+            let world = World::new().await;
+            world.faults(ORIGIN).always(Operation::Get, Some(Fault::Delay(Duration::from_millis(50))));
+            if has_copies {
+                world.plant(THIRD, DATA).await;
+            }
+            let store = world.store(TARGET);
+            store.get(&world.blob, 0..1).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let first = store.shared.ranked(ORIGIN)[1].region;
+            assert_eq!(first, if has_copies { THIRD } else { ORIGIN });
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_blob_goes_to_a_region_of_its_fallback_while_its_own_bucket_fails() {
+        for fault in [Fault::Fail, Fault::Deny, Fault::Full] {
+            let world = World::new().await;
+            world.faults(ORIGIN).always(Operation::Put, Some(fault));
+            let uploader = Uploader::new(world.store(ORIGIN), UploaderConfig::default());
+            for (sequence, regions) in [(2, vec![ORIGIN, THIRD]), (3, vec![ORIGIN])] {
+                let (id, is_diverted) = (BlobId::new(ORIGIN, 1, sequence), regions.len() > 1);
+                let fallback: Fallback = Arc::new(move || Box::pin(std::future::ready(regions.clone())));
+                let blob = uploader.submit_with(id, Bytes::from_static(DATA), Some(fallback)).await.unwrap();
+                assert_eq!(uploader.flush(&[id]).await.is_ok(), is_diverted, "{fault:?}");
+                let stored = BlobRef { id: uploader.stored_as(id), ..blob };
+                assert_eq!(stored.id.origin == THIRD, is_diverted);
+                assert_eq!(world.store(THIRD).verify(&stored, THIRD).await.unwrap(), is_diverted);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn who_does_not_know_of_a_failover_deletes_nothing() {
+        let world = World::new().await;
+        let store = world.store(ORIGIN);
+        for epoch in [2, 1] {
+            store.raise_epoch(THIRD, epoch).await.unwrap();
+        }
+        let refused = store.delete_fenced(&[world.blob.id], None, 1).await;
+        assert!(refused[0].1.to_string().contains("failover") && store.verify(&world.blob, ORIGIN).await.unwrap());
+        assert!(store.delete_fenced(&[world.blob.id], None, 2).await.is_empty());
+        assert!(!store.verify(&world.blob, ORIGIN).await.unwrap());
     }
 
     #[tokio::test]

@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, Shared as SharedFuture};
 use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::backoff::Backoff;
 use crate::breaker::Admission;
@@ -109,7 +109,7 @@ impl StoreInner {
         flight
     }
 
-    async fn fetch_budgeted(&self, blob: &BlobRef) -> Result<Bytes> {
+    async fn fetch_budgeted(self: &Arc<Self>, blob: &BlobRef) -> Result<Bytes> {
         // An earlier fetch may have completed since the caller checked the caches.
         if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
             return Ok(data);
@@ -120,16 +120,37 @@ impl StoreInner {
             return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });
         };
         let started = Instant::now();
-        let data = match self.fetch_verified(blob, None, deadline).await {
-            Err(_) if self.await_new_region(blob.id.origin, deadline).await => {
-                self.fetch_verified(blob, None, deadline).await?
-            }
-            fetched => fetched?,
+        let data = match self.fetch_shared(blob).await {
+            Some(data) => data,
+            None => self.fetch_from_buckets(blob, deadline).await?,
         };
         if let Some(backend) = self.backends.get(blob.id.origin) {
             backend.ahead.arrived(blob.len_bytes, started.elapsed());
         }
         self.cache_blob(blob, &data, true).await;
+        Ok(data)
+    }
+
+    /// The shared cache gets half of the deadline, so that the buckets have the rest.
+    async fn fetch_shared(&self, blob: &BlobRef) -> Option<Bytes> {
+        let data = timeout(self.limits.deadline / 2, self.shared_cache.get()?.get(blob)).await.ok()??;
+        let is_right = blob.matches(&data);
+        if !is_right {
+            tracing::warn!(blob = %blob.id, "a cache node returned wrong bytes; check its disk and memory");
+        }
+        is_right.then_some(data)
+    }
+
+    async fn fetch_from_buckets(self: &Arc<Self>, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
+        let (data, region) = match self.fetch_verified(blob, None, deadline).await {
+            Err(_) if self.await_new_region(blob.id.origin, deadline).await => {
+                self.fetch_verified(blob, None, deadline).await?
+            }
+            fetched => fetched?,
+        };
+        if region != self.local {
+            self.probe(blob.id);
+        }
         Ok(data)
     }
 
@@ -146,15 +167,16 @@ impl StoreInner {
         self.backends.has(origin)
     }
 
-    /// Tries the buckets in order, and repeats until the deadline while one of them may still succeed.
+    /// Tries the buckets in order, and repeats until the deadline while one of them may still succeed. Also returns the
+    /// region that had the blob.
     pub(crate) async fn fetch_verified(
         &self,
         blob: &BlobRef,
         except: Option<Region>,
         deadline: Instant,
-    ) -> Result<Bytes> {
+    ) -> Result<(Bytes, Region)> {
         let path = Path::from(blob.id.object_path());
-        let mut sources = self.sources(blob.id.origin);
+        let mut sources: Vec<Source> = self.ranked(blob.id.origin).into_iter().map(Source::new).collect();
         sources.retain(|source| Some(source.backend.region) != except);
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         loop {
@@ -175,8 +197,11 @@ impl StoreInner {
                 let attempt = self.fetch_once(&backend, &path, blob);
                 let len = blob.len_bytes as usize;
                 match self.request_admitted(&backend, permit, deadline, len, attempt).await {
-                    Ok(data) => return Ok(data),
-                    Err(failure) => source.failed(blob, failure),
+                    Ok(data) => return Ok((data, backend.region)),
+                    Err(failure) => {
+                        backend.sightings.note(blob.id.origin, None);
+                        source.failed(blob, failure);
+                    }
                 }
             }
             let now = Instant::now();
@@ -207,14 +232,6 @@ impl StoreInner {
         let found = crc32c::crc32c(&data);
         let reason = format!("it returned bytes with checksum {found:08x} instead of {:08x}", blob.crc32c);
         Err(Failure::corrupt(reason))
-    }
-
-    /// All buckets: ours first, then the origin's, then the others.
-    fn sources(&self, origin: Region) -> Vec<Source> {
-        let mut backends = self.backends.all();
-        // The other buckets stay in the order of their regions.
-        backends.sort_by_key(|backend| (backend.region != self.local, backend.region != origin));
-        backends.into_iter().map(Source::new).collect()
     }
 }
 

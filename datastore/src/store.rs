@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +20,8 @@ use crate::failure::{Failure, FailureKind};
 use crate::fetch::Flights;
 use crate::limiter::ConcurrencyLimiter;
 use crate::lru::Lru;
-use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result};
+use crate::nearest::Sightings;
+use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result, SharedCache};
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.
 pub(crate) const CORRUPT_ATTEMPTS_MAX: u32 = 2;
@@ -110,6 +111,7 @@ pub(crate) struct StoreInner {
     /// Regions whose buckets this process is known to be unable to use.
     unusable: Mutex<BTreeSet<Region>>,
     pub(crate) cache: Option<Cache>,
+    pub(crate) shared_cache: OnceLock<Arc<dyn SharedCache>>,
     pub(crate) link: Arc<dyn Link>,
     pub(crate) limits: StoreLimits,
     pub(crate) flights: Flights,
@@ -157,6 +159,7 @@ pub(crate) struct Backend {
     puts: ConcurrencyLimiter,
     /// How far ahead blobs that were written in this region are fetched.
     pub(crate) ahead: ReadAhead,
+    pub(crate) sightings: Sightings,
     last_failure: Mutex<Option<String>>,
 }
 
@@ -171,7 +174,16 @@ impl Backend {
         let (breaker, last_failure) = (Breaker::new(), Mutex::new(None));
         let (requests, puts) = (limits.requests_max, limits.requests_max.min(bucket.puts_max()));
         let (requests, puts) = (ConcurrencyLimiter::new(requests), ConcurrencyLimiter::new(puts));
-        Backend { region, bucket, breaker, requests, puts, ahead: ReadAhead::new(), last_failure }
+        Backend {
+            region,
+            bucket,
+            breaker,
+            requests,
+            puts,
+            ahead: ReadAhead::new(),
+            sightings: Sightings::default(),
+            last_failure,
+        }
     }
 }
 
@@ -210,6 +222,7 @@ impl BlobStore {
                 backends,
                 unusable: Mutex::default(),
                 cache,
+                shared_cache: OnceLock::new(),
                 link,
                 limits,
                 flights: Mutex::new(HashMap::new()),
@@ -229,6 +242,12 @@ impl BlobStore {
     #[must_use]
     pub fn knows(&self, region: Region) -> bool {
         self.shared.backends.has(region)
+    }
+
+    /// The name of a region whose bucket is known here.
+    #[must_use]
+    pub fn region_name(&self, region: Region) -> Option<String> {
+        Some(self.shared.backends.get(region)?.bucket.owner()?.region_name.clone())
     }
 
     /// Adds a region's bucket. Returns false and changes nothing if the region already has one.
@@ -349,6 +368,10 @@ impl BlobStore {
     /// Deletes blobs everywhere: in all regions' buckets and in the cache. A blob that is not there is fine. Returns
     /// those that may still exist somewhere, with the first reason.
     pub async fn delete(&self, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
+        self.delete_in(ids, &self.shared.backends.all()).await
+    }
+
+    pub(crate) async fn delete_in(&self, ids: &[BlobId], backends: &[Arc<Backend>]) -> Vec<(BlobId, Error)> {
         let mut failed = BTreeMap::new();
         if let Some(cache) = self.shared.cache.clone() {
             let ids = ids.to_vec();
@@ -357,9 +380,9 @@ impl BlobStore {
                 tracing::debug!("the cache was not cleaned: the runtime is shutting down");
             }
         }
-        for backend in self.shared.backends.all() {
+        for backend in backends {
             for batch in ids.chunks(DELETE_BATCH) {
-                for (id, error) in self.shared.delete_batch(&backend, batch).await {
+                for (id, error) in self.shared.delete_batch(backend, batch).await {
                     failed.entry(id).or_insert(error);
                 }
             }

@@ -1,6 +1,6 @@
 //! Uploading in the background, within a bounded buffer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,10 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::{BlobId, BlobRef, BlobStore, Error, Result};
+use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result};
+
+/// So many released names of diverted blobs stay known, for reads that were under way.
+const RELEASED_MAX: usize = 4096;
 
 /// Limits of an [`Uploader`].
 #[derive(Clone, Debug)]
@@ -53,12 +56,21 @@ struct UploaderInner {
     buffer: Arc<Semaphore>,
     parallel: Semaphore,
     uploads: Mutex<BTreeMap<BlobId, Upload>>,
+    diverted: Mutex<Diverted>,
+}
+
+/// Blobs that went to another region's bucket, by the names under which they were submitted.
+#[derive(Default)]
+struct Diverted {
+    origins: BTreeMap<BlobId, Region>,
+    released: VecDeque<BlobId>,
 }
 
 /// One blob that is not in the bucket yet.
 struct Upload {
     blob: BlobRef,
     data: Bytes,
+    fallback: Option<Fallback>,
     /// Watched by [`Uploader::flush`].
     state: watch::Sender<State>,
     /// Its part of the buffer.
@@ -88,6 +100,7 @@ impl Uploader {
                 parallel: Semaphore::new(config.parallel_max.clamp(1, Semaphore::MAX_PERMITS)),
                 config,
                 uploads: Mutex::new(BTreeMap::new()),
+                diverted: Mutex::default(),
             }),
         }
     }
@@ -97,6 +110,11 @@ impl Uploader {
     ///
     /// If the buffer is full, its failed uploads are retried; a full bucket ends the wait at once.
     pub async fn submit(&self, id: BlobId, data: Bytes) -> Result<BlobRef> {
+        self.submit_with(id, data, None).await
+    }
+
+    /// As [`Uploader::submit`]. With a `fallback` the blob may get another name: commit [`Uploader::stored_as`].
+    pub async fn submit_with(&self, id: BlobId, data: Bytes, fallback: Option<Fallback>) -> Result<BlobRef> {
         let shared = &self.shared;
         let blob = shared.store.describe(id, &data)?;
         let room = timeout(shared.config.submit_deadline, self.room(blob.len_bytes)).await.unwrap_or(Ok(None))?;
@@ -105,7 +123,7 @@ impl Uploader {
             return Err(Error::BufferFull { bytes_max: shared.config.buffer_bytes_max, failed });
         };
         let (state, _) = watch::channel(State::Pending);
-        let upload = Upload { blob, data, state, _room: room };
+        let upload = Upload { blob, data, fallback, state, _room: room };
         if shared.uploads.lock().insert(id, upload).is_some() {
             tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
         }
@@ -184,6 +202,21 @@ impl Uploader {
                 upload.state.send_replace(State::Abandoned);
             }
         }
+        drop(uploads);
+        self.release(ids);
+    }
+
+    /// The name of an uploaded blob in its bucket.
+    #[must_use]
+    pub fn stored_as(&self, id: BlobId) -> BlobId {
+        self.shared.diverted.lock().origins.get(&id).map_or(id, |&origin| BlobId { origin, ..id })
+    }
+
+    /// Nothing will be committed under these submitted names, so [`Uploader::stored_as`] may forget them.
+    pub fn release(&self, ids: &[BlobId]) {
+        let Diverted { origins, released } = &mut *self.shared.diverted.lock();
+        released.extend(ids.iter().filter(|id| origins.contains_key(id)));
+        released.drain(..released.len().saturating_sub(RELEASED_MAX)).for_each(|id| _ = origins.remove(&id));
     }
 
     /// The data of a blob that is not uploaded yet: writers read what they wrote.
@@ -219,9 +252,9 @@ impl Uploader {
             let mut completion = CompletionGuard { shared: &shared, id: blob.id, result: None };
             // A queued task holds no reference to the data, so abandoning the blob frees its memory at once.
             if let Ok(_turn) = shared.parallel.acquire().await
-                && let Some(data) = completion.wanted()
+                && let Some((data, fallback)) = completion.wanted()
             {
-                completion.result = Some(shared.store.put_described(&blob, data).await);
+                completion.result = Some(shared.store.put_or_divert(&blob, data, fallback).await);
             }
         });
     }
@@ -231,13 +264,14 @@ impl Uploader {
 struct CompletionGuard<'a> {
     shared: &'a UploaderInner,
     id: BlobId,
-    result: Option<Result<()>>,
+    /// The region that has the blob.
+    result: Option<Result<Region>>,
 }
 
 impl CompletionGuard<'_> {
     /// The data, unless the blob was abandoned while it was queued.
-    fn wanted(&self) -> Option<Bytes> {
-        self.shared.uploads.lock().get(&self.id).map(|upload| upload.data.clone())
+    fn wanted(&self) -> Option<(Bytes, Option<Fallback>)> {
+        self.shared.uploads.lock().get(&self.id).map(|upload| (upload.data.clone(), upload.fallback.clone()))
     }
 }
 
@@ -246,8 +280,11 @@ impl Drop for CompletionGuard<'_> {
         let result = self.result.take().unwrap_or(Err(Error::ShuttingDown { id: self.id }));
         let mut uploads = self.shared.uploads.lock();
         match result {
-            Ok(()) => {
+            Ok(region) => {
                 if let Some(upload) = uploads.remove(&self.id) {
+                    if region != self.id.origin {
+                        self.shared.diverted.lock().origins.insert(self.id, region);
+                    }
                     upload.state.send_replace(State::Done);
                 }
             }

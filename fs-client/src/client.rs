@@ -1,16 +1,18 @@
 //! The tree by paths, without a mount: for the command line, for tests, for programs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use metadata::copies::{COPIES_LEVEL, CopyStatus};
+use metadata::copies::{COPIES_LEVEL, CopyStatus, InodePolicy, Places};
 use metadata::op::{FsOp, NewNode, RenameMode, SetAttr};
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use metadata::rows::Topology;
-use metadata::types::{Attr, Dirent, FileKind, InodeId, NodeRef};
+use metadata::types::{Attr, BlobId, Dirent, FileKind, InodeId, NodeRef};
+use metadata::validate::BATCH_MAX;
 use multicast::ids::{GroupId, Level, ReplicaId, VectorClock};
 
 use crate::config::{ClientConfig, SessionResume};
@@ -20,6 +22,7 @@ use crate::fs::{CreateOutcome, Fs, NewEntry, Write};
 use crate::relocation::{self, MoveProgress};
 use crate::session::Engine;
 use crate::volume::Volume;
+use crate::{mirror, policies};
 
 const READ_BYTES: u32 = 4 << 20;
 /// Below it the global group keeps no topology.
@@ -57,8 +60,10 @@ pub struct Explanation {
     pub name_groups: Vec<GroupId>,
     /// The groups that a write, chmod or truncate involves.
     pub write_groups: Vec<GroupId>,
-    /// The regions, by number, whose buckets a file's content is in.
-    pub content_regions: Vec<u16>,
+    /// For each part of a file's content, the regions whose buckets have it. Parts with the same regions count as one.
+    pub content: BTreeSet<Vec<u16>>,
+    /// The regions that are still to get some of it.
+    pub pending: BTreeSet<u16>,
 }
 
 impl Client {
@@ -74,7 +79,11 @@ impl Client {
         }
         let engine = Engine::start(config.clone(), &endpoint)?;
         let volume: Arc<dyn Volume> = engine.clone();
-        Ok(Client { fs: Fs::start(volume, &config, store), engine })
+        let fs = Fs::start(volume, &config, store);
+        if config.is_mirror {
+            mirror::spawn_reporter(&fs, &engine, config.timeouts.keep_alive);
+        }
+        Ok(Client { fs, engine })
     }
 
     pub(crate) fn fs(&self) -> &Arc<Fs> {
@@ -278,17 +287,22 @@ impl Client {
             },
         });
         let write_groups = vec![found.as_ref().map_or(parent.placement, |attr| attr.home)];
-        let content_regions = match found.as_ref().filter(|attr| attr.kind == FileKind::File && attr.size > 0) {
-            Some(file) => self.fs.content_regions(node_of(file)).await?.into_iter().collect(),
-            None => Vec::new(),
-        };
+        let (mut content, mut pending) = (BTreeSet::new(), BTreeSet::new());
+        if let Some(file) = found.as_ref().filter(|attr| attr.kind == FileKind::File && attr.size > 0) {
+            let blobs: Vec<BlobId> = self.fs.blobs_of(node_of(file)).await?.into_iter().collect();
+            for places in self.places(file.home, &blobs).await?.into_iter().flatten() {
+                pending.extend(places.pending.iter().map(|(region, _)| *region));
+                content.insert(places.stored);
+            }
+        }
         Ok(Explanation {
             attr: found.map(|attr| (*attr).clone()),
             parent: (*parent).clone(),
             lookup_groups,
             name_groups,
             write_groups,
-            content_regions,
+            content,
+            pending,
         })
     }
 
@@ -349,6 +363,43 @@ impl Client {
             Ok(ReadAnswer::Copies(status)) => Ok(Some(status)),
             _ => Err(Errno::EIO.into()),
         }
+    }
+
+    /// The regions of blobs, in their order; `None` for one that the group does not refer to. Below the level of copies
+    /// that is each blob's origin.
+    pub async fn places(&self, group: GroupId, blobs: &[BlobId]) -> Result<Vec<Option<Places>>> {
+        if !self.has_reached(group, COPIES_LEVEL).await? {
+            return Ok(blobs
+                .iter()
+                .map(|blob| Some(Places { stored: vec![blob.origin], pending: Vec::new() }))
+                .collect());
+        }
+        let mut all = Vec::new();
+        for part in blobs.chunks(BATCH_MAX) {
+            all.append(&mut self.fs.places(group, part.to_vec()).await?);
+        }
+        Ok(all)
+    }
+
+    /// The own data policy of a file or directory.
+    pub async fn policy(&self, path: &str) -> Result<InodePolicy> {
+        Ok(self.fs.inode_policy(self.walk(path).await?.0).await?)
+    }
+
+    /// Sets the own data policy of a file, or of a directory and all below it. Returns the number of inodes; `report` gets
+    /// those done and found so far. After a failure, another call sets the rest.
+    pub async fn set_policy(&self, path: &str, policy: &InodePolicy, report: impl FnMut(u64, u64)) -> Result<u64> {
+        Ok(policies::set_below(&self.fs, self.walk(path).await?.0, policy, report).await?)
+    }
+
+    /// The directories whose own data policy is not their parent's, at most `depth` levels below the root.
+    pub async fn policies(&self, depth: usize) -> Result<Vec<(String, InodePolicy)>> {
+        Ok(policies::list(&self.fs, root(), depth).await?)
+    }
+
+    /// Makes updates fail with `EROFS`, or lets them through again.
+    pub fn set_read_only(&self, is_read_only: bool) {
+        self.engine.set_read_only(is_read_only);
     }
 
     /// As [`Client::level`], but opens no session.

@@ -180,6 +180,8 @@ pub struct ClientConfig {
     pub access_times: bool,
     /// Whether metadata are prefetched for programs that walk through directories.
     pub prefetch: bool,
+    /// The client is a mount of a read-only mirror: it has no sessions, and its locks are its machine's own.
+    pub is_mirror: bool,
     /// The session to go on with; a new one if there is none.
     pub past: Option<SessionResume>,
 }
@@ -201,6 +203,7 @@ impl ClientConfig {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            is_mirror: false,
             past: None,
         }
     }

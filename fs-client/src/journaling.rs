@@ -267,6 +267,14 @@ impl Volume for Journaling {
         self.inner.may_hold(group)
     }
 
+    fn is_read_only(&self) -> bool {
+        self.inner.is_read_only()
+    }
+
+    fn await_region(&self, region: String, home: GroupId) -> BoxFuture<'_, Result<()>> {
+        self.inner.await_region(region, home)
+    }
+
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>> {
         self.inner.operate(node, operation)
     }

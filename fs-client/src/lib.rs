@@ -26,8 +26,11 @@ pub(crate) mod waiting;
 pub(crate) mod testing;
 
 mod client;
+mod mirror;
 mod mount;
+mod policies;
 mod relocation;
+mod warmup;
 
 pub use client::{Client, Explanation, Placed};
 pub use config::{
@@ -37,5 +40,7 @@ pub use config::{
 pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};
 pub use fuse::SYNC_ATTRIBUTE;
+pub use mirror::OrphanHolder;
 pub use mount::{Mount, check_mountpoint};
 pub use relocation::MoveProgress;
+pub use warmup::{WARMED_BYTES_MAX, Warmed};

@@ -383,6 +383,15 @@ impl Volume for MemVolume {
         true
     }
 
+    fn is_read_only(&self) -> bool {
+        false
+    }
+
+    /// This cluster has one copy of each group, and no regions.
+    fn await_region(&self, _region: String, _home: GroupId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn operate(&self, _node: ReplicaId, _operation: Operation) -> BoxFuture<'_, Result<Reply>> {
         Box::pin(async { Err(Error::Closing) })
     }

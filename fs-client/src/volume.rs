@@ -78,6 +78,13 @@ pub trait Volume: Send + Sync + 'static {
     /// False if nothing of `group` can be held for this session, because it was never registered there.
     fn may_hold(&self, group: GroupId) -> bool;
 
+    /// True while updates are refused because the client's region is a mirror.
+    fn is_read_only(&self) -> bool;
+
+    /// Returns when a region has on its disks all that this client has seen: of `home`, and of each other group that it has
+    /// a replica of.
+    fn await_region(&self, region: String, home: GroupId) -> BoxFuture<'_, Result<()>>;
+
     /// Sends an operator's request to a node.
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>>;
 
@@ -119,10 +126,15 @@ impl OrphanBox {
         self.arrived.notify_one();
     }
 
+    /// Takes all orphans.
+    pub fn take_now(&self) -> BTreeMap<GroupId, Vec<InodeId>> {
+        std::mem::take(&mut *self.news.lock())
+    }
+
     /// Waits for orphans and takes all of them.
     pub async fn take(&self) -> BTreeMap<GroupId, Vec<InodeId>> {
         loop {
-            let news = std::mem::take(&mut *self.news.lock());
+            let news = self.take_now();
             if !news.is_empty() {
                 return news;
             }

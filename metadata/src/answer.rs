@@ -47,6 +47,7 @@ pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result
         ReadOp::Garbage { limit } => reader.garbage(*limit),
         ReadOp::BlobsInUse { blobs } => reader.blobs_in_use(blobs),
         ReadOp::Topology { known } => reader.topology(*known),
+        ReadOp::Places { blobs } => reader.places(blobs),
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
         ReadOp::PendingCopies { direction, queue } => {
             Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))
@@ -239,7 +240,7 @@ impl<S: Store + ?Sized> Reader<'_, S> {
         let prefix = keys::of_inode(keys::XATTR, ino);
         let rows = self.store.scan(&prefix, &prefix, usize::MAX)?;
         let names = rows.iter().map(|(key, _)| Bytes::copy_from_slice(&key[prefix.len()..]));
-        Ok(ReadAnswer::Xattrs(names.collect()))
+        Ok(ReadAnswer::Xattrs(names.filter(|name| name != copies::POLICY_XATTR).collect()))
     }
 
     fn ancestors(&self, dir: InodeId) -> OpResult<ReadAnswer> {
@@ -285,6 +286,17 @@ impl<S: Store + ?Sized> Reader<'_, S> {
     fn topology(&self, known: u64) -> OpResult<ReadAnswer> {
         let found: Option<Topology> = rows::read(self.store, &keys::topology())?;
         Ok(ReadAnswer::Topology(found.filter(|found| found.version > known)))
+    }
+
+    fn places(&self, blobs: &[BlobId]) -> OpResult<ReadAnswer> {
+        if blobs.len() > BATCH_MAX {
+            return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
+        }
+        let places = |&blob: &BlobId| {
+            let row = rows::read::<BlobRow, _>(self.store, &keys::blob(blob))?;
+            row.filter(|row| row.references > 0).map(|_| copies::places(self.store, blob)).transpose()
+        };
+        Ok(ReadAnswer::Places(blobs.iter().map(places).collect::<Result<_, Error>>()?))
     }
 
     fn blobs_in_use(&self, blobs: &[BlobId]) -> OpResult<ReadAnswer> {

@@ -19,9 +19,11 @@ use serde::{Deserialize, Serialize};
 
 pub use cross::{CrossCheck, MemHeap, Orphan, PARTS, SpillStore};
 
+use crate::copies::{Places, StoredBlob};
 use crate::error::Error;
+use crate::rows::Source;
 use crate::store::Store;
-use crate::types::{BlobId, Dirent, FileKind, InodeId};
+use crate::types::{Attr, BlobId, Dirent, FileKind, InodeId};
 
 /// Rows of one kind that are read together.
 const ROWS_AT_ONCE: usize = 2048;
@@ -119,6 +121,28 @@ pub enum ScanFact {
         len: u64,
         /// The blob is so recent that its writer may be about to reference it.
         is_new: bool,
+    },
+    /// From a [survey](crate::survey): a piece of a file is in this blob.
+    Held {
+        /// The file.
+        ino: InodeId,
+        /// The blob.
+        blob: StoredBlob,
+        /// Its regions.
+        places: Places,
+    },
+    /// From a survey: this inode has changed lately.
+    Changed(Box<Attr>),
+    /// From a survey: a piece of the file that was last reported as changed.
+    Piece {
+        /// The file.
+        ino: InodeId,
+        /// The offset in the file, in bytes.
+        offset: u64,
+        /// The length in bytes.
+        len: u64,
+        /// The location of the bytes.
+        source: Source,
     },
 }
 

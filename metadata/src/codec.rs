@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::op::FsOp;
 use crate::outcome::Outcome;
 use crate::protocol::{ToClient, ToNode};
-use crate::verdict::Contribution;
+use crate::verdict::{Contribution, Inherited};
 
 /// Longest encoded operation.
 pub const OP_BYTES_MAX: usize = 1 << 20;
@@ -32,6 +32,8 @@ pub const OUTCOME_VERSION: u8 = 2;
 pub const CONTRIBUTION_VERSION: u8 = 2;
 /// Version for groups at higher levels, which encode the level, the default ACL, then the contribution.
 pub const LEVELLED_CONTRIBUTION_VERSION: u8 = 3;
+/// The same with a data policy after the default ACL; only where a new inode inherits one.
+pub const POLICY_CONTRIBUTION_VERSION: u8 = 4;
 
 /// Encodes an operation as a command's payload.
 #[must_use]
@@ -80,18 +82,24 @@ pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
 }
 
 pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
-    match contribution.level {
-        Level::FIRST => encode_as(CONTRIBUTION_VERSION, contribution),
-        level => encode_as(LEVELLED_CONTRIBUTION_VERSION, &(level, &contribution.default_acl, contribution)),
+    let Inherited { default_acl, policy } = &contribution.inherited;
+    match (contribution.level, policy) {
+        (Level::FIRST, _) => encode_as(CONTRIBUTION_VERSION, contribution),
+        (level, None) => encode_as(LEVELLED_CONTRIBUTION_VERSION, &(level, default_acl, contribution)),
+        (level, Some(_)) => encode_as(POLICY_CONTRIBUTION_VERSION, &(level, default_acl, policy, contribution)),
     }
 }
 
 pub(crate) fn decode_contribution(bytes: &[u8]) -> Result<Contribution, Error> {
-    if bytes.first() != Some(&LEVELLED_CONTRIBUTION_VERSION) {
-        return decode_as(CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX);
-    }
-    let (level, default_acl, contribution) = decode_as(LEVELLED_CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX)?;
-    Ok(Contribution { level, default_acl, ..contribution })
+    let (level, default_acl, policy, contribution) = match bytes.first() {
+        Some(&version @ POLICY_CONTRIBUTION_VERSION) => decode_as(version, bytes, CONTRIBUTION_BYTES_MAX)?,
+        Some(&version @ LEVELLED_CONTRIBUTION_VERSION) => {
+            let (level, default_acl, contribution) = decode_as(version, bytes, CONTRIBUTION_BYTES_MAX)?;
+            (level, default_acl, None, contribution)
+        }
+        _ => return decode_as(CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX),
+    };
+    Ok(Contribution { level, inherited: Inherited { default_acl, policy }, ..contribution })
 }
 
 pub(crate) fn encode_versioned<T: Serialize>(value: &T) -> Bytes {

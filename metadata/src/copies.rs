@@ -1,9 +1,9 @@
 //! Copies of blobs in other regions' buckets.
 //!
-//! A group's [`Policy`] names the regions that keep all its blobs. The update that refers to a blob also writes a
-//! [`PendingCopy`] for each of them, and only a replicator's report removes that. So these rows are exactly what the
-//! regions lack, whoever has crashed. After a change of the policy, ticks go through the extents to bring the older blobs
-//! in line.
+//! A group's [`Policy`] names the regions that keep all its blobs, and a file's [`InodePolicy`] may name more. The update
+//! that refers to a blob also writes a [`PendingCopy`] for each of them, and only a replicator's report removes that. So
+//! these rows are exactly what the regions lack, whoever has crashed. After a change of a group's policy, ticks go through
+//! the extents to bring the older blobs in line.
 //!
 //! Replicators claim pending copies and report on them through the log. A claim only spares others the work: a copy that
 //! is made twice does no harm.
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::store::Store;
-use crate::types::{BlobId, InodeId, TimeNs};
+use crate::types::{BlobId, BlobRange, InodeId, TimeNs};
 use crate::{keys, rows};
 
 /// Groups keep copies from this level on.
@@ -24,6 +24,9 @@ pub const REGIONS_MAX: usize = 64;
 pub const TASKS_MAX: usize = 256;
 /// Longest reason for a failure, in bytes.
 pub const REASON_BYTES_MAX: usize = 1024;
+/// The xattr that holds an [`InodePolicy`]. No program can name it, and listings leave it out. As an xattr it moves, is
+/// leased and is deleted with its inode.
+pub const POLICY_XATTR: &[u8] = b"\0data";
 /// Most pending copies in one answer.
 const LISTED_MAX: usize = 100;
 
@@ -34,6 +37,55 @@ pub struct Policy {
     pub regions: Vec<u16>,
     /// The inode and end of the first extent whose blob may still follow an earlier policy.
     pub unscanned: Option<(InodeId, u64)>,
+}
+
+/// Where a file's blobs are kept, besides the regions of its group. A directory gives its own to what is created in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InodePolicy {
+    /// The regions' numbers, ascending.
+    pub regions: Vec<u16>,
+    /// `close` and `fsync` wait until so many of them, other than the writer's, have the file.
+    pub sync: u8,
+}
+
+impl InodePolicy {
+    /// Decodes the value of [`POLICY_XATTR`].
+    pub fn decode(value: &[u8]) -> Result<InodePolicy, Error> {
+        rows::decode(POLICY_XATTR, value)
+    }
+}
+
+/// A blob with all that is needed to verify it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StoredBlob {
+    /// Its name.
+    pub id: BlobId,
+    /// Its length in bytes.
+    pub len: u32,
+    /// Its checksum.
+    pub crc32c: u32,
+}
+
+impl From<BlobRange> for StoredBlob {
+    fn from(range: BlobRange) -> StoredBlob {
+        StoredBlob { id: range.blob, len: range.blob_len, crc32c: range.crc32c }
+    }
+}
+
+/// The regions of a blob, as one group knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Places {
+    /// Those that have it, ascending.
+    pub stored: Vec<u16>,
+    /// Those that are to get it, each with the number of its task. The copy may be there and not reported yet.
+    pub pending: Vec<(u16, u64)>,
+}
+
+impl Places {
+    /// The regions that have the blob or are to get it.
+    pub fn wanted(&self) -> impl Iterator<Item = u16> {
+        self.stored.iter().copied().chain(self.pending.iter().map(|(region, _)| *region))
+    }
 }
 
 /// The way of a copy. Each has its own queues, so that a bucket that is away holds up no other.
@@ -50,7 +102,7 @@ pub struct Direction {
 pub enum Queue {
     /// Written or moved here under the policy.
     New,
-    /// Older than the policy. There may be months of these, which new blobs must not wait for.
+    /// Older than the policy, or lost. There may be months of these, which new blobs must not wait for.
     Old,
     /// With a replicator; due again when its claim expires.
     Claimed,
@@ -80,12 +132,8 @@ pub struct CopyTask {
     /// Never used twice in a direction, so that a late report cannot settle a later request for the same blob.
     pub number: u64,
     /// The blob.
-    pub blob: BlobId,
-    /// Its length in bytes.
-    pub len: u32,
-    /// Its checksum.
-    pub crc32c: u32,
-    /// The target may have the blob already, from another group or from an operator: look there first.
+    pub blob: StoredBlob,
+    /// The target may have the blob already, from another group, its writer or an operator: look there first.
     pub may_exist: bool,
 }
 
@@ -105,8 +153,25 @@ pub struct PendingCopy {
 /// The copies of one blob that its group refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobCopies {
-    /// Each region with its pending copy; without one it has the blob.
-    pub regions: Vec<(u16, Option<Slot>)>,
+    /// By region. The origin is among them only while it lacks the blob.
+    pub regions: Vec<RegionCopy>,
+}
+
+/// A region that has a blob, or is to get it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegionCopy {
+    /// The region's number.
+    pub region: u16,
+    /// Its pending copy; without one it has the blob.
+    pub slot: Option<Slot>,
+    /// A file's own policy has asked for it, so it stays whatever the group's says.
+    pub is_pinned: bool,
+}
+
+impl BlobCopies {
+    pub(crate) fn get(&self, region: u16) -> Option<&RegionCopy> {
+        self.regions.iter().find(|copy| copy.region == region)
+    }
 }
 
 /// The length and beginning of a queue.
@@ -188,13 +253,27 @@ pub struct CopyStatus {
 
 /// Reads a group's policy and totals.
 pub fn status<S: Store + ?Sized>(store: &S) -> Result<CopyStatus, Error> {
-    let Some(policy) = policy(store)? else { return Ok(CopyStatus::default()) };
     let mut backlogs = Vec::new();
     for (key, value) in store.scan(&[keys::BACKLOG], &[], REGIONS_MAX * REGIONS_MAX)? {
         let backlog = rows::decode(&key, &value)?;
         backlogs.push((keys::direction_of(&key).ok_or(Error::CorruptRow { key })?, backlog));
     }
-    Ok(CopyStatus { policy: Some(policy), backlogs })
+    Ok(CopyStatus { policy: policy(store)?, backlogs })
+}
+
+/// The regions of a blob that the group refers to.
+pub(crate) fn places<S: Store + ?Sized>(store: &S, blob: BlobId) -> Result<Places, Error> {
+    let known: BlobCopies = rows::read(store, &keys::copies(blob))?.unwrap_or_default();
+    let mut places = Places::default();
+    places.stored.extend(known.get(blob.origin).is_none().then_some(blob.origin));
+    for RegionCopy { region, slot, .. } in known.regions {
+        match slot {
+            Some(slot) => places.pending.push((region, slot.number)),
+            None => places.stored.push(region),
+        }
+    }
+    places.stored.sort_unstable();
+    Ok(places)
 }
 
 pub(crate) fn policy<S: Store + ?Sized>(store: &S) -> Result<Option<Policy>, Error> {
@@ -216,7 +295,7 @@ pub(crate) fn first_pending<S: Store + ?Sized>(
 }
 
 /// The first `limit` pending copies of a queue.
-pub(crate) fn queued<S: Store + ?Sized>(
+pub fn queued<S: Store + ?Sized>(
     store: &S,
     direction: Direction,
     (queue, head): (Queue, QueueHead),

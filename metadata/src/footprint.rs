@@ -163,6 +163,7 @@ impl FsOp {
             | FsOp::WriteAndSet { node, .. }
             | FsOp::SetXattr { node, .. }
             | FsOp::RemoveXattr { node, .. }
+            | FsOp::SetInodeData { node, .. }
             | FsOp::SetPlacement { dir: node, .. } => {
                 footprint.touch(node.home, key_inode(node.ino), Mode::Write);
             }
@@ -207,6 +208,7 @@ impl FsOp {
             FsOp::Collected { home, .. }
             | FsOp::SetData { home, .. }
             | FsOp::Replicate { home, .. }
+            | FsOp::Missing { home, .. }
             | FsOp::ReserveNumbers { home }
             | FsOp::Batch(Batch { home, .. }) => {
                 footprint.0.entry(*home).or_default();
@@ -255,6 +257,7 @@ impl ReadOp {
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Copies
+            | ReadOp::Places { .. }
             | ReadOp::PendingCopies { .. } => Vec::new(),
         }
     }

@@ -147,6 +147,7 @@ impl FsOp {
             | FsOp::SetXattr { .. }
             | FsOp::RemoveXattr { .. }
             | FsOp::SetPlacement { .. }
+            | FsOp::SetInodeData { .. }
             | FsOp::StageMove { .. } => {
                 let outline = self.outline();
                 outline.names.iter().map(|name| name.parent).chain(outline.nodes).collect()
@@ -162,6 +163,7 @@ impl FsOp {
             | FsOp::SetTopology { .. }
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
+            | FsOp::Missing { .. }
             | FsOp::Batch(_) => SmallVec::new(),
         }
     }
@@ -209,6 +211,7 @@ impl ReadOp {
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Topology { .. }
             | ReadOp::Copies
+            | ReadOp::Places { .. }
             | ReadOp::PendingCopies { .. } => None,
         }
     }

@@ -11,7 +11,7 @@
 //! | 06 | listing | directory, cookie | [`ListingRow`](crate::rows::ListingRow) |
 //! | 07 | extent | ino, end (exclusive) | [`ExtentRow`](crate::rows::ExtentRow) |
 //! | 08 | symlink | ino | target |
-//! | 09 | xattr | ino, name | value |
+//! | 09 | xattr | ino, name | value; also an [`InodePolicy`](crate::copies::InodePolicy) |
 //! | 0a | orphan | ino | holders: sessions, sorted |
 //! | 0b | session | session | |
 //! | 0c | locks | ino, lock space | [`LockRow`](crate::rows::LockRow)s |

@@ -24,6 +24,7 @@ pub mod protocol;
 pub mod read;
 pub mod rows;
 pub mod store;
+pub mod survey;
 pub mod types;
 pub mod validate;
 mod verdict;

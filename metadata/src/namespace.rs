@@ -404,6 +404,8 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::Accessed { files, .. } => self.accessed(now, files),
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
             FsOp::SetData { regions, .. } => self.set_data(regions),
+            FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),
+            FsOp::Missing { region, blobs, .. } => self.note_missing(*region, blobs),
             FsOp::Replicate { direction, reports, claim, .. } => self.replicate(*direction, reports, *claim),
             FsOp::Create { .. }
             | FsOp::Link { .. }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
-use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction};
+use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
 use crate::journal::{Batch, JOURNAL_LEVEL};
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
@@ -453,6 +453,25 @@ pub enum FsOp {
         /// `None` if it wants no more.
         claim: Option<Claim>,
     },
+    /// Replaces the policy of a file or directory. A file's pieces follow in steps, each answered by
+    /// [`Done::Staged`](crate::outcome::Done::Staged) with the offset of the next.
+    SetInodeData {
+        /// The inode.
+        node: NodeRef,
+        /// Without regions it has none.
+        policy: InodePolicy,
+        /// The offset of this step; zero begins.
+        from: u64,
+    },
+    /// A region lacks blobs that it should have. Those that it should not have are skipped.
+    Missing {
+        /// The group.
+        home: GroupId,
+        /// The region's number.
+        region: u16,
+        /// The lost or damaged blobs.
+        blobs: Vec<StoredBlob>,
+    },
 }
 
 impl FsOp {
@@ -461,7 +480,9 @@ impl FsOp {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            FsOp::SetData { .. } | FsOp::Replicate { .. } => COPIES_LEVEL,
+            FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
+                COPIES_LEVEL
+            }
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }

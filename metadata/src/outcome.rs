@@ -149,11 +149,11 @@ pub enum Done {
         /// See [`Done::directories`].
         directories: Vec<Attr>,
     },
-    /// Entries were copied ahead.
+    /// A step was done: entries were copied ahead, or a policy was applied to pieces of a file.
     Staged {
-        /// The last cookie copied.
+        /// The last cookie copied, or the end of the last piece.
         upto: u64,
-        /// No further entries exist at present.
+        /// No further ones exist at present.
         end: bool,
     },
     /// Inode numbers were set aside.

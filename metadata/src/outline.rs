@@ -78,6 +78,7 @@ impl FsOp {
             | FsOp::SetXattr { node, .. }
             | FsOp::RemoveXattr { node, .. }
             | FsOp::Lock { node, .. }
+            | FsOp::SetInodeData { node, .. }
             | FsOp::SetPlacement { dir: node, .. }
             | FsOp::CreateNameless { parent: node, .. } => Outline { nodes: smallvec![*node], ..alone },
             FsOp::ReleaseOrphans { .. }
@@ -85,6 +86,7 @@ impl FsOp {
             | FsOp::SetTopology { .. }
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
+            | FsOp::Missing { .. }
             | FsOp::CancelMove { .. }
             | FsOp::ReserveNumbers { .. }
             | FsOp::Batch(_)

@@ -18,6 +18,9 @@ pub const CLIENT_PROTOCOL_VERSION: u16 = 6;
 /// The net channel kind of this protocol.
 pub const CLIENT_CHANNEL_KIND: u8 = 1;
 
+/// From this dialect on a node knows [`Request::Open`].
+pub const DIALECT_OF_MIRRORS: u16 = 4;
+
 /// The text of [`Reply::Invalid`] for an update that its group considers done: the client has acknowledged it, or has
 /// reopened its session since first sending it.
 pub const STALE: &str = "the client has acknowledged this sequence already";
@@ -89,6 +92,9 @@ pub enum Request {
     Members,
     /// An operator's request.
     Operate(Operation),
+    /// A mount without a session has these files open; its region's node keeps them for a while. Answered by
+    /// [`Reply::Alive`]. Only where the connection's dialect is [`DIALECT_OF_MIRRORS`] or higher.
+    Open(Vec<InodeId>),
 }
 
 /// A message from a node to a client.

@@ -5,7 +5,7 @@ use multicast::command::Key;
 use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
-use crate::copies::{CopyStatus, Direction, PendingCopy, Queue};
+use crate::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
 use crate::footprint::key_inode;
 use crate::op::{LockKind, LockRange};
 use crate::outcome::OpError;
@@ -100,7 +100,7 @@ pub enum ReadOp {
         /// The version that the client has; 0: none.
         known: u64,
     },
-    /// The group's data policy and backlogs. Requires level 4, as does the next.
+    /// The group's data policy and backlogs. Requires level 4, as do the next two.
     Copies,
     /// The first pending copies of a queue.
     PendingCopies {
@@ -108,6 +108,11 @@ pub enum ReadOp {
         direction: Direction,
         /// The queue.
         queue: Queue,
+    },
+    /// The regions that have these blobs, or are to get them.
+    Places {
+        /// At most [`BATCH_MAX`](crate::validate::BATCH_MAX).
+        blobs: Vec<crate::types::BlobId>,
     },
 }
 
@@ -180,6 +185,8 @@ pub enum ReadAnswer {
     Copies(CopyStatus),
     /// To `PendingCopies`.
     PendingCopies(Vec<PendingCopy>),
+    /// To `Places`, in its order; `None` for a blob that the group does not refer to.
+    Places(Vec<Option<Places>>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -208,6 +215,7 @@ impl ReadAnswer {
             | ReadAnswer::Garbage(_)
             | ReadAnswer::BlobsInUse { .. }
             | ReadAnswer::Copies(_)
+            | ReadAnswer::Places(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => Vec::new(),
         }
@@ -239,6 +247,7 @@ impl ReadAnswer {
             | ReadAnswer::Garbage(_)
             | ReadAnswer::BlobsInUse { .. }
             | ReadAnswer::Copies(_)
+            | ReadAnswer::Places(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => {}
         }

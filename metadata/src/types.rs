@@ -100,8 +100,8 @@ pub struct Attr {
     pub uid: u32,
     /// Owning group.
     pub gid: u32,
-    /// Device number of a device node, as the kernel encodes it. For other kinds, flags for the times that are in the
-    /// next era ([`Attr::accessed_ns`]); usually zero.
+    /// Device number of a device node, as the kernel encodes it. For other kinds, flags: see
+    /// [`Attr::accessed_ns`] and [`Attr::waits_for_copies`]. Usually zero.
     pub rdev: u32,
     /// Bytes: a file's length, a symlink's target length; for a directory the number of entries.
     pub size: u64,
@@ -131,8 +131,21 @@ pub struct Attr {
 /// Flags in [`Attr::rdev`] of a non-device: `atime` or `mtime` is in the next era.
 const ACCESSED_NEXT: u32 = 1;
 const MODIFIED_NEXT: u32 = 2;
+/// Likewise: the inode's own data policy has `sync`.
+const WAITS_FOR_COPIES: u32 = 4;
 
 impl Attr {
+    /// True if `close` and `fsync` must read the inode's [policy](crate::copies::InodePolicy), and wait for other regions.
+    #[must_use]
+    pub fn waits_for_copies(&self) -> bool {
+        !self.is_device() && self.rdev & WAITS_FOR_COPIES != 0
+    }
+
+    /// Only for files and directories.
+    pub(crate) fn set_waits_for_copies(&mut self, waits: bool) {
+        self.rdev = if waits { self.rdev | WAITS_FOR_COPIES } else { self.rdev & !WAITS_FOR_COPIES };
+    }
+
     /// The time of access, in nanoseconds since 1970. A [`TimeNs`] ends in 2262; local file systems do not, and
     /// programs set times beyond. So such a time is kept as one of the next era, 2^64 ns later, which ends in 2846.
     #[must_use]

@@ -91,8 +91,14 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
                 && batch.requests.iter().all(|request| request.inodes.len() <= REQUESTED_MAX);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
-        FsOp::SetData { regions, .. } => {
-            let fits = regions.len() <= REGIONS_MAX && regions.is_sorted_by(|a, b| a < b);
+        FsOp::SetData { regions, .. } => policy_regions(regions),
+        FsOp::SetInodeData { node, policy, .. } => {
+            policy_regions(&policy.regions)?;
+            let has_content = matches!(node.kind, FileKind::File | FileKind::Directory);
+            if has_content && usize::from(policy.sync) <= policy.regions.len() { Ok(()) } else { Err(Errno::Invalid) }
+        }
+        FsOp::Missing { blobs, .. } => {
+            let fits = blobs.len() <= TASKS_MAX && blobs.iter().all(|blob| blob.len <= BLOB_BYTES_MAX);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::Replicate { reports, claim, .. } => {
@@ -197,6 +203,10 @@ fn new_node(node: &NewNode) -> Result<(), Errno> {
         return Err(Errno::NameTooLong);
     }
     if target.contains(&0) { Err(Errno::Invalid) } else { Ok(()) }
+}
+
+fn policy_regions(regions: &[u16]) -> Result<(), Errno> {
+    if regions.len() <= REGIONS_MAX && regions.is_sorted_by(|a, b| a < b) { Ok(()) } else { Err(Errno::Malformed) }
 }
 
 fn batch(len: usize) -> Result<(), Errno> {

@@ -100,11 +100,20 @@ pub(crate) struct Contribution {
     /// The group's level. Encoded separately, see `codec`.
     #[serde(skip)]
     pub(crate) level: Level,
-    /// The parent directory's default ACL. Encoded separately, from level 2 on.
+    /// Encoded separately.
     #[serde(skip)]
-    pub(crate) default_acl: Option<Bytes>,
+    pub(crate) inherited: Inherited,
     pub(crate) refusals: Vec<Refusal>,
     pub(crate) facts: Facts,
+}
+
+/// The xattrs of a directory from which a new inode gets its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Inherited {
+    /// From level 2 on.
+    pub(crate) default_acl: Option<Bytes>,
+    /// From level 4 on.
+    pub(crate) policy: Option<Bytes>,
 }
 
 /// The state that other destinations need from a group. Each fact comes from one group only.
@@ -194,19 +203,20 @@ pub(crate) struct Agreement {
     /// The lowest of the destinations' levels, so the same in all of them: behaviour that differs from the first
     /// release must be conditional on it.
     pub(crate) level: Level,
-    /// The default ACL that a new inode inherits.
-    pub(crate) default_acl: Option<Bytes>,
+    pub(crate) inherited: Inherited,
     pub(crate) facts: Facts,
 }
 
 /// Computes the verdict: the merged contributions, or the refusal that takes precedence.
 pub(crate) fn join(time: TimeNs, contributions: Vec<Contribution>) -> Result<Agreement, OpError> {
     let level = contributions.iter().map(|contribution| contribution.level).min().unwrap_or_default();
-    let mut agreement = Agreement { time, level, default_acl: None, facts: Facts::default() };
+    let mut agreement = Agreement { time, level, inherited: Inherited::default(), facts: Facts::default() };
     let mut refusals = Vec::new();
     for contribution in contributions {
         agreement.facts.extend(contribution.facts);
-        agreement.default_acl = agreement.default_acl.or(contribution.default_acl);
+        if contribution.inherited != Inherited::default() {
+            agreement.inherited = contribution.inherited;
+        }
         refusals.extend(contribution.refusals);
     }
     match refusals.iter().map(|refusal| refusal.rank).min() {
@@ -241,7 +251,11 @@ mod tests {
         assert_eq!(decoded, [at(Level::FIRST), at(Level::NEWEST)]);
         assert_eq!(join(TimeNs(1), decoded.to_vec()).unwrap().level, Level::FIRST);
         assert_eq!(join(TimeNs(1), vec![at(Level::NEWEST)]).unwrap().level, Level::NEWEST);
-        let listed = Contribution { default_acl: Some(Bytes::from_static(b"list")), ..at(Level::NEWEST) };
-        assert_eq!(decode_contribution(&encode_contribution(&listed)).unwrap(), listed);
+        for (policy, version) in [(None, 3), (Some(Bytes::from_static(b"policy")), 4)] {
+            let inherited = Inherited { default_acl: Some(Bytes::from_static(b"list")), policy };
+            let part = Contribution { inherited, ..at(Level::NEWEST) };
+            let encoded = encode_contribution(&part);
+            assert_eq!((encoded[0], decode_contribution(&encoded).unwrap()), (version, part));
+        }
     }
 }

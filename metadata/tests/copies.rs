@@ -3,9 +3,11 @@
 
 mod support;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use metadata::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, Queue};
+use metadata::copies::{
+    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, Places, Queue, StoredBlob,
+};
 use metadata::namespace::needs_ticks;
 use metadata::op::{Change, FsOp, SetAttr};
 use metadata::outcome::Done;
@@ -32,6 +34,8 @@ struct World {
     /// Tasks that were claimed and not reported.
     claimed: Vec<(GroupId, Direction, CopyTask)>,
     blobs: u64,
+    /// The files' own regions.
+    own: BTreeMap<usize, Vec<u16>>,
 }
 
 impl World {
@@ -41,11 +45,43 @@ impl World {
         let files = (0..4).map(|number| cluster.mkfile(S, ROOT, &number.to_string())).collect();
         // The scan takes one extent at a time.
         cluster.step_rows = 8;
-        World { cluster, files, buckets: BTreeSet::new(), claimed: Vec::new(), blobs: 0 }
+        World { cluster, files, buckets: BTreeSet::new(), claimed: Vec::new(), blobs: 0, own: BTreeMap::new() }
     }
 
     fn set(&mut self, home: GroupId, regions: &[u16]) {
         self.cluster.submit(S, &FsOp::SetData { home, regions: regions.to_vec() }).unwrap();
+    }
+
+    fn set_inode(&mut self, node: NodeRef, regions: &[u16]) {
+        let (policy, mut from) = (InodePolicy { regions: regions.to_vec(), sync: 0 }, 0);
+        loop {
+            match self.cluster.submit(S, &FsOp::SetInodeData { node, policy: policy.clone(), from }) {
+                Ok(Done::Staged { end: true, .. }) => return,
+                Ok(Done::Staged { upto, .. }) => from = upto,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    fn set_file(&mut self, file: usize, regions: &[u16]) {
+        self.set_inode(self.files[file], regions);
+        self.own.insert(file, regions.to_vec());
+    }
+
+    fn places(&self, home: GroupId, blob: BlobId) -> Places {
+        match self.cluster.read(home, &ReadOp::Places { blobs: vec![blob] }) {
+            Ok(ReadAnswer::Places(mut all)) => all.pop().flatten().unwrap(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// A bucket loses a blob, and a scrub tells every group.
+    fn lose(&mut self, region: u16, id: BlobId) {
+        self.buckets.remove(&(region, id));
+        for home in [HERE, THERE] {
+            let blobs = vec![StoredBlob { id, len: BLOB_BYTES, crc32c: 1 }];
+            self.cluster.submit(S, &FsOp::Missing { home, region, blobs }).unwrap();
+        }
     }
 
     fn write(&mut self, file: usize, origin: u16, (offset, len): (u64, u64)) -> BlobId {
@@ -119,28 +155,33 @@ impl World {
     }
 
     fn report(&mut self, (home, direction, task): (GroupId, Direction, CopyTask), succeeds: bool) {
-        self.buckets.extend(succeeds.then_some((direction.target, task.blob)));
+        self.buckets.extend(succeeds.then_some((direction.target, task.blob.id)));
         let failure = (!succeeds).then(|| "the bucket is full".to_owned());
-        let reports = vec![CopyReport { blob: task.blob, number: task.number, failure }];
+        let reports = vec![CopyReport { blob: task.blob.id, number: task.number, failure }];
         self.cluster.submit(S, &FsOp::Replicate { home, direction, reports, claim: None }).unwrap();
     }
 
-    /// What a group with a finished scan does not list as pending, its regions have.
+    /// A region that counts as having a copy has it, and every region of a policy has or awaits one.
     fn check(&self) {
         self.cluster.check();
         for (file, node) in self.files.iter().enumerate() {
-            let Some(policy) = self.status(node.home).policy.filter(|policy| policy.unscanned.is_none()) else {
-                continue;
-            };
-            for (range, &target) in
-                self.ranges(file).iter().flat_map(|range| policy.regions.iter().map(move |to| (range, to)))
-            {
-                let direction = Direction { target, origin: range.blob.origin };
-                let is_pending = Queue::ALL.into_iter().any(|queue| {
-                    let listed = self.cluster.read(node.home, &ReadOp::PendingCopies { direction, queue });
-                    matches!(listed, Ok(ReadAnswer::PendingCopies(all)) if all.iter().any(|copy| copy.task.blob == range.blob))
-                });
-                assert!(is_pending || self.buckets.contains(&(target, range.blob)), "{target} lacks {}", range.blob);
+            let group = self.status(node.home).policy.filter(|policy| policy.unscanned.is_none()).unwrap_or_default();
+            for BlobRange { blob, .. } in self.ranges(file) {
+                let places = self.places(node.home, blob);
+                for region in places.stored.iter().filter(|region| **region != blob.origin) {
+                    assert!(self.buckets.contains(&(*region, blob)), "{region} lacks {blob}");
+                }
+                for region in group.regions.iter().chain(self.own.get(&file).into_iter().flatten()) {
+                    assert!(places.wanted().any(|other| other == *region), "{region} is not to get {blob}");
+                }
+                for &(target, _) in &places.pending {
+                    let direction = Direction { target, origin: blob.origin };
+                    let is_listed = Queue::ALL.into_iter().any(|queue| {
+                        let listed = self.cluster.read(node.home, &ReadOp::PendingCopies { direction, queue });
+                        matches!(listed, Ok(ReadAnswer::PendingCopies(all)) if all.iter().any(|copy| copy.task.blob.id == blob))
+                    });
+                    assert!(is_listed, "nobody can claim {blob} for {target}");
+                }
             }
         }
     }
@@ -164,6 +205,8 @@ impl World {
 #[derive(Clone, Debug)]
 enum Step {
     Set(u16, BTreeSet<u16>),
+    SetFile(usize, BTreeSet<u16>),
+    Lose(usize, u16),
     Write(usize, u16, (u64, u64)),
     Share(usize, usize, u64),
     Punch(usize, (u64, u64)),
@@ -181,6 +224,8 @@ fn step() -> impl Strategy<Value = Step> {
     let range = || (0..300_u64, 1..120_u64);
     prop_oneof![
         2 => (group(), prop::collection::btree_set(region(), 0..3)).prop_map(|(group, all)| Step::Set(group, all)),
+        2 => (file(), prop::collection::btree_set(region(), 0..3)).prop_map(|(file, all)| Step::SetFile(file, all)),
+        2 => (file(), region()).prop_map(|(file, region)| Step::Lose(file, region)),
         6 => (file(), region(), range()).prop_map(|(file, origin, range)| Step::Write(file, origin, range)),
         2 => (file(), file(), 0..300_u64).prop_map(|(from, to, offset)| Step::Share(from, to, offset)),
         3 => (file(), range()).prop_map(|(file, range)| Step::Punch(file, range)),
@@ -201,6 +246,12 @@ proptest! {
         for step in steps {
             match step {
                 Step::Set(group, regions) => world.set(GroupId(group), &Vec::from_iter(regions)),
+                Step::SetFile(file, regions) => world.set_file(file, &Vec::from_iter(regions)),
+                Step::Lose(file, region) => {
+                    if let Some(range) = world.ranges(file).pop() {
+                        world.lose(region, range.blob);
+                    }
+                }
                 Step::Write(file, origin, range) => _ = world.write(file, origin, range),
                 Step::Share(from, to, offset) => {
                     if let Some(source) = world.ranges(from).pop() {
@@ -245,8 +296,8 @@ fn new_blobs_get_three_quarters_of_a_claim_however_many_old_ones_wait() {
     world.finish_scan(HERE);
     (0..20).for_each(|at| _ = world.write(1, 0, (at * 10, 10)));
     let tasks = world.claim(HERE, EAST, 8);
-    assert_eq!((tasks.len(), tasks.iter().filter(|task| old.contains(&task.blob)).count()), (8, 2));
-    assert!(tasks.iter().all(|task| task.may_exist == old.contains(&task.blob)));
+    assert_eq!((tasks.len(), tasks.iter().filter(|task| old.contains(&task.blob.id)).count()), (8, 2));
+    assert!(tasks.iter().all(|task| task.may_exist == old.contains(&task.blob.id)));
 }
 
 #[test]
@@ -255,7 +306,7 @@ fn a_claim_expires_and_a_failed_copy_steps_aside_for_longer_each_time() {
     world.set(HERE, &[1]);
     let (first, second) = (world.write(0, 0, (0, 10)), world.write(1, 0, (0, 10)));
     let task = world.claim(HERE, EAST, 1)[0];
-    assert_eq!((task.blob, world.claim(HERE, EAST, 9)[0].blob), (first, second));
+    assert_eq!((task.blob.id, world.claim(HERE, EAST, 9)[0].blob.id), (first, second));
     world.report(world.claimed[1], true);
     world.wait(59);
     assert_eq!(world.claim(HERE, EAST, 9), []);
@@ -298,6 +349,50 @@ fn pending_copies_go_with_the_last_reference_and_a_moved_file_follows_its_new_gr
 }
 
 #[test]
+fn a_directory_gives_its_policy_to_new_inodes_also_in_another_group_and_no_listing_shows_it() {
+    let mut world = World::new();
+    world.set_inode(ROOT, &[2]);
+    world.cluster.submit(S, &FsOp::SetPlacement { dir: ROOT, placement: THERE }).unwrap();
+    let (node, home) = (metadata::op::NewNode::File, THERE);
+    let create = FsOp::Create { parent: ROOT, name: name("far"), node, mode: 0o644, uid: 0, gid: 0, home };
+    let Ok(Done::Node { attr, .. }) = world.cluster.submit(S, &create) else { panic!() };
+    world.files.push(NodeRef { ino: attr.ino, kind: attr.kind, home });
+    let (older, newer) = (world.write(0, 0, (0, 10)), world.write(4, 0, (0, 10)));
+    assert_eq!((world.places(HERE, older).pending, world.places(THERE, newer).pending), (vec![], vec![(2, 1)]));
+    assert_eq!(world.cluster.read(home, &ReadOp::ListXattr { ino: attr.ino }), Ok(ReadAnswer::Xattrs(Vec::new())));
+    world.check();
+}
+
+#[test]
+fn a_shared_blob_keeps_the_copies_that_any_of_its_files_wants() {
+    let mut world = World::new();
+    world.set_file(1, &[1]);
+    let blob = world.write(0, 0, (0, 10));
+    let source = world.ranges(0)[0];
+    world.change(1, Change::Blob { offset: 0, len: 10, source, fresh: false });
+    world.set_file(0, &[]);
+    world.set(HERE, &[2]);
+    world.finish_scan(HERE);
+    assert_eq!(Vec::from_iter(world.places(HERE, blob).wanted()), [0, 1, 2]);
+    world.truncate(0, 0);
+    world.set_file(1, &[]);
+    assert_eq!(Vec::from_iter(world.places(HERE, blob).wanted()), [0, 2]);
+}
+
+#[test]
+fn a_lost_original_is_requested_and_an_earlier_report_does_not_settle_a_loss() {
+    let mut world = World::new();
+    world.set(HERE, &[1]);
+    let blob = world.write(0, 0, (0, 10));
+    let task = world.claim(HERE, EAST, 1)[0];
+    [0, 1, 2].into_iter().for_each(|region| world.lose(region, blob));
+    world.report((HERE, EAST, task), true);
+    assert_eq!(world.places(HERE, blob), Places { stored: vec![], pending: vec![(0, 1), (1, 2)] });
+    world.settle();
+    assert_eq!(world.places(HERE, blob), Places { stored: vec![0, 1], pending: vec![] });
+}
+
+#[test]
 fn the_check_finds_each_missing_row() {
     use metadata::StoreMut;
     let mut world = World::new();
@@ -312,4 +407,30 @@ fn the_check_finds_each_missing_row() {
         let found = metadata::check::check(&stores).unwrap();
         assert!(found.iter().any(|violation| violation.what.contains("cop")), "{kind:#x}: {found:?}");
     }
+}
+
+/// The figures are those of `docs/benchmarks.md`.
+#[test]
+fn a_copy_costs_some_dozen_bytes_of_state_and_log() {
+    const BLOBS: usize = 256;
+    let mut world = World::new();
+    world.cluster.now = 1 << 60;
+    let ids = (0..BLOBS as u64).map(|at| BlobId { origin: 0, writer: u64::MAX, sequence: 100_000 + at });
+    for (at, blob) in ids.enumerate() {
+        let source = BlobRange { blob, blob_len: 4 << 20, crc32c: u32::MAX, start: 0 };
+        world.change(0, Change::Blob { offset: (at as u64) << 22, len: 4 << 20, source, fresh: true });
+    }
+    let state =
+        |world: &World| world.cluster.stores[&HERE].rows().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+    let without = state(&world);
+    world.set(HERE, &[1]);
+    world.finish_scan(HERE);
+    let pending = state(&world) - without;
+    let report = |task: &CopyTask| CopyReport { blob: task.blob.id, number: task.number, failure: None };
+    let reports: Vec<CopyReport> = world.claim(HERE, EAST, 1 << 30).iter().map(report).collect();
+    assert_eq!(reports.len(), BLOBS);
+    let op = FsOp::Replicate { home: HERE, direction: EAST, reports, claim: None };
+    world.cluster.submit(S, &op).unwrap();
+    let costs = [pending, state(&world) - without, metadata::codec::encode_op(&op).len()];
+    assert_eq!(costs.map(|bytes| bytes / BLOBS), [0, 0, 0]);
 }

@@ -394,6 +394,8 @@ mod lists {
             FsOp::Accessed { home: GroupId(0), files: vec![(file.ino, TimeNs(0))] },
             FsOp::SetTopology { after: 0, document: name("{}") },
             FsOp::SetData { home: GroupId(0), regions: vec![1] },
+            FsOp::SetInodeData { node: file, policy: metadata::copies::InodePolicy::default(), from: 0 },
+            FsOp::Missing { home: GroupId(0), region: 1, blobs: Vec::new() },
             with_mode(rename((ROOT, "f", file), (ROOT, "h", None), vec![]), RenameMode::Whiteout { uid: 0, gid: 0 }),
         ] {
             assert_eq!(submit(&unknown), errno(Errno::Malformed), "{unknown:?}");

@@ -11,7 +11,8 @@ use metadata::codec::{
     encode_to_node,
 };
 use metadata::copies::{
-    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, PendingCopy, Policy, Queue, QueueHead,
+    Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, PendingCopy, Places, Policy, Queue,
+    QueueHead, StoredBlob,
 };
 use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
 use metadata::namespace::left_for_later;
@@ -178,13 +179,15 @@ fn ops() -> Vec<FsOp> {
             reports: vec![CopyReport { blob: source().blob, number: 300, failure: Some("full".into()) }],
             claim: Some(Claim { bytes_max: 400, lasts_ms: 500, is_in_target: true }),
         },
+        FsOp::SetInodeData { node: node(3), policy: InodePolicy { regions: vec![1, 300], sync: 1 }, from: 400 },
+        FsOp::Missing { home: GroupId(1), region: 2, blobs: vec![source().into()] },
     ]
 }
 
 const DIRECTION: Direction = Direction { target: 2, origin: 1 };
 
 fn task() -> CopyTask {
-    CopyTask { number: 300, blob: source().blob, len: 400, crc32c: 500, may_exist: true }
+    CopyTask { number: 300, blob: StoredBlob { id: source().blob, len: 400, crc32c: 500 }, may_exist: true }
 }
 
 fn outcomes() -> Vec<Outcome> {
@@ -240,6 +243,7 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::Topology { known: 300 },
         ReadOp::Copies,
         ReadOp::PendingCopies { direction: DIRECTION, queue: Queue::Failed },
+        ReadOp::Places { blobs: vec![source().blob] },
     ]
 }
 
@@ -289,6 +293,7 @@ fn answers() -> Vec<ReadAnswer> {
             failures: 2,
             reason: "full".into(),
         }]),
+        ReadAnswer::Places(vec![None, Some(Places { stored: vec![1], pending: vec![(2, 300)] })]),
     ]
 }
 
@@ -376,6 +381,7 @@ fn requests() -> Vec<Request> {
     requests.extend(reads().into_iter().map(read));
     requests.push(Request::Members);
     requests.extend(operations().into_iter().map(Request::Operate));
+    requests.push(Request::Open(vec![InodeId(300)]));
     requests
 }
 

@@ -13,7 +13,7 @@ use metadata::protocol::Reply;
 use metadata::types::BlobId;
 use multicast::command::Command;
 use multicast::core::SessionChange;
-use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
+use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};
 
 use crate::group::mailbox::Input;
 use crate::node::NodeContext;
@@ -47,7 +47,7 @@ pub trait BlobDeleter: Send + Sync {
 /// The result of [`BlobDeleter::delete`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deleted {
-    /// Blobs that are certainly gone, including those that did not exist.
+    /// Blobs that are certainly gone, including those that did not exist, or that another group will delete.
     pub gone: Vec<BlobId>,
     /// Why the others remain, for operators. `None` if they are merely in use.
     pub problem: Option<String>,
@@ -62,13 +62,17 @@ pub struct CollectorTimes {
     pub interval: Duration,
     /// How long a blob stays after it was first listed, for readers that still use it. Default 10 min.
     pub grace: Duration,
+    /// The most by which the grace period grows while a region lags: its readers still find the old names. Default 1 day.
+    pub lag_max: Duration,
     /// Blobs that one node deletes in a second, at most. Default 100.
     pub blobs_per_second: u32,
 }
 
 impl Default for CollectorTimes {
     fn default() -> Self {
-        CollectorTimes { interval: Duration::from_secs(20), grace: Duration::from_secs(600), blobs_per_second: 100 }
+        let (interval, grace, lag_max) =
+            (Duration::from_secs(20), Duration::from_secs(600), Duration::from_secs(86_400));
+        CollectorTimes { interval, grace, lag_max, blobs_per_second: 100 }
     }
 }
 
@@ -177,9 +181,10 @@ impl Collector {
     fn collect(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<(), String> {
         let now = Instant::now();
         let garbage = self.list(id, group)?;
+        let lag = if garbage.is_empty() { Duration::ZERO } else { self.lag(group)? };
         let seen = self.seen.entry(id).or_default();
         seen.retain(|blob, seen| garbage.contains(blob) || seen.since > now);
-        let grace = self.times.grace;
+        let grace = self.times.grace + lag.min(self.times.lag_max);
         let due = garbage.into_iter().filter(|&blob| {
             let since = seen.entry(blob).or_insert(Candidate { since: now, is_used: false }).since;
             since <= now && now.duration_since(since) >= grace
@@ -201,6 +206,17 @@ impl Collector {
         Err(why)
     }
 
+    /// The lag of the region that is furthest behind. Readers use their region's best replica.
+    fn lag(&self, group: &ReplicaHandle) -> Result<Duration, String> {
+        let status = group.report().recv_timeout(REPLY_TIMEOUT).map_err(|_| "the replica does not answer")?;
+        let mut regions: BTreeMap<String, u64> = BTreeMap::new();
+        for (node, lag_ms) in status.lag_ms.into_iter().chain([(self.shared.config.number.0, 0)]) {
+            let Some(node) = self.shared.nodes.get(ReplicaId(node)) else { continue };
+            regions.entry(node.region).and_modify(|best| *best = lag_ms.min(*best)).or_insert(lag_ms);
+        }
+        Ok(Duration::from_millis(regions.into_values().max().unwrap_or(0)))
+    }
+
     /// Returns `Ok(Some(reason))` if a reachable bucket kept some blobs; later batches can still proceed.
     fn collect_batch(
         &mut self,
@@ -211,8 +227,10 @@ impl Collector {
         let Deleted { gone, problem, again } = self.deleter.delete(id, batch);
         if !again {
             let seen = self.seen.entry(id).or_default();
+            // The group that has used it may be waiting for this one to let go.
+            let since = Instant::now() + if problem.is_some() { RETRY } else { RETRY.min(self.times.grace) };
             for blob in batch.iter().filter(|blob| !gone.contains(blob)) {
-                seen.insert(*blob, Candidate { since: Instant::now() + RETRY, is_used: true });
+                seen.insert(*blob, Candidate { since, is_used: true });
             }
         }
         if !gone.is_empty() {

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use metadata::Store;
 use metadata::copies::{self, Queue};
+use metadata::types::BlobId;
 use multicast::Level;
 use multicast::core::{RoleName, Unfinished, Wait};
 use multicast::membership::MemberRole;
@@ -47,6 +49,24 @@ pub struct NodeStatus {
     /// The region's bucket, if this node monitors it.
     #[serde(default)]
     pub bucket: Option<BucketStatus>,
+    /// The buckets that this node scrubs.
+    #[serde(default)]
+    pub scrubs: Vec<ScrubStatus>,
+}
+
+/// The periodic comparison of a region's bucket with the metadata.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubStatus {
+    /// The bucket's region.
+    pub region: String,
+    /// When the last scrub ended, in seconds since 1970.
+    pub finished_unix_s: Option<u64>,
+    /// The blobs that it found lost or damaged.
+    pub repairs: u64,
+    /// The objects that it found and no file refers to.
+    pub unknown: u64,
+    /// Why the present one does not get on.
+    pub problem: Option<String>,
 }
 
 /// The health of a region's bucket, as seen from one node.
@@ -171,6 +191,15 @@ pub struct GroupStatus {
     pub first_index: u64,
     /// On the primary: how many entries each other voter is behind.
     pub lag: BTreeMap<u32, u64>,
+    /// On the primary: for each other member, the age in ms of the first entry that it lacks.
+    #[serde(default)]
+    pub lag_ms: BTreeMap<u32, u64>,
+    /// Elsewhere: the ms since this replica has heard from a primary, or since its start.
+    #[serde(default)]
+    pub silence_ms: u64,
+    /// The group's time at the applied index, in ns since 1970.
+    #[serde(default)]
+    pub time_ns: u64,
     /// State digest at the applied index, in hexadecimal.
     pub digest: String,
     /// Digests at recent indexes that are multiples of [`replica::DIGEST_INTERVAL`], for comparison between voters.
@@ -202,13 +231,13 @@ pub struct GroupStatus {
     /// The reason for the replica's quarantine, if its state has diverged from its group's.
     #[serde(default)]
     pub quarantine: Option<String>,
-    /// One entry for each region of the group's data policy.
+    /// One entry for each region that gets copies of the group's blobs, or has got some.
     #[serde(default)]
     pub missing_copies: Vec<MissingCopies>,
 }
 
 /// The copies of a group's blobs that a region lacks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingCopies {
     /// The region's number.
     pub region: u16,
@@ -218,20 +247,40 @@ pub struct MissingCopies {
     pub bytes: u64,
     /// Those that wait for another attempt.
     pub failed: u64,
+    /// When the first of each queue was requested: the earliest of these times, in ns since 1970.
+    pub since_ns: Option<i64>,
+    /// The first failed one, and the reason.
+    pub failure: Option<(BlobId, String)>,
+    /// Copies that were ever made.
+    pub copied: u64,
+    /// Their bytes.
+    pub copied_bytes: u64,
 }
 
 impl MissingCopies {
-    pub(crate) fn of(status: &copies::CopyStatus) -> Vec<MissingCopies> {
-        let of_region = |&region: &u16| {
-            let mut missing = MissingCopies { region, ..MissingCopies::default() };
-            for (_, backlog) in status.backlogs.iter().filter(|(direction, _)| direction.target == region) {
-                missing.blobs += backlog.pending();
-                missing.bytes += backlog.bytes;
-                missing.failed += backlog.queue(Queue::Failed).count;
+    pub(crate) fn of(store: &impl Store) -> Result<Vec<MissingCopies>, metadata::Error> {
+        let status = copies::status(store)?;
+        let blank = |region| MissingCopies { region, ..MissingCopies::default() };
+        let named = status.policy.iter().flat_map(|policy| &policy.regions);
+        let mut all: BTreeMap<u16, MissingCopies> = named.map(|&region| (region, blank(region))).collect();
+        for (direction, backlog) in status.backlogs {
+            let missing = all.entry(direction.target).or_insert_with(|| blank(direction.target));
+            missing.blobs += backlog.pending();
+            missing.bytes += backlog.bytes;
+            missing.failed += backlog.queue(Queue::Failed).count;
+            missing.copied += backlog.copied;
+            missing.copied_bytes += backlog.copied_bytes;
+            for queue in Queue::ALL {
+                let Some((_, first)) = copies::queued(store, direction, (queue, backlog.queue(queue)), 1)?.pop() else {
+                    continue;
+                };
+                missing.since_ns = Some(missing.since_ns.map_or(first.since.0, |since| since.min(first.since.0)));
+                if first.failures > 0 {
+                    missing.failure.get_or_insert((first.task.blob.id, first.reason));
+                }
             }
-            missing
-        };
-        status.policy.iter().flat_map(|policy| &policy.regions).map(of_region).collect()
+        }
+        Ok(all.into_values().collect())
     }
 }
 
@@ -333,6 +382,7 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         committed_index: status.committed.0,
         applied_index: status.applied.0,
         lag: lag.collect(),
+        time_ns: core.order().clock().0,
         held_count: held.len(),
         held: held.iter().take(HELD_MAX).map(|held| of_held(held, &unfinished, now)).collect(),
         unfinished: unfinished.iter().map(|unfinished| of_unfinished(unfinished, now)).collect(),

@@ -311,7 +311,8 @@ impl Replica {
                     live.view.serve(&live.store, read, &mut live.actions);
                 }
             }
-            Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Operate(_) => {}
+            Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Open(_) | Request::Operate(_) => {
+            }
         }
     }
 

@@ -305,6 +305,7 @@ impl Member {
             | Request::KeepAlive { .. }
             | Request::Status
             | Request::Members
+            | Request::Open(_)
             | Request::Operate(_)
             | Request::Subscribe { .. }
             | Request::Read { .. } => {}

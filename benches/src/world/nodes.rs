@@ -104,7 +104,9 @@ impl World<'_> {
             | Request::Subscribe { group, .. }
             | Request::Update { group, .. }
             | Request::Read { group, .. } => *group,
-            Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Operate(_) => return,
+            Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Open(_) | Request::Operate(_) => {
+                return;
+            }
         };
         let Some(&member) = self.member_of.get(&(group, id)) else {
             return self.fail(Error::Broken(format!("{id} was asked for {group}")));

@@ -55,8 +55,12 @@ async fn probe_forever(region: &Region, sender: &SyncSender<BucketStatus>) {
 }
 
 async fn probe(region: &Region) -> BucketStatus {
-    let problem = match tokio::time::timeout(PROBE_TIMEOUT, Bucket::open(&region.bucket)).await {
-        Ok(Ok(_)) => None,
+    let check = async {
+        let bucket = Bucket::configure(&region.bucket)?;
+        if region.is_read_only() { bucket.check_readable().await } else { bucket.check().await }
+    };
+    let problem = match tokio::time::timeout(PROBE_TIMEOUT, check).await {
+        Ok(Ok(())) => None,
         Ok(Err(error)) => Some(error.to_string()),
         Err(_) => Some(format!("bucket {}: no answer within {PROBE_TIMEOUT:?}", region.bucket.url)),
     };

@@ -59,6 +59,8 @@ pub struct ClientOptions {
     pub default_cache: Option<(PathBuf, ByteSize)>,
     /// Whether emulated delays and cuts apply to this client.
     pub emulated: bool,
+    /// Whether this is a mount of a read-only region.
+    pub is_mirror: bool,
 }
 
 impl ClientOptions {
@@ -84,6 +86,7 @@ impl ClientOptions {
             cache: None,
             default_cache: None,
             emulated: true,
+            is_mirror: false,
         })
     }
 
@@ -111,6 +114,7 @@ impl ClientOptions {
             cache: None,
             default_cache: None,
             emulated: true,
+            is_mirror: false,
         }
     }
 }
@@ -177,23 +181,37 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         durability: client_options.durability,
         access_times: client_options.access_times,
         prefetch: client_options.prefetch,
+        is_mirror: client_options.is_mirror,
         ..ClientConfig::new(client_options.region.clone(), nodes.collect(), groups.collect())
     }
 }
 
 /// Opens a region's bucket and checks that it works and belongs to that region.
 pub async fn open_bucket(cluster: &Cluster, region: &config::Region) -> Result<Bucket> {
+    checked_bucket(cluster, region, false).await
+}
+
+async fn checked_bucket(cluster: &Cluster, region: &config::Region, only_reads: bool) -> Result<Bucket> {
     let doing = || format!("bucket of region {:?} in {}", region.name, cluster.file.display());
     let bucket = Bucket::configure(&region.bucket).or_exit_with(Exit::Config, doing)?;
     let bucket = bucket.owned_by(cluster.owner_of_bucket(region)?);
-    bucket.check().await.or_exit_with(Exit::Config, doing)?;
+    let checked = if only_reads { bucket.check_readable().await } else { bucket.check().await };
+    checked.or_exit_with(Exit::Config, doing)?;
     Ok(bucket)
 }
 
 /// The blob store over all buckets. The client's own bucket must work now; the others may be unreachable.
 pub async fn store(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
-    let own = open_bucket(cluster, cluster.region(&client_options.region)?).await?;
-    store_with(cluster, client_options, wan, Some(own))
+    let own = match checked_bucket(cluster, cluster.region(&client_options.region)?, client_options.is_mirror).await {
+        // A mirror that shares its source's bucket must mount while that is away, and read what its caches have.
+        Err(failure) if client_options.is_mirror && is_transient(&failure) => None,
+        own => Some(own?),
+    };
+    store_with(cluster, client_options, wan, own)
+}
+
+fn is_transient(failure: &Failure) -> bool {
+    failure.error.downcast_ref::<datastore::Error>().is_some_and(|error| error.class() == datastore::ErrorClass::Retry)
 }
 
 /// As [`store`], but checks no bucket.

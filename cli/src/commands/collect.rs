@@ -4,16 +4,17 @@
 //! The safety rule is in `metadata`, where `Collected` is executed: all groups first promise never to add a first
 //! reference to the blob, and are then queried twice.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use datastore::{BlobStore, ListedObject, Region};
+use datastore::{BlobRef, BlobStore, ListedObject, Region};
 use fs_client::{Client, SessionResume};
 use futures::StreamExt;
+use metadata::copies::StoredBlob;
 use metadata::op::FsOp;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::rows::Moves;
@@ -43,6 +44,7 @@ pub fn times(cluster: &Cluster) -> CollectorTimes {
     CollectorTimes {
         interval: (cluster.timeouts.collect / 4).clamp(*INTERVAL.start(), *INTERVAL.end()),
         grace: cluster.timeouts.collect,
+        lag_max: cluster.timeouts.stray,
         blobs_per_second: cluster.limits.collect_rate,
     }
 }
@@ -84,7 +86,10 @@ impl Deleter {
     /// The blob store, including added regions. Unusable buckets are tried again on the next call.
     fn store(&self, cluster: &Cluster, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
         let kept = self.store.lock().ok().and_then(|store| store.clone());
-        if let Some(store) = kept {
+        // A removed region's bucket may be gone, and would hold up every deletion.
+        let is_present =
+            |store: &BlobStore| cluster.removed_regions.iter().all(|region| !store.knows(Region(region.number)));
+        if let Some(store) = kept.filter(is_present) {
             client::learn_regions(cluster, &store);
             return Ok(store);
         }
@@ -114,6 +119,9 @@ impl Deleter {
     /// garbage, if any.
     async fn delete_free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Outcome> {
         let cluster = &self.present();
+        if let Some(why) = pause(cluster) {
+            return Ok(Outcome { gone: Vec::new(), problem: Some(why), again: true });
+        }
         let (endpoint, wan) = client::endpoint(cluster, &self.client_options)?;
         let store = self.store(cluster, wan)?;
         let mut config = client::client_config(cluster, &self.client_options);
@@ -127,8 +135,12 @@ impl Deleter {
         if let Ok(mut past) = self.past.lock() {
             *past = Some(client.past());
         }
-        let Some(free) = freed? else { return Ok(Outcome { gone: Vec::new(), problem: None, again: true }) };
-        Ok(delete(&cluster.removed_regions, &store, &free).await)
+        let Some(Freed { free, handed_over }) = freed? else {
+            return Ok(Outcome { gone: Vec::new(), problem: None, again: true });
+        };
+        let mut outcome = delete((&cluster.removed_regions, cluster.epoch), &store, &free).await;
+        outcome.gone.extend(handed_over);
+        Ok(outcome)
     }
 }
 
@@ -140,14 +152,19 @@ struct Outcome {
     again: bool,
 }
 
-async fn delete(removed: &[config::Region], store: &BlobStore, free: &[BlobId]) -> Outcome {
-    // Blobs of a removed region count as deleted: its bucket is abandoned.
-    let is_removed = |blob: &&BlobId| removed.iter().any(|region| region.number == blob.origin);
-    let (forgotten, free): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(is_removed);
-    // A blob whose origin bucket is unknown must not count as deleted: it would leak.
-    let (known, unknown): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(|blob| store.knows(Region(blob.origin)));
+/// Why nothing may be deleted now, if so. A lost region's last updates may refer to any blob.
+pub fn pause(cluster: &Cluster) -> Option<String> {
+    let lost = cluster.regions.iter().find(|region| region.lost.is_some())?;
+    Some(format!("no blob is deleted until region {} has returned or is removed", lost.name))
+}
+
+async fn delete((removed, epoch): (&[config::Region], u64), store: &BlobStore, free: &[BlobId]) -> Outcome {
+    // A blob whose origin's bucket is unknown must not count as deleted, unless that bucket is abandoned: it would leak.
+    let is_known =
+        |blob: &&BlobId| store.knows(Region(blob.origin)) || removed.iter().any(|region| region.number == blob.origin);
+    let (known, unknown): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(is_known);
     let names: Vec<_> = known.iter().map(|blob| name(*blob)).collect();
-    let failed = store.delete(&names).await;
+    let failed = store.delete_fenced(&names, None, epoch).await;
     let left: BTreeSet<_> = failed.iter().map(|(id, _)| *id).collect();
     // A refusal is permanent; only transient errors are retried.
     let again = failed.iter().any(|(_, error)| error.class() == datastore::ErrorClass::Retry);
@@ -155,13 +172,23 @@ async fn delete(removed: &[config::Region], store: &BlobStore, free: &[BlobId]) 
     if let Some(blob) = unknown.first() {
         problem = Some(format!("the bucket of region number {} cannot be used from here", blob.origin));
     }
-    let gone = known.into_iter().filter(|blob| !left.contains(&name(*blob))).chain(forgotten).collect();
+    let gone = known.into_iter().filter(|blob| !left.contains(&name(*blob))).collect();
     Outcome { gone, problem, again }
 }
 
 /// A blob of the metadata, as buckets name it.
 pub fn name(blob: BlobId) -> datastore::BlobId {
     datastore::BlobId::new(Region(blob.origin), blob.writer, blob.sequence)
+}
+
+/// The reverse of [`name`].
+pub fn blob_id(name: datastore::BlobId) -> BlobId {
+    BlobId { origin: name.origin.0, writer: name.writer, sequence: name.sequence }
+}
+
+/// A blob of the metadata, as buckets verify it.
+pub fn blob_ref(blob: StoredBlob) -> BlobRef {
+    BlobRef { id: name(blob.id), len_bytes: blob.len, crc32c: blob.crc32c }
 }
 
 impl BlobDeleter for Deleter {
@@ -199,8 +226,24 @@ struct Groups<'a> {
 #[derive(Default)]
 struct Answers {
     used: BTreeSet<BlobId>,
-    garbage: BTreeSet<BlobId>,
+    /// Each with the first other group that lists it.
+    garbage: BTreeMap<BlobId, GroupId>,
     moves: Moves,
+}
+
+impl Answers {
+    /// Another group's garbage is left to that group, which observes its own grace period.
+    fn is_free(&self, blob: &BlobId) -> bool {
+        !self.used.contains(blob) && !self.garbage.contains_key(blob)
+    }
+}
+
+/// The blobs that a collector is done with.
+struct Freed {
+    /// They are unreferenced and will stay so.
+    free: Vec<BlobId>,
+    /// A group with a lower number lists them as garbage too, and deletes them when no other does any more.
+    handed_over: Vec<BlobId>,
 }
 
 impl<'a> Groups<'a> {
@@ -214,24 +257,28 @@ impl<'a> Groups<'a> {
         Groups { client, all: all.filter(|group| !deleted.contains(group)).collect(), deleted }
     }
 
-    /// Returns the blobs that are unreferenced and will stay so. `None` if files moved between groups meanwhile.
-    async fn free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Option<Vec<BlobId>>> {
+    /// `None` if files moved between groups meanwhile.
+    async fn free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Option<Freed>> {
         // Filter first, so that nothing is logged for blobs in use.
-        let mut left = self.not_needed(garbage_of, blobs.to_vec()).await?.0;
+        let answers = self.ask(garbage_of, blobs).await?;
         self.check_complete()?;
-        if left.is_empty() {
-            return Ok(Some(left));
+        let is_below =
+            |blob: &BlobId| answers.garbage.get(blob).zip(garbage_of).is_some_and(|(other, own)| *other < own);
+        let handed_over = blobs.iter().copied().filter(is_below).collect();
+        let mut free: Vec<BlobId> = blobs.iter().copied().filter(|blob| answers.is_free(blob)).collect();
+        if free.is_empty() {
+            return Ok(Some(Freed { free, handed_over }));
         }
         for &group in self.all.iter().filter(|group| Some(**group) != garbage_of) {
-            self.log(group, left.clone()).await?;
+            self.log(group, free.clone()).await?;
         }
-        let arrived;
-        (left, arrived) = self.not_needed(garbage_of, left).await?;
+        let answers = self.ask(garbage_of, &free).await?;
+        free.retain(|blob| answers.is_free(blob));
         for &group in &self.all {
             self.log(group, Vec::new()).await?;
         }
-        let departed = self.ask(&[]).await?.moves.departed;
-        Ok((departed == arrived).then_some(left))
+        let departed = self.ask(garbage_of, &[]).await?.moves.departed;
+        Ok((departed == answers.moves.arrived).then_some(Freed { free, handed_over }))
     }
 
     /// Fails if a group was missed. The state of a group that a file has left depends on the destination group, so the
@@ -243,22 +290,16 @@ impl<'a> Groups<'a> {
         missed.map_or(Ok(()), |group| Err(Failure::new(Exit::Unavailable, problem(group))))
     }
 
-    /// Returns the blobs that no group references, and the sum of the groups' [`Moves::arrived`].
-    async fn not_needed(&self, garbage_of: Option<GroupId>, mut blobs: Vec<BlobId>) -> Result<(Vec<BlobId>, u64)> {
-        let answers = self.ask(&blobs).await?;
-        // The sweep leaves a group's garbage to that group, which observes the grace period.
-        blobs.retain(|blob| !answers.used.contains(blob) && (garbage_of.is_some() || !answers.garbage.contains(blob)));
-        Ok((blobs, answers.moves.arrived))
-    }
-
-    async fn ask(&self, blobs: &[BlobId]) -> Result<Answers> {
+    async fn ask(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Answers> {
         let mut answers = Answers::default();
         for &group in &self.all {
             let question = ReadOp::BlobsInUse { blobs: blobs.to_vec() };
             match self.client.query(group, question).await.map_err(client::client_failure)? {
                 Ok(ReadAnswer::BlobsInUse { used, garbage, moves }) => {
                     answers.used.extend(used);
-                    answers.garbage.extend(garbage);
+                    for blob in garbage.into_iter().filter(|_| Some(group) != garbage_of) {
+                        answers.garbage.entry(blob).or_insert(group);
+                    }
                     answers.moves.departed = answers.moves.departed.wrapping_add(moves.departed);
                     answers.moves.arrived = answers.moves.arrived.wrapping_add(moves.arrived);
                 }
@@ -337,7 +378,7 @@ impl Sweep {
             looked_at += 1;
             match listed.map_err(|error| Failure::new(Exit::Failed, error.to_string()))? {
                 ListedObject::Blob { id, modified, .. } if self.is_old(modified) => {
-                    old.push(BlobId { origin: id.origin.0, writer: id.writer, sequence: id.sequence });
+                    old.push(blob_id(id));
                 }
                 ListedObject::Blob { .. } => {}
                 ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
@@ -389,11 +430,11 @@ mod tests {
         let blob = BlobId { origin: 0, writer: 1, sequence: 1 };
         for (fault, again) in [(Fault::Deny, false), (Fault::Fail, true)] {
             faults.always(Operation::Delete, Some(fault));
-            let outcome = delete(&[], &store, &[blob]).await;
+            let outcome = delete((&[], 0), &store, &[blob]).await;
             assert!(outcome.gone.is_empty() && outcome.problem.is_some(), "{fault:?}");
             assert_eq!(outcome.again, again, "{fault:?}");
         }
         faults.heal();
-        assert_eq!(delete(&[], &store, &[blob]).await.gone, [blob]);
+        assert_eq!(delete((&[], 0), &store, &[blob]).await.gone, [blob]);
     }
 }

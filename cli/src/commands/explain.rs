@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use self::cost::{Cost, Distances};
 use super::client::{self, ClientOptions};
+use super::data::region_name;
 use super::members::Members;
 use super::place::{self, Target};
 use super::service;
@@ -72,8 +73,8 @@ struct Action<'a> {
     key: &'static str,
     groups: &'a [GroupId],
     reads: bool,
-    /// Regions whose buckets are needed.
-    buckets: Vec<&'a str>,
+    /// For each part of the content that is needed, the regions that have it.
+    buckets: Vec<Vec<&'a str>>,
 }
 
 impl<'a> Report<'a> {
@@ -100,10 +101,39 @@ impl<'a> Report<'a> {
         actions
     }
 
-    /// The regions whose buckets the file's content is in.
-    fn buckets(&self) -> Vec<&'a str> {
-        let regions = self.facts.content_regions.iter();
-        regions.filter_map(|number| Some(self.cluster.numbered_region(*number)?.name.as_str())).collect()
+    /// For each part of the file's content, the regions whose buckets have it and still count.
+    fn buckets(&self) -> Vec<Vec<&'a str>> {
+        let usable = |number: &u16| {
+            let region =
+                self.cluster.regions.iter().find(|region| region.number == *number && region.lost.is_none())?;
+            // A bucket that regions share is in the first of them.
+            Some(self.cluster.numbered_region(*self.cluster.sharing_bucket(region).first()?)?.name.as_str())
+        };
+        self.facts.content.iter().map(|regions| regions.iter().filter_map(usable).collect()).collect()
+    }
+
+    fn pending(&self) -> Vec<String> {
+        let present = self.facts.pending.iter().filter(|number| !self.cluster.is_removed(**number));
+        present.map(|number| region_name(self.cluster, *number)).collect()
+    }
+
+    fn describe_content(&self) -> String {
+        let parts = self.buckets();
+        let place = |regions: &Vec<&str>| match regions[..] {
+            [] => "in no bucket that counts".to_owned(),
+            [region] => format!("in the bucket of {region}"),
+            _ => format!("in the buckets of {}", regions.join(" and ")),
+        };
+        let stored = match &parts[..] {
+            [] => return "Content beyond the inline limit is in the bucket of its writer's region, and where a policy says.".into(),
+            [whole] => place(whole),
+            _ => parts.iter().map(|part| format!("partly {}", place(part))).collect::<Vec<_>>().join(", "),
+        };
+        let pending = match self.pending().join(", ") {
+            regions if regions.is_empty() => regions,
+            regions => format!("; copies to {regions} are pending"),
+        };
+        format!("Its content is {stored}{pending}. The tables count no caches.")
     }
 
     fn cost(&self, action: &Action<'_>, from: &str) -> Option<Cost> {
@@ -122,7 +152,8 @@ impl<'a> Report<'a> {
                 self.distances.quorum_without(*group, lost)
             }
         };
-        action.groups.iter().all(possible) && !action.buckets.contains(&lost)
+        action.groups.iter().all(possible)
+            && action.buckets.iter().all(|part| part.iter().any(|region| *region != lost))
     }
 
     fn names(&self, groups: &[GroupId]) -> String {
@@ -190,16 +221,7 @@ impl<'a> Report<'a> {
             losses.row(row);
         }
         text.push_str(&losses.render());
-        text.push_str(&match self.buckets()[..] {
-            [] => "\nContent beyond the inline limit is in the bucket of its writer's region, wherever the file \
-                   lives.\n"
-                .into(),
-            ref buckets => format!(
-                "\nIts content is in the bucket of {}, and stays there if the file is moved. The tables count neither \
-                 copies in other regions (`globalfs data status`) nor mounts' caches.\n",
-                buckets.join(" and of ")
-            ),
-        });
+        text.push_str(&format!("\n{}\n", self.describe_content()));
         if !self.emulated {
             text.push_str("Distances are not known: there is no emulated network.\n");
         }
@@ -244,7 +266,7 @@ impl<'a> Report<'a> {
             "schema": 1, "path": self.path, "exists": attr.is_some(),
             "home": attr.map(|attr| self.cluster.group_name(attr.home)),
             "placement": self.cluster.group_name(attr.map_or(self.facts.parent.placement, |attr| attr.placement)),
-            "followed_in": self.followers(), "actions": actions,
+            "followed_in": self.followers(), "actions": actions, "content": self.buckets(), "pending_copies": self.pending(),
         })
     }
 }

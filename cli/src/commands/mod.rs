@@ -4,6 +4,7 @@ pub mod bench;
 pub mod bench_geo;
 pub mod bench_multicast;
 pub mod bucket_watch;
+pub mod cache;
 pub mod client;
 pub mod collect;
 pub mod completion;
@@ -16,6 +17,7 @@ pub mod group;
 pub mod identity;
 pub mod init;
 pub mod members;
+mod mirror;
 pub mod mount;
 mod mount_host;
 pub mod mount_options;
@@ -27,8 +29,11 @@ pub mod region;
 pub mod renewal;
 pub mod replicate;
 mod replicator;
+mod scrub;
+mod scrub_schedule;
 pub mod service;
 pub mod status;
+mod survey;
 pub mod sync;
 pub mod topology;
 pub mod umount;
@@ -37,6 +42,7 @@ pub mod upgrade;
 mod usage;
 pub mod version;
 pub mod wan;
+pub mod warmup;
 
 use crate::args::{Cli, Command};
 use crate::exit::{Exit, Result};
@@ -50,6 +56,7 @@ const LOG_TOOL: &str = "error";
 pub fn run(cli: Cli) -> Result<Exit> {
     let service = match &cli.command {
         Command::Node(args) => args.is_service(),
+        Command::Cache(args) => args.is_service(),
         command => matches!(command, Command::Mount(_) | Command::Replicate(_)),
     };
     telemetry::init(cli.globals.log_format, if service { LOG_SERVICE } else { LOG_TOOL });
@@ -65,6 +72,8 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Place(args) => place::run(globals, &args),
         Command::Data(args) => data::run(globals, &args),
         Command::Replicate(args) => replicate::run(globals, &args),
+        Command::Cache(args) => cache::run(globals, &args),
+        Command::Warmup(args) => warmup::run(&args),
         Command::Region(args) => region::run(globals, &args),
         Command::Group(args) => group::run(globals, &args),
         Command::Upgrade(args) => upgrade::run(globals, &args),

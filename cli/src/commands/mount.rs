@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -16,6 +17,7 @@ use fs_client::{Client, Mount, MountConfig, MountOptions};
 use serde_json::json;
 use tokio::sync::Notify;
 
+use super::cache::ring::{Asker, Ring};
 use super::client::{self, ClientOptions};
 use super::mount_host::{self, default_log, open_log};
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
@@ -150,12 +152,21 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         let regions = file.region_names().join(", ");
         return Err(Failure::new(Exit::Usage, format!("--region is missing; there are {regions}")));
     };
-    let cluster = match file.region(&region) {
-        Ok(found) if found.bucket.url != BucketConfig::UNCHOSEN => file.clone(),
-        // The region may have been added after this file was written, or from another machine.
-        Ok(_) | Err(_) => topology::current(file.clone()),
-    };
-    let region = cluster.region(&region)?.name.clone();
+    // The region may have been added after this file was written, or from another machine.
+    let is_in_file = file.region(&region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
+    // The process that serves must also know whether the region is a mirror.
+    let present =
+        if !is_in_file || args.foreground || args.detached { topology::current(file.clone()) } else { file.clone() };
+    let cluster = if is_in_file { file.clone() } else { present.clone() };
+    let own = present.region(&region).or_else(|_| cluster.region(&region))?;
+    if own.lost.is_some() {
+        return Err(Failure::new(
+            Exit::Exists,
+            format!("region {region} was given up: mount from another one, or see `globalfs region return`"),
+        ));
+    }
+    let is_mirror = own.is_read_only();
+    let read_only = list.read_only || is_mirror;
     let point = mounts::absolute(&args.mountpoint);
     let cache_size = settings.cache_size.unwrap_or(cluster.limits.cache);
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -185,7 +196,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
             None if list.sync || list.dirsync => fs_client::Creation::Immediate,
             None => fs_client::Creation::default(),
         },
-        access_times: !list.read_only && !list.no_atime,
+        access_times: !read_only && !list.no_atime,
         prefetch: settings.prefetch != Some(Prefetch::Off),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
@@ -194,12 +205,13 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
             .map(|place| (place, cache_size)),
         region,
         emulated: true,
+        is_mirror,
     };
     let default = MountOptions::default();
     let options = MountOptions {
         source: mounts::source(&client_options.region, &cluster.file),
         allow_other: !list.only_me,
-        read_only: list.read_only,
+        read_only,
         dev: !list.no_dev,
         suid: !list.no_suid,
         exec: !list.no_exec,
@@ -239,7 +251,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             };
             tokio::spawn(super::replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
         }
-        let (mount, store) = tokio::select! {
+        let (mount, store, ring) = tokio::select! {
             started = start(&plan) => started?,
             signal = &mut ended => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
         };
@@ -267,13 +279,13 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         tracing::info!(region = plan.client_options.region, point, "ready");
-        let is_removed = follow(&plan, mount.client().clone(), store);
+        let is_removed = follow(&plan, mount.client().clone(), store, ring);
         tokio::select! {
             signal = ended => tracing::info!(signal, "unmounting"),
             () = is_removed.notified() => {
                 tracing::error!(
                     region,
-                    "the region is removed from the cluster: unmounting; mount from another region"
+                    "the region is removed from the cluster or given up: unmounting; mount from another region"
                 );
             }
             waited = mount.wait() => match waited {
@@ -287,9 +299,9 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
     })
 }
 
-/// Applies topology changes without a remount. The result is notified when the mount's own region is being removed:
-/// nothing more may be written to its bucket.
-fn follow(plan: &Plan, client: Client, store: BlobStore) -> Arc<Notify> {
+/// Applies topology changes without a remount. The result is notified when the mount's own region is removed or
+/// given up: nothing more may be written to its bucket.
+fn follow(plan: &Plan, client: Client, store: BlobStore, ring: Arc<Ring>) -> Arc<Notify> {
     let is_removed = Arc::new(Notify::new());
     let (live, removal) = (LiveConfig::new(plan.file.clone(), Topology::default()), is_removed.clone());
     let (own, follower) = (plan.client_options.region.clone(), client.clone());
@@ -297,9 +309,12 @@ fn follow(plan: &Plan, client: Client, store: BlobStore) -> Arc<Notify> {
         let cluster = live.cluster();
         client::learn_regions(&cluster, &store);
         client.forget_groups(&cluster.deleted_groups);
-        let mut regions = cluster.regions.iter().chain(&cluster.removed_regions);
-        if regions.any(|region| region.name == own && region.is_closing) {
-            removal.notify_one();
+        ring.follow(&cluster, &own);
+        for region in cluster.regions.iter().chain(&cluster.removed_regions).filter(|region| region.name == own) {
+            client.set_read_only(region.is_read_only());
+            if !region.is_in_use() {
+                removal.notify_one();
+            }
         }
     };
     tokio::spawn(topology::follow(live, follower, TOPOLOGY_INTERVAL, changed));
@@ -341,12 +356,15 @@ impl Log {
     }
 }
 
-async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
+async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>)> {
     let certificates =
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
     let (endpoint, wan) = client::endpoint(&plan.cluster, &plan.client_options)?;
     certificates.follow(endpoint.clone())?;
     let store = client::store(&plan.cluster, &plan.client_options, wan).await?;
+    let ring =
+        Ring::new(endpoint.clone(), Asker::Mount(RandomState::new().hash_one(std::process::id()).is_multiple_of(2)));
+    store.share_cache(ring.clone());
     let config = MountConfig {
         client: client::client_config(&plan.cluster, &plan.client_options),
         options: plan.options.clone(),
@@ -362,9 +380,11 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore)> {
     }
     // Contents may be in buckets of regions that the file does not have.
     if let Ok(topology) = topology::fetch(mount.client()).await {
-        client::learn_regions(&plan.file.clone().with_topology(&topology), &store);
+        let cluster = plan.file.clone().with_topology(&topology);
+        client::learn_regions(&cluster, &store);
+        ring.follow(&cluster, &plan.client_options.region);
     }
-    Ok((mount, store))
+    Ok((mount, store, ring))
 }
 
 /// The command that runs this program again as the mount's background process.

@@ -17,6 +17,7 @@ use net::{Endpoint, Role};
 use partition_replica::{FirstStart, GroupInfo, Limits, Node, NodeConfig, NodeInfo, Timeouts};
 use serde_json::json;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
 use super::client::{self, ClientOptions};
 use super::collect::{self, Deleter, Sweep};
@@ -24,8 +25,9 @@ use super::node_admin::{self, NodeAction};
 use super::rebuild::{self, RunningNode};
 use super::renewal::{self, CertificateWatcher};
 use super::replicator::Replicator;
+use super::scrub_schedule::Schedule;
 use super::service::{self, Parent};
-use super::{bucket_watch, topology};
+use super::{bucket_watch, mirror, topology};
 use crate::args::Globals;
 use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
@@ -113,6 +115,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let RunningNode { mut node, mut rejoin } = rebuild::start(&cluster, cluster.node(args.name()?)?, config, &runtime)?;
     // The node may have stopped before it had removed the replicas of deleted groups.
     node.learn_groups(Vec::new(), &cluster.deleted_groups).map_err(rebuild::start_failure)?;
+    node.set_read_only(cluster.read_only_certificates());
     // Install handlers only now: a start can take long, and a signal may safely abort it.
     let signals = service::Signals::install(&runtime)?;
     collect(&cluster, args, &mut node, &runtime, &data)?;
@@ -124,7 +127,15 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let client_options = ClientOptions::of_node(cluster.node(name)?, "replicator", cluster.timeouts.deadline);
     let replicator =
         (cluster.limits.replicate.0 > 0).then(|| Replicator::new(client_options, cluster.limits.replicate));
-    let mut present = cluster.clone();
+    let (present, hosted) = (watch::Sender::new(cluster.clone()), watch::Sender::new(node.groups()));
+    let watched = (present.subscribe(), hosted.subscribe());
+    runtime.spawn(mirror::hold_orphans(cluster.node(name)?.clone(), endpoint.clone(), watched, node.open_files()));
+    let (schedule, scrubs) = Schedule::new(cluster.node(name)?, &data, present.subscribe());
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new()
+        .name("scrub".into())
+        .spawn(move || handle.block_on(schedule.run()))
+        .context("starting the scrub")?;
     let failure = loop {
         if let Some(signal) = signals.wait(&runtime, WATCH_INTERVAL) {
             tracing::info!(signal, "stopping");
@@ -136,12 +147,15 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
         }
         if let Ok((cluster, topology)) = news.try_recv() {
             learn(&node, &cluster, &topology, &data).map_err(rebuild::start_failure)?;
-            present = cluster;
+            node.set_read_only(cluster.read_only_certificates());
+            present.send_replace(cluster);
         }
+        hosted.send_replace(node.groups());
+        node.note_scrubs(scrubs.borrow().clone());
         if let Some(replicator) = &replicator {
             let _inside = runtime.enter();
             for (group, status, is_primary) in node.copies() {
-                replicator.consider(&present, group, &status, is_primary);
+                replicator.consider(&present.borrow(), group, &status, is_primary);
             }
         }
         if let Ok(status) = bucket.try_recv() {

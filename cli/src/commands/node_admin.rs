@@ -161,7 +161,7 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
     let _lock = lock(&file.file)?;
     let cluster = &check(file, &read(&file.file)?)?;
     let all = || [cluster, known].into_iter().flat_map(|cluster| cluster.nodes.iter().chain(&cluster.removed));
-    if all().any(|node| node.name == args.node) {
+    if all().any(|node| node.name == args.node) || known.caches.iter().any(|cache| cache.name == args.node) {
         let problem = format!("{}: there is a node {:?} already, or was", cluster.file.display(), args.node);
         return Err(Failure::new(Exit::Exists, problem));
     }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
-use datastore::{BlobRef, BlobStore, Region};
+use datastore::{BlobStore, Region};
 use fs_client::Client;
 use futures::StreamExt;
 use metadata::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
@@ -87,7 +87,8 @@ impl Replicator {
         let own = cluster.region_number(&self.client_options.region);
         for (direction, backlog) in &status.backlogs {
             let (key, overdue) = ((group, *direction), backlog.next_due().and_then(age));
-            let is_ours = direction.target == own || (stands_in && is_unattended(backlog));
+            let is_wanted = cluster.numbered_region(direction.target).is_none_or(|target| target.is_in_use());
+            let is_ours = is_wanted && (direction.target == own || (stands_in && is_unattended(backlog)));
             let is_due = is_ours && overdue.is_some_and(|overdue| direction.target == own || overdue >= OVERDUE);
             let mut workers = self.workers.lock();
             if let Some(worker) = workers.get(&key) {
@@ -184,12 +185,11 @@ impl Replicator {
             let mut budgets = self.budgets.lock();
             budgets.entry(direction).or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE))).clone()
         };
-        let _room = budget.acquire_many(task.len.min(BLOB_BYTES_MAX)).await;
-        sleep_until(self.reserve(task.len)).await;
-        let blob = BlobRef { id: collect::name(task.blob), len_bytes: task.len, crc32c: task.crc32c };
-        let copied = store.copy(&blob, Region(direction.target), task.may_exist).await;
+        let _room = budget.acquire_many(task.blob.len.min(BLOB_BYTES_MAX)).await;
+        sleep_until(self.reserve(task.blob.len)).await;
+        let copied = store.copy(&collect::blob_ref(task.blob), Region(direction.target), task.may_exist).await;
         CopyReport {
-            blob: task.blob,
+            blob: task.blob.id,
             number: task.number,
             failure: copied.err().map(|error| shortened(error.to_string())),
         }

@@ -2,20 +2,23 @@
 
 mod copies;
 mod following;
+mod lag;
 mod links;
 mod metrics;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
 use fs_client::{Client, Error};
+use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, MemberStatus, NodeStatus, UnfinishedStatus};
 use serde_json::json;
 
 use super::client::ClientOptions;
-use super::{place, service, topology};
+use super::group::operator::Operator;
+use super::{place, service, topology, usage};
 use crate::args::Globals;
 use crate::config::{Cluster, Group};
 use crate::exit::{Exit, Result};
@@ -29,8 +32,8 @@ use crate::units::{ByteSize, TimeSpan};
   globalfs status --json | jq '.groups[] | {name, primary, lag}'
   globalfs status --metrics >/var/lib/node_exporter/globalfs.prom
 
-Exit code 0 if all is well; 5 if a node is down, a group has no primary, a region's bucket or a copy fails, or nodes \
-cannot reach each other; 4 if no node answers.")]
+Exit code 0 if all is well; 5 if a node is down, a group has no primary, a region's bucket or a copy fails, a region \
+lags by more than `timeouts.lag` or was given up, or nodes cannot reach each other; 4 if no node answers.")]
 pub struct StatusArgs {
     /// Print one JSON object: `nodes` with each node's full status, `groups` as their primaries see them
     #[arg(long)]
@@ -101,9 +104,17 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
         match (args.json, args.metrics) {
             (true, _) => say!("{}", as_json(&cluster, &nodes, &groups)),
             (false, true) => say_all(&metrics::render(&cluster, &nodes, &groups)),
-            (false, false) => say_all(&as_tables(&cluster, &nodes, &groups)),
+            (false, false) => {
+                let failures = copies::missing(&cluster, &groups).filter_map(|(_, missing)| missing.failure.as_ref());
+                let failed: BTreeSet<BlobId> = failures.map(|(blob, _)| *blob).collect();
+                let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, shows_progress: false };
+                // The search reads the whole namespace, so a large one is left to `data status`.
+                let files =
+                    tokio::time::timeout(args.timeout.0, usage::files_of(&operator, &client_options, &failed)).await;
+                say_all(&as_tables(&cluster, &nodes, &groups, &files.unwrap_or_default()));
+            }
         }
-        Ok(verdict(&nodes, &groups))
+        Ok(verdict(&cluster, &nodes, &groups))
     }))
 }
 
@@ -171,7 +182,7 @@ fn digests_agree(replicas: &[&GroupStatus]) -> bool {
         .all(|(index, digest)| *seen.entry(*index).or_insert(digest) == digest)
 }
 
-fn verdict(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
+fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
     if nodes.iter().all(|node| node.answer.is_err()) {
         return Exit::Unavailable;
     }
@@ -181,14 +192,16 @@ fn verdict(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
         || nodes.iter().any(node_bad)
         || !links::broken(nodes).is_empty()
         || broken_buckets(nodes).next().is_some()
-        || copies::missing(groups).any(|(_, missing)| missing.failed > 0)
+        || copies::missing(cluster, groups).any(|(_, missing)| missing.failed > 0 || missing.failure.is_some())
+        || lag::all(cluster, nodes, groups).iter().any(|lag| lag.time > cluster.timeouts.lag)
+        || cluster.regions.iter().any(|region| region.lost.is_some())
         || groups.iter().any(|group| !group.has_primary || !group.digests_agree);
     if bad { Exit::Problems } else { Exit::Done }
 }
 
 fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> serde_json::Value {
     let unreachable = links::as_json(&links::broken(nodes));
-    let regions = following::as_json(cluster, groups);
+    let (regions, lags) = (following::as_json(cluster, groups), lag::as_json(&lag::all(cluster, nodes, groups)));
     let nodes: Vec<_> = nodes
         .iter()
         .map(|node| {
@@ -220,7 +233,7 @@ fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
         .collect();
     json!({
         "schema": 1, "cluster": cluster.name, "regions": regions, "nodes": nodes, "groups": groups,
-        "unreachable": unreachable,
+        "unreachable": unreachable, "region_lag": lags,
     })
 }
 
@@ -230,12 +243,18 @@ fn broken_buckets<'a>(nodes: &'a [NodeReport<'_>]) -> impl Iterator<Item = (&'a 
     buckets.filter_map(|bucket| Some((bucket.region.as_str(), bucket.problem.as_deref()?)))
 }
 
-fn as_tables(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
+fn as_tables(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    groups: &[GroupView<'_>],
+    files: &BTreeMap<BlobId, Vec<String>>,
+) -> String {
     let mut text = nodes_table(nodes).render();
     text.push('\n');
     text.push_str(&groups_table(cluster, groups).render());
     text.push_str(&following::describe(cluster, groups));
-    text.push_str(&copies::describe(cluster, groups));
+    text.push_str(&lag::describe(cluster, &lag::all(cluster, nodes, groups)));
+    text.push_str(&copies::describe(cluster, nodes, groups, files));
     let unfinished: Vec<_> = groups
         .iter()
         .filter_map(|view| Some((view, view.best?)))

@@ -12,7 +12,7 @@ use super::client::{self, ClientOptions};
 use super::fsck::spill::Spill;
 use super::group::operator::Operator;
 use crate::exit::{Exit, Failure, Result};
-use crate::output::say;
+use crate::output::{say, tell};
 
 /// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,6 +55,22 @@ impl Usage {
             format!("{what} {} files and directories{such_as}: {remedy}; nothing was removed", self.count),
         )
     }
+}
+
+/// The paths of each blob's files. Only warns if they cannot be found: they decorate a report.
+pub async fn files_of(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    blobs: &BTreeSet<BlobId>,
+) -> BTreeMap<BlobId, Vec<String>> {
+    if blobs.is_empty() {
+        return BTreeMap::new();
+    }
+    let usage = scan(operator, client_options, Location::Blobs(blobs)).await;
+    usage
+        .inspect_err(|failure| tell!("globalfs: the blobs' files are not known: {}", failure.message()))
+        .unwrap_or_default()
+        .by_blob
 }
 
 /// Scans every group on its primary: followers may lack the latest writes.

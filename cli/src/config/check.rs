@@ -39,6 +39,8 @@ const DEADLINE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration
 const ELECTION: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
 const COLLECT: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(90 * 86_400);
 const STRAY: RangeInclusive<Duration> = Duration::from_secs(60)..=Duration::from_secs(365 * 86_400);
+const SCRUB: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3650 * 86_400);
+const LAG: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(365 * 86_400);
 const SESSION: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
 pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
@@ -64,6 +66,8 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         removed,
         groups,
         deleted_groups: Vec::new(),
+        caches: Vec::new(),
+        epoch: 0,
         placements,
         volume: volume(source, raw.volume)?,
         tls: base.join(raw.tls.folder.unwrap_or_else(|| "tls".into())),
@@ -90,7 +94,8 @@ fn regions(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Region>>) ->
         let bucket = bucket_in(source, base, bucket)?;
         // The count is bounded above.
         let number = number as u16;
-        regions.push(Region { name: raw.name.into_inner(), number, bucket, follow: raw.follow, is_closing: false });
+        let (name, follow, access) = (raw.name.into_inner(), raw.follow, raw.access);
+        regions.push(Region { name, number, bucket, follow, access, is_closing: false, lost: None });
     }
     Ok(regions)
 }
@@ -308,6 +313,8 @@ fn timeouts(source: &Source<'_>, raw: file::Timeouts) -> Checked<Timeouts> {
         session: within("session", raw.session, default.session, SESSION)?,
         collect: within("collect", raw.collect, default.collect, COLLECT)?,
         stray: within("stray", raw.stray, default.stray, STRAY)?,
+        scrub: within("scrub", raw.scrub, default.scrub, SCRUB)?,
+        lag: within("lag", raw.lag, default.lag, LAG)?,
     })
 }
 
@@ -324,11 +331,15 @@ fn name(source: &Source<'_>, kind: &str, name: &Spanned<String>) -> Checked {
 }
 
 fn address(source: &Source<'_>, address: &Spanned<String>) -> Checked {
-    let text = address.get_ref();
+    check_address(address.get_ref()).map_err(|problem| source.error(address.span(), problem))
+}
+
+/// Checks the form of `HOST:PORT`.
+pub fn check_address(text: &str) -> Result<(), String> {
     let port = text.rsplit_once(':').filter(|(host, _)| is_host(host)).and_then(|(_, port)| port.parse::<u16>().ok());
     match port {
         Some(port) if port != 0 => Ok(()),
-        _ => Err(source.error(address.span(), format!("{text:?} is not an address such as 192.0.2.7:4400"))),
+        _ => Err(format!("{text:?} is not an address such as 192.0.2.7:4400")),
     }
 }
 

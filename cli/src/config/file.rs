@@ -38,6 +38,7 @@ pub(super) struct Region {
     pub name: Spanned<String>,
     pub bucket: Option<Spanned<BucketConfig>>,
     pub follow: Option<bool>,
+    pub access: Option<super::Access>,
 }
 
 #[derive(Deserialize)]
@@ -105,6 +106,8 @@ pub(super) struct Timeouts {
     pub session: Option<Spanned<TimeSpan>>,
     pub collect: Option<Spanned<TimeSpan>>,
     pub stray: Option<Spanned<TimeSpan>>,
+    pub scrub: Option<Spanned<TimeSpan>>,
+    pub lag: Option<Spanned<TimeSpan>>,
 }
 
 #[derive(Default, Deserialize)]

@@ -11,6 +11,7 @@ mod tests;
 pub mod topology;
 pub mod watched;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::MetadataExt;
@@ -23,7 +24,7 @@ use multicast::ids::{GroupId, Level, ReplicaId};
 use net::{Identity, Role, Trust};
 use partition_replica::Founded;
 
-pub use check::located;
+pub use check::{check_address, located};
 pub use error::ConfigError;
 
 use crate::exit::{Exit, Failure, OrExit, Result};
@@ -57,6 +58,10 @@ pub struct Cluster {
     pub groups: Vec<Group>,
     /// The ids of deleted groups.
     pub deleted_groups: Vec<GroupId>,
+    /// The cache nodes; only the topology has them.
+    pub caches: Vec<topology::CacheEntry>,
+    /// The number of failovers so far.
+    pub epoch: u64,
     /// The directories that `up` and `place apply` create.
     pub placements: Vec<Placement>,
     /// The initial attributes of the root directory.
@@ -82,8 +87,23 @@ pub struct Region {
     pub bucket: BucketConfig,
     /// The `follow` setting; `None` if the file leaves it to the topology.
     pub follow: Option<bool>,
+    /// The `access` setting; `None` if the file leaves it to the topology.
+    pub access: Option<Access>,
     /// The region is removed or being removed, so its mounts unmount.
     pub is_closing: bool,
+    /// Set from a failover until the region's return.
+    pub lost: Option<topology::Lost>,
+}
+
+/// What a region's mounts may do.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Access {
+    /// Only read: the region is a read-only mirror
+    Read,
+    /// Read and write
+    #[default]
+    Write,
 }
 
 /// A process that hosts replicas.
@@ -176,6 +196,10 @@ pub struct Timeouts {
     pub collect: Duration,
     /// How long a blob is kept before its first reference.
     pub stray: Duration,
+    /// The time between scrubs of a bucket.
+    pub scrub: Duration,
+    /// A region that is further behind a group is a problem.
+    pub lag: Duration,
 }
 
 impl Default for Volume {
@@ -207,6 +231,8 @@ impl Default for Timeouts {
             session: Duration::from_secs(60),
             collect: Duration::from_secs(600),
             stray: Duration::from_secs(86_400),
+            scrub: Duration::from_secs(7 * 86_400),
+            lag: Duration::from_secs(60),
         }
     }
 }
@@ -282,22 +308,54 @@ impl Cluster {
     pub fn owner_of_bucket(&self, region: &Region) -> Result<Owner> {
         // The fingerprint distinguishes clusters of the same name, even after the authority is replaced.
         let trust = Trust::load(&self.tls.join("ca.crt")).or_exit_with(Exit::Config, || "the authority")?;
-        // Several regions may share a bucket.
+        let shared_with = self.sharing_bucket(region).into_iter().filter(|other| *other != region.number);
+        Ok(Owner {
+            cluster: self.name.clone(),
+            authority: trust.fingerprint().to_string(),
+            region: datastore::Region(region.number),
+            region_name: region.name.clone(),
+            shared_with: shared_with.map(datastore::Region).collect(),
+        })
+    }
+
+    /// The numbers of the regions that have this region's bucket, its own included.
+    pub fn sharing_bucket(&self, region: &Region) -> BTreeSet<u16> {
         let place = |bucket: &BucketConfig| {
             let folder = fs::canonicalize(&bucket.url).ok().map(|folder| folder.display().to_string());
             let url = folder.unwrap_or_else(|| bucket.url.clone());
             (url.trim_end_matches('/').to_owned(), bucket.endpoint.clone())
         };
         let here = place(&region.bucket);
-        let others = self.regions.iter().filter(|other| other.number != region.number);
-        let shared_with = others.filter(|other| place(&other.bucket) == here);
-        Ok(Owner {
-            cluster: self.name.clone(),
-            authority: trust.fingerprint().to_string(),
-            region: datastore::Region(region.number),
-            region_name: region.name.clone(),
-            shared_with: shared_with.map(|other| datastore::Region(other.number)).collect(),
-        })
+        let same = self.regions.iter().filter(|other| place(&other.bucket) == here);
+        same.map(|other| other.number).chain([region.number]).collect()
+    }
+
+    /// The regions whose buckets do not count once this one is lost too. A shared bucket is in the first region that has it.
+    pub fn buckets_gone_with(&self, region: &Region) -> BTreeSet<u16> {
+        let is_gone = |number: u16| {
+            number == region.number || self.numbered_region(number).is_some_and(|other| other.lost.is_some())
+        };
+        let gone =
+            self.regions.iter().filter(|other| self.sharing_bucket(other).first().is_some_and(|first| is_gone(*first)));
+        gone.chain(&self.removed_regions).map(|other| other.number).collect()
+    }
+
+    /// Whether the region with that number has been removed.
+    pub fn is_removed(&self, number: u16) -> bool {
+        self.removed_regions.iter().any(|region| region.number == number)
+    }
+
+    /// The certificates that may only read, each with its region's number: those of mirrors and of cache nodes.
+    pub fn read_only_certificates(&self) -> BTreeMap<String, u16> {
+        // Nodes tell certificates by their names alone.
+        let is_node = |name: &String| self.nodes.iter().any(|node| node.name == *name);
+        let mirrors = self
+            .regions
+            .iter()
+            .filter(|region| region.is_read_only())
+            .map(|region| (region.name.clone(), region.number));
+        let caches = self.caches.iter().map(|cache| (cache.name.clone(), self.region_number(&cache.region)));
+        mirrors.chain(caches).filter(|(name, _)| !is_node(name)).collect()
     }
 
     /// Certificate, key and authority of a member.
@@ -358,7 +416,17 @@ impl Cluster {
 impl Region {
     /// Whether the region is to have a replica of every group.
     pub fn follows(&self) -> bool {
-        self.follow == Some(true) && !self.is_closing
+        self.follow == Some(true) && self.is_in_use()
+    }
+
+    /// False if the region is lost, removed or being removed.
+    pub fn is_in_use(&self) -> bool {
+        !self.is_closing && self.lost.is_none()
+    }
+
+    /// Whether the region is a read-only mirror.
+    pub fn is_read_only(&self) -> bool {
+        self.access == Some(Access::Read)
     }
 }
 
@@ -377,7 +445,8 @@ impl Node {
     }
 }
 
-fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
+/// Resolves `HOST:PORT`.
+pub fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
     let mut found = address.to_socket_addrs().with_context(|| format!("{address:?}"))?;
     found.next().with_context(|| format!("{address:?} stands for no address"))
 }

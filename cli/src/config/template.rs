@@ -137,6 +137,7 @@ fn regions(out: &mut String, plan: &Plan) {
         "# With `follow = true`, `globalfs place apply` gives a region a learner of each group that has no replica"
     );
     put!(out, "# there. Its mounts then read all metadata nearby, and every update crosses to the region once.");
+    put!(out, "# With `access = \"read\"` a region is a read-only mirror.");
     for (region, _) in &plan.regions {
         put!(out, "");
         put!(out, "[[region]]");
@@ -281,6 +282,10 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "collect = \"{}\"", TimeSpan(times.collect));
     put!(out, "# How long a blob stays that was uploaded and never referred to (see sweep_rate).");
     put!(out, "stray = \"{}\"", TimeSpan(times.stray));
+    put!(out, "# How often each bucket is compared with the metadata, and what it has lost is copied again.");
+    put!(out, "scrub = \"{}\"", TimeSpan(times.scrub));
+    put!(out, "# `globalfs status` reports a problem if a region is further behind a group than this.");
+    put!(out, "lag = \"{}\"", TimeSpan(times.lag));
     put!(out, "");
     put!(
         out,

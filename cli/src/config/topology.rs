@@ -1,6 +1,7 @@
 //! The topology: the regions, nodes and groups, as stored in the cluster itself. `cluster.toml` supplies the addresses
 //! for finding the cluster, and machine-local settings.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,7 @@ use partition_replica::Founded;
 use serde::{Deserialize, Serialize};
 
 use super::check::{GROUPS_MAX, REGIONS_MAX};
-use super::{Cluster, Group, Node, Placement, Region, located};
+use super::{Access, Cluster, Group, Node, Placement, Region, located};
 
 /// The copy in a node's data folder, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
@@ -28,6 +29,32 @@ pub struct Topology {
     pub nodes: Vec<NodeEntry>,
     /// Indexed by group id.
     pub groups: Vec<GroupEntry>,
+    /// The cache nodes. Unlike the others they have no numbers, so a removed one is taken out.
+    #[serde(default)]
+    pub caches: Vec<CacheEntry>,
+    /// The number of failovers so far. Whoever finds a higher one in a bucket must not delete.
+    #[serde(default)]
+    pub epoch: u64,
+}
+
+/// A cache node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheEntry {
+    /// Its name, also in its certificate.
+    pub name: String,
+    /// The region whose mounts use it.
+    pub region: String,
+    /// The address at which they reach it.
+    pub address: String,
+    /// Its share of the blobs.
+    pub weight: u32,
+}
+
+/// What a failover has recorded about a region.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lost {
+    /// For each group that was forced, the time of the last entry that its survivor had.
+    pub known_until_ns: BTreeMap<String, u64>,
 }
 
 /// A region.
@@ -40,6 +67,12 @@ pub struct RegionEntry {
     /// The region is to have a replica of every group.
     #[serde(default)]
     pub follow: bool,
+    /// What its mounts may do.
+    #[serde(default)]
+    pub access: Access,
+    /// Set from a failover until the region's return.
+    #[serde(default)]
+    pub lost: Option<Lost>,
     /// The region is being removed.
     #[serde(default)]
     pub closing: bool,
@@ -126,6 +159,7 @@ impl Topology {
                         known.bucket = portable(base, &region.bucket);
                     }
                     known.follow = region.follow.unwrap_or(known.follow);
+                    known.access = region.access.unwrap_or(known.access);
                 }
                 None => {
                     let bucket = portable(base, &region.bucket);
@@ -133,6 +167,8 @@ impl Topology {
                         name: region.name.clone(),
                         bucket,
                         follow: region.follows(),
+                        access: region.access.unwrap_or_default(),
+                        lost: None,
                         closing: false,
                         removed: false,
                     });
@@ -180,19 +216,21 @@ impl Topology {
 
 impl Cluster {
     /// Applies the topology. The file still decides machine-local settings of its entries: addresses, folders and
-    /// access to buckets. A region's `follow` in the file wins too, so that editing it takes effect.
+    /// access to buckets. A region's `follow` and `access` in the file win too, so that editing them takes effect.
     #[must_use]
     pub fn with_topology(self, topology: &Topology) -> Cluster {
         let base = self.file.parent().unwrap_or(Path::new("/")).to_owned();
         let region = |(number, entry): (u16, &RegionEntry)| {
             let own = self.regions.iter().find(|region| region.name == entry.name);
             let follow = own.and_then(|region| region.follow).or(Some(entry.follow));
+            let access = own.and_then(|region| region.access).or(Some(entry.access));
             let own =
                 own.filter(|region| region.bucket.url != BucketConfig::UNCHOSEN).map(|region| region.bucket.clone());
             let bucket = own.or_else(|| located(&base, entry.bucket.clone()).ok());
             let bucket = bucket.unwrap_or_else(|| entry.bucket.clone());
             let is_closing = entry.closing || entry.removed;
-            (Region { name: entry.name.clone(), number, bucket, follow, is_closing }, entry.removed)
+            let (name, lost) = (entry.name.clone(), entry.lost.clone());
+            (Region { name, number, bucket, follow, access, is_closing, lost }, entry.removed)
         };
         let (removed_regions, regions) = split_removed((0..).zip(&topology.regions).map(region));
         let own_nodes = || self.nodes.iter().chain(&self.removed);
@@ -239,7 +277,8 @@ impl Cluster {
         };
         let placements = self.placements.iter().filter_map(placement).collect();
         let deleted_groups = deleted.into_iter().map(|group| group.id).collect();
-        Cluster { regions, removed_regions, nodes, removed, groups, deleted_groups, placements, ..self }
+        let (caches, epoch) = (topology.caches.clone(), topology.epoch);
+        Cluster { regions, removed_regions, nodes, removed, groups, deleted_groups, caches, epoch, placements, ..self }
     }
 }
 
@@ -300,7 +339,8 @@ mod tests {
         assert_eq!(topology.regions[1].bucket.url, "buckets/eu", "it is elsewhere on other machines");
         assert!(file.regions[1].bucket.create && !topology.regions[1].bucket.create, "others may lack its disk");
         assert_eq!(topology.with_file(&file, Level(2)), Ok(topology.clone()), "nothing is new");
-        let joined = file.clone().with_topology(&topology);
+        let mut joined = file.clone().with_topology(&topology);
+        joined.regions.iter_mut().for_each(|region| assert_eq!(region.access.take(), Some(Access::Write)));
         assert_eq!(
             format!("{:?}", (&joined.nodes, &joined.regions, &joined.placements)),
             format!("{:?}", (&file.nodes, &file.regions, &file.placements))
@@ -316,7 +356,7 @@ mod tests {
         assert!(problem.contains("\"ap-1\" has the number 2, which is eu-1's"), "{problem}");
         let mut grown = first(&old);
         let bucket = BucketConfig::new("buckets/ap");
-        grown.regions.push(RegionEntry { name: "ap".into(), bucket, follow: false, closing: true, removed: false });
+        grown.regions.push(RegionEntry { name: "ap".into(), bucket, closing: true, ..grown.regions[0].clone() });
         grown.groups.push(GroupEntry {
             name: "ap".into(),
             voters: vec!["us-1".into()],

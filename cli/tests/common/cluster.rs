@@ -142,6 +142,23 @@ impl Cluster {
         Cluster::up_in(options, folder)
     }
 
+    /// As [`Cluster::up`], with other values for these keys of `cluster.toml`.
+    pub fn with(options: Options, settings: &[(&str, &str)]) -> Cluster {
+        let mut cluster = Cluster::up(options);
+        cluster.stop();
+        let file = cluster.data().join("cluster.toml");
+        let mut text = fs::read_to_string(&file).unwrap();
+        for (key, value) in settings {
+            let line = text.lines().find(|line| line.starts_with(&format!("{key} = "))).unwrap().to_owned();
+            text = text.replace(&line, &format!("{key} = {value}"));
+        }
+        fs::write(&file, text).unwrap();
+        // Caches must not answer for what has left the buckets.
+        fs::remove_dir_all(cluster.data().join("cache")).unwrap();
+        cluster.start();
+        cluster
+    }
+
     /// As [`Cluster::up`], in a folder of the caller's choice, which is removed at the end all the same.
     pub fn up_in(options: Options, folder: PathBuf) -> Cluster {
         fs::create_dir_all(&folder).unwrap();
@@ -280,7 +297,7 @@ impl Cluster {
         let log = format!("log={}", self.folder.join(format!("second-{region}.log")).display());
         let fixed = ["mount", "--config", config.to_str().unwrap(), "--region", region, point.to_str().unwrap()];
         self.globalfs_ok(&[&fixed[..], &["-o", &log], options].concat());
-        assert!(is_mounted(&point) && point.join(region).is_dir(), "{} is not mounted", point.display());
+        assert!(is_mounted(&point) && point.join("us").is_dir(), "{} is not mounted", point.display());
         point
     }
 
@@ -532,6 +549,29 @@ impl Drop for Cluster {
         } else if mounted_below(&self.folder).is_empty() {
             let _best_effort = fs::remove_dir_all(&self.folder);
         }
+    }
+}
+
+/// A process that the supervisor knows nothing of. It is killed with the value.
+pub struct Service(Child);
+
+impl Service {
+    /// Runs `globalfs` with these arguments until it says that it is ready; `name` is that of its log.
+    pub fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Service {
+        let log = fs::File::create(cluster.folder.join(format!("{name}.log"))).unwrap();
+        let mut command = Command::new(binary());
+        command.arg("--config").arg(cluster.data().join("cluster.toml")).args(arguments);
+        let mut service = Service(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().unwrap());
+        let ready =
+            wait_for_line(service.0.stdout.take().unwrap(), "ready", cluster.folder.join(format!("{name}.out")));
+        ready.recv_timeout(Duration::from_secs(60)).unwrap_or_else(|error| panic!("{name} is not ready: {error}"));
+        service
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        let _gone_already = self.0.kill().and_then(|()| self.0.wait());
     }
 }
 

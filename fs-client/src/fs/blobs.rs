@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use datastore::{BlobRef, BlobStore, Region, Uploader, UploaderConfig};
+use metadata::copies::StoredBlob;
 use metadata::types::{BlobId, BlobRange};
 
 use super::read::FailedFetches;
@@ -35,7 +36,11 @@ impl Blobs {
 }
 
 pub(super) fn blob_ref(range: &BlobRange) -> BlobRef {
-    BlobRef { id: blob_id(range.blob), len_bytes: range.blob_len, crc32c: range.crc32c }
+    stored_ref(StoredBlob::from(*range))
+}
+
+pub(super) fn stored_ref(blob: StoredBlob) -> BlobRef {
+    BlobRef { id: blob_id(blob.id), len_bytes: blob.len, crc32c: blob.crc32c }
 }
 
 pub(super) fn blob_id(blob: BlobId) -> datastore::BlobId {

@@ -83,6 +83,10 @@ struct ReservedInodes {
 }
 
 impl Draft {
+    pub(super) fn parent(&self) -> NodeRef {
+        self.parent
+    }
+
     /// The operation that creates the file with this content.
     pub(super) fn op(&self, changes: Vec<Change>) -> FsOp {
         op(self.parent, &self.name, self.attr.ino, &self.entry, changes)

@@ -11,12 +11,12 @@ use crate::errno::Errno;
 impl Fs {
     /// False if fsync(2) of the file has nothing to commit or to report.
     pub fn needs_sync(&self, file: &OpenFile) -> bool {
-        self.journaling.is_some() || file.needs_flush()
+        self.journaling.is_some() || file.needs_flush() || self.may_wait_for_copies(file.ino) == Some(true)
     }
 
     /// False if fsync(2) of a directory has nothing to commit or to report.
-    pub fn needs_dir_sync(&self) -> bool {
-        self.journaling.is_some() || self.has_drafts()
+    pub fn needs_dir_sync(&self, dir: InodeId) -> bool {
+        self.journaling.is_some() || self.has_drafts() || self.may_wait_for_copies(dir) != Some(false)
     }
 
     /// Commits a file's data and attributes. In a journal that includes its name and all earlier changes in its group.
@@ -27,12 +27,19 @@ impl Fs {
             // The journal reports a loss once, but every open handle must hear of it.
             self.with_state(file, |state| state.note_loss(Errno::EIO));
         }
-        self.report_loss(file, &recipient).and(flushed).and(committed)
+        self.report_loss(file, &recipient).and(flushed).and(committed)?;
+        let waits = file.unsynced.lock().is_any() || self.may_wait_for_copies(file.ino) == Some(true);
+        if waits { self.sync_copies(file).await } else { Ok(()) }
     }
 
     /// Commits the changes of a directory's names and attributes.
     pub async fn sync_dir(self: &Arc<Self>, dir: InodeId) -> FsResult<()> {
-        self.sync_drafts_in(dir).await.and(self.sync_journals(Some(dir)).await)
+        self.sync_drafts_in(dir).await.and(self.sync_journals(Some(dir)).await)?;
+        if self.may_wait_for_copies(dir) == Some(false) {
+            Ok(())
+        } else {
+            self.await_copies(self.table.directory(dir), &[]).await
+        }
     }
 
     /// See [`crate::journaling::Journaling::sync`].

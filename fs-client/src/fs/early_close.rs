@@ -28,6 +28,7 @@ impl Fs {
             && bytes + blobs.uploader.buffered_bytes() as u64 <= UNDER_WAY_BYTES_MAX
             // Otherwise `close` can report the bucket's error, and nothing else is lost with the file.
             && !self.is_bucket_failing()
+            && !blobs.store.is_local_away()
     }
 
     /// Executes an update of a delivery. No group hears of it before its blobs are in the bucket.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use metadata::types::{Attr, InodeId};
 use parking_lot::Mutex;
 
+use super::copies::Unsynced;
 use super::drafts::Draft;
 use super::kernel_view::KernelView;
 use super::write_state::{ReadOverlay, Version, WriteState};
@@ -27,6 +28,8 @@ pub struct OpenFile {
     pub is_new: AtomicBool,
     /// The pages and size that the kernel may have cached.
     pub kernel_view: KernelView,
+    /// What other regions must still get before `close` or `fsync` returns.
+    pub unsynced: Mutex<Unsynced>,
     state: Mutex<FileState>,
 }
 
@@ -55,6 +58,7 @@ impl OpenFile {
             read_next: AtomicU64::new(0),
             is_new: AtomicBool::new(false),
             kernel_view: KernelView::default(),
+            unsynced: Mutex::default(),
             state: Mutex::default(),
         }
     }
@@ -98,9 +102,9 @@ impl OpenFile {
         self.state.lock().note_direct_write();
     }
 
-    /// True if fsync or close may have something to commit or to report.
+    /// True if fsync or close may have something to commit, to wait for or to report.
     pub fn needs_flush(&self) -> bool {
-        self.state.lock().needs_flush()
+        self.state.lock().needs_flush() || self.unsynced.lock().is_any()
     }
 
     /// The uncommitted data for a read of `from..to`.

@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use datastore::{BlobRef, Fallback};
 use metadata::op::{Change, FsOp, WriteAt};
 use metadata::outcome::OpError;
 use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
@@ -63,7 +64,10 @@ impl Fs {
     /// As [`Fs::flush`], for fsync or close of one of several handles: a loss is reported once to each.
     pub async fn flush_for(self: &Arc<Self>, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
         let flushed = self.write_back_for(file, known_asker()).await;
-        self.report_loss(file, &recipient).and(flushed)
+        self.report_loss(file, &recipient).and(flushed)?;
+        // With a journal, `close` promises nothing.
+        let waits = self.journaling.is_none() && file.unsynced.lock().is_any();
+        if waits { self.sync_copies(file).await } else { Ok(()) }
     }
 
     /// Fails if the handle has yet to hear of a loss of data.
@@ -192,7 +196,8 @@ impl Fs {
         }
         let Some((update, delivery)) = self.with_state(file, |state| state.in_doubt()) else { return Ok(()) };
         let result = match self.volume.settle(&update).await {
-            Ok(Ok(_)) => {
+            Ok(Ok(done)) => {
+                file.unsynced.lock().note(&update.op, &done);
                 self.end_draft(file);
                 Ok(())
             }
@@ -236,7 +241,8 @@ impl Fs {
         }
         match &self.blobs {
             Some(blobs) if self.may_close_early(blobs, file, delivery) => {
-                let submitted = self.pack(blobs, &mut delivery.segments).await;
+                // The entry names its blobs before they are stored, so they cannot be diverted.
+                let submitted = self.pack(blobs, &mut delivery.segments, None).await;
                 submitted.map_err(|error| Failure::Retry(log_errno(&Error::Data(error))))?;
             }
             _ => self.upload_new(file, delivery).await?,
@@ -249,7 +255,7 @@ impl Fs {
                 CommitOutcome::NotInline => return Err(Failure::Retry(Errno::EIO)),
                 CommitOutcome::BlobGone(gone) => {
                     self.reload_collected(delivery, gone).await?;
-                    self.upload(delivery).await?;
+                    self.upload(file, delivery).await?;
                     continue;
                 }
             }
@@ -261,9 +267,9 @@ impl Fs {
 
     /// As [`Fs::upload`]. If that takes long, a draft's file is created meanwhile, so that other clients find its name.
     async fn upload_new(&self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
-        let Some(draft) = file.draft() else { return self.upload(delivery).await };
+        let Some(draft) = file.draft() else { return self.upload(file, delivery).await };
         let (uploaded, unanswered) = {
-            let mut uploading = std::pin::pin!(self.upload(delivery));
+            let mut uploading = std::pin::pin!(self.upload(file, delivery));
             if let Ok(uploaded) = tokio::time::timeout(NAME_FIRST, &mut uploading).await {
                 return uploaded;
             }
@@ -288,14 +294,21 @@ impl Fs {
         }
     }
 
-    /// Uploads all segments and waits until they are in the bucket.
-    async fn upload(&self, delivery: &mut Delivery) -> Result<(), Failure> {
+    /// Uploads all segments and waits until they are in a bucket.
+    async fn upload(&self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         let Some(blobs) = &self.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
         let uploaded = async {
-            self.pack(blobs, &mut delivery.segments).await?;
+            self.pack(blobs, &mut delivery.segments, Some(self.fallback(file))).await?;
             let ids: Vec<_> = delivery.blobs().into_iter().map(blob_id).collect();
             blobs.uploader.retry(&ids);
-            blobs.uploader.flush(&ids).await
+            blobs.uploader.flush(&ids).await?;
+            for segment in &mut delivery.segments {
+                if let Data::Blob(range) = &mut segment.data {
+                    range.blob.origin = blobs.uploader.stored_as(blob_id(range.blob)).origin.0;
+                }
+            }
+            blobs.uploader.release(&ids);
+            Ok(())
         };
         self.note_bucket(uploaded.await).map_err(Failure::Retry)
     }
@@ -372,7 +385,8 @@ impl Fs {
             }));
             self.with_state(file, FileState::mark_sent);
             match self.settle_write(&update, delivery).await {
-                Ok(Ok(_)) => {
+                Ok(Ok(done)) => {
+                    file.unsynced.lock().note(&update.op, &done);
                     if draft.is_some() {
                         self.end_draft(file);
                     }
@@ -400,25 +414,26 @@ impl Fs {
     }
 
     /// Hands everything that is in memory to the uploader: long segments as they are, short ones together.
-    async fn pack(&self, blobs: &Blobs, segments: &mut [Segment]) -> datastore::Result<()> {
+    async fn pack(&self, blobs: &Blobs, segments: &mut [Segment], fallback: Option<Fallback>) -> datastore::Result<()> {
         let writer = self.volume.session().0;
+        let submit = |bytes| blobs.uploader.submit_with(blobs.new_id(writer), bytes, fallback.clone());
         let mut packed: Vec<usize> = Vec::new();
         let mut pack: Vec<u8> = Vec::new();
         for at in 0..segments.len() {
             let Data::Frozen { bytes, .. } = &segments[at].data else { continue };
             let bytes = bytes.clone();
             if bytes.len() >= OWN_BLOB_BYTES_MIN {
-                let blob = blobs.uploader.submit(blobs.new_id(writer), bytes).await?;
+                let blob = submit(bytes).await?;
                 segments[at].data = Data::Blob(blob_range(&blob));
                 continue;
             }
             if pack.len() + bytes.len() > BLOB_BYTES_MAX as usize {
-                submit_pack(blobs, writer, segments, &mut packed, &mut pack).await?;
+                submit_pack(&submit, segments, &mut packed, &mut pack).await?;
             }
             packed.push(at);
             pack.extend_from_slice(&bytes);
         }
-        submit_pack(blobs, writer, segments, &mut packed, &mut pack).await
+        submit_pack(&submit, segments, &mut packed, &mut pack).await
     }
 
     /// Commits changes other than writes: holes, zeros, preallocation, shared blobs. Flushes earlier writes first.
@@ -441,7 +456,9 @@ impl Fs {
                 mtime: None,
                 kill_privileges,
             };
-            if self.update(op, &mut facts).await?.is_some() || facts.blob_gone.is_some() {
+            let done = self.update(op.clone(), &mut facts).await?;
+            done.iter().for_each(|done| file.unsynced.lock().note(&op, done));
+            if done.is_some() || facts.blob_gone.is_some() {
                 return Ok(facts);
             }
         }
@@ -460,9 +477,8 @@ fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
     }
 }
 
-async fn submit_pack(
-    blobs: &Blobs,
-    writer: u64,
+async fn submit_pack<F: Future<Output = datastore::Result<BlobRef>>>(
+    submit: impl Fn(Bytes) -> F,
     segments: &mut [Segment],
     packed: &mut Vec<usize>,
     pack: &mut Vec<u8>,
@@ -470,7 +486,7 @@ async fn submit_pack(
     if pack.is_empty() {
         return Ok(());
     }
-    let blob = blobs.uploader.submit(blobs.new_id(writer), Bytes::from(std::mem::take(pack))).await?;
+    let blob = submit(Bytes::from(std::mem::take(pack))).await?;
     let mut start = 0;
     for at in packed.drain(..) {
         let segment = &mut segments[at];

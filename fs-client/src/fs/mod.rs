@@ -8,6 +8,7 @@ mod attrs;
 mod blobs;
 mod causes;
 mod changed_files;
+mod copies;
 mod dirs;
 mod drafts;
 mod durability;
@@ -30,6 +31,7 @@ mod ranges;
 mod read;
 mod removals;
 mod single_flight;
+mod warmup;
 mod write;
 mod write_state;
 
@@ -105,6 +107,8 @@ pub struct Fs {
     walks: newest::Walks,
     prefetcher: prefetch::Prefetcher,
     keeps_access_times: bool,
+    /// See [`ClientConfig::is_mirror`].
+    pub(crate) is_mirror: bool,
     accessed: Arc<accessed::AccessTimes>,
     /// For tasks that outlive their caller.
     this: Weak<Fs>,
@@ -163,6 +167,7 @@ impl Fs {
             walks: newest::Walks::default(),
             prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
             keeps_access_times: config.access_times,
+            is_mirror: config.is_mirror,
             accessed: Arc::default(),
             this: this.clone(),
             usage: Mutex::default(),
@@ -278,7 +283,7 @@ impl Fs {
     /// Registers the session in a group, so that the group keeps files that are open here. Best effort. While a group
     /// is cut off, only the first open there waits.
     pub async fn ensure_session(&self, group: GroupId) {
-        if self.unregistered.lock().contains(&group) {
+        if self.is_mirror || self.unregistered.lock().contains(&group) {
             return;
         }
         let volume = self.volume.clone();

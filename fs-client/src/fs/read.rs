@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use client_core::content::{FileMap, Piece, Source};
 use client_core::walk::Demand;
+use datastore::BlobRef;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
@@ -134,24 +135,29 @@ impl Fs {
             return Ok(map);
         }
         self.note_inode_miss(Demand::Content, node.ino);
+        self.fetch_map(node, offset, to).await
+    }
+
+    /// Asks for the map, without reading ahead.
+    pub(super) async fn fetch_map(&self, node: NodeRef, offset: u64, to: u64) -> FsResult<Arc<FileMap>> {
         let len = STRETCH_BYTES.max(to - offset);
         let op = ReadOp::Content { ino: node.ino, offset, len };
         let ReadAnswer::Content { attr, content } = self.ask(node, op).await? else { return Err(Errno::EIO) };
         FileMap::new(*attr, content, offset, len).map(Arc::new).ok_or(Errno::EIO)
     }
 
-    /// The regions whose buckets received a file's content, by number. Inline content is in none.
-    pub async fn content_regions(&self, node: NodeRef) -> FsResult<BTreeSet<u16>> {
-        let (mut at, mut regions) = (0, BTreeSet::new());
+    /// The blobs of a file.
+    pub async fn blobs_of(&self, node: NodeRef) -> FsResult<BTreeSet<BlobId>> {
+        let (mut at, mut blobs) = (0, BTreeSet::new());
         loop {
             let map = self.map(node, at, FILE_BYTES_MAX, false).await?;
             let known = map.known_to().min(map.attr.size);
-            regions.extend(map.pieces(at, known).filter_map(|piece| match piece.source {
-                Source::Blob(range) => Some(range.blob.origin),
+            blobs.extend(map.pieces(at, known).filter_map(|piece| match piece.source {
+                Source::Blob(range) => Some(range.blob),
                 Source::Inline(_) | Source::Zeros => None,
             }));
             if known <= at || known >= map.attr.size {
-                return Ok(regions);
+                return Ok(blobs);
             }
             at = known;
         }
@@ -227,7 +233,9 @@ impl Fs {
         if let Some(error) = blobs.missed.lately(range.blob) {
             return Err(error);
         }
-        let (since, blob) = (waiting::since(), blob_ref(range));
+        // Uncommitted data name a diverted blob as it was submitted.
+        let blob = BlobRef { id: blobs.uploader.stored_as(blob_id(range.blob)), ..blob_ref(range) };
+        let since = waiting::since();
         // Pieces lie within their blobs.
         let getting = blobs.store.get(&blob, range.start..range.start + len as u32);
         let until = since + self.timeouts.deadline.saturating_add(DEADLINE_GRACE);

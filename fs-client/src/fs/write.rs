@@ -139,7 +139,7 @@ impl Fs {
                 return Ok(());
             };
             let id = blobs.new_id(self.volume.session().0);
-            let submitted = blobs.uploader.submit(id, bytes).await;
+            let submitted = blobs.uploader.submit_with(id, bytes, Some(self.fallback(file))).await;
             let is_wanted = self.with_state(file, |state| match (&submitted, state.buffered_writes_mut()) {
                 (Ok(blob), Some(writes)) => writes.become_blob(chunk, blob_range(blob)),
                 (Err(_), Some(writes)) => {

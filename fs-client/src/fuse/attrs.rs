@@ -15,6 +15,7 @@ use super::opening::Caller;
 use super::{FuseFilesystem, SYNC_ATTRIBUTE, errno};
 use crate::errno::Errno;
 use crate::fs::FsResult;
+use crate::warmup::Warmed;
 
 /// The volume has no capacity of its own, but programs expect one: 1 PiB, 2^32 inodes. Each figure must fit into
 /// 32 bits, or statfs(2) fails for older programs.
@@ -96,6 +97,11 @@ impl FuseFilesystem {
         let ino = self.ino(ino);
         if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {
             return self.catch_up(req, size, reply);
+        }
+        if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {
+            let fs = self.fs.clone();
+            let work = async move { Ok(fs.warm(fs.node(ino), action, offset).await?.encode().into()) };
+            return self.answer_to(req, work, move |warmed| reply_xattr(warmed, size, reply));
         }
         if let Some(result) = self.fs.xattr_cached(ino, name.as_bytes())
             && self.is_settled()

@@ -28,7 +28,7 @@ use crate::fs::LockRequest;
 
 impl Filesystem for FuseFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        *self.missing.lock() = configure(config);
+        *self.missing.lock() = configure(config, !self.fs.is_mirror);
         Ok(())
     }
 

@@ -99,7 +99,7 @@ impl FuseFilesystem {
     }
 
     pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
-        if !self.fs.needs_dir_sync() {
+        if !self.fs.needs_dir_sync(self.ino(ino)) {
             return reply.ok();
         }
         let (fs, dir, request) = (self.fs.clone(), self.ino(ino), self.begin_locked(ino));

@@ -168,7 +168,7 @@ impl FuseFilesystem {
 }
 
 /// Negotiates capabilities. Returns those that the kernel lacks; the mount works without them.
-fn configure(config: &mut KernelConfig) -> InitFlags {
+fn configure(config: &mut KernelConfig, has_locks: bool) -> InitFlags {
     let mut missing = InitFlags::empty();
     let wanted = [
         // Attributes are fetched before each read, and pages dropped when they have changed.
@@ -186,14 +186,14 @@ fn configure(config: &mut KernelConfig) -> InitFlags {
         InitFlags::FUSE_HANDLE_KILLPRIV_V2,
         // Inodes are found by their handles when the kernel has forgotten them: what an NFS server needs.
         InitFlags::FUSE_EXPORT_SUPPORT,
-        InitFlags::FUSE_POSIX_LOCKS,
-        InitFlags::FUSE_FLOCK_LOCKS,
         // ID-mapped mounts, for containers. Requests then carry ids only if they create an inode.
         InitFlags::FUSE_ALLOW_IDMAP,
         // Single names can be expired, so the kernel may keep them.
         InitFlags::FUSE_HAS_EXPIRE_ONLY,
     ];
-    for flag in wanted {
+    // Without these the kernel keeps locks by itself.
+    let locks = [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
+    for flag in wanted.into_iter().chain(locks.into_iter().filter(|_| has_locks)) {
         if config.add_capabilities(flag).is_err() {
             tracing::info!(?flag, "the kernel lacks a FUSE capability; continuing without it");
             missing |= flag;

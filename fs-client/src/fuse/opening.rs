@@ -19,6 +19,10 @@ use crate::signals::user_of;
 
 impl FuseFilesystem {
     pub(super) fn open_file(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        // The kernel does not know it if the region has become a mirror after the mount.
+        if flags.0 & libc::O_ACCMODE != libc::O_RDONLY && self.fs.volume.is_read_only() {
+            return reply.error(errno(Errno::EROFS));
+        }
         // Opened and closed by the kernel's number, whatever file that stands for.
         let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
         self.fs.note_look(node.ino, req.pid());
@@ -31,7 +35,8 @@ impl FuseFilesystem {
             return reply.error(errno(Errno::ESTALE));
         }
         let asks = self.fs.asks_at_open();
-        if self.fs.volume.is_session_open(node.home) && removal.is_none() && !asks && opening.is_settled() {
+        let is_kept = self.fs.is_mirror || self.fs.volume.is_session_open(node.home);
+        if is_kept && removal.is_none() && !asks && opening.is_settled() {
             opening.end();
             return reply.opened(handle, with_keep_cache(caching, &self.fs, node.ino));
         }
@@ -72,6 +77,7 @@ impl FuseFilesystem {
         // Reserving inode numbers for drafts spawns a task, and this FUSE thread is outside the runtime.
         let context = self.runtime.enter();
         if may_be_draft(flags)
+            && !self.fs.volume.is_read_only()
             && let Some(attr) = self.fs.draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
         {
             self.fs.table.remember(&attr);

@@ -1,10 +1,12 @@
 //! Drives a [`Call`] over the links until it is answered or its deadline has passed.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use client_core::backoff::Backoff;
 use client_core::call::{Call, CallError, Hints, NoReply, Step};
 use client_core::pending::Update;
+use metadata::op::FsOp;
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
@@ -22,6 +24,9 @@ use crate::waiting;
 
 impl Engine {
     pub(super) async fn settle(&self, update: &Update) -> Result<Outcome> {
+        if self.is_read_only.load(Ordering::Relaxed) && !matches!(*update.op, FsOp::ReleaseOrphans { .. }) {
+            return Err(Errno::EROFS.into());
+        }
         let group = self.core().coordinator(&update.destinations).ok_or(Error::Posix(Errno::EINVAL))?;
         let groups = update.groups();
         for &group in &groups {

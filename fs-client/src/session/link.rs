@@ -228,6 +228,11 @@ impl Link {
         is_sent
     }
 
+    /// The dialect of the connection, if there is one.
+    pub fn dialect(&self) -> Option<u16> {
+        self.state.lock().live.as_ref().map(|live| live.connection.dialect())
+    }
+
     fn not_connected(&self) -> NoReply {
         NoReply::NotSent(format!("node {}: {}", self.node.name, self.state.lock().last_error))
     }
@@ -242,7 +247,7 @@ fn about(request: &Request) -> (&'static str, Option<u16>) {
         Request::Update { group, .. } => ("update", Some(group.0)),
         Request::Read { group, .. } => ("read", Some(group.0)),
         Request::Operate(_) => ("operate", None),
-        Request::KeepAlive { .. } | Request::Status | Request::Members => ("ask", None),
+        Request::KeepAlive { .. } | Request::Open(_) | Request::Status | Request::Members => ("ask", None),
     }
 }
 

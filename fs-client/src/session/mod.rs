@@ -7,10 +7,12 @@ mod keep_alive;
 mod link;
 mod probing;
 mod reach;
+mod regions;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -44,6 +46,8 @@ pub struct Engine {
     /// Has an entry for every group that the session knows.
     permits: AppendOnlyMap<GroupId, Permits>,
     reach: Arc<Reach>,
+    /// Updates fail with `EROFS`.
+    is_read_only: AtomicBool,
     config: ClientConfig,
 }
 
@@ -90,7 +94,8 @@ impl Engine {
         let dispatcher = Arc::new(Dispatcher::new(new_session(&config)));
         let links = Links::new(&config.nodes, endpoint.clone(), dispatcher.clone());
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
-        let engine = Arc::new(Engine { dispatcher, links, permits, reach: Arc::default(), config });
+        let is_read_only = AtomicBool::new(config.is_mirror);
+        let engine = Arc::new(Engine { dispatcher, links, permits, reach: Arc::default(), is_read_only, config });
         engine.spawn_keep_alive();
         engine.spawn_directory();
         if engine.config.on_cut == OnCut::Error {
@@ -133,6 +138,11 @@ impl Engine {
     /// Makes the nodes report the groups' levels before they answer the next request.
     pub fn ask_levels(&self) {
         self.links.all().iter().for_each(|link| self.dispatcher.ping(link));
+    }
+
+    /// Makes updates fail with `EROFS`, or lets them through again.
+    pub fn set_read_only(&self, is_read_only: bool) {
+        self.is_read_only.store(is_read_only || self.config.is_mirror, Ordering::Relaxed);
     }
 
     /// These groups were deleted: calls to them fail from now on.
@@ -252,6 +262,14 @@ impl Volume for Engine {
     fn may_hold(&self, group: GroupId) -> bool {
         let is_registering = |permits: &Permits| permits.registering.try_lock().is_err();
         self.is_session_open(group) || self.permits.get(&group).is_some_and(is_registering)
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.is_read_only.load(Ordering::Relaxed)
+    }
+
+    fn await_region(&self, region: String, home: GroupId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.await_clock_in(&region, home).await })
     }
 
     fn operate(&self, node: ReplicaId, operation: Operation) -> BoxFuture<'_, Result<Reply>> {

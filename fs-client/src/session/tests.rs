@@ -122,7 +122,9 @@ fn ordinary(message: &ToNode) -> Option<Vec<ToClient>> {
         Request::OpenSession { .. } | Request::CloseSession { .. } | Request::Subscribe { .. } => Reply::Session(at(0)),
         Request::KeepAlive { .. } => Reply::Alive,
         Request::Members => Reply::Members(Directory::default()),
-        Request::Update { .. } | Request::Read { .. } | Request::Status | Request::Operate(_) => return None,
+        Request::Update { .. } | Request::Read { .. } | Request::Status | Request::Open(_) | Request::Operate(_) => {
+            return None;
+        }
     };
     Some(vec![reply(message.request, body)])
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 
 use super::{ROWS_AT_ONCE, ScanFact, Subject};
-use crate::copies::{self, BlobCopies, Direction, PendingCopy, Policy, Slot};
+use crate::copies::{self, BlobCopies, Direction, PendingCopy, Policy, RegionCopy};
 use crate::error::Error;
 use crate::rows::BlobRow;
 use crate::store::Store;
@@ -40,13 +40,16 @@ pub(super) fn check<S: Store + ?Sized>(
         status => status?,
     };
     let mut wrong = |about, what: String| see(ScanFact::Wrong { about, what }).map(Some);
-    let copies_of = |blob| Ok(rows::read::<BlobCopies, _>(store, &keys::copies(blob))?.unwrap_or_default().regions);
+    let copies_of = |blob| rows::read::<BlobCopies, _>(store, &keys::copies(blob)).map(Option::unwrap_or_default);
 
     if let Some(Policy { regions, unscanned: None }) = &status.policy {
         each(store, keys::BLOB, |key, row: BlobRow| {
             let Some(blob) = keys::blob_of(key).filter(|_| row.references > 0) else { return Ok(None) };
-            let known: Vec<(u16, Option<Slot>)> = copies_of(blob)?;
-            if known.iter().map(|(region, _)| region).eq(regions.iter().filter(|region| **region != blob.origin)) {
+            let known = copies_of(blob)?;
+            let is_wanted =
+                |copy: &RegionCopy| copy.is_pinned || copy.region == blob.origin || regions.contains(&copy.region);
+            let is_known = |region: &u16| *region == blob.origin || known.get(*region).is_some();
+            if known.regions.iter().all(is_wanted) && regions.iter().all(is_known) {
                 return Ok(None);
             }
             wrong(Subject::Blob(blob), format!("the copies of blob {blob} are not those of the policy"))
@@ -55,7 +58,7 @@ pub(super) fn check<S: Store + ?Sized>(
     each(store, keys::COPIES, |key, row: BlobCopies| {
         let Some(blob) = keys::blob_of(key) else { return Ok(None) };
         let mut is_right = rows::read(store, &keys::blob(blob))?.is_some_and(|row: BlobRow| row.references > 0);
-        for (target, slot) in row.regions {
+        for RegionCopy { region: target, slot, .. } in row.regions {
             let key = slot.map(|slot| keys::pending(Direction { target, origin: blob.origin }, slot));
             is_right &= key.map_or(Ok(true), |key| store.get(&key).map(|row| row.is_some()))?;
         }
@@ -71,12 +74,13 @@ pub(super) fn check<S: Store + ?Sized>(
         let Some((direction, slot)) = keys::direction_of(key).zip(keys::slot_of(key)) else { return Ok(None) };
         let (counts, bytes) = counted.entry(direction).or_default();
         counts[slot.queue as usize] += 1;
-        *bytes += u64::from(task.len);
+        *bytes += u64::from(task.blob.len);
         let is_reached = backlogs.get(&direction).is_some_and(|backlog| backlog.queue(slot.queue).due <= slot.due);
-        if is_reached && copies_of(task.blob)?.contains(&(direction.target, Some(slot))) {
+        let blob = task.blob.id;
+        if is_reached && copies_of(blob)?.get(direction.target).is_some_and(|copy| copy.slot == Some(slot)) {
             return Ok(None);
         }
-        wrong(Subject::Blob(task.blob), format!("a pending copy of blob {} cannot be found", task.blob))
+        wrong(Subject::Blob(blob), format!("a pending copy of blob {blob} cannot be found"))
     })?;
     for (direction, counted) in counted {
         if backlogs.get(&direction).map(|backlog| (backlog.queues.map(|head| head.count), backlog.bytes))

@@ -115,7 +115,11 @@ impl<H: SpillStore> CrossCheck<H> {
     /// If the record cannot be stored.
     pub fn add(&mut self, group: GroupId, seen: ScanFact) -> Result<(), Error> {
         match seen {
-            ScanFact::Rows(_) | ScanFact::Wrong { .. } => Ok(()),
+            ScanFact::Rows(_)
+            | ScanFact::Wrong { .. }
+            | ScanFact::Held { .. }
+            | ScanFact::Changed(_)
+            | ScanFact::Piece { .. } => Ok(()),
             ScanFact::Inode { ino, kind, nlink, parent } => {
                 if kind == FileKind::Directory && nlink > 0 {
                     self.directories.push(Directory { ino, parent, group });

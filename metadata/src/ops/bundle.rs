@@ -109,11 +109,6 @@ impl<S: StoreMut> Namespace<S> {
         for (&blob, &references) in &blobs {
             self.add_references(blob, i64::try_from(references).unwrap_or_default(), true)?;
         }
-        for (_, extent) in &bundle.extents {
-            if let Source::Blob(range) = &extent.source {
-                self.want_copies(range, Reference::Arrived)?;
-            }
-        }
         if !blobs.is_empty() {
             self.note_arrival(ino, now)?;
         }
@@ -122,6 +117,12 @@ impl<S: StoreMut> Namespace<S> {
         }
         for (name, value) in &bundle.xattrs {
             self.put(keys::xattr(ino, name), value.to_vec())?;
+        }
+        let policy = self.inode_policy(&attr)?;
+        for (_, extent) in &bundle.extents {
+            if let Source::Blob(range) = extent.source {
+                self.want_copies(range.into(), &policy, Reference::Arrived)?;
+            }
         }
         if attr.kind == FileKind::Directory {
             self.unload_entries(bundle)?;

@@ -17,6 +17,9 @@
 //!    arrive before its old home hears of it, and of an exchange one file has then arrived, and another departed.);
 //! 4. deletes the free ones, and then has the garbage's group log `Collected`, which drops its rows.
 //!
+//! A blob that has moved is garbage in several groups, each with a grace period of its own. The lowest of them deletes it,
+//! after the others have only dropped their rows.
+//!
 //! An interrupted collector leaves the garbage rows in place and starts again.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;

@@ -226,10 +226,12 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
 
     /// Updates the blobs' reference counts and the group's totals.
     pub(crate) fn finish(self) -> Result<InodeRow, Error> {
+        let policy =
+            if self.added.is_empty() { Default::default() } else { self.namespace.inode_policy(&self.row.attr)? };
         for (blob, change) in &self.references {
             let is_referenced = self.namespace.add_references(*blob, *change, false)? > 0;
             if let Some(range) = self.added.get(blob).filter(|_| is_referenced) {
-                self.namespace.want_copies(range, Reference::Written)?;
+                self.namespace.want_copies((*range).into(), &policy, Reference::Written)?;
             }
         }
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);

@@ -1,17 +1,26 @@
 //! Keeps the rows of [copies](crate::copies) in line with the policy, the references and the replicators' reports.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::content::pieces_from;
 use crate::copies::{
-    self, Backlog, BlobCopies, Claim, CopyReport, CopyTask, Direction, PendingCopy, Policy, Queue, Slot, TASKS_MAX,
+    self, Backlog, BlobCopies, Claim, CopyReport, CopyTask, Direction, InodePolicy, POLICY_XATTR, PendingCopy, Policy,
+    Queue, RegionCopy, Slot, StoredBlob, TASKS_MAX,
 };
 use crate::error::Error;
 use crate::namespace::Namespace;
+use crate::op::XattrCondition;
 use crate::outcome::Done;
-use crate::rows::{ExtentRow, Source};
+use crate::rows::{BlobRow, ExtentRow, Source};
 use crate::store::StoreMut;
-use crate::types::{BlobId, BlobRange, InodeId, TimeNs};
+use crate::types::{Attr, BlobId, InodeId, NodeRef, TimeNs};
 use crate::verdict::OpResult;
 use crate::{keys, rows};
 
+/// A writer that waits for copies makes them itself. Replicators leave them to it for so long.
+const WRITER_FIRST_MS: u64 = 5000;
 /// The pause after a copy's first failure. It doubles with each further one.
 const PAUSE_FIRST_MS: u64 = 5000;
 const PAUSE_MAX_MS: u64 = 3_600_000;
@@ -50,18 +59,76 @@ impl<S: StoreMut> Namespace<S> {
         }
         for (key, value) in page {
             if let ExtentRow { source: Source::Blob(range), .. } = rows::decode(&key, &value)? {
-                self.align_copies(&range, &regions, Reference::Scanned)?;
+                self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
             }
         }
         self.put(keys::policy(), rows::encode(&Policy { regions, unscanned }))
     }
 
-    /// Requests the copies of a blob to which an extent refers.
-    pub(super) fn want_copies(&mut self, range: &BlobRange, reference: Reference) -> Result<(), Error> {
-        match copies::policy(&self.store)? {
-            Some(policy) => self.align_copies(range, &policy.regions, reference),
-            None => Ok(()),
+    /// Sets an inode's policy, and applies it to some of a file's pieces from an offset on.
+    pub(crate) fn set_inode_data(&mut self, node: NodeRef, policy: &InodePolicy, from: u64) -> OpResult<Done> {
+        let mut row = self.subject(node)?;
+        if self.inode_policy(&row.attr)? != *policy {
+            row.attr.set_waits_for_copies(policy.sync > 0);
+            self.put_inode(&row)?;
+            let name = Bytes::from_static(POLICY_XATTR);
+            match policy.regions.is_empty() {
+                true => self.remove_xattr(self.now, node, &name)?,
+                false => self.set_xattr(self.now, node, &name, &rows::encode(policy).into(), XattrCondition::Any)?,
+            };
         }
+        let step = self.step_rows.div_ceil(ROWS_PER_EXTENT);
+        let page = if row.extents == 0 { Vec::new() } else { pieces_from(&self.store, node.ino, from, step)? };
+        let mut counts: BTreeMap<StoredBlob, u64> = BTreeMap::new();
+        for piece in &page {
+            if let Source::Blob(range) = piece.source {
+                *counts.entry(range.into()).or_default() += 1;
+            }
+        }
+        for (blob, count) in counts {
+            // Otherwise another file's policy may have pinned them.
+            if self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references == count) {
+                self.pin(blob.id, |_| false)?;
+            }
+            self.want_copies(blob, policy, Reference::Scanned)?;
+        }
+        Ok(Done::Staged { upto: page.last().map_or(from, |piece| piece.end), end: page.len() < step })
+    }
+
+    /// An inode's own policy.
+    pub(super) fn inode_policy(&self, attr: &Attr) -> Result<InodePolicy, Error> {
+        let value = self.policy_xattr(attr)?;
+        Ok(value.map(|value| InodePolicy::decode(&value)).transpose()?.unwrap_or_default())
+    }
+
+    /// The same, as it is stored and inherited.
+    pub(super) fn policy_xattr(&self, attr: &Attr) -> Result<Option<Bytes>, Error> {
+        if attr.xattrs == 0 {
+            return Ok(None);
+        }
+        Ok(self.store.get(&keys::xattr(attr.ino, POLICY_XATTR))?.map(Bytes::from))
+    }
+
+    /// Requests the copies of a blob to which an extent of a file with the policy `own` refers.
+    pub(super) fn want_copies(&mut self, blob: StoredBlob, own: &InodePolicy, how: Reference) -> Result<(), Error> {
+        let group = copies::policy(&self.store)?;
+        if group.is_none() && own.regions.is_empty() && how != Reference::Scanned {
+            return Ok(());
+        }
+        let (group, origin, known) = (group.unwrap_or_default().regions, blob.id.origin, self.copies_of(blob.id)?);
+        let wanted: BTreeSet<u16> = group.iter().chain(&own.regions).copied().collect();
+        for target in wanted.into_iter().filter(|region| *region != origin && known.get(*region).is_none()) {
+            let (queue, may_exist) = match how {
+                Reference::Written if own.sync > 0 => ((Queue::New, WRITER_FIRST_MS), true),
+                Reference::Written => ((Queue::New, 0), false),
+                Reference::Arrived => ((Queue::New, 0), true),
+                Reference::Scanned => ((Queue::Old, 0), true),
+            };
+            self.request(blob, target, queue, may_exist)?;
+        }
+        self.pin(blob.id, |copy| copy.is_pinned || own.regions.contains(&copy.region))?;
+        // Nothing watches a copy that is not wanted, so it must not count if its region is named again.
+        self.want_no_copies(blob.id, |copy| !copy.is_pinned && copy.region != origin && !group.contains(&copy.region))
     }
 
     /// Forgets the copies of a blob that has lost its last reference here. Its collector deletes it from every bucket.
@@ -69,38 +136,47 @@ impl<S: StoreMut> Namespace<S> {
         self.want_no_copies(blob, |_| true)
     }
 
-    fn want_no_copies(&mut self, blob: BlobId, is_unwanted: impl Fn(u16) -> bool) -> Result<(), Error> {
-        if self.store.get(&keys::policy())?.is_none() {
+    /// Requests blobs again that a region has lost.
+    pub(crate) fn note_missing(&mut self, target: u16, blobs: &[StoredBlob]) -> OpResult<Done> {
+        for &blob in blobs {
+            let is_referenced = self.read(&keys::blob(blob.id))?.is_some_and(|row: BlobRow| row.references > 0);
+            let known = self.copies_of(blob.id)?.get(target).copied();
+            if !is_referenced || (known.is_none() && target != blob.id.origin) {
+                continue;
+            }
+            // A report that is on its way may be about the object that is lost now.
+            if let Some(slot) = known.and_then(|copy| copy.slot) {
+                self.dequeue(Direction { target, origin: blob.id.origin }, slot)?;
+            }
+            self.request(blob, target, (Queue::Old, 0), true)?;
+        }
+        Ok(Done::Nothing)
+    }
+
+    fn request(&mut self, blob: StoredBlob, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
+        let direction = Direction { target, origin: blob.id.origin };
+        let task = CopyTask { number: copies::backlog(&self.store, direction)?.last_number + 1, blob, may_exist };
+        self.enqueue(direction, queue, &PendingCopy { task, since: self.now, failures: 0, reason: String::new() })
+    }
+
+    fn pin(&mut self, blob: BlobId, is_pinned: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
+        let mut known = self.copies_of(blob)?;
+        if known.regions.iter().all(|copy| copy.is_pinned == is_pinned(copy)) {
             return Ok(());
         }
+        known.regions.iter_mut().for_each(|copy| copy.is_pinned = is_pinned(copy));
+        self.put_copies(blob, &known)
+    }
+
+    fn want_no_copies(&mut self, blob: BlobId, is_unwanted: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
         let mut known = self.copies_of(blob)?;
-        let unwanted: Vec<_> = known.regions.extract_if(.., |(region, _)| is_unwanted(*region)).collect();
-        for &(target, slot) in &unwanted {
-            if let Some(slot) = slot {
-                self.dequeue(Direction { target, origin: blob.origin }, slot)?;
+        let unwanted: Vec<_> = known.regions.extract_if(.., |copy| is_unwanted(copy)).collect();
+        for copy in &unwanted {
+            if let Some(slot) = copy.slot {
+                self.dequeue(Direction { target: copy.region, origin: blob.origin }, slot)?;
             }
         }
         if unwanted.is_empty() { Ok(()) } else { self.put_copies(blob, &known) }
-    }
-
-    fn align_copies(&mut self, range: &BlobRange, regions: &[u16], reference: Reference) -> Result<(), Error> {
-        let BlobRange { blob, blob_len: len, crc32c, .. } = *range;
-        // Nothing watches a bucket outside the policy, so its copies must not count if the region is named again.
-        self.want_no_copies(blob, |region| !regions.contains(&region))?;
-        let known = self.copies_of(blob)?;
-        let is_known = |region| region == blob.origin || known.regions.iter().any(|(other, _)| *other == region);
-        for target in regions.iter().copied().filter(|region| !is_known(*region)) {
-            let direction = Direction { target, origin: blob.origin };
-            let number = copies::backlog(&self.store, direction)?.last_number + 1;
-            let task = CopyTask { number, blob, len, crc32c, may_exist: reference != Reference::Written };
-            let queue = if reference == Reference::Scanned { Queue::Old } else { Queue::New };
-            self.enqueue(
-                direction,
-                (queue, 0),
-                &PendingCopy { task, since: self.now, failures: 0, reason: String::new() },
-            )?;
-        }
-        Ok(())
     }
 
     pub(crate) fn replicate(
@@ -120,8 +196,8 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     fn note_report(&mut self, direction: Direction, report: &CopyReport) -> Result<(), Error> {
-        let known = self.copies_of(report.blob)?.regions.into_iter().find(|(region, _)| *region == direction.target);
-        let Some(slot) = known.and_then(|(_, slot)| slot).filter(|slot| slot.number == report.number) else {
+        let known = self.copies_of(report.blob)?.get(direction.target).copied();
+        let Some(slot) = known.and_then(|copy| copy.slot).filter(|slot| slot.number == report.number) else {
             return Ok(());
         };
         let copy = self.dequeue(direction, slot)?;
@@ -133,7 +209,7 @@ impl<S: StoreMut> Namespace<S> {
         self.set_slot(report.blob, direction.target, None)?;
         self.change_backlog(direction, |backlog| {
             backlog.copied += 1;
-            backlog.copied_bytes = backlog.copied_bytes.saturating_add(copy.task.len.into());
+            backlog.copied_bytes = backlog.copied_bytes.saturating_add(copy.task.blob.len.into());
         })
     }
 
@@ -147,13 +223,13 @@ impl<S: StoreMut> Namespace<S> {
             let limit = (TASKS_MAX / part as usize).min(TASKS_MAX - tasks.len());
             let bytes_max = claim.bytes_max.min((claim.bytes_max / part).saturating_add(bytes));
             for (slot, copy) in copies::queued(&self.store, direction, (queue, head), limit)? {
-                let fits = bytes + u64::from(copy.task.len) <= bytes_max || (part == 1 && tasks.is_empty());
+                let fits = bytes + u64::from(copy.task.blob.len) <= bytes_max || (part == 1 && tasks.is_empty());
                 if slot.due > self.now || !fits {
                     break;
                 }
                 self.dequeue(direction, slot)?;
                 self.enqueue(direction, (Queue::Claimed, claim.lasts_ms.into()), &copy)?;
-                bytes += u64::from(copy.task.len);
+                bytes += u64::from(copy.task.blob.len);
                 tasks.push(copy.task);
             }
         }
@@ -179,12 +255,12 @@ impl<S: StoreMut> Namespace<S> {
         let due = TimeNs(self.now.0.max(0).saturating_add_unsigned(pause_ms * 1_000_000));
         let slot = Slot { queue, due, number: copy.task.number };
         self.put(keys::pending(direction, slot), rows::encode(copy))?;
-        self.set_slot(copy.task.blob, direction.target, Some(slot))?;
+        self.set_slot(copy.task.blob.id, direction.target, Some(slot))?;
         self.change_backlog(direction, |backlog| {
             let head = &mut backlog.queues[queue as usize];
             head.due = if head.count == 0 { due } else { head.due.min(due) };
             head.count += 1;
-            backlog.bytes += u64::from(copy.task.len);
+            backlog.bytes += u64::from(copy.task.blob.len);
             backlog.last_number = backlog.last_number.max(slot.number);
         })
     }
@@ -197,7 +273,7 @@ impl<S: StoreMut> Namespace<S> {
         self.change_backlog(direction, |backlog| {
             let head = &mut backlog.queues[slot.queue as usize];
             head.count = head.count.saturating_sub(1);
-            backlog.bytes = backlog.bytes.saturating_sub(copy.task.len.into());
+            backlog.bytes = backlog.bytes.saturating_sub(copy.task.blob.len.into());
         })?;
         Ok(copy)
     }
@@ -214,9 +290,10 @@ impl<S: StoreMut> Namespace<S> {
 
     fn set_slot(&mut self, blob: BlobId, target: u16, slot: Option<Slot>) -> Result<(), Error> {
         let mut known = self.copies_of(blob)?;
-        match known.regions.binary_search_by_key(&target, |(region, _)| *region) {
-            Ok(at) => known.regions[at].1 = slot,
-            Err(at) => known.regions.insert(at, (target, slot)),
+        match known.regions.binary_search_by_key(&target, |copy| copy.region) {
+            Ok(at) if slot.is_none() && target == blob.origin => _ = known.regions.remove(at),
+            Ok(at) => known.regions[at].slot = slot,
+            Err(at) => known.regions.insert(at, RegionCopy { region: target, slot, is_pinned: false }),
         }
         self.put_copies(blob, &known)
     }

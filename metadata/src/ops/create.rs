@@ -6,6 +6,7 @@ use multicast::ids::{GroupId, SessionId};
 use super::xattr::{ACL_LEVEL, stored_bytes};
 use crate::acl::{self, Acl, InheritedAcls};
 use crate::birth::{Birth, BirthShard};
+use crate::copies::{COPIES_LEVEL, InodePolicy, POLICY_XATTR};
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::op::{FsOp, NewNode, UNMASKED};
@@ -13,7 +14,7 @@ use crate::outcome::{Done, Errno, Fact};
 use crate::rows::InodeRow;
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
-use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, ParentFacts, Rank, note};
+use crate::verdict::{Agreement, Contribution, EarlyExit, Inherited, OpResult, ParentFacts, Rank, note};
 use crate::{keys, rows};
 
 const SET_GROUP_ID: u16 = 0o2000;
@@ -23,9 +24,9 @@ impl<S: StoreMut> Namespace<S> {
         let FsOp::Create { parent, name, node, mode, home, .. } = op else { return Ok(()) };
         if parent.home == self.group {
             let checked = self.check_new_entry(*parent, name, (node, *mode), *home);
-            if let Some((facts, list)) = note(&mut part.refusals, checked)? {
+            if let Some((facts, inherited)) = note(&mut part.refusals, checked)? {
                 part.facts.parents.push(facts);
-                part.default_acl = list;
+                part.inherited = inherited;
             }
         }
         if *home == self.group && part.refusals.is_empty() {
@@ -44,15 +45,15 @@ impl<S: StoreMut> Namespace<S> {
         let FsOp::CreateWritten { parent, name, ino, mode, changes, .. } = op else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
-        let (dir, list) = self.check_new_entry(*parent, name, (&NewNode::File, *mode), parent.home)?;
+        let (dir, inherited) = self.check_new_entry(*parent, name, (&NewNode::File, *mode), parent.home)?;
         self.use_number(session, *ino)?;
         let mut attr =
             new_attr(op, *ino, &dir, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
-        let lists = inherit_acls(&mut attr, list.as_ref());
+        let xattrs = inherit(&mut attr, &inherited);
         let entry = NodeRef { ino: *ino, kind: attr.kind, home: attr.home };
         self.insert_entry(parent.ino, name, entry, 0, now)?;
         self.account(1, 0)?;
-        let mut row = self.put_acls(InodeRow::new(attr), lists)?;
+        let mut row = self.put_xattrs(InodeRow::new(attr), xattrs)?;
         if !changes.is_empty() {
             row = self.put_content(now, row, 0, (changes, 0))?;
         }
@@ -70,8 +71,8 @@ impl<S: StoreMut> Namespace<S> {
             return Err(EarlyExit::errno(Rank::Limit, Errno::Invalid));
         }
         let dir = self.directory(*parent)?.attr;
-        let list = self.default_acl(&dir)?;
-        if list.is_none() && mode & UNMASKED != 0 {
+        let inherited = self.inherited(&dir)?;
+        if inherited.default_acl.is_none() && mode & UNMASKED != 0 {
             return Err(EarlyExit::again());
         }
         let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
@@ -79,11 +80,11 @@ impl<S: StoreMut> Namespace<S> {
         let facts = ParentFacts { ino: dir, mode, gid, placement };
         let mut attr =
             new_attr(op, ino, &facts, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
-        let lists = inherit_acls(&mut attr, list.as_ref());
+        let xattrs = inherit(&mut attr, &inherited);
         attr.nlink = 0;
         self.note_number(ino)?;
         self.account(1, 0)?;
-        let row = InodeRow { cookie_last: 0, ..self.put_acls(InodeRow::new(attr), lists)? };
+        let row = InodeRow { cookie_last: 0, ..self.put_xattrs(InodeRow::new(attr), xattrs)? };
         self.put_new(keys::inode(ino), rows::encode(&row))?;
         self.put_new(keys::of_inode(keys::ORPHAN, ino), rows::encode(&vec![session]))?;
         Ok(Done::node(row.attr))
@@ -103,14 +104,14 @@ impl<S: StoreMut> Namespace<S> {
         Ok(node)
     }
 
-    /// Checks that the entry can be created. Also returns the directory's default ACL, if the new inode inherits it.
+    /// Checks that the entry can be created. Also returns what the new inode inherits.
     fn check_new_entry(
         &self,
         parent: NodeRef,
         name: &[u8],
         (node, asked): (&NewNode, u16),
         home: GroupId,
-    ) -> OpResult<(ParentFacts, Option<Bytes>)> {
+    ) -> OpResult<(ParentFacts, Inherited)> {
         let dir = self.directory(parent)?;
         self.check_free(parent.ino, name)?;
         let Attr { ino, mode, gid, placement, .. } = dir.attr;
@@ -118,25 +119,27 @@ impl<S: StoreMut> Namespace<S> {
         if inherits && placement != home {
             return Err(EarlyExit::stale(Fact::Placement { dir: ino, placement }));
         }
-        let list = if matches!(node, NewNode::Symlink { .. }) { None } else { self.default_acl(&dir.attr)? };
-        if list.is_none() && asked & UNMASKED != 0 && self.level >= ACL_LEVEL {
+        let is_symlink = matches!(node, NewNode::Symlink { .. });
+        let inherited = if is_symlink { Inherited::default() } else { self.inherited(&dir.attr)? };
+        if inherited.default_acl.is_none() && asked & UNMASKED != 0 && self.level >= ACL_LEVEL {
             return Err(EarlyExit::again());
         }
-        Ok((ParentFacts { ino, mode, gid, placement }, list))
+        Ok((ParentFacts { ino, mode, gid, placement }, inherited))
     }
 
-    fn default_acl(&self, dir: &Attr) -> Result<Option<Bytes>, Error> {
+    fn inherited(&self, dir: &Attr) -> Result<Inherited, Error> {
         if dir.xattrs == 0 || self.level < ACL_LEVEL {
-            return Ok(None);
+            return Ok(Inherited::default());
         }
-        Ok(self.store.get(&keys::xattr(dir.ino, acl::DEFAULT))?.map(Bytes::from))
+        let default_acl = self.store.get(&keys::xattr(dir.ino, acl::DEFAULT))?.map(Bytes::from);
+        Ok(Inherited { default_acl, policy: self.policy_xattr(dir)? })
     }
 
-    /// Writes a new inode's inherited ACLs, and counts their bytes in its row.
-    fn put_acls(&mut self, mut row: InodeRow, lists: AclXattrs) -> Result<InodeRow, Error> {
-        for (name, list) in lists {
-            row.xattr_bytes += stored_bytes(name, &list);
-            self.put_new(keys::xattr(row.attr.ino, name), list)?;
+    /// Writes a new inode's inherited xattrs, and counts their bytes in its row.
+    fn put_xattrs(&mut self, mut row: InodeRow, xattrs: Xattrs) -> Result<InodeRow, Error> {
+        for (name, value) in xattrs {
+            row.xattr_bytes += stored_bytes(name, &value);
+            self.put_new(keys::xattr(row.attr.ino, name), value)?;
         }
         Ok(row)
     }
@@ -147,7 +150,10 @@ impl<S: StoreMut> Namespace<S> {
             return Ok(None);
         };
         let Some(mut attr) = new_attr(op, ino, dir, agreement.time) else { return Ok(None) };
-        let lists = inherit_acls(&mut attr, agreement.default_acl.as_ref().filter(|_| agreement.level >= ACL_LEVEL));
+        let Inherited { default_acl, policy } = agreement.inherited.clone();
+        let default_acl = default_acl.filter(|_| agreement.level >= ACL_LEVEL);
+        let xattrs =
+            inherit(&mut attr, &Inherited { default_acl, policy: policy.filter(|_| agreement.level >= COPIES_LEVEL) });
         if parent.home == self.group {
             let links = i32::from(attr.kind == FileKind::Directory);
             let entry = NodeRef { ino, kind: attr.kind, home: *home };
@@ -155,7 +161,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         if *home == self.group {
             self.note_number(ino)?;
-            let row = self.put_acls(InodeRow::new(attr.clone()), lists)?;
+            let row = self.put_xattrs(InodeRow::new(attr.clone()), xattrs)?;
             self.put_new(keys::inode(ino), rows::encode(&row))?;
             if let NewNode::Symlink { target } = node {
                 self.put_new(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
@@ -190,16 +196,22 @@ impl FsOp {
     }
 }
 
-/// ACLs as xattr names and values.
-type AclXattrs = Vec<(&'static [u8], Vec<u8>)>;
+/// Names and values.
+type Xattrs = Vec<(&'static [u8], Vec<u8>)>;
 
-/// Applies the directory's default ACL to a new inode. The result is the same in every group.
-fn inherit_acls(attr: &mut Attr, list: Option<&Bytes>) -> AclXattrs {
-    let Some(Ok(list)) = list.map(|list| Acl::decode(list)) else { return AclXattrs::new() };
-    let InheritedAcls { mode, lists } = list.inherit(attr.mode, attr.kind == FileKind::Directory);
-    attr.mode = mode;
-    attr.xattrs = lists.len() as u32;
-    lists
+/// Applies the directory's default ACL and data policy to a new inode. The result is the same in every group.
+fn inherit(attr: &mut Attr, inherited: &Inherited) -> Xattrs {
+    let mut xattrs = Xattrs::new();
+    if let Some(Ok(list)) = inherited.default_acl.as_ref().map(|list| Acl::decode(list)) {
+        let InheritedAcls { mode, lists } = list.inherit(attr.mode, attr.kind == FileKind::Directory);
+        (attr.mode, xattrs) = (mode, lists);
+    }
+    if let (Some(policy), FileKind::File | FileKind::Directory) = (&inherited.policy, attr.kind) {
+        attr.set_waits_for_copies(InodePolicy::decode(policy).is_ok_and(|policy| policy.sync > 0));
+        xattrs.push((POLICY_XATTR, policy.to_vec()));
+    }
+    attr.xattrs = xattrs.len() as u32;
+    xattrs
 }
 
 /// The new inode: the same in every group.

@@ -24,5 +24,5 @@ mod write;
 mod xattr;
 
 pub(crate) use collect::moves;
-pub(crate) use content::{Piece, pieces_of};
+pub(crate) use content::{Piece, pieces_from, pieces_of};
 pub(crate) use lock::{conflict, open_locks};

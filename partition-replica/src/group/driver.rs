@@ -18,6 +18,7 @@ use crate::clock::Clock;
 use crate::config::GroupInfo;
 use crate::copy::{self, Copies, OutgoingCopy, ReceivedCopy};
 use crate::error::{Error, Result};
+use crate::lag::History;
 use crate::nodes::Nodes;
 use crate::recovery::is_member;
 use crate::request_log;
@@ -86,6 +87,9 @@ pub struct Driver {
     members_seen: Option<u64>,
     /// Dropped to signal the end of a hand-over, once this replica hears from another primary.
     leaving: Option<mpsc::Sender<()>>,
+    history: History,
+    /// When a primary was last heard from, or this replica was one.
+    heard: Time,
 }
 
 impl Driver {
@@ -93,7 +97,19 @@ impl Driver {
     pub fn new(parts: DriverParts) -> Driver {
         let is_outsider = parts.view.is_closed() && parts.core.quarantine().is_none();
         let outbox = Outbox::new(parts.group);
-        Driver { outbox, more: true, stop: false, is_outsider, members_seen: None, leaving: None, parts }
+        let (mut history, heard) = (History::default(), parts.clock.now());
+        history.note(heard, parts.core.ordering().order().applied());
+        Driver {
+            outbox,
+            more: true,
+            stop: false,
+            is_outsider,
+            members_seen: None,
+            leaving: None,
+            history,
+            heard,
+            parts,
+        }
     }
 
     /// Runs until [`Input::Stop`]. An error is fatal for the node.
@@ -123,6 +139,9 @@ impl Driver {
         for input in inputs.drain(..) {
             self.take_input(now, input)?;
         }
+        if self.parts.core.ordering().primary() == Some(self.parts.me.0) {
+            self.heard = now;
+        }
         self.parts.core.handle_turn(now, &self.parts.state).map_err(damaged)?;
         // Applying produces outputs, and handling outputs may let more entries be applied.
         self.more = true;
@@ -140,7 +159,12 @@ impl Driver {
     fn take_input(&mut self, now: Time, input: Input) -> Result<()> {
         let core = &mut self.parts.core;
         match input {
-            Input::Message { from, message, .. } => core.handle_message(now, from, message),
+            Input::Message { from, message, .. } => {
+                core.handle_message(now, from, message);
+                if from.0 == self.parts.group && core.ordering().primary() == Some(from.1) {
+                    self.heard = now;
+                }
+            }
             Input::Persisted(token) => core.handle_persisted(now, token),
             Input::Submit { command, ticket } => {
                 request_log::dequeued(self.parts.group, &ticket);
@@ -289,6 +313,7 @@ impl Driver {
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
         request_log::applied(*group, &step);
+        self.history.note(clock.now(), applied);
         view.advance(|header, subscriptions| {
             let changed = core.publish(step, header, subscriptions);
             view.note_changed(&changed);
@@ -479,7 +504,11 @@ impl Driver {
 
     fn status(&self) -> GroupStatus {
         let core = &self.parts.core;
-        let mut status = crate::status::of_core(core.ordering(), self.parts.clock.now());
+        let now = self.parts.clock.now();
+        let mut status = crate::status::of_core(core.ordering(), now);
+        let lag_ms = |entries: u64| self.history.lag_ms(now, LogIndex(status.last_index - entries));
+        status.lag_ms = status.lag.iter().map(|(&node, &entries)| (node, lag_ms(entries))).collect();
+        status.silence_ms = now.ms_since(self.heard);
         status.name.clone_from(&self.parts.info.name);
         status.copies = self.parts.copies.copies.status(self.parts.group.0);
         status.flushed_index = self.parts.state.flushed_index().0;
@@ -494,7 +523,7 @@ impl Driver {
             status.role = "quarantined".into();
         }
         status.removals_left = metadata::namespace::left_for_later(&self.parts.state).unwrap_or_default();
-        status.missing_copies = MissingCopies::of(&metadata::copies::status(&self.parts.state).unwrap_or_default());
+        status.missing_copies = MissingCopies::of(&self.parts.state).unwrap_or_default();
         status
     }
 }

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use metadata::check::ScanFact;
+use metadata::protocol::DIALECT_OF_MIRRORS;
+use metadata::survey::Survey;
 use multicast::ids::GroupId;
 use net::{Connection, FrameReceiver, codec};
 
@@ -23,6 +25,24 @@ pub async fn ask(
     begin: impl FnOnce(&StatePosition),
 ) -> Result<StatePosition, Failed> {
     let done = exchange(connection, ToNode::Inspect { group, facts }, see, begin).await;
+    connection.close("done");
+    done
+}
+
+/// As [`ask`], for a [survey](metadata::survey).
+///
+/// # Errors
+/// As for [`ask`], and if the node's program knows no surveys.
+pub async fn survey(
+    connection: &Connection,
+    (group, asked): (GroupId, Survey),
+    see: &mut impl FnMut(ScanFact) -> Result<(), metadata::Error>,
+    begin: impl FnOnce(&StatePosition),
+) -> Result<StatePosition, Failed> {
+    let done = match connection.dialect() < DIALECT_OF_MIRRORS {
+        true => Err(Failed::new("it runs an older program: upgrade it first")),
+        false => exchange(connection, ToNode::Survey { group, asked }, see, begin).await,
+    };
     connection.close("done");
     done
 }

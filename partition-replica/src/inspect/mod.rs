@@ -10,11 +10,12 @@ mod stopped;
 
 use bytes::Bytes;
 use metadata::check::ScanFact;
+use metadata::survey::Survey;
 use multicast::ids::{GroupId, LogIndex, VectorClock};
 use net::ChannelKind;
 use serde::{Deserialize, Serialize};
 
-pub use ask::ask;
+pub use ask::{ask, survey};
 pub(crate) use serve::accept;
 pub use stopped::{StoppedNode, StoppedReplica};
 
@@ -64,6 +65,8 @@ enum ToNode {
         /// Report facts as well as problems.
         facts: bool,
     },
+    /// Survey it instead. One for changes is also answered by a replica that its group has given up.
+    Survey { group: GroupId, asked: Survey },
 }
 
 /// A frame from the node.

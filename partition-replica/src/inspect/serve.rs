@@ -76,10 +76,13 @@ impl Responder<'_> {
 }
 
 fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> Result<(), Failed> {
-    let ToNode::Inspect { group, facts } = *asked;
+    let (group, facts, survey) = match *asked {
+        ToNode::Inspect { group, facts } => (group, facts, None),
+        ToNode::Survey { group, asked } => (group, true, Some(asked)),
+    };
     let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("no replica of that group here"))?;
     let (header, snapshot) = replica.view.snapshot().map_err(of_store)?;
-    if header.is_quarantined {
+    if header.is_quarantined && survey.is_none_or(|asked| asked.changed_since.is_none()) {
         return Err(Failed::new("this replica is quarantined, or not yet a member of its group"));
     }
     let digest = metadata::store::stored_digest(&snapshot).map_err(Failed::new)?;
@@ -103,7 +106,10 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         }
         Ok(())
     };
-    let checked = check_group(group, &snapshot, &mut see);
+    let checked = match survey {
+        Some(asked) => metadata::survey::survey(&snapshot, asked, &mut see),
+        None => check_group(group, &snapshot, &mut see),
+    };
     if let Some(over) = over {
         return Err(over);
     }

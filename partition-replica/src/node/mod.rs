@@ -12,6 +12,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use metadata::operate::Refusal;
+use metadata::types::InodeId;
 use multicast::Membership;
 use multicast::ids::{GroupId, Incarnation};
 use net::{Endpoint, Identity};
@@ -29,6 +30,7 @@ use crate::error::{Error, Result};
 use crate::group::CopyTransport;
 use crate::group::mailbox::Input;
 use crate::members::Members;
+use crate::mirrors::Mirrors;
 use crate::nodes::Nodes;
 use crate::recovery;
 use crate::replicas::{ReplicaHandle, Replicas};
@@ -36,7 +38,7 @@ use crate::server::accept;
 use crate::server::client::Clients;
 use crate::server::peers::Router;
 use crate::server::session_labels::SessionLabels;
-use crate::status::{BucketStatus, CollectorStatus, NodeStatus};
+use crate::status::{BucketStatus, CollectorStatus, NodeStatus, ScrubStatus};
 use crate::storage::folder::DataFolder;
 use crate::storage::hosting::Hosting;
 use crate::storage::state::StateDb;
@@ -99,6 +101,8 @@ pub(crate) struct NodeContext {
     /// The collector's latest status.
     pub collector: Mutex<Option<CollectorStatus>>,
     bucket: Mutex<Option<BucketStatus>>,
+    scrubs: Mutex<Vec<ScrubStatus>>,
+    pub mirrors: Arc<Mirrors>,
     /// Held as long as the node works on its data.
     pub folder: DataFolder,
 }
@@ -161,6 +165,8 @@ impl Node {
             stop_signal,
             collector: Mutex::default(),
             bucket: Mutex::default(),
+            scrubs: Mutex::default(),
+            mirrors: Arc::default(),
             folder,
         });
         let mut node = Node { shared, threads: Vec::new(), collector: None, runtime, endpoint };
@@ -200,6 +206,22 @@ impl Node {
         *self.shared.bucket.lock() = Some(status);
     }
 
+    /// Records the scrubs that this node runs, for its status.
+    pub fn note_scrubs(&self, scrubs: Vec<ScrubStatus>) {
+        *self.shared.scrubs.lock() = scrubs;
+    }
+
+    /// Names the certificates of read-only mirrors, each with its region's number.
+    pub fn set_read_only(&self, certificates: BTreeMap<String, u16>) {
+        self.shared.mirrors.set_read_only(certificates);
+    }
+
+    /// Tells whether a mount without a session has lately reported a file as open.
+    pub fn open_files(&self) -> impl Fn(InodeId) -> bool + Send + Sync + use<> {
+        let mirrors = self.shared.mirrors.clone();
+        move |ino| mirrors.is_open(ino)
+    }
+
     /// Switches to a new certificate and its trust settings; see [`Endpoint::renew`].
     pub fn renew(&self, identity: &Identity) -> Result<()> {
         Ok(self.endpoint.renew(identity)?)
@@ -221,6 +243,12 @@ impl Node {
         self.spawn("collector".into(), move || collector.run())?;
         self.collector = self.threads.pop();
         Ok(())
+    }
+
+    /// The groups that this node has a replica of.
+    #[must_use]
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.shared.replicas.all().iter().map(|group| group.id).collect()
     }
 
     /// The copies that each hosted group lacks, and whether this node is its primary.

@@ -53,6 +53,7 @@ impl NodeContext {
                 .collect(),
             collector: self.collector.lock().clone(),
             bucket: self.bucket.lock().clone(),
+            scrubs: self.scrubs.lock().clone(),
             groups,
         }
     }

@@ -119,6 +119,7 @@ fn reply_bytes(request: &Request) -> usize {
         | Request::Update { .. }
         | Request::Status
         | Request::Members
+        | Request::Open(_)
         | Request::Operate(_) => 0,
     }
 }
@@ -129,7 +130,9 @@ fn kind(request: &Request) -> (RequestClass, GroupId) {
         Request::Update { group, .. } | Request::OpenSession { group, .. } | Request::CloseSession { group, .. } => {
             (RequestClass::Update, *group)
         }
-        Request::KeepAlive { .. } | Request::Status | Request::Members => (RequestClass::Other, GroupId::GLOBAL),
+        Request::KeepAlive { .. } | Request::Open(_) | Request::Status | Request::Members => {
+            (RequestClass::Other, GroupId::GLOBAL)
+        }
         Request::Operate(operation) => (RequestClass::Update, operation.group()),
         Request::Subscribe { group, .. } | Request::Read { group, .. } => (RequestClass::Other, *group),
     }
@@ -170,8 +173,10 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         }
         Request::Update { group, command } => {
             shared.leases.lock().note(command.id.session, shared.clock.now());
-            if changes_topology(&command) && !ticket.client().is_operator() {
-                tracing::warn!(peer = ticket.client().name(), "refused a request that needs the operator certificate");
+            let client = ticket.client();
+            if !client.is_operator() && (changes_topology(&command) || !shared.mirrors.allows(client.name(), &command))
+            {
+                tracing::warn!(peer = client.name(), "refused an update that this certificate does not allow");
                 let (outcome, position) = (Err(OpError::Errno(Errno::NotPermitted)), Position::default());
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
             }
@@ -209,6 +214,10 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
                 }
                 drop(permit);
             });
+        }
+        Request::Open(inodes) => {
+            shared.mirrors.note_open(&inodes);
+            ticket.reply(Reply::Alive);
         }
         Request::Members => ticket.reply(Reply::Members(operate::directory(shared))),
         Request::Operate(operation) => operate::handle(shared, operation, ticket),

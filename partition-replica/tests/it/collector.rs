@@ -40,6 +40,7 @@ fn blobs_are_deleted_once_nothing_refers_to_them_and_then_forgotten() {
     let mut client = Client::open(&cluster, 1);
     let bucket = Arc::new(Bucket::default());
     let times = CollectorTimes {
+        lag_max: Duration::from_secs(60),
         interval: Duration::from_millis(100),
         grace: Duration::from_millis(300),
         blobs_per_second: 100,
@@ -79,6 +80,7 @@ fn blobs_that_a_bucket_keeps_do_not_hold_up_others() {
     let kept: Vec<BlobId> = (1..=count).map(blob).collect();
     let bucket = Arc::new(Bucket { kept, ..Bucket::default() });
     let times = CollectorTimes {
+        lag_max: Duration::from_secs(60),
         interval: Duration::from_millis(100),
         grace: Duration::from_millis(300),
         blobs_per_second: 100_000,

@@ -1,15 +1,13 @@
 //! `globalfs data`: in which regions file contents are kept.
 
+mod scrub;
+mod set;
 mod status;
-
-use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use fs_client::{Client, Consistency};
-use metadata::copies::{COPIES_LEVEL, CopyStatus};
+use metadata::copies::CopyStatus;
 use metadata::op::FsOp;
-use metadata::types::FileKind;
-use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::client::{self, ClientOptions};
@@ -26,8 +24,10 @@ use crate::units::TimeSpan;
 #[command(after_help = "Examples:
   globalfs data set /mnt/globalfs --regions us,eu       everything is kept in both buckets
   globalfs data set /mnt/globalfs/eu --regions eu,ap    only the subtree of one group
+  globalfs data set /mnt/globalfs/eu/orders --regions eu,us --sync 1
   globalfs data list
-  globalfs data status --wait")]
+  globalfs data status --wait
+  globalfs data scrub")]
 pub struct DataArgs {
     #[command(subcommand)]
     action: Action,
@@ -41,19 +41,44 @@ pub struct DataArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Keep copies of a group's file contents, present and future, in these regions' buckets
+    /// Keep copies of file contents, present and future, in these regions' buckets
     #[command(after_help = "Examples:
-  globalfs data set /mnt/globalfs/eu --regions eu,ap
-  globalfs --config cluster.toml data set / --regions ap      all groups, also later ones
+  globalfs --config cluster.toml data set / --regions ap              all groups, also later ones
+  globalfs data set /mnt/globalfs/eu --regions eu,ap                  the group of a placed subtree
+  globalfs data set /mnt/globalfs/eu/models --regions ap              any other directory, or a file
+  globalfs data set /mnt/globalfs/eu/orders --regions eu,us --sync 1  close and fsync wait for a second region
   globalfs data set /mnt/globalfs/eu --none
 
-The policy is for every file that lives on the directory's group, and not for subtrees that are placed elsewhere. \
-Contents also stay in the bucket that they were written to. Copies are made in the background. Those in a region that \
-is no longer named stay until their files are deleted.")]
-    Set(SetArgs),
-    /// Show each group's regions
-    #[command(after_help = "Examples:\n  globalfs data list\n  globalfs data list --json | jq '.groups[].regions'")]
-    List,
+The root and placed subtrees stand for whole groups: that is one update, and covers every file that lives there. \
+Elsewhere, and with --sync, the command walks the tree and sets each file and directory; repeat it after an \
+interruption. New files then take the policy of their directory, and keep it when they are moved. A file is kept where \
+it was written, in its group's regions, and in its own.")]
+    Set(set::SetArgs),
+    /// Show the policies of groups and directories
+    #[command(
+        after_help = "Examples:\n  globalfs data list --depth 4\n  globalfs data list --json | jq '.groups[].regions'"
+    )]
+    List {
+        /// How many levels below the root to look for directories with a policy of their own
+        #[arg(long, default_value_t = 2, value_name = "N")]
+        depth: usize,
+    },
+    /// Compare buckets with the metadata, and have lost and damaged blobs copied again
+    #[command(after_help = "Examples:
+  globalfs data scrub
+  globalfs data scrub ap --content      also compare checksums, which reads the whole bucket
+  globalfs data scrub --json | jq '.buckets[].found.named'
+
+Nodes do the same, without --content, every `timeouts.scrub`. Exit code 5 if blobs were lost, damaged or unknown; 6 if \
+a bucket could not be compared to its end.")]
+    Scrub(scrub::ScrubArgs),
+    /// Scrub, and delete the copies that no policy asks for any more
+    #[command(after_help = "Examples:
+  globalfs data set /mnt/globalfs --regions us,eu && globalfs data status --wait && globalfs data trim ap
+
+A copy is deleted only after its bytes were found in a region that is meant to have them. Originals always stay. Do \
+not trim a bucket that is being seeded for a policy that is not set yet.")]
+    Trim(scrub::ScrubArgs),
     /// Show which copies are still missing, since when, and why
     #[command(after_help = "Examples:
   globalfs data status
@@ -65,21 +90,6 @@ doubling intervals of up to an hour.")]
     Status(status::StatusArgs),
 }
 
-#[derive(Debug, Args)]
-struct SetArgs {
-    /// The root of the volume or of a placed subtree: a path in a mount, or with --config a path in the volume
-    path: PathBuf,
-    /// The regions; they replace those named before
-    #[arg(long, value_name = "NAMES", value_delimiter = ',', required_unless_present = "none")]
-    regions: Vec<String>,
-    /// Make no further copies
-    #[arg(long, conflicts_with = "regions")]
-    none: bool,
-    /// Skip the check of the buckets, for example if this machine cannot reach them
-    #[arg(long)]
-    no_check: bool,
-}
-
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
     let runtime = service::runtime()?;
@@ -88,14 +98,25 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
     if let Action::Set(set_args) = &args.action {
         let target = Target::find(globals, &set_args.path)?;
         let options = at_primaries(ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?);
-        let work = async |client: &Client| set(client, &target, set_args, args.json).await;
+        let work = async |client: &Client| set::run(client, &target, set_args, args.json).await;
         return runtime.block_on(with_client(&target.cluster, &options, work));
     }
     let (cluster, region) = topology::find(globals)?;
-    let options = at_primaries(ClientOptions::read_only(&cluster, region.as_deref(), args.deadline.0)?);
-    runtime.block_on(with_client(&cluster, &options, async |client| match &args.action {
-        Action::Status(status_args) => status::run(client, &cluster, &options, status_args, args.json).await,
-        Action::List | Action::Set(_) => list(client, &cluster, args.json).await,
+    let options = match args.action {
+        Action::Scrub(_) | Action::Trim(_) => ClientOptions::tool(&cluster, region.as_deref(), args.deadline.0)?,
+        Action::Set(_) | Action::List { .. } | Action::Status(_) => {
+            ClientOptions::read_only(&cluster, region.as_deref(), args.deadline.0)?
+        }
+    };
+    let (cluster, client_options, json) = (&cluster, &at_primaries(options), args.json);
+    runtime.block_on(with_client(cluster, client_options, async |client| match &args.action {
+        Action::Status(status_args) => status::run(client, cluster, client_options, status_args, json).await,
+        Action::Scrub(scrub_args) | Action::Trim(scrub_args) => {
+            let trims = matches!(args.action, Action::Trim(_));
+            scrub::Run { client, cluster, client_options, trims, json }.run(scrub_args).await
+        }
+        Action::List { depth } => list(client, cluster, *depth, json).await,
+        Action::Set(_) => unreachable!("it has a client of its own"),
     }))
 }
 
@@ -107,65 +128,6 @@ async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
 /// A region's name, or its number if it is unknown.
 pub fn region_name(cluster: &Cluster, number: u16) -> String {
     cluster.numbered_region(number).map_or_else(|| format!("number {number}"), |region| region.name.clone())
-}
-
-async fn set(client: &Client, target: &Target, args: &SetArgs, json: bool) -> Result<Exit> {
-    let cluster = &target.cluster;
-    let mut regions = args.regions.iter().map(|name| cluster.region(name)).collect::<Result<Vec<&Region>>>()?;
-    regions.sort_by_key(|region| region.number);
-    regions.dedup_by_key(|region| region.number);
-    let groups = groups_of(client, target).await?;
-    for group in &groups {
-        if client.level(group.id).await.map_err(client::client_failure)? < COPIES_LEVEL {
-            let problem = format!("copies need level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
-            return Err(Failure::new(Exit::Exists, problem));
-        }
-    }
-    for region in &regions {
-        if region.is_closing {
-            return Err(Failure::new(Exit::Exists, format!("region {} is being removed", region.name)));
-        }
-        // This also stamps a new bucket; replicators write to no other.
-        if !args.no_check {
-            client::open_bucket(cluster, region).await?;
-        }
-    }
-    let numbers: Vec<u16> = regions.iter().map(|region| region.number).collect();
-    for group in &groups {
-        set_policy(client, group, &numbers).await?;
-    }
-    let groups: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
-    let regions: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
-    let noun = if groups.len() == 1 { "group" } else { "groups" };
-    if json {
-        say!("{}", json!({ "schema": 1, "path": target.path, "groups": groups, "regions": regions }));
-    } else if regions.is_empty() {
-        say!("the contents of {noun} {} get no further copies", groups.join(", "));
-    } else {
-        say!("the contents of {noun} {} are copied to {}", groups.join(", "), regions.join(", "));
-        say!("`globalfs data status --wait` returns when that is done");
-    }
-    Ok(Exit::Done)
-}
-
-/// The groups that a path stands for.
-async fn groups_of<'a>(client: &Client, target: &'a Target) -> Result<Vec<&'a Group>> {
-    let (path, cluster) = (target.path.trim_end_matches('/'), &target.cluster);
-    let Some((parent, _)) = path.rsplit_once('/') else { return Ok(cluster.groups.iter().collect()) };
-    let stat = async |path: &str| client.stat(path).await.map_err(|error| client::path_failure(path, error));
-    let (attr, above) = (stat(path).await?, stat(&format!("{parent}/")).await?);
-    let is_placed = attr.placement != above.placement && attr.placement != GroupId::GLOBAL;
-    match cluster.groups.iter().find(|group| group.id == attr.placement) {
-        Some(group) if attr.kind == FileKind::Directory && is_placed => Ok(vec![group]),
-        _ => {
-            let problem = format!(
-                "a policy is for a whole group, and {path} is only a part of group {}: name the root or a directory \
-                 that `globalfs place list` shows on another group than global, or give it a group of its own",
-                cluster.group_name(attr.placement)
-            );
-            Err(Failure::new(Exit::Usage, problem))
-        }
-    }
 }
 
 async fn set_policy(client: &Client, group: &Group, regions: &[u16]) -> Result {
@@ -192,7 +154,7 @@ pub async fn groups_kept_in<'a>(client: &Client, cluster: &'a Cluster, region: &
     Ok(names)
 }
 
-async fn list(client: &Client, cluster: &Cluster, json: bool) -> Result<Exit> {
+async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {
     let (mut table, mut rows) = (Table::new(["group", "contents are kept in"]), Vec::new());
     for group in &cluster.groups {
         let policy = copies(client, group).await?.policy.unwrap_or_default();
@@ -201,9 +163,20 @@ async fn list(client: &Client, cluster: &Cluster, json: bool) -> Result<Exit> {
         table.row(vec![group.name.clone(), kept.collect::<Vec<_>>().join(", ")]);
         rows.push(json!({ "group": group.name, "regions": regions }));
     }
-    match json {
-        true => say!("{}", json!({ "schema": 1, "groups": rows })),
-        false => say_all(&table.render()),
+    let (mut own, mut directories) = (Table::new(["directory", "also kept in", "close waits for"]), Vec::new());
+    for (path, policy) in client.policies(depth).await.map_err(client::client_failure)? {
+        let regions: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
+        own.row(vec![
+            path.clone(),
+            if regions.is_empty() { "-".into() } else { regions.join(", ") },
+            policy.sync.to_string(),
+        ]);
+        directories.push(json!({ "path": path, "regions": regions, "sync": policy.sync }));
+    }
+    match (json, directories.is_empty()) {
+        (true, _) => say!("{}", json!({ "schema": 1, "groups": rows, "directories": directories })),
+        (false, true) => say_all(&table.render()),
+        (false, false) => say_all(&format!("{}\n{}", table.render(), own.render())),
     }
     Ok(Exit::Done)
 }

@@ -1,6 +1,6 @@
 //! `globalfs data status`: the copies that regions lack.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -16,10 +16,10 @@ use super::{copies, region_name};
 use crate::commands::client::{self, ClientOptions};
 use crate::commands::group::operator::Operator;
 use crate::commands::replicator::age;
-use crate::commands::usage::{self, Location};
+use crate::commands::usage;
 use crate::config::{Cluster, Group};
 use crate::exit::{Exit, Failure, Result};
-use crate::output::{Table, say, say_all, tell};
+use crate::output::{Table, say, say_all};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Failures that the text shows; `--json` has up to a hundred per group, origin and region.
@@ -50,6 +50,8 @@ struct Row {
     /// Copies that were ever made, also of deleted files.
     copied: u64,
     copied_bytes: u64,
+    /// The region is lost or being removed, so nothing is copied.
+    paused: bool,
 }
 
 #[derive(Serialize)]
@@ -89,7 +91,7 @@ pub async fn run(
         }
         let before = report.sum(|row| row.copied_bytes);
         while report.problems.is_empty()
-            && (report.is_scanning || report.rows.iter().any(|row| row.missing > row.failed))
+            && (report.is_scanning || report.rows.iter().any(|row| row.missing > row.failed && !row.paused))
         {
             let done = report.sum(|row| row.copied_bytes).saturating_sub(before);
             bar.set_length(done + report.sum(|row| row.missing_bytes));
@@ -137,9 +139,12 @@ impl Report {
         let CopyStatus { policy, backlogs } = copies(client, group).await?;
         let policy = policy.unwrap_or_default();
         let mut report = Report { is_scanning: policy.unscanned.is_some(), ..Report::default() };
-        for &target in &policy.regions {
+        let targets: BTreeSet<u16> =
+            backlogs.iter().map(|(direction, _)| direction.target).chain(policy.regions).collect();
+        for target in targets.into_iter().filter(|target| !cluster.is_removed(*target)) {
             let (region, scanning) = (region_name(cluster, target), report.is_scanning);
-            let mut row = Row { group: group.name.clone(), region: region.clone(), scanning, ..Row::default() };
+            let paused = cluster.numbered_region(target).is_some_and(|region| !region.is_in_use());
+            let mut row = Row { group: group.name.clone(), region: region.clone(), scanning, paused, ..Row::default() };
             for &(direction, backlog) in backlogs.iter().filter(|(direction, _)| direction.target == target) {
                 row.missing += backlog.pending();
                 row.missing_bytes += backlog.bytes;
@@ -157,7 +162,7 @@ impl Report {
                             // One that is being tried again has failed all the same.
                             row.failed += u64::from(queue != Queue::Failed);
                             let (id, group, region, files) =
-                                (task.blob, group.name.clone(), region.clone(), Vec::new());
+                                (task.blob.id, group.name.clone(), region.clone(), Vec::new());
                             let blob = id.to_string();
                             report.failures.push(FailedCopy { id, blob, group, region, files, attempts, reason });
                         }
@@ -175,13 +180,7 @@ impl Report {
 
     async fn name_files(&mut self, operator: &Operator<'_>, client_options: &ClientOptions) {
         let blobs: BTreeSet<BlobId> = self.failures.iter().map(|failure| failure.id).collect();
-        let files = match usage::scan(operator, client_options, Location::Blobs(&blobs)).await {
-            Ok(usage) => usage.by_blob,
-            Err(failure) => {
-                tell!("globalfs: the files of the failed copies are not known: {}", failure.message());
-                BTreeMap::new()
-            }
-        };
+        let files = usage::files_of(operator, client_options, &blobs).await;
         for failure in &mut self.failures {
             failure.files = files.get(&failure.id).cloned().unwrap_or_default();
         }

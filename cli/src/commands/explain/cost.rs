@@ -46,11 +46,11 @@ impl<'a> Distances<'a> {
         Some(cost)
     }
 
-    /// Fetching content that is in these regions' buckets.
-    pub fn fetch(&self, buckets: &[&str], from: &str) -> Option<Cost> {
-        buckets
-            .iter()
-            .try_fold(Cost { round_trips: 0, ms: 0.0 }, |most, bucket| Some(most.worse(self.round_trip(from, bucket)?)))
+    /// Fetching parts of a content at once, each from the nearest of its regions.
+    pub fn fetch(&self, parts: &[Vec<&str>], from: &str) -> Option<Cost> {
+        parts.iter().try_fold(Cost { round_trips: 0, ms: 0.0 }, |most, regions| {
+            Some(most.worse(regions.iter().filter_map(|region| self.round_trip(from, region)).min_by(shorter)?))
+        })
     }
 
     /// An update of these groups.

@@ -3,7 +3,7 @@
 mod founding;
 mod list;
 pub mod operator;
-mod recover;
+pub mod recover;
 
 use clap::{Args, Subcommand};
 use multicast::MemberRole;

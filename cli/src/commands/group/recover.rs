@@ -27,6 +27,8 @@ learner, becomes the only voter. Kept members (by default those that answer now)
 them vote again once they have caught up. Acknowledged updates that did not reach that replica are lost. A voter \
 that is not kept must never run again with its old disk.";
 
+/// A replica that has heard its primary within so many ms has one.
+pub const SILENCE_MIN_MS: u64 = 1000;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -65,6 +67,26 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
     }
     tell!("{warning}");
     confirm(group, args.yes)?;
+    force(operator, (group, from), &survivor, &keep).await?;
+    let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
+    match args.json {
+        true => say!(
+            "{}",
+            json!({ "schema": 1, "group": group.name, "from": from.name, "kept": kept,
+            "lost_behind": survivor.last_index })
+        ),
+        false => say!("group {} goes on with {} as its only voter", group.name, from.name),
+    }
+    Ok(Exit::Done)
+}
+
+/// Makes the `survivor` on `from` the only voter, and waits until it is the primary.
+pub async fn force(
+    operator: &Operator<'_>,
+    (group, from): (&Group, &Node),
+    survivor: &GroupStatus,
+    keep: &[&Node],
+) -> Result {
     let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
     let incarnation = incarnation.map_err(|_| Failure::new(Exit::Failed, "the node names no incarnation"))?;
     let force =
@@ -76,17 +98,7 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
         }
         other => return Err(Failure::new(Exit::Failed, format!("an answer of the wrong kind: {other:?}"))),
     }
-    await_primary(operator, group, from).await?;
-    let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
-    match args.json {
-        true => say!(
-            "{}",
-            json!({ "schema": 1, "group": group.name, "from": from.name, "kept": kept,
-            "lost_behind": survivor.last_index })
-        ),
-        false => say!("group {} goes on with {} as its only voter", group.name, from.name),
-    }
-    Ok(Exit::Done)
+    await_primary(operator, group, from).await
 }
 
 /// The statuses of all nodes that answer, once none reports its replica as late: a busy one may have the longest log.
@@ -196,7 +208,7 @@ what they have on them and {from} has not is lost to the group."
 
 /// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
 /// abandoned entries.
-fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
+pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
     (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
 }
 

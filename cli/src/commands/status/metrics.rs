@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use multicast::ids::GroupId;
-use partition_replica::status::MissingCopies;
+use partition_replica::status::{MissingCopies, ScrubStatus};
 
 use super::{GroupView, NodeReport, copies, lag};
 use crate::commands::data::region_name;
@@ -43,15 +43,34 @@ pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
     put(&mut text, "group_lag_entries", "Log entries that a member is behind, if any", lags);
     waiting(&mut text, cluster, groups);
     connectivity(&mut text, nodes);
-    let of_copies = |value: fn(&MissingCopies) -> u64| {
-        copies::missing(groups).map(move |(group, missing)| {
+    let lags = super::lag::all(cluster, nodes, groups).into_iter().map(|lag| Sample {
+        labels: labels(&[("group", lag.group), ("region", lag.region)]),
+        value: lag.time.as_secs_f64(),
+    });
+    put(&mut text, "region_lag_seconds", "Age of the first entry of a group that a region lacks", lags);
+    let mut of_copies = |name, help, value: fn(&MissingCopies) -> f64| {
+        let samples = copies::missing(cluster, groups).map(|(group, missing)| {
             let labels = labels(&[("group", group), ("region", &region_name(cluster, missing.region))]);
-            Sample { labels, value: value(missing) as f64 }
-        })
+            Sample { labels, value: value(missing) }
+        });
+        put(&mut text, name, help, samples);
     };
-    put(&mut text, "copies_missing", "Blobs of a group that a region lacks", of_copies(|missing| missing.blobs));
-    put(&mut text, "copies_missing_bytes", "Their bytes", of_copies(|missing| missing.bytes));
-    put(&mut text, "copies_failed", "Those whose last attempt has failed", of_copies(|missing| missing.failed));
+    of_copies("copies_missing", "Blobs of a group that a region lacks", |missing| missing.blobs as f64);
+    of_copies("copies_missing_bytes", "Their bytes", |missing| missing.bytes as f64);
+    of_copies("copies_missing_seconds", "For how long the oldest has been wanted", |missing| {
+        copies::age(missing).as_secs_f64()
+    });
+    of_copies("copies_failed", "Those whose last attempt has failed", |missing| missing.failed as f64);
+    of_copies("copies_made", "Blobs of a group that were ever copied to a region", |missing| missing.copied as f64);
+    of_copies("copies_made_bytes", "Their bytes", |missing| missing.copied_bytes as f64);
+    let mut of_scrubs = |name, help, value: fn(&ScrubStatus) -> Option<u64>| {
+        let sample = |scrub: &ScrubStatus| {
+            Some(Sample { labels: labels(&[("region", &scrub.region)]), value: value(scrub)? as f64 })
+        };
+        put(&mut text, name, help, copies::scrubs(nodes).filter_map(sample));
+    };
+    of_scrubs("scrub_finished_unix_seconds", "When the last scrub of a bucket ended", |scrub| scrub.finished_unix_s);
+    of_scrubs("scrub_repairs", "Lost and damaged blobs that it found", |scrub| Some(scrub.repairs));
     text
 }
 

@@ -1,0 +1,240 @@
+//! `globalfs cache`: nodes that keep blobs on their disks for the mounts of a region.
+
+mod protocol;
+pub mod ring;
+mod server;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use fs_client::Client;
+use indicatif::HumanBytes;
+use metadata::copies::COPIES_LEVEL;
+use net::{ClusterCa, Role};
+use serde_json::json;
+
+use self::protocol::{Reply, Request};
+use self::ring::Member;
+use super::client::{self, ClientOptions};
+use super::service::{self, Parent};
+use super::{place, topology};
+use crate::args::Globals;
+use crate::config::topology::{CacheEntry, Topology};
+use crate::config::{self, Cluster, find};
+use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::output::{Table, green, red, say, say_all};
+use crate::units::ByteSize;
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+/// A smaller cache holds too few blobs to be of use.
+const SIZE_MIN: ByteSize = ByteSize(8 << 20);
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(after_help = "Examples:
+  globalfs cache add ap-c1 --region ap --address 10.0.3.7:4500
+  globalfs cache --name ap-c1 --dir /var/cache/globalfs/ap-c1 --size 2TiB      on that machine
+  globalfs cache list
+
+The mounts of a region ask its cache nodes before any bucket, and pass over those that are down. A cache node needs \
+the credentials of the buckets. Killing it, or emptying its folder, loses nothing.")]
+pub struct CacheArgs {
+    /// The cache node's name
+    #[arg(long, env = "GLOBALFS_NAME", hide_env_values = true, required = true)]
+    name: Option<String>,
+    /// Its folder [default: cache/NAME beside the configuration]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Most bytes in the folder
+    #[arg(long, value_name = "SIZE", default_value = "100GiB")]
+    size: ByteSize,
+    /// Listen address, such as 0.0.0.0:4500 [default: its address]
+    #[arg(long, env = "GLOBALFS_LISTEN", hide_env_values = true)]
+    listen: Option<SocketAddr>,
+    #[command(flatten)]
+    parent: Parent,
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Write a cache node's certificate, and tell the cluster of it
+    #[command(after_help = "Examples:
+  globalfs cache add ap-c1 --region ap --address 10.0.3.7:4500
+  globalfs cache add ap-c2 --region ap --address c2.example.org:4500 --weight 2
+
+Requires ca.key and client.admin.key. Copy node.NAME.crt and .key to its machine, and open the UDP port.")]
+    Add {
+        /// Name of the new cache node
+        name: String,
+        /// The region whose mounts use it
+        #[arg(long)]
+        region: String,
+        /// The address at which they reach it
+        #[arg(long, value_name = "HOST:PORT")]
+        address: String,
+        /// Its share of the blobs, relative to the region's other cache nodes
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        weight: u32,
+        /// Print the result as one JSON object
+        #[arg(long)]
+        json: bool,
+    },
+    /// Take a cache node out of its region; the others take over its share
+    #[command(after_help = "Examples:\n  globalfs cache remove ap-c1 && globalfs identity revoke node.ap-c1")]
+    Remove {
+        /// The cache node
+        name: String,
+        /// Print the result as one JSON object
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the cache nodes with their contents and hits
+    #[command(after_help = "Examples:\n  globalfs cache list\n  globalfs cache list --json | jq '.caches[].usage'
+
+Exit code 5 if one is down.")]
+    List {
+        /// Print one JSON object
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+impl CacheArgs {
+    /// Whether the command runs a cache node rather than a subcommand.
+    pub fn is_service(&self) -> bool {
+        self.action.is_none()
+    }
+}
+
+/// Runs the subcommand if there is one, else a cache node.
+pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
+    let file = find::cluster(globals.config.as_deref(), None)?;
+    let Some(action) = &args.action else {
+        args.parent.bind()?;
+        let name =
+            args.name.as_deref().ok_or_else(|| Failure::new(Exit::Usage, "no cache node is named: give --name"))?;
+        if args.size.0 < SIZE_MIN.0 {
+            return Err(Failure::new(Exit::Usage, format!("--size must be at least {SIZE_MIN}")));
+        }
+        let folder = args.dir.clone().unwrap_or_else(|| file.file.with_file_name("cache").join(name));
+        return server::run(file, name, (&folder, args.size), args.listen);
+    };
+    let cluster = topology::current(file.clone());
+    let client_options = match action {
+        Action::List { .. } => ClientOptions::read_only(&cluster, None, ANSWER_TIMEOUT)?,
+        Action::Add { .. } | Action::Remove { .. } => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
+    };
+    let client_options = ClientOptions { emulated: false, ..client_options };
+    let work = async |client: &Client| match action {
+        Action::Add { name, region, address, weight, json } => {
+            let entry =
+                CacheEntry { name: name.clone(), region: region.clone(), address: address.clone(), weight: *weight };
+            add(client, (&file, &cluster), &entry, *json).await
+        }
+        Action::Remove { name, json } => remove(client, &file, name, *json).await,
+        Action::List { json } => list(&cluster, &client_options, *json).await,
+    };
+    service::runtime()?.block_on(place::with_client(&cluster, &client_options, work))
+}
+
+async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &CacheEntry, json: bool) -> Result<Exit> {
+    let name = &entry.name;
+    net::pki::check_name(name).or_exit(Exit::Usage)?;
+    config::check_address(&entry.address)
+        .map_err(|problem| Failure::new(Exit::Usage, format!("--address: {problem}")))?;
+    cluster.region(&entry.region)?;
+    let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
+    let ca = ca.or_exit_with(Exit::Config, || "the cluster's authority, which signs the certificate")?;
+    let (certificate, key) = cluster.identity_files(Role::Node, name);
+    let add = |next: &mut Topology, level| {
+        if level < COPIES_LEVEL {
+            return Err(Failure::new(
+                Exit::Exists,
+                format!("cache nodes need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
+            ));
+        }
+        // A certificate of a node's name could vote.
+        let mut names = next.nodes.iter().map(|node| &node.name).chain(next.caches.iter().map(|cache| &cache.name));
+        if names.any(|known| known == name) {
+            return Err(Failure::new(
+                Exit::Exists,
+                format!("there is a node {name:?} already, or was: choose another name"),
+            ));
+        }
+        // Keep the certificate of an earlier attempt: it may have been copied already.
+        if !certificate.exists() || !key.exists() {
+            ca.issue(Role::Node, name).and_then(|identity| identity.save(&certificate, &key)).or_exit(Exit::Failed)?;
+        }
+        next.caches.push(entry.clone());
+        Ok(())
+    };
+    topology::change(client, file, add).await?;
+    match json {
+        true => say!("{}", json!({ "schema": 1, "cache": entry, "certificate": certificate, "key": key })),
+        false => say!(
+            "{}\nnext: copy it with its key to {}, and run `globalfs cache --name {name}` there",
+            certificate.display(),
+            entry.address
+        ),
+    }
+    Ok(Exit::Done)
+}
+
+async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Result<Exit> {
+    let remove = |next: &mut Topology, _| match next.caches.extract_if(.., |cache| cache.name == name).count() {
+        0 => Err(Failure::new(Exit::Config, format!("there is no cache node {name:?}: see `globalfs cache list`"))),
+        _ => Ok(()),
+    };
+    topology::change(client, file, remove).await?;
+    match json {
+        true => say!("{}", json!({ "schema": 1, "cache": name })),
+        false => say!("mounts stop asking {name} within seconds; stop its process then"),
+    }
+    Ok(Exit::Done)
+}
+
+async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> Result<Exit> {
+    let (endpoint, _) = client::endpoint(cluster, client_options)?;
+    let ask = async |entry: &CacheEntry| match tokio::time::timeout(
+        ANSWER_TIMEOUT,
+        Member::new(entry, &endpoint).ask(Request::Status),
+    )
+    .await
+    {
+        Ok(Ok(Reply::Status(usage))) => Ok(usage),
+        Ok(Err(why)) => Err(why),
+        Ok(Ok(_)) | Err(_) => Err("no answer".to_owned()),
+    };
+    let answers = futures::future::join_all(cluster.caches.iter().map(ask)).await;
+    endpoint.close().await;
+    let mut table = Table::new(["cache", "region", "address", "weight", "state", "blobs", "bytes", "hits", "misses"])
+        .right(&[3, 5, 6, 7, 8]);
+    let mut rows = Vec::new();
+    for (CacheEntry { name, region, address, weight }, answer) in cluster.caches.iter().zip(&answers) {
+        let (usage, problem) = (answer.as_ref().ok(), answer.as_ref().err());
+        rows.push(json!({ "name": name, "region": region, "address": address, "weight": weight, "usage": usage, "problem": problem }));
+        let mut row = vec![name.clone(), region.clone(), address.clone(), weight.to_string()];
+        row.extend(match answer {
+            Ok(usage) => vec![
+                green("up"),
+                usage.blobs.to_string(),
+                HumanBytes(usage.bytes).to_string(),
+                usage.hits.to_string(),
+                usage.misses.to_string(),
+            ],
+            Err(why) => vec![red(&format!("down: {why}"))],
+        });
+        table.row(row);
+    }
+    match (json, rows.is_empty()) {
+        (true, _) => say!("{}", json!({ "schema": 1, "caches": rows })),
+        (false, true) => say!("there are no cache nodes; `globalfs cache add` makes one"),
+        (false, false) => say_all(&table.render()),
+    }
+    Ok(if answers.iter().all(|answer| answer.is_ok()) { Exit::Done } else { Exit::Problems })
+}

@@ -1,0 +1,224 @@
+//! A region's cache nodes, as a mount or one of them uses them.
+//!
+//! Weighted rendezvous hashing ranks the *configured* nodes for each blob. A node that is down is passed over and keeps its
+//! rank, so its restart moves nothing. Half of the mounts ask the second node before the first, so that the readers of one
+//! file do not queue at one node. A node asks those ranked above it before a bucket, so the region fetches a blob once.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use datastore::{BlobId, BlobRef, SharedCache, Warm};
+use net::{Connection, Endpoint, codec};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::protocol::{CACHE_CHANNEL, REPLY_BYTES_MAX, Reply, Request, VERSION};
+use crate::config::Cluster;
+use crate::config::topology::CacheEntry;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A node that is down is dialled again so often, in the background.
+const REDIAL_PAUSE: Duration = Duration::from_secs(1);
+/// Below the channels that a connection may have.
+const REQUESTS_MAX: usize = 12;
+
+/// Who asks.
+pub enum Asker {
+    /// A mount, and whether it prefers the second node.
+    Mount(bool),
+    /// The cache node of this name.
+    Node(String),
+}
+
+/// The cache nodes of one region.
+pub struct Ring {
+    endpoint: Endpoint,
+    asker: Asker,
+    members: RwLock<Vec<Arc<Member>>>,
+}
+
+/// One cache node, with the connection to it.
+pub struct Member {
+    entry: CacheEntry,
+    endpoint: Endpoint,
+    /// Locked while it is made.
+    connection: tokio::sync::Mutex<Option<Connection>>,
+    /// While it is down: the last attempt, and why it failed.
+    down: Mutex<Option<(Instant, String)>>,
+    turns: Semaphore,
+}
+
+impl Ring {
+    /// A ring without members.
+    pub fn new(endpoint: Endpoint, asker: Asker) -> Arc<Ring> {
+        Arc::new(Ring { endpoint, asker, members: RwLock::default() })
+    }
+
+    /// Adopts a region's present cache nodes.
+    pub fn follow(&self, cluster: &Cluster, region: &str) {
+        let mut members = self.members.write();
+        let member = |entry: &CacheEntry| {
+            members
+                .iter()
+                .find(|known| known.entry == *entry)
+                .cloned()
+                .unwrap_or_else(|| Member::new(entry, &self.endpoint))
+        };
+        *members = cluster.caches.iter().filter(|entry| entry.region == region).map(member).collect();
+    }
+
+    fn ranked(&self, blob: BlobId) -> Vec<Arc<Member>> {
+        let mut scored: Vec<_> =
+            self.members.read().iter().map(|member| (score(&member.entry, blob), member.clone())).collect();
+        scored.sort_by(|one, other| other.0.total_cmp(&one.0));
+        scored.into_iter().map(|(_, member)| member).collect()
+    }
+}
+
+/// Each node has the highest score for a share of the blobs that is proportional to its weight.
+fn score(entry: &CacheEntry, blob: BlobId) -> f64 {
+    let hash = xxh3_64(format!("{}/{blob}", entry.name).as_bytes());
+    let uniform = ((hash >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
+    f64::from(entry.weight) / -uniform.ln()
+}
+
+/// The reply of the first node that is up.
+async fn ask_first(members: &[Arc<Member>], request: Request) -> Result<Reply, String> {
+    let mut problem = String::new();
+    for member in members {
+        match member.ask(request).await {
+            Ok(reply) => return Ok(reply),
+            Err(why) => problem = format!("no cache node answers; {}: {why}", member.entry.name),
+        }
+    }
+    Err(problem)
+}
+
+#[async_trait]
+impl SharedCache for Ring {
+    async fn get(&self, blob: &BlobRef) -> Option<Bytes> {
+        let mut members = self.ranked(blob.id);
+        match &self.asker {
+            Asker::Mount(true) if members.len() > 1 => members.swap(0, 1),
+            Asker::Mount(_) => {}
+            Asker::Node(own) => members.truncate(members.iter().position(|member| member.entry.name == *own)?),
+        }
+        match ask_first(&members, Request::Get(*blob)).await {
+            Ok(Reply::Blob(data)) => Some(data),
+            _ => None,
+        }
+    }
+
+    async fn warm(&self, blob: &BlobRef, action: Warm) -> Option<Result<bool, String>> {
+        let (members, request) = (self.ranked(blob.id), Request::Warm(*blob, action));
+        let outcome = |reply| match reply? {
+            Reply::Warmed(is_cached) => Ok(is_cached),
+            Reply::Failed(why) => Err(why),
+            Reply::Blob(_) | Reply::Status(_) => Err("a cache node gave an answer of the wrong kind".to_owned()),
+        };
+        if members.is_empty() {
+            return None;
+        }
+        if action != Warm::Evict {
+            return Some(outcome(ask_first(&members, request).await));
+        }
+        // Any of them may have stood in for another.
+        let replies = futures::future::join_all(members.chunks(1).map(|one| ask_first(one, request))).await;
+        Some(replies.into_iter().try_fold(false, |any, reply| Ok(outcome(reply)? || any)))
+    }
+}
+
+impl Member {
+    pub fn new(entry: &CacheEntry, endpoint: &Endpoint) -> Arc<Member> {
+        let (connection, down) = Default::default();
+        Arc::new(Member {
+            entry: entry.clone(),
+            endpoint: endpoint.clone(),
+            connection,
+            down,
+            turns: Semaphore::new(REQUESTS_MAX),
+        })
+    }
+
+    /// Fails if the node is down, at once if that is known.
+    pub async fn ask(self: &Arc<Self>, request: Request) -> Result<Reply, String> {
+        let _turn = self.turns.acquire().await;
+        if let Some((tried, why)) = &mut *self.down.lock() {
+            if tried.elapsed() >= REDIAL_PAUSE {
+                *tried = Instant::now();
+                let member = self.clone();
+                tokio::spawn(async move { member.exchange(Request::Status).await });
+            }
+            return Err(why.clone());
+        }
+        self.exchange(request).await
+    }
+
+    async fn exchange(&self, request: Request) -> Result<Reply, String> {
+        let exchange = async {
+            let (sender, mut receiver) = self.connect().await?.open(CACHE_CHANNEL).await?;
+            receiver.limit_frames(REPLY_BYTES_MAX);
+            sender.send(codec::encode(VERSION, &request)?).await?;
+            let frame = receiver.recv().await?.ok_or_else(|| net::Error::Lost("it gave no answer".into()))?;
+            codec::decode(VERSION, &frame, REPLY_BYTES_MAX)
+        };
+        let reply = exchange.await.map_err(|error| error.to_string());
+        let was_down =
+            std::mem::replace(&mut *self.down.lock(), reply.as_ref().err().map(|why| (Instant::now(), why.clone())));
+        match (&reply, was_down) {
+            (Err(why), None) => {
+                tracing::warn!(cache = self.entry.name, why, "passing over a cache node; see `globalfs cache list`")
+            }
+            (Ok(_), Some(_)) => tracing::info!(cache = self.entry.name, "a cache node is back"),
+            _ => {}
+        }
+        reply
+    }
+
+    async fn connect(&self) -> net::Result<Connection> {
+        let dial = async {
+            let mut kept = self.connection.lock().await;
+            if let Some(connection) = kept.as_ref().filter(|connection| !connection.is_closed()) {
+                return Ok(connection.clone());
+            }
+            let failed = |source| net::Error::Resolve { address: self.entry.address.clone(), source };
+            let mut addresses = tokio::net::lookup_host(&self.entry.address).await.map_err(failed)?;
+            let address = addresses.next().ok_or_else(|| failed(std::io::Error::other("no address")))?;
+            Ok(kept.insert(self.endpoint.connect(address, &self.entry.name).await?).clone())
+        };
+        tokio::time::timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| net::Error::Lost("no answer".into()))?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datastore::Region;
+
+    use super::*;
+
+    #[test]
+    fn nodes_get_shares_by_weight_and_a_new_one_takes_blobs_only_for_itself() {
+        let entry = |(name, weight): (&str, u32)| CacheEntry {
+            name: name.into(),
+            region: "ap".into(),
+            address: String::new(),
+            weight,
+        };
+        let nodes = [("a", 1), ("b", 2), ("c", 1)].map(entry);
+        let first = |count: usize, blob| {
+            (0..count).max_by(|&one, &other| score(&nodes[one], blob).total_cmp(&score(&nodes[other], blob)))
+        };
+        let mut shares = [0; 3];
+        for blob in (0..4000).map(|sequence| BlobId::new(Region(0), 7, sequence)) {
+            assert!([first(2, blob), Some(2)].contains(&first(3, blob)));
+            first(3, blob).into_iter().for_each(|node| shares[node] += 1);
+        }
+        assert!(
+            shares.iter().zip([1000, 2000, 1000]).all(|(share, due): (&u32, u32)| share.abs_diff(due) < 120),
+            "{shares:?}"
+        );
+    }
+}

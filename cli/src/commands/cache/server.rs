@@ -1,0 +1,143 @@
+//! A cache node: serves blobs from its disk, and fetches each one once, whoever waits for it.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use datastore::BlobStore;
+use net::{Endpoint, EndpointConfig, Incoming, Role, codec};
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::protocol::{CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, Usage, VERSION};
+use super::ring::{Asker, Ring};
+use crate::commands::client::{self, ClientOptions};
+use crate::commands::renewal::CertificateWatcher;
+use crate::commands::{service, topology};
+use crate::config::live::LiveConfig;
+use crate::config::topology::Topology;
+use crate::config::{self, Cluster};
+use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::units::ByteSize;
+
+/// Blobs in memory on their way to mounts, and again to other cache nodes, which must not wait behind mounts that wait
+/// for them.
+const REPLIES_MAX: usize = 64;
+/// The time that a peer has to ask, and to take the reply.
+const PEER_TIMEOUT: Duration = Duration::from_secs(20);
+const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Server {
+    store: BlobStore,
+    for_mounts: Semaphore,
+    for_nodes: Semaphore,
+    usage: Mutex<Usage>,
+}
+
+/// Serves until a signal arrives.
+pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen: Option<SocketAddr>) -> Result<Exit> {
+    let identity = file.identity(Role::Node, name)?;
+    let tool = ClientOptions::tool(&file, None, file.timeouts.deadline)?;
+    let asking = ClientOptions {
+        identity: name.into(),
+        role: Role::Node,
+        label: format!("cache node {name}"),
+        emulated: false,
+        ..tool
+    };
+    // A cache is needed most while the source is away.
+    let known = topology::fetch_blocking(&file, &asking).unwrap_or_else(|_| Topology::load(folder));
+    let cluster = file.clone().with_topology(&known);
+    let Some(entry) = cluster.caches.iter().find(|entry| entry.name == name) else {
+        let problem = format!("the cluster does not answer, or has no cache node {name:?}: see `globalfs cache list`");
+        return Err(Failure::new(Exit::Config, problem));
+    };
+    let listen = listen.map_or_else(|| config::resolve(&entry.address), Ok).or_exit(Exit::Config)?;
+    let (region, cache) = (entry.region.clone(), Some((folder.to_owned(), size)));
+    let client_options =
+        ClientOptions { region: region.clone(), cache, memory: ByteSize(1 << 30), emulated: true, ..asking };
+    service::runtime()?.block_on(async {
+        let mut signals = service::signals()?;
+        let (dialling, wan) = client::endpoint(&cluster, &client_options)?;
+        let store = client::store_unchecked(&cluster, &client_options, wan)?;
+        let endpoint = Endpoint::bind(EndpointConfig::node(listen, identity)).or_exit(Exit::Exists)?;
+        for endpoint in [&endpoint, &dialling] {
+            CertificateWatcher::watch(&cluster, Role::Node, name).follow(endpoint.clone())?;
+        }
+        let ring = Ring::new(dialling.clone(), Asker::Node(name.into()));
+        store.share_cache(ring.clone());
+        let learn = |live: &LiveConfig| {
+            ring.follow(&live.cluster(), &region);
+            client::learn_regions(&live.cluster(), &store);
+            if let Err(error) = live.topology().save(folder) {
+                tracing::warn!(%error, folder = %folder.display(), "cannot save the topology; check the disk");
+            }
+        };
+        let live = LiveConfig::new(file, known);
+        learn(&live);
+        let config = client::client_config(&cluster, &client_options);
+        let client = fs_client::Client::connect(config, dialling, None).map_err(client::client_failure)?;
+        let (for_mounts, for_nodes) = (Semaphore::new(REPLIES_MAX), Semaphore::new(REPLIES_MAX));
+        let server = Arc::new(Server { store: store.clone(), for_mounts, for_nodes, usage: Mutex::default() });
+        let accept = async {
+            while let Some(incoming) = endpoint.accept().await {
+                tokio::spawn(server.clone().serve(incoming));
+            }
+        };
+        service::announce(&json!({ "cache": name, "listen": listen, "pid": std::process::id() }));
+        let ended = tokio::select! {
+            () = accept => Err(Failure::new(Exit::Failed, "the cache node's socket was closed")),
+            () = topology::follow(live, client, TOPOLOGY_INTERVAL, learn) => Ok(Exit::Failed),
+            _ = signals.recv() => Ok(Exit::Done),
+        };
+        // Mounts then turn to the next node at once.
+        endpoint.close().await;
+        ended
+    })
+}
+
+impl Server {
+    async fn serve(self: Arc<Self>, Incoming { peer, kind, sender, mut receiver, connection }: Incoming) {
+        if kind != CACHE_CHANNEL {
+            return connection.close("this is a cache node");
+        }
+        receiver.limit_frames(REQUEST_BYTES_MAX);
+        let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
+        let Ok(request) = codec::decode(VERSION, &frame, REQUEST_BYTES_MAX) else {
+            return connection.close("a malformed request");
+        };
+        let _room = if peer.role == Role::Node { &self.for_nodes } else { &self.for_mounts }.acquire().await;
+        let Ok(frame) = codec::encode(VERSION, &self.answer(request).await) else { return };
+        // The peer ends the channel when it has the reply; until then that is in memory.
+        let delivered = async {
+            sender.send(frame).await?;
+            receiver.recv().await
+        };
+        if timeout(PEER_TIMEOUT, delivered).await.is_err() {
+            connection.close("a reply was not taken");
+        }
+    }
+
+    async fn answer(&self, request: Request) -> Reply {
+        match request {
+            Request::Get(blob) => {
+                let is_hit = self.store.cache().is_some_and(|cache| cache.contains(&blob));
+                let data = self.store.get(&blob, 0..blob.len_bytes).await;
+                let mut usage = self.usage.lock();
+                *(if is_hit { &mut usage.hits } else { &mut usage.misses }) += 1;
+                usage.served_bytes += data.as_ref().map_or(0, |data| data.len() as u64);
+                data.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Blob)
+            }
+            Request::Warm(blob, action) => {
+                self.store.warm_here(&blob, action).await.map_or_else(Reply::Failed, Reply::Warmed)
+            }
+            Request::Status => {
+                let status = self.store.cache().map(datastore::Cache::status).unwrap_or_default();
+                Reply::Status(Usage { blobs: status.blobs as u64, bytes: status.bytes, ..*self.usage.lock() })
+            }
+        }
+    }
+}

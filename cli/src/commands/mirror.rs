@@ -1,0 +1,43 @@
+//! A node of a read-only region holds removed files for the region's mounts, which have no sessions.
+
+use std::time::Duration;
+
+use fs_client::OrphanHolder;
+use metadata::types::InodeId;
+use multicast::ids::GroupId;
+use net::Endpoint;
+use tokio::sync::watch;
+
+use super::client::{self, ClientOptions};
+use crate::config::{Cluster, Node};
+
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// Holds the orphans of the `hosted` groups for as long as the node's region is read-only.
+pub async fn hold_orphans(
+    node: Node,
+    endpoint: Endpoint,
+    (cluster, hosted): (watch::Receiver<Cluster>, watch::Receiver<Vec<GroupId>>),
+    is_open: impl Fn(InodeId) -> bool,
+) {
+    let mut holder: Option<OrphanHolder> = None;
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let is_mirror = cluster.borrow().region(&node.region).is_ok_and(|region| region.is_read_only());
+        if let Some(holder) = holder.take_if(|_| !is_mirror) {
+            holder.close().await;
+        }
+        if is_mirror && holder.is_none() {
+            let cluster = cluster.borrow();
+            let config = client::client_config(
+                &cluster,
+                &ClientOptions::of_node(&node, "open files", cluster.timeouts.deadline),
+            );
+            holder = OrphanHolder::new(config, &endpoint).ok();
+        }
+        if let Some(holder) = &mut holder {
+            let groups = hosted.borrow().clone();
+            holder.step(&groups, &is_open).await;
+        }
+    }
+}

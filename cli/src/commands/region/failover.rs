@@ -1,0 +1,225 @@
+//! `globalfs region failover`: the cluster goes on without a region.
+//!
+//! The region may only be cut off, so the order matters: the buckets are fenced before any group is forced, and the
+//! topology says that the region is lost before its groups go on elsewhere. Every step can be repeated.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use datastore::BlobStore;
+use futures::StreamExt;
+use metadata::copies::{COPIES_LEVEL, StoredBlob};
+use multicast::ids::GroupId;
+use serde_json::json;
+
+use super::risk::{self, Standing};
+use crate::commands::client::{self, ClientOptions};
+use crate::commands::collect::blob_ref;
+use crate::commands::group::operator::Operator;
+use crate::commands::group::recover;
+use crate::commands::{survey, topology};
+use crate::config::topology::Topology;
+use crate::config::{Cluster, Region};
+use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::output::{say, tell};
+
+const COPIES_AT_ONCE: usize = 16;
+/// After so many failures in a row the bucket counts as gone.
+const FAILURES_MAX: usize = 64;
+
+#[derive(Debug, Args)]
+pub struct FailoverArgs {
+    /// The region that is lost
+    pub region: String,
+    /// Do it; without this the plan is only shown
+    #[arg(long)]
+    yes: bool,
+    /// The region whose bucket gets what can still be rescued [default: the first other one]
+    #[arg(long, value_name = "REGION")]
+    to: Option<String>,
+    /// Where the list of lost files is kept [default: failover-REGION.json]
+    #[arg(long, value_name = "FILE")]
+    list: Option<PathBuf>,
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+pub async fn run(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    client_options: &ClientOptions,
+    args: &FailoverArgs,
+) -> Result<Exit> {
+    let cluster = operator.cluster;
+    let region = cluster.region(&args.region)?;
+    let refuge = refuge(cluster, region, args.to.as_deref())?;
+    let before = risk::assess(operator, client_options, region).await?;
+    check(&before.standings, region)?;
+    let forced: Vec<&Standing> =
+        before.standings.iter().filter(|one| !one.has_quorum && !one.outside.is_empty()).collect();
+    let names: Vec<&str> = forced.iter().map(|one| one.group.name.as_str()).collect();
+    if !args.yes {
+        match args.json {
+            true => say!("{}", json!({ "schema": 1, "done": false, "forced": names, "risk": before.as_json(region) })),
+            false => {
+                before.show(region);
+                tell!(
+                    "with --yes: what the bucket of {0} still gives is copied to {1}; groups that need a failover go on from \
+                     their best replica elsewhere; the mounts of {0} end; no blob is deleted until `globalfs region return {0}`",
+                    region.name,
+                    refuge.name
+                );
+            }
+        }
+        return Ok(Exit::Done);
+    }
+    let list = args.list.clone().unwrap_or_else(|| format!("failover-{}.json", region.name).into());
+    let keep = |document: &serde_json::Value| {
+        std::fs::write(&list, format!("{document:#}\n"))
+            .or_exit_with(Exit::Failed, || format!("--list {}", list.display()))
+    };
+    keep(&before.as_json(region))?;
+    let store = client::store_unchecked(cluster, client_options, None)?;
+    let epoch = cluster.epoch + u64::from(region.lost.is_none());
+    let unfenced = fence(cluster, &store, epoch).await?;
+    // The topology is in `global`.
+    for one in forced.iter().filter(|one| one.group.id == GroupId::GLOBAL) {
+        force(operator, one).await?;
+    }
+    let mark = |next: &mut Topology, _| {
+        next.epoch = next.epoch.max(epoch);
+        for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
+            let lost = entry.lost.get_or_insert_default();
+            forced.iter().for_each(|one| {
+                _ = lost.known_until_ns.entry(one.group.name.clone()).or_insert(one.outside[0].1.time_ns)
+            });
+        }
+        Ok(())
+    };
+    topology::change(operator.client, file, mark).await?;
+    for one in forced.iter().filter(|one| one.group.id != GroupId::GLOBAL) {
+        force(operator, one).await?;
+    }
+    // A forced replica has applied the rest of its log.
+    let mut after = risk::assess(operator, client_options, region).await?;
+    let rescued = rescue(&store, &after.blobs, refuge, !args.json).await;
+    if rescued > 0 {
+        after = risk::assess(operator, client_options, region).await?;
+    }
+    let report = json!({
+        "schema": 1, "done": true, "forced": names, "rescued_blobs": rescued, "unfenced": unfenced, "risk": after.as_json(region),
+    });
+    keep(&report)?;
+    if args.json {
+        say!("{report}");
+    } else {
+        after.show(region);
+        tell!(
+            "the cluster goes on without {}; {rescued} blobs were rescued, and the list is in {}",
+            region.name,
+            list.display()
+        );
+        if !names.is_empty() {
+            tell!(
+                "these groups have one voter now: {}; give them more with `globalfs group add-voter`",
+                names.join(", ")
+            );
+            tell!("mounts that had seen updates which are lost wait for them: mount those anew");
+        }
+        unfenced
+            .iter()
+            .for_each(|why| tell!("globalfs: if the nodes of {} still run, they may delete there: {why}", region.name));
+    }
+    Ok(if after.is_any() { Exit::Partly } else { Exit::Done })
+}
+
+fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {
+    let gone = cluster.buckets_gone_with(lost);
+    let is_fit = |region: &&Region| region.number != lost.number && !gone.contains(&region.number);
+    let found = match named {
+        Some(name) => Some(cluster.region(name)?).filter(is_fit),
+        None => cluster
+            .regions
+            .iter()
+            .find(is_fit)
+            .or_else(|| cluster.regions.iter().find(|other| other.number != lost.number)),
+    };
+    found.ok_or_else(|| {
+        Failure::new(Exit::Usage, format!("name another region than {}, with a bucket of its own", lost.name))
+    })
+}
+
+fn check(standings: &[Standing<'_>], region: &Region) -> Result {
+    let refuse = |exit, problem: String| Err(Failure::new(exit, format!("{problem}; nothing was changed")));
+    for Standing { group, outside, has_quorum, .. } in standings {
+        let name = &group.name;
+        let Some((node, best)) = outside.first() else {
+            if group.id == GroupId::GLOBAL {
+                return refuse(
+                    Exit::Unavailable,
+                    format!("no replica of group {name} answers outside {}", region.name),
+                );
+            }
+            continue;
+        };
+        if let Some((busy, _)) = outside.iter().find(|(_, replica)| replica.role == "late") {
+            return refuse(
+                Exit::Unavailable,
+                format!("{} does not say how long its log of group {name} is: try again", busy.name),
+            );
+        }
+        if best.level < COPIES_LEVEL.0 {
+            return refuse(
+                Exit::Exists,
+                format!("a failover needs level {COPIES_LEVEL}: use `globalfs group recover`"),
+            );
+        }
+        if !has_quorum && best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS {
+            let remedy =
+                "if it has just failed, try again; else `globalfs node drain` moves its replicas without any loss";
+            return refuse(Exit::Exists, format!("{} still hears the primary of group {name}: {remedy}", node.name));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the reasons for the buckets that could not be fenced.
+async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<String>> {
+    let raise = |region: &Region| store.raise_epoch(datastore::Region(region.number), epoch);
+    let raised = futures::future::join_all(cluster.regions.iter().map(raise)).await;
+    let unfenced: Vec<String> = raised.into_iter().filter_map(|raised| Some(raised.err()?.to_string())).collect();
+    if unfenced.len() == cluster.regions.len() {
+        let problem = format!("no bucket can be written from here, so nothing was changed: {}", unfenced.join("; "));
+        return Err(Failure::new(Exit::Unavailable, problem));
+    }
+    Ok(unfenced)
+}
+
+async fn force(operator: &Operator<'_>, one: &Standing<'_>) -> Result {
+    let ((from, survivor), others) = (&one.outside[0], &one.outside[1..]);
+    let keep: Vec<_> = others.iter().map(|(node, _)| *node).collect();
+    recover::force(operator, (one.group, from), survivor, &keep).await
+}
+
+/// Returns the number of blobs that were copied.
+async fn rescue(store: &BlobStore, blobs: &[StoredBlob], refuge: &Region, shows_progress: bool) -> u64 {
+    let bar = survey::bar(shows_progress, "blobs");
+    bar.set_length(blobs.len() as u64);
+    let copy = |blob: &StoredBlob| {
+        let blob = blob_ref(*blob);
+        async move { store.copy(&blob, datastore::Region(refuge.number), false).await }
+    };
+    let mut copies = futures::stream::iter(blobs).map(copy).buffer_unordered(COPIES_AT_ONCE);
+    let (mut rescued, mut failures) = (0, 0);
+    while let Some(copied) = copies.next().await.filter(|_| failures < FAILURES_MAX) {
+        bar.inc(1);
+        match copied {
+            Ok(()) => (rescued, failures) = (rescued + 1, 0),
+            // A blob that is missing says nothing about the others, and costs no time.
+            Err(error) => failures += usize::from(error.class() == datastore::ErrorClass::Retry),
+        }
+    }
+    bar.finish_and_clear();
+    rescued
+}

@@ -1,0 +1,192 @@
+//! `globalfs region risk`: what would be lost with a region.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use datastore::{BlobStore, ListedObject};
+use futures::TryStreamExt;
+use metadata::check::{CrossCheck, ScanFact};
+use metadata::copies::StoredBlob;
+use metadata::survey::Survey;
+use metadata::types::{BlobId, InodeId};
+use multicast::ids::GroupId;
+use partition_replica::status::GroupStatus;
+use serde_json::{Value, json};
+
+use crate::commands::client::{self, ClientOptions};
+use crate::commands::collect::{self, blob_ref};
+use crate::commands::fsck::spill::Spill;
+use crate::commands::group::operator::Operator;
+use crate::commands::group::recover::log_end;
+use crate::commands::survey;
+use crate::config::{Group, Node, Region};
+use crate::exit::{Exit, OrExit, Result};
+use crate::output::{Table, say, tell};
+
+/// A group's replicas on both sides of a region's border, of those that answer.
+pub struct Standing<'a> {
+    pub group: &'a Group,
+    /// The most advanced first.
+    pub outside: Vec<(&'a Node, GroupStatus)>,
+    /// Likewise.
+    pub inside: Vec<(&'a Node, GroupStatus)>,
+    /// A quorum of its voters is outside, whether it answers or not.
+    pub has_quorum: bool,
+}
+
+/// What is in one region only.
+pub struct Risk<'a> {
+    pub standings: Vec<Standing<'a>>,
+    /// The paths of the files and directories, sorted. A file with several names has one.
+    pub paths: Vec<String>,
+    /// The blobs.
+    pub blobs: Vec<StoredBlob>,
+    /// Why the list may be too long.
+    pub problems: Vec<String>,
+}
+
+impl Standing<'_> {
+    /// The entries that only the region has; `None` if it does not answer, or no other has the group.
+    fn behind(&self) -> Option<u64> {
+        Some(self.inside.first()?.1.committed_index.saturating_sub(self.outside.first()?.1.applied_index))
+    }
+}
+
+/// Asks all nodes for their replicas.
+pub async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> Vec<Standing<'a>> {
+    let (cluster, statuses) = (operator.cluster, operator.statuses().await);
+    let node = |number: u32| cluster.nodes.iter().find(|node| node.id.0 == number);
+    let survives =
+        |node: &Node| node.region != region.name && cluster.region(&node.region).is_ok_and(|own| own.lost.is_none());
+    let standing = |group: &'a Group| {
+        let replicas = statuses.iter().filter_map(|(id, status)| {
+            Some((node(id.0)?, status.groups.iter().find(|replica| replica.group == group.id.0)?.clone()))
+        });
+        let mut replicas: Vec<_> = replicas.filter(|(_, replica)| replica.quarantine.is_none()).collect();
+        replicas.sort_by_key(|(_, replica)| std::cmp::Reverse((log_end(replica), replica.applied_index)));
+        let (mut outside, mut inside): (Vec<_>, Vec<_>) = replicas.into_iter().partition(|(node, _)| survives(node));
+        inside.retain(|(node, _)| node.region == region.name);
+        // One that was only begun, or is removed, has nothing to offer.
+        outside.retain(|(node, replica)| {
+            replica.role == "late" || replica.members.iter().any(|member| member.node == node.id.0)
+        });
+        let voters = outside.first().map(|(_, best)| &best.voters[..]).unwrap_or_default();
+        let has_quorum = voters.iter().filter(|voter| node(**voter).is_some_and(survives)).count() > voters.len() / 2;
+        Standing { group, outside, inside, has_quorum }
+    };
+    cluster.groups.iter().map(standing).collect()
+}
+
+/// Surveys every group where it would survive, and looks into the other buckets for what the rows do not count there.
+pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions, region: &Region) -> Result<Risk<'a>> {
+    let (cluster, standings) = (operator.cluster, standings(operator, region).await);
+    let gone = cluster.buckets_gone_with(region);
+    let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
+    let (endpoint, _) = client::endpoint(cluster, client_options)?;
+    let (mut names, bar) = (CrossCheck::new(Spill::default()), survey::bar(operator.shows_progress, "rows"));
+    let mut blobs: BTreeMap<BlobId, (StoredBlob, BTreeSet<InodeId>)> = BTreeMap::new();
+    let mut inodes = BTreeSet::new();
+    for Standing { group, outside, inside, .. } in &standings {
+        let Some((node, _)) = outside.first().or(inside.first()) else { continue };
+        let see = |fact| match fact {
+            ScanFact::Held { ino, blob, places } => {
+                if places.stored.iter().all(|region| gone.contains(region)) {
+                    blobs.entry(blob.id).or_insert_with(|| (blob, BTreeSet::new())).1.insert(ino);
+                }
+                Ok(())
+            }
+            ScanFact::Name { node, .. } => {
+                inodes.extend((doomed.contains(&node.home) || doomed.contains(&group.id)).then_some(node.ino));
+                names.add(group.id, fact)
+            }
+            _ => Ok(()),
+        };
+        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: true, changed_since: None }, &bar, see)
+            .await?;
+    }
+    endpoint.close().await;
+    let (store, mut problems) = (client::store_unchecked(cluster, client_options, None)?, Vec::new());
+    for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
+        bar.set_message(format!("bucket of {}", other.name));
+        if let Err(error) = strike_found(&store, other, &mut blobs).await {
+            problems.push(format!("the bucket of {} may have more than the metadata say: {error}", other.name));
+        }
+    }
+    bar.finish_and_clear();
+    inodes.extend(blobs.values().flat_map(|(_, files)| files));
+    let paths: BTreeSet<String> = names.paths(&inodes).or_exit(Exit::Failed)?.into_values().collect();
+    let blobs = blobs.into_values().map(|(blob, _)| blob).collect();
+    Ok(Risk { standings, paths: paths.into_iter().collect(), blobs, problems })
+}
+
+/// Removes the blobs that a bucket has after all: copies that were not reported yet, seeds, and rescued ones.
+async fn strike_found<T>(
+    store: &BlobStore,
+    region: &Region,
+    blobs: &mut BTreeMap<BlobId, (StoredBlob, T)>,
+) -> datastore::Result<()> {
+    let region = datastore::Region(region.number);
+    let mut objects = store.list(region, None);
+    while !blobs.is_empty()
+        && let Some(object) = objects.try_next().await?
+    {
+        if let ListedObject::Blob { id, .. } = object
+            && let Some((blob, _)) = blobs.get(&collect::blob_id(id))
+            && store.verify(&blob_ref(*blob), region).await?
+        {
+            blobs.remove(&collect::blob_id(id));
+        }
+    }
+    Ok(())
+}
+
+impl Risk<'_> {
+    /// Whether anything is known to be in the region only.
+    pub fn is_any(&self) -> bool {
+        !self.paths.is_empty() || self.standings.iter().any(|one| one.outside.is_empty())
+    }
+
+    pub fn as_json(&self, region: &Region) -> Value {
+        let group = |one: &Standing<'_>| {
+            let best = one.outside.first();
+            json!({
+                "group": one.group.name, "has_quorum": one.has_quorum, "node": best.map(|(node, _)| &node.name),
+                "reaches": best.map(|(_, replica)| replica.applied_index), "behind": one.behind(),
+            })
+        };
+        json!({
+            "schema": 1, "region": region.name, "files": self.paths, "blobs": self.blobs.len(), "bytes": self.bytes(),
+            "groups": self.standings.iter().map(group).collect::<Vec<_>>(), "problems": self.problems,
+        })
+    }
+
+    fn bytes(&self) -> u64 {
+        self.blobs.iter().map(|blob| u64::from(blob.len)).sum()
+    }
+
+    /// Prints the paths to stdout, so that they can be piped, and the rest to stderr.
+    pub fn show(&self, region: &Region) {
+        self.paths.iter().for_each(|path| say!("{path}"));
+        let mut table = Table::new(["group", "without it", "best replica elsewhere", "up to entry", "entries behind"])
+            .right(&[3, 4]);
+        for one in &self.standings {
+            let (fate, node, index) = match one.outside.first() {
+                None => ("is lost", "none".to_owned(), "-".to_owned()),
+                Some((node, replica)) => (
+                    if one.has_quorum { "goes on" } else { "needs a failover" },
+                    node.name.clone(),
+                    replica.applied_index.to_string(),
+                ),
+            };
+            let behind = one.behind().map_or_else(|| "unknown".into(), |behind| behind.to_string());
+            table.row(vec![one.group.name.clone(), fate.into(), node, index, behind]);
+        }
+        let (count, bytes) = (self.paths.len(), indicatif::HumanBytes(self.bytes()));
+        tell!(
+            "{}{count} files and directories are only in {}, with {bytes} in its bucket",
+            table.render(),
+            region.name
+        );
+        tell!("the list is exact up to these entries; later updates would be lost as well");
+        self.problems.iter().for_each(|problem| tell!("globalfs: {problem}"));
+    }
+}

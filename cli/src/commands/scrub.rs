@@ -1,0 +1,307 @@
+//! Compares a region's bucket with the metadata, one shard at a time, and has what it lacks copied again.
+//!
+//! The rows are read first and the bucket is listed later, while files change. So a difference is only a suspicion: the
+//! groups are asked again and the object is read before anything is reported. A listing that fails ends the scrub at its
+//! shard, with no conclusion.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use datastore::{BlobStore, ListedObject};
+use fs_client::Client;
+use futures::{StreamExt, TryStreamExt};
+use indicatif::ProgressBar;
+use metadata::check::{ScanFact, SpillStore};
+use metadata::copies::{COPIES_LEVEL, Places, StoredBlob, TASKS_MAX};
+use metadata::op::FsOp;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::survey::Survey;
+use metadata::types::BlobId;
+use multicast::ids::GroupId;
+use serde::{Deserialize, Serialize};
+
+use super::client::{self, ClientOptions, client_failure};
+use super::collect::{self, blob_ref};
+use super::fsck::spill::Spill;
+use super::members::Members;
+use super::survey;
+use crate::config::{Cluster, Region};
+use crate::exit::{Exit, Failure, OrExit, Result};
+
+/// The shards of a bucket.
+pub const SHARDS: u16 = 256;
+/// Objects that are read at once.
+const READS_AT_ONCE: usize = 8;
+/// Findings that are kept by name.
+const NAMED_MAX: usize = 1000;
+
+/// One scrub of one bucket.
+pub struct Scrub<'a> {
+    pub cluster: &'a Cluster,
+    /// Its reads must be linearizable.
+    pub client: &'a Client,
+    pub client_options: &'a ClientOptions,
+    pub store: &'a BlobStore,
+    pub region: &'a Region,
+    /// Read every blob and compare its checksum.
+    pub reads_content: bool,
+    /// Delete the copies that no policy wants.
+    pub trims: bool,
+    pub bar: ProgressBar,
+}
+
+/// What a scrub has found so far. It goes on from here.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Findings {
+    /// The first shard that is not done.
+    pub next_shard: u16,
+    /// Objects that are named like blobs.
+    pub blobs: u64,
+    pub bytes: u64,
+    /// Expected and not there; requested again.
+    pub lost: u64,
+    /// There with wrong bytes; requested again.
+    pub damaged: u64,
+    /// No file refers to them, and they are older than `timeouts.stray`.
+    pub unknown: u64,
+    /// Files refer to them, and no policy wants them in this bucket.
+    pub unwanted: u64,
+    /// Those of them that were deleted.
+    pub trimmed: u64,
+    /// Objects among the blobs that are not named like one.
+    pub foreign: u64,
+    /// The first lost, damaged and unknown ones.
+    pub named: Vec<Finding>,
+}
+
+/// One object that is not as it should be.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Finding {
+    pub blob: String,
+    pub kind: String,
+    /// Filled in only for people.
+    pub files: Vec<String>,
+}
+
+/// Each object's length and time.
+type Listing = BTreeMap<BlobId, (u64, SystemTime)>;
+
+impl Findings {
+    fn name(&mut self, blob: BlobId, kind: &str) {
+        if self.named.len() < NAMED_MAX {
+            self.named.push(Finding { blob: blob.to_string(), kind: kind.into(), files: Vec::new() });
+        }
+    }
+}
+
+impl Scrub<'_> {
+    /// Does the remaining shards, and calls `save` after each.
+    pub async fn run(&self, findings: &mut Findings, mut save: impl FnMut(&Findings)) -> Result {
+        for group in &self.cluster.groups {
+            if self.client.level(group.id).await.map_err(client_failure)? < COPIES_LEVEL {
+                let problem = format!("a scrub needs level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
+                return Err(Failure::new(Exit::Exists, problem));
+            }
+        }
+        // In an unmounted disk or another region's bucket everything would look lost.
+        self.store.confirm(self.bucket()).await.or_exit(Exit::Unavailable)?;
+        let mut spill = self.expected().await?;
+        self.bar.set_message(format!("bucket of {}", self.region.name));
+        self.bar.set_length(SHARDS.into());
+        for shard in findings.next_shard..SHARDS {
+            self.bar.set_position(shard.into());
+            let (mut next, shard) = (findings.clone(), shard as u8);
+            self.compare(shard, read_shard(&mut spill, shard)?, &mut next).await?;
+            *findings = Findings { next_shard: u16::from(shard) + 1, ..next };
+            save(findings);
+        }
+        Ok(())
+    }
+
+    fn bucket(&self) -> datastore::Region {
+        datastore::Region(self.region.number)
+    }
+
+    /// The blobs that the region counts as having. A replica that lags only puts some off until the next scrub.
+    async fn expected(&self) -> Result<Spill> {
+        let (endpoint, _) = client::endpoint(self.cluster, self.client_options)?;
+        let (members, mut spill) = (Members::ask(self.client, self.cluster).await, Spill::default());
+        for group in &self.cluster.groups {
+            let mut nodes = members.readable(group.id);
+            // A node reads its own region's replica; an operator wants the newest, and voters come first.
+            let is_node = self.client_options.role == net::Role::Node;
+            let voters = members.voters(group.id);
+            nodes.sort_by_key(|node| {
+                (is_node && node.region != self.client_options.region, voters.iter().all(|voter| voter.id != node.id))
+            });
+            let mut done = Err(Failure::new(Exit::Unavailable, format!("group {} has no replica", group.name)));
+            for node in nodes {
+                let see = |fact| match fact {
+                    ScanFact::Held { blob, places, .. } if places.stored.contains(&self.region.number) => {
+                        let record = postcard::to_allocvec(&blob).expect("a blob in memory always encodes");
+                        spill.put(part_of(collect::name(blob.id).shard()), &record)
+                    }
+                    _ => Ok(()),
+                };
+                done =
+                    survey::ask(&endpoint, (group, node), Survey { blobs: true, ..Survey::default() }, &self.bar, see)
+                        .await;
+                if done.is_ok() {
+                    break;
+                }
+            }
+            done?;
+        }
+        endpoint.close().await;
+        Ok(spill)
+    }
+
+    async fn compare(&self, shard: u8, expected: BTreeSet<StoredBlob>, findings: &mut Findings) -> Result {
+        let mut listed = Listing::new();
+        let mut objects = self.store.list(self.bucket(), Some(shard));
+        while let Some(object) = objects.try_next().await.or_exit(Exit::Unavailable)? {
+            match object {
+                ListedObject::Blob { id, len_bytes, modified } => {
+                    _ = listed.insert(collect::blob_id(id), (len_bytes, modified))
+                }
+                ListedObject::Foreign { .. } => findings.foreign += 1,
+            }
+        }
+        findings.blobs += listed.len() as u64;
+        findings.bytes += listed.values().map(|(len, _)| len).sum::<u64>();
+        let is_listed = |blob: &StoredBlob| listed.get(&blob.id).is_some_and(|(len, _)| *len == u64::from(blob.len));
+        let suspects: Vec<StoredBlob> =
+            expected.iter().copied().filter(|blob| self.reads_content || !is_listed(blob)).collect();
+        for batch in suspects.chunks(TASKS_MAX) {
+            self.repair(batch, &listed, findings).await?;
+        }
+        expected.iter().for_each(|blob| _ = listed.remove(&blob.id));
+        for batch in listed.keys().copied().collect::<Vec<_>>().chunks(TASKS_MAX) {
+            self.classify(batch, &listed, findings).await?;
+        }
+        Ok(())
+    }
+
+    async fn repair(&self, suspects: &[StoredBlob], listed: &Listing, findings: &mut Findings) -> Result {
+        let verify = |blob: StoredBlob| async move {
+            self.store.verify(&blob_ref(blob), self.bucket()).await.map(|is_sound| (!is_sound).then_some(blob))
+        };
+        let verified = futures::stream::iter(suspects.iter().copied()).map(verify).buffered(READS_AT_ONCE);
+        let bad: Vec<Option<StoredBlob>> = verified.try_collect().await.or_exit(Exit::Unavailable)?;
+        let bad: Vec<StoredBlob> = bad.into_iter().flatten().collect();
+        let known = self.places(&bad.iter().map(|blob| blob.id).collect::<Vec<_>>()).await?;
+        let counts = |places: &Places| places.stored.contains(&self.region.number);
+        for group in &self.cluster.groups {
+            let is_expected =
+                |blob: &&StoredBlob| known.get(&blob.id).and_then(|all| all.get(&group.id)).is_some_and(counts);
+            self.report_missing(group.id, bad.iter().filter(is_expected).copied().collect()).await?;
+        }
+        for (&blob, _) in known.iter().filter(|(_, all)| all.values().any(counts)) {
+            let (count, kind) = if listed.contains_key(&blob) {
+                (&mut findings.damaged, "damaged")
+            } else {
+                (&mut findings.lost, "lost")
+            };
+            *count += 1;
+            findings.name(blob, kind);
+        }
+        Ok(())
+    }
+
+    async fn report_missing(&self, home: GroupId, blobs: Vec<StoredBlob>) -> Result {
+        if blobs.is_empty() {
+            return Ok(());
+        }
+        let outcome = self.client.update(FsOp::Missing { home, region: self.region.number, blobs }).await;
+        outcome
+            .map_err(client_failure)?
+            .map(drop)
+            .map_err(|error| Failure::new(Exit::Failed, format!("group {home} answered {error:?}")))
+    }
+
+    /// Decides on objects that the rows did not expect.
+    async fn classify(&self, blobs: &[BlobId], listed: &Listing, findings: &mut Findings) -> Result {
+        let (known, sharing) = (self.places(blobs).await?, self.cluster.sharing_bucket(self.region));
+        for (&blob, all) in &known {
+            if !all.values().flat_map(Places::wanted).any(|region| sharing.contains(&region)) {
+                findings.unwanted += 1;
+                if self.trims && self.trim(blob, listed[&blob].0, all).await? {
+                    findings.trimmed += 1;
+                }
+            }
+        }
+        let is_old = |blob: &BlobId| listed[blob].1.elapsed().is_ok_and(|age| age >= self.cluster.timeouts.stray);
+        let mut unknown: Vec<BlobId> =
+            blobs.iter().copied().filter(|blob| !known.contains_key(blob) && is_old(blob)).collect();
+        for group in &self.cluster.groups {
+            if unknown.is_empty() {
+                break;
+            }
+            let answer = self.client.query(group.id, ReadOp::BlobsInUse { blobs: unknown.clone() }).await;
+            let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) = answer.map_err(client_failure)? else {
+                return Err(Failure::new(Exit::Failed, format!("group {} does not tell its blobs", group.name)));
+            };
+            unknown.retain(|blob| !used.contains(blob) && !garbage.contains(blob));
+        }
+        findings.unknown += unknown.len() as u64;
+        unknown.into_iter().for_each(|blob| findings.name(blob, "unknown"));
+        Ok(())
+    }
+
+    /// Deletes a copy, provided that a region which is meant to have the blob has the same bytes.
+    async fn trim(&self, id: BlobId, len: u64, known: &BTreeMap<GroupId, Places>) -> Result<bool> {
+        let Ok(len) = u32::try_from(len) else { return Ok(false) };
+        let Some(here) =
+            self.store.describe_stored(collect::name(id), len, self.bucket()).await.or_exit(Exit::Unavailable)?
+        else {
+            return Ok(false);
+        };
+        let mut is_elsewhere = false;
+        for region in known.values().flat_map(|places| &places.stored) {
+            is_elsewhere = is_elsewhere || self.store.verify(&here, datastore::Region(*region)).await.unwrap_or(false);
+        }
+        if !is_elsewhere {
+            return Ok(false);
+        }
+        if let Some((_, error)) =
+            self.store.delete_fenced(&[here.id], Some(self.bucket()), self.cluster.epoch).await.pop()
+        {
+            return Err(Failure::new(Exit::Failed, error));
+        }
+        // A new policy may have taken the object for a seed just now.
+        for (group, places) in self.places(&[id]).await?.into_values().flatten() {
+            if places.wanted().any(|region| region == self.region.number) {
+                self.report_missing(group, vec![StoredBlob { id, len, crc32c: here.crc32c }]).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// For each blob that a file refers to, what its groups say now.
+    async fn places(&self, blobs: &[BlobId]) -> Result<BTreeMap<BlobId, BTreeMap<GroupId, Places>>> {
+        let mut known: BTreeMap<BlobId, BTreeMap<GroupId, Places>> = BTreeMap::new();
+        for group in self.cluster.groups.iter().filter(|_| !blobs.is_empty()) {
+            for (blob, places) in blobs.iter().zip(self.client.places(group.id, blobs).await.map_err(client_failure)?) {
+                places.into_iter().for_each(|places| _ = known.entry(*blob).or_default().insert(group.id, places));
+            }
+        }
+        Ok(known)
+    }
+}
+
+/// A spill has half as many parts as a bucket has shards.
+fn part_of(shard: u8) -> usize {
+    usize::from(shard / 2)
+}
+
+fn read_shard(spill: &mut Spill, shard: u8) -> Result<BTreeSet<StoredBlob>> {
+    let bytes = spill.part(part_of(shard)).or_exit(Exit::Failed)?;
+    let (mut rest, mut blobs) = (&bytes[..], BTreeSet::new());
+    while !rest.is_empty() {
+        let (blob, left): (StoredBlob, _) =
+            postcard::take_from_bytes(rest).or_exit_with(Exit::Failed, || "a temporary file")?;
+        blobs.extend((collect::name(blob.id).shard() == shard).then_some(blob));
+        rest = left;
+    }
+    Ok(blobs)
+}

@@ -1,0 +1,146 @@
+//! A node scrubs buckets every `timeouts.scrub`, and goes on after a restart where it stopped.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use fs_client::Consistency;
+use indicatif::ProgressBar;
+use partition_replica::status::ScrubStatus;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::client::{self, ClientOptions};
+use super::scrub::{Findings, Scrub};
+use super::{node, place};
+use crate::config::{Cluster, Node, Region};
+use crate::exit::{Exit, Result};
+
+/// The longest pause between looks at the schedule, and after a failure.
+const PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// The file `scrub` in a node's data folder, by region.
+type Saved = BTreeMap<String, Bucket>;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Bucket {
+    /// The end of the last scrub, or else the time when this node took the bucket over.
+    since_unix_s: u64,
+    running: Option<Findings>,
+    status: ScrubStatus,
+}
+
+/// The scrubs of one node.
+pub struct Schedule {
+    node: Node,
+    file: PathBuf,
+    cluster: watch::Receiver<Cluster>,
+    status: watch::Sender<Vec<ScrubStatus>>,
+}
+
+fn now_unix_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
+}
+
+impl Schedule {
+    /// Also returns where the results appear.
+    pub fn new(
+        node: &Node,
+        data: &Path,
+        cluster: watch::Receiver<Cluster>,
+    ) -> (Schedule, watch::Receiver<Vec<ScrubStatus>>) {
+        let (status, results) = watch::channel(Vec::new());
+        (Schedule { node: node.clone(), file: data.join("scrub"), cluster, status }, results)
+    }
+
+    /// Scrubs until the process ends.
+    pub async fn run(self) {
+        let mut saved: Saved =
+            fs::read(&self.file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+        loop {
+            let cluster = self.cluster.borrow().clone();
+            let regions: Vec<&Region> =
+                cluster.regions.iter().filter(|region| self.is_ours(&cluster, region)).collect();
+            saved.retain(|name, _| regions.iter().any(|region| region.name == *name));
+            for region in regions {
+                if !saved.contains_key(&region.name) {
+                    let status = ScrubStatus { region: region.name.clone(), ..ScrubStatus::default() };
+                    saved.insert(region.name.clone(), Bucket { since_unix_s: now_unix_s(), running: None, status });
+                    self.save(&saved);
+                }
+                let bucket = &saved[&region.name];
+                if bucket.running.is_some()
+                    || now_unix_s().saturating_sub(bucket.since_unix_s) >= cluster.timeouts.scrub.as_secs()
+                {
+                    self.scrub(&cluster, region, &mut saved).await;
+                }
+            }
+            self.status.send_replace(saved.values().map(|bucket| bucket.status.clone()).collect());
+            tokio::time::sleep(PAUSE_MAX.min(cluster.timeouts.scrub / 4)).await;
+        }
+    }
+
+    /// A region's first node scrubs its bucket, and the cluster's first node those of regions without nodes.
+    fn is_ours(&self, cluster: &Cluster, region: &Region) -> bool {
+        let first = cluster.nodes.iter().find(|node| node.region == region.name).or(cluster.nodes.first());
+        first.is_some_and(|first| first.id == self.node.id) && region.is_in_use()
+    }
+
+    async fn scrub(&self, cluster: &Cluster, region: &Region, saved: &mut Saved) {
+        let mut findings = saved[&region.name].running.clone().unwrap_or_default();
+        let done = self.go_on(cluster, region, &mut findings, saved).await;
+        let bucket = saved.entry(region.name.clone()).or_default();
+        match done {
+            Ok(_) => {
+                let Findings { blobs, lost, damaged, unknown, unwanted, .. } = findings;
+                tracing::info!(region = region.name, blobs, lost, damaged, unknown, unwanted, "scrubbed the bucket");
+                let (since_unix_s, region, repairs) = (now_unix_s(), region.name.clone(), lost + damaged);
+                let status =
+                    ScrubStatus { region, finished_unix_s: Some(since_unix_s), repairs, unknown, problem: None };
+                *bucket = Bucket { since_unix_s, running: None, status };
+            }
+            Err(failure) => {
+                tracing::warn!(
+                    region = region.name,
+                    problem = failure.message(),
+                    "the scrub is postponed; see `globalfs status`"
+                );
+                bucket.status.problem = Some(failure.message());
+            }
+        }
+        self.save(saved);
+    }
+
+    async fn go_on(
+        &self,
+        cluster: &Cluster,
+        region: &Region,
+        findings: &mut Findings,
+        saved: &mut Saved,
+    ) -> Result<Exit> {
+        let client_options = ClientOptions::of_node(&self.node, "scrub", cluster.timeouts.deadline);
+        let client_options = &ClientOptions { consistency: Consistency::Linearizable, ..client_options };
+        let store = &client::store_unchecked(cluster, client_options, node::wan(cluster)?)?;
+        place::with_client(cluster, client_options, async |client| {
+            let bar = ProgressBar::hidden();
+            let scrub =
+                Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, bar };
+            let save = |findings: &Findings| {
+                saved.entry(region.name.clone()).or_default().running = Some(findings.clone());
+                self.save(saved);
+            };
+            scrub.run(findings, save).await.map(|()| Exit::Done)
+        })
+        .await
+    }
+
+    /// Not flushed: without the file the schedule only begins anew.
+    fn save(&self, saved: &Saved) {
+        let unfinished = self.file.with_extension("new");
+        let written = serde_json::to_vec(saved).map_err(Into::into).and_then(|bytes| fs::write(&unfinished, bytes));
+        if let Err(error) = written.and_then(|()| fs::rename(&unfinished, &self.file)) {
+            tracing::warn!(%error, path = %self.file.display(), "cannot save the scrub's position; check the disk");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! A region is lost, given up, and comes back.
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::common::cluster::{Cluster, Options, eventually};
+use crate::common::files::{create, exists, text};
+use crate::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, write, write_blob};
+
+#[test]
+fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
+    let cluster = Cluster::up(Options::default());
+    fs::create_dir(cluster.path("us", "us/kept")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/kept", "--regions", "eu"]);
+    cluster.sync_all();
+    let safe = [("us/kept/copied", BLOB), ("us/small", 100)].map(|(path, len)| (path, write(&cluster, path, len)));
+    write(&cluster, "us/only here", BLOB);
+    write(&cluster, "eu/written from afar", BLOB);
+    let (seed, blob) = write_blob(&cluster, "us/seeded");
+    fs::create_dir_all(bucket(&cluster, "ap").join(blob.parent().unwrap())).unwrap();
+    fs::write(bucket(&cluster, "ap").join(blob), &seed).unwrap();
+    fs::write(cluster.path("eu", "us/from eu"), &seed).unwrap();
+    await_copies(&cluster);
+    cluster.sync_all();
+    let doomed = json!(["/eu/written from afar", "/us/only here"]);
+    let (code, risk) = json(&cluster, "region risk us");
+    assert_eq!((code, &risk["files"]), (Some(5), &doomed), "{risk}");
+    assert_eq!(json(&cluster, "region risk ap").0, Some(0));
+
+    cluster.kill_for_good(&["us-1"]);
+    fs::remove_dir_all(bucket(&cluster, "us")).unwrap();
+    let list = cluster.folder().join("lost.json");
+    let failover = format!("region failover us --list {}", list.display());
+    let (code, plan) = json(&cluster, &failover);
+    assert!(code == Some(0) && plan["done"] == false && plan["forced"] == json!(["us"]) && !list.exists(), "{plan}");
+    let (code, report) = json(&cluster, &format!("{failover} --yes"));
+    assert_eq!((code, &report["risk"]["files"]), (Some(6), &doomed), "{report}");
+    assert!(text(&list).contains("/us/only here"));
+
+    let survivor = cluster.second_mount("eu", &["-o", "deadline=3s"]);
+    for (path, content) in safe.into_iter().chain([("us/seeded", seed.clone()), ("us/from eu", seed.clone())]) {
+        assert!(fs::read(survivor.join(path)).unwrap() == content, "{path}");
+    }
+    assert!(
+        fs::read(survivor.join("us/only here")).is_err() && fs::read(survivor.join("eu/written from afar")).is_err()
+    );
+    eventually(PATIENCE, "older mounts to write there", || create(&cluster.path("ap", "us/after"), &seed).ok());
+    assert_eq!(json(&cluster, "explain /us/kept/copied").1["content"], json!([["eu"]]));
+    assert_eq!(json(&cluster, "status").0, Some(5));
+}
+
+#[test]
+fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_meanwhile() {
+    let cluster = Cluster::with(Options::default(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
+    let shared = write(&cluster, "us/shared", BLOB);
+    await_copies(&cluster);
+    cluster.sync_all();
+    assert!(refusal(&cluster, "region failover us --yes").1.contains("still hears"));
+    cluster.cut("us", "eu");
+    cluster.cut("us", "ap");
+    let alone = write(&cluster, "us/alone", BLOB);
+    fs::write(cluster.path("us", "us/note"), "small").unwrap();
+    // The others still have this file, so its blob must outlive its removal here.
+    fs::remove_file(cluster.path("us", "us/shared")).unwrap();
+    let list = cluster.folder().join("lost.json");
+    let failover = format!("region failover us --yes --list {}", list.display());
+    eventually(PATIENCE, "the silence to be long enough", || {
+        cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(())
+    });
+    let (code, report) = json(&cluster, &failover);
+    assert_eq!((code, &report["forced"]), (Some(0), &json!(["us"])), "{report}");
+    eventually(PATIENCE, "the others to write", || create(&cluster.path("eu", "us/after"), b"x").ok());
+    assert!(!exists(&cluster.path("eu", "us/alone")));
+
+    cluster.heal();
+    std::thread::sleep(Duration::from_secs(4));
+    assert!(fs::read(cluster.second_mount("eu", &[]).join("us/shared")).unwrap() == shared);
+    assert_eq!(blobs(&cluster, "us").len(), 2);
+    eventually(PATIENCE, "its old primary to stand by", || {
+        let (code, said) = refusal(&cluster, "region return us --yes");
+        (code == 9 && said.contains("2 files are not saved")).then_some(())
+    });
+    let saved = cluster.folder().join("saved");
+    let (code, report) = json(&cluster, &format!("region return us --yes --save {}", saved.display()));
+    assert!(code == Some(0) && report["returned"] == true, "{report}");
+    assert!(fs::read(saved.join("us/alone")).unwrap() == alone && text(&saved.join("us/note")) == "small");
+
+    let home = cluster.second_mount("us", &[]).join("us");
+    assert!(fs::read(home.join("shared")).unwrap() == shared && exists(&home.join("after")));
+    create(&home.join("alone"), &alone).unwrap();
+    await_copies(&cluster);
+    cluster.globalfs_ok(&["fsck", "--online"]);
+}

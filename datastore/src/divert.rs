@@ -1,0 +1,91 @@
+//! Puts a new blob into another region's bucket while the local one fails. That region is then its origin.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, Either, select};
+
+use crate::{BlobId, BlobRef, BlobStore, Region, Result};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Names the regions that may keep a blob. It is asked only when the local bucket fails.
+pub type Fallback = Arc<dyn Fn() -> BoxFuture<'static, Vec<Region>> + Send + Sync>;
+
+impl BlobStore {
+    /// True while the local bucket is skipped after failures.
+    #[must_use]
+    pub fn is_local_away(&self) -> bool {
+        self.shared.backends.get(self.shared.local).is_some_and(|backend| backend.breaker.is_open())
+    }
+
+    /// Those of `regions` that have another bucket than this process, one for each bucket. Unknown ones are kept.
+    #[must_use]
+    pub fn further(&self, regions: &[Region]) -> Vec<Region> {
+        let holds = |one, other| self.shared.backends.get(one).is_some_and(|backend| backend.bucket.is_home_of(other));
+        let mut distinct = vec![self.shared.local];
+        for &region in regions {
+            if distinct.iter().all(|&known| known != region && !holds(known, region) && !holds(region, known)) {
+                distinct.push(region);
+            }
+        }
+        distinct.split_off(1)
+    }
+
+    /// Returns the region whose bucket has the blob, or the local bucket's error.
+    pub(crate) async fn put_or_divert(
+        &self,
+        blob: &BlobRef,
+        data: Bytes,
+        fallback: Option<Fallback>,
+    ) -> Result<Region> {
+        let local = pin!(async { self.put_described(blob, data.clone()).await.map(|()| blob.id.origin) });
+        let Some(fallback) = fallback else { return local.await };
+        let away = pin!(async {
+            while !self.is_local_away() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+        let diverted = pin!(self.divert(blob, &data, &fallback));
+        // The local put goes on: it is the one that notices the bucket's return.
+        let (error, diverted) = match select(local, away).await {
+            Either::Left((put, _)) => (put, diverted),
+            Either::Right(((), local)) => match select(local, diverted).await {
+                Either::Left(ended) => ended,
+                Either::Right((Some(region), _)) => return Ok(region),
+                Either::Right((None, local)) => return local.await,
+            },
+        };
+        match error {
+            Ok(region) => Ok(region),
+            Err(error) => diverted.await.ok_or(error),
+        }
+    }
+
+    async fn divert(&self, blob: &BlobRef, data: &Bytes, fallback: &Fallback) -> Option<Region> {
+        let shared = &self.shared;
+        let regions = self.further(&fallback().await);
+        let mut backends: Vec<_> = regions.into_iter().filter_map(|region| shared.backends.get(region)).collect();
+        backends.sort_by_cached_key(|backend| {
+            (backend.breaker.failures(), backend.sightings.latency(backend.region).unwrap_or(Duration::MAX))
+        });
+        for backend in backends {
+            let renamed = BlobRef { id: BlobId { origin: backend.region, ..blob.id }, ..*blob };
+            let put = async {
+                shared.confirm(&backend).await?;
+                shared.put(&backend, &renamed, data.clone(), false).await
+            };
+            match put.await {
+                Ok(()) => {
+                    tracing::info!(blob = %renamed.id, bucket = backend.bucket.url(), "the local bucket fails, so a blob went to another");
+                    shared.cache_blob(&renamed, data, false).await;
+                    return Some(backend.region);
+                }
+                Err(error) => tracing::debug!(%error, "a blob was not diverted"),
+            }
+        }
+        None
+    }
+}

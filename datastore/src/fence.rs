@@ -1,0 +1,66 @@
+//! Keeps a region that was given up from deleting. It may only be cut off, and would then collect blobs that the other
+//! regions still refer to. A failover raises the *epoch* in every bucket that it can reach, and whoever deletes compares
+//! it with the epoch that it knows.
+
+use futures::future::join_all;
+use object_store::path::Path;
+
+use crate::failure::{Failure, FailureKind};
+use crate::store::{Backend, bucket_error};
+use crate::{BlobId, BlobStore, Error, Region, Result};
+
+/// The object's name, beside the stamp. A bucket without it is at epoch zero.
+const EPOCH: &str = "globalfs-epoch";
+
+impl BlobStore {
+    /// Writes the epoch into a region's bucket, unless it has a later one.
+    pub async fn raise_epoch(&self, region: Region, epoch: u64) -> Result<()> {
+        let backend = &*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
+        let write = async {
+            backend.bucket.verify().await?;
+            if backend.bucket.is_bare() {
+                return Err(Failure::new(FailureKind::Foreign, "the folder has never been a bucket"));
+            }
+            if read(backend).await? >= epoch {
+                return Ok(());
+            }
+            backend.bucket.put_over(&Path::from(EPOCH), format!("{epoch}\n").into()).await
+        };
+        self.shared.ask_once(backend, "fence", 0, write).await
+    }
+
+    /// As [`BlobStore::delete`], in all buckets or in one. Deletes nothing if any of them has a later epoch than `known`,
+    /// and nothing in one whose epoch cannot be read.
+    pub async fn delete_fenced(&self, ids: &[BlobId], only: Option<Region>, known: u64) -> Vec<(BlobId, Error)> {
+        let all_fail = |error: Error| ids.iter().map(|id| (*id, error.clone())).collect::<Vec<_>>();
+        let mut backends = self.shared.backends.all();
+        backends.retain(|backend| !ids.is_empty() && only.is_none_or(|only| only == backend.region));
+        let epochs =
+            join_all(backends.iter().map(|backend| self.shared.ask_once(backend, "delete", 0, read(backend)))).await;
+        let (mut readable, mut unread) = (Vec::new(), None);
+        for (backend, epoch) in backends.into_iter().zip(epochs) {
+            match epoch {
+                Ok(epoch) if epoch > known => {
+                    let reason = "a failover has begun that this process does not know of: see `globalfs region list`";
+                    return all_fail(bucket_error(&backend, "delete", Failure::new(FailureKind::Transient, reason)));
+                }
+                Ok(_) => readable.push(backend),
+                Err(error) => unread = unread.or(Some(error)),
+            }
+        }
+        let failed = self.delete_in(ids, &readable).await;
+        unread.map_or(failed, all_fail)
+    }
+}
+
+async fn read(backend: &Backend) -> Result<u64, Failure> {
+    let text = match backend.bucket.read_small(EPOCH).await {
+        Ok(Some(text)) => text,
+        Ok(None) => return Ok(0),
+        // Without list permission S3 reports a missing object as denied.
+        Err(failure) if failure.kind == FailureKind::Denied => return Ok(0),
+        Err(failure) => return Err(failure),
+    };
+    let epoch = std::str::from_utf8(&text).ok().and_then(|text| text.trim().parse().ok());
+    epoch.ok_or_else(|| Failure::corrupt(format!("its object `{EPOCH}` is no number: copy it from another bucket")))
+}

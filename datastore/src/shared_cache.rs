@@ -1,0 +1,70 @@
+//! A cache that several machines share, and warming it or the local one up.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{BlobRef, BlobStore};
+
+/// What to do about a blob in a cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Warm {
+    /// Fetch it unless it is there.
+    Load,
+    /// Only look.
+    Check,
+    /// Remove it.
+    Evict,
+}
+
+/// Asked after the local cache and before the buckets. It is not trusted: its bytes are verified.
+#[async_trait]
+pub trait SharedCache: Send + Sync + 'static {
+    /// The whole blob; `None` if the buckets are to be asked.
+    async fn get(&self, blob: &BlobRef) -> Option<Bytes>;
+
+    /// As [`BlobStore::warm`]; `None` while the cache has no members.
+    async fn warm(&self, blob: &BlobRef, action: Warm) -> Option<Result<bool, String>>;
+}
+
+impl BlobStore {
+    /// Sets the shared cache. Later calls change nothing.
+    pub fn share_cache(&self, cache: Arc<dyn SharedCache>) {
+        let _ = self.shared.shared_cache.set(cache);
+    }
+
+    /// Acts on the shared cache if there is one, else on the local one. Returns whether the blob is in it afterwards; after
+    /// [`Warm::Evict`], whether it was.
+    pub async fn warm(&self, blob: &BlobRef, action: Warm) -> Result<bool, String> {
+        let Some(shared) = self.shared.shared_cache.get() else { return self.warm_here(blob, action).await };
+        match shared.warm(blob, action).await {
+            Some(done) if action == Warm::Evict => Ok(self.warm_here(blob, action).await.unwrap_or(false) | done?),
+            Some(done) => done,
+            None => self.warm_here(blob, action).await,
+        }
+    }
+
+    /// As [`BlobStore::warm`], always on the local disk cache.
+    pub async fn warm_here(&self, blob: &BlobRef, action: Warm) -> Result<bool, String> {
+        let cache = self.cache().ok_or("there is neither a disk cache nor a cache node")?;
+        let was_there = cache.contains(blob);
+        match action {
+            Warm::Load if !was_there => {
+                let data = self.get(blob, 0..blob.len_bytes).await.map_err(|error| error.to_string())?;
+                // It may have come from memory.
+                if !cache.contains(blob) {
+                    self.shared.cache_blob(blob, &data, false).await;
+                }
+                Ok(cache.contains(blob))
+            }
+            Warm::Evict => {
+                let (cache, id) = (cache.clone(), blob.id);
+                tokio::task::spawn_blocking(move || cache.remove(id)).await.map_err(|error| error.to_string())?;
+                Ok(was_there)
+            }
+            Warm::Load | Warm::Check => Ok(was_there),
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! A mount's part in [data policies](metadata::copies): `close` and `fsync` of a file whose policy says `sync` wait for
+//! other regions, and new blobs go to a region of the policy while the local bucket fails.
+//!
+//! The writer copies after its commit, as a replicator would. The group has queued those copies already, so they are made
+//! even if the writer dies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use datastore::{BlobStore, Fallback, Region};
+use futures::stream::{self, FuturesUnordered};
+use futures::{StreamExt, TryStreamExt};
+use metadata::copies::{COPIES_LEVEL, CopyReport, Direction, InodePolicy, POLICY_XATTR, Places, StoredBlob, TASKS_MAX};
+use metadata::op::{Change, FsOp};
+use metadata::outcome::Done;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::{BlobId, InodeId, NodeRef};
+use multicast::ids::GroupId;
+
+use super::blobs::stored_ref;
+use super::facts::Facts;
+use super::file::OpenFile;
+use super::{Fs, FsResult, MOVES_MAX, log_errno};
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+
+/// Copies under way per file and region.
+const COPIES_AT_ONCE: usize = 8;
+
+impl Fs {
+    /// An inode's own policy.
+    pub async fn inode_policy(&self, node: NodeRef) -> FsResult<InodePolicy> {
+        if self.attr(node).await?.xattrs == 0 {
+            return Ok(InodePolicy::default());
+        }
+        let value = match self.xattr_cached(node.ino, POLICY_XATTR) {
+            Some(cached) => cached,
+            None => {
+                match self.ask(node, ReadOp::GetXattr { ino: node.ino, name: Bytes::from_static(POLICY_XATTR) }).await {
+                    Ok(ReadAnswer::Xattr(value)) => Ok(value),
+                    other => Err(other.err().unwrap_or(Errno::EIO)),
+                }
+            }
+        };
+        match value {
+            Err(Errno::ENODATA) => Ok(InodePolicy::default()),
+            value => InodePolicy::decode(&value?).map_err(|_| Errno::EIO),
+        }
+    }
+
+    /// Replaces an inode's own policy, and requests the copies of all that it has.
+    pub async fn set_inode_policy(&self, node: NodeRef, policy: &InodePolicy) -> FsResult<()> {
+        let (mut from, mut facts) = (0, Facts::new(self.timeouts.deadline));
+        loop {
+            let op = FsOp::SetInodeData { node: facts.at_home(node), policy: policy.clone(), from };
+            match self.update(op, &mut facts).await? {
+                Some(Done::Staged { upto, end: false }) => from = upto,
+                Some(_) => return Ok(()),
+                None => {}
+            }
+        }
+    }
+
+    /// The regions of blobs, in their order; `None` for one that the group does not refer to.
+    pub async fn places(&self, home: GroupId, blobs: Vec<BlobId>) -> Result<Vec<Option<Places>>> {
+        match self.volume.read(home, ReadOp::Places { blobs }).await? {
+            Ok(ReadAnswer::Places(places)) => Ok(places),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// The regions that may take a file's new blobs. Contents go nowhere that no policy names.
+    pub(super) fn fallback(&self, file: &OpenFile) -> Fallback {
+        let (this, ino, parent) = (self.this.clone(), file.ino, file.draft().map(|draft| draft.parent()));
+        Arc::new(move || {
+            let this = this.clone();
+            Box::pin(async move {
+                let Some(fs) = this.upgrade() else { return Vec::new() };
+                let node = parent.unwrap_or_else(|| fs.node(ino));
+                if fs.volume.level(node.home) < COPIES_LEVEL {
+                    return Vec::new();
+                }
+                let mut regions = fs.inode_policy(node).await.unwrap_or_default().regions;
+                if let Ok(Ok(ReadAnswer::Copies(status))) = fs.volume.read(node.home, ReadOp::Copies).await {
+                    regions.extend(status.policy.unwrap_or_default().regions);
+                }
+                regions.into_iter().map(Region).collect()
+            })
+        })
+    }
+
+    /// Whether the inode waits for other regions, if that is known without a request.
+    pub(super) fn may_wait_for_copies(&self, ino: InodeId) -> Option<bool> {
+        let home = self.table.home(ino);
+        match self.volume.level(home) < COPIES_LEVEL {
+            true => Some(false),
+            false => self.volume.cache().attr_hint(home, ino).map(|attr| attr.waits_for_copies()),
+        }
+    }
+
+    /// Returns when the regions that a file waits for have all that this mount has committed to it.
+    pub(super) async fn sync_copies(&self, file: &OpenFile) -> FsResult<()> {
+        let (updates, blobs) = file.unsynced.lock().snapshot();
+        self.await_copies(self.node(file.ino), &blobs).await?;
+        file.unsynced.lock().settle(updates, &blobs);
+        Ok(())
+    }
+
+    /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
+    pub(super) async fn await_copies(&self, mut node: NodeRef, blobs: &[StoredBlob]) -> FsResult<()> {
+        let Some(store) = self.blobs.as_ref().map(|blobs| &blobs.store) else { return Ok(()) };
+        for _ in 0..MOVES_MAX {
+            let attr = match self.attr(node).await {
+                Ok(attr) if attr.waits_for_copies() => attr,
+                Ok(_) | Err(Errno::ESTALE) => return Ok(()),
+                Err(errno) => return Err(errno),
+            };
+            node.home = attr.home;
+            let policy = self.inode_policy(node).await?;
+            let regions = store.further(&policy.regions.into_iter().map(Region).collect::<Vec<_>>());
+            let mut needed = regions.len().min(policy.sync.into());
+            // The fastest ones count; replicators finish the others.
+            let mut all: FuturesUnordered<_> =
+                regions.iter().map(|region| self.bring(store, node.home, blobs, *region)).collect();
+            while needed > 0 {
+                match all.next().await {
+                    Some(Err(error)) if all.len() < needed => return Err(log_errno(&error)),
+                    Some(Err(error)) => tracing::debug!(%error, "a region has not got a file; others may"),
+                    Some(Ok(())) | None => needed -= 1,
+                }
+            }
+            drop(all);
+            // The old group of a file that has moved knows none of its blobs.
+            if blobs.is_empty() || !self.attr(node).await.is_ok_and(|attr| attr.home != node.home) {
+                return Ok(());
+            }
+        }
+        Err(Errno::ESTALE)
+    }
+
+    async fn bring(&self, store: &BlobStore, home: GroupId, blobs: &[StoredBlob], target: Region) -> Result<()> {
+        let unknown = || Error::Config(format!("{target} of a file's policy is not usable: see `globalfs data list`"));
+        let name = store.region_name(target).ok_or_else(unknown)?;
+        for part in blobs.chunks(TASKS_MAX) {
+            let places = self.places(home, part.iter().map(|blob| blob.id).collect()).await?;
+            let task = |(blob, places): (&StoredBlob, Option<Places>)| {
+                Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
+            };
+            let tasks: Vec<(StoredBlob, u64)> = part.iter().zip(places).filter_map(task).collect();
+            let copy = |(blob, _): (StoredBlob, u64)| async move { store.copy(&stored_ref(blob), target, false).await };
+            stream::iter(tasks.clone()).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
+            crate::waiting::note_progress();
+            let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
+            for (blob, number) in tasks {
+                by_origin.entry(blob.id.origin).or_default().push(CopyReport { blob: blob.id, number, failure: None });
+            }
+            for (origin, reports) in by_origin {
+                let direction = Direction { target: target.0, origin };
+                // Without the report a replicator only looks again.
+                let _ = self.volume.update(FsOp::Replicate { home, direction, reports, claim: None }).await?;
+            }
+        }
+        self.volume.await_region(name, home).await
+    }
+}
+
+/// The updates of an open file that the regions it waits for may lack.
+#[derive(Debug, Default)]
+pub struct Unsynced {
+    committed: u64,
+    synced: u64,
+    blobs: BTreeSet<StoredBlob>,
+}
+
+impl Unsynced {
+    /// Records a successful update, if its file waits for other regions.
+    pub(super) fn note(&mut self, op: &FsOp, done: &Done) {
+        if !done.inodes().any(|attr| attr.waits_for_copies()) {
+            return;
+        }
+        self.committed += 1;
+        if let FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } | FsOp::CreateWritten { changes, .. } =
+            op
+        {
+            self.blobs.extend(changes.iter().filter_map(|change| match change {
+                Change::Blob { source, .. } => Some(StoredBlob::from(*source)),
+                _ => None,
+            }));
+        }
+    }
+
+    pub(super) fn is_any(&self) -> bool {
+        self.synced < self.committed
+    }
+
+    fn snapshot(&self) -> (u64, Vec<StoredBlob>) {
+        (self.committed, self.blobs.iter().copied().collect())
+    }
+
+    fn settle(&mut self, updates: u64, blobs: &[StoredBlob]) {
+        self.synced = self.synced.max(updates);
+        blobs.iter().for_each(|blob| _ = self.blobs.remove(blob));
+    }
+}

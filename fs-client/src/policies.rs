@@ -1,0 +1,70 @@
+//! The [data policies](metadata::copies::InodePolicy) of whole trees.
+
+use std::sync::Arc;
+
+use futures::StreamExt;
+use metadata::copies::InodePolicy;
+use metadata::types::{FileKind, NodeRef};
+
+use crate::errno::Errno;
+use crate::fs::{Fs, FsResult};
+
+/// Updates under way.
+const AT_ONCE: usize = 128;
+
+/// Others go on working in the tree.
+fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
+    match result {
+        Err(Errno::ENOENT | Errno::ESTALE) => Ok(T::default()),
+        result => result,
+    }
+}
+
+/// Sets the policy of `top` and of all below it, and returns the number of inodes. A directory is set before it is listed,
+/// so what is created meanwhile inherits the policy. `report` gets the inodes done and found so far.
+pub(crate) async fn set_below(
+    fs: &Arc<Fs>,
+    top: NodeRef,
+    policy: &InodePolicy,
+    mut report: impl FnMut(u64, u64),
+) -> FsResult<u64> {
+    let (mut waiting, mut done) = (vec![top], 0);
+    while !waiting.is_empty() {
+        // Taken from the end, so that the walk goes deep and the list stays short.
+        let batch = waiting.split_off(waiting.len().saturating_sub(8 * AT_ONCE));
+        let found = done + (waiting.len() + batch.len()) as u64;
+        let visit = |node: NodeRef| async move {
+            fs.set_inode_policy(node, policy).await?;
+            if node.kind == FileKind::Directory { fs.list(node).await } else { Ok(Vec::new()) }
+        };
+        let mut visits = futures::stream::iter(batch).map(visit).buffer_unordered(AT_ONCE);
+        while let Some(entries) = visits.next().await {
+            let nodes = unless_gone(entries)?.into_iter().map(|entry| entry.dirent);
+            waiting.extend(nodes.filter(|node| matches!(node.kind, FileKind::File | FileKind::Directory)));
+            done += 1;
+            report(done, found);
+        }
+    }
+    Ok(done)
+}
+
+/// The directories whose policy is not their parent's, at most `depth` levels below the root.
+pub(crate) async fn list(fs: &Arc<Fs>, root: NodeRef, depth: usize) -> FsResult<Vec<(String, InodePolicy)>> {
+    let (mut found, mut waiting) = (Vec::new(), vec![(String::new(), root, InodePolicy::default(), 0)]);
+    while let Some((path, dir, above, level)) = waiting.pop() {
+        let Some(policy) = unless_gone(fs.inode_policy(dir).await.map(Some))? else { continue };
+        if level < depth {
+            for entry in
+                unless_gone(fs.list(dir).await)?.into_iter().filter(|entry| entry.dirent.kind == FileKind::Directory)
+            {
+                let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
+                waiting.push((path, entry.dirent, policy.clone(), level + 1));
+            }
+        }
+        if policy != above {
+            found.push((if path.is_empty() { "/".into() } else { path }, policy));
+        }
+    }
+    found.sort_by(|one, other| one.0.cmp(&other.0));
+    Ok(found)
+}

@@ -1,0 +1,49 @@
+//! Turns a number of entries that a member lacks into a time.
+
+use multicast::Time;
+use multicast::ids::LogIndex;
+
+/// Samples are at least this far apart.
+const RESOLUTION_MS: u64 = 10;
+/// At this many, every other one of the older half is dropped: the older a lag, the coarser it is known.
+const SAMPLES_MAX: usize = 4096;
+
+/// When a replica has applied its entries.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    /// Each with the last index of those that were applied from that time on, and before the next sample.
+    samples: Vec<(Time, LogIndex)>,
+}
+
+impl History {
+    pub fn note(&mut self, now: Time, applied: LogIndex) {
+        match self.samples.last_mut() {
+            Some((at, last)) if now.ms_since(*at) < RESOLUTION_MS => *last = applied,
+            _ => self.samples.push((now, applied)),
+        }
+        if self.samples.len() == SAMPLES_MAX {
+            let newer = self.samples.split_off(SAMPLES_MAX / 2);
+            self.samples = self.samples.chunks_exact(2).map(|pair| (pair[0].0, pair[1].1)).chain(newer).collect();
+        }
+    }
+
+    /// The age of the first entry after `matched`, in ms. Entries from before this replica's start count from then.
+    pub fn lag_ms(&self, now: Time, matched: LogIndex) -> u64 {
+        let lacking = self.samples.partition_point(|(_, last)| *last <= matched);
+        self.samples.get(lacking).map_or(0, |(at, _)| now.ms_since(*at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lag_is_the_age_of_the_first_missing_entry_and_never_understated() {
+        let (mut history, at) = (History::default(), |second: u64| Time(0).after_ms(second * 1000));
+        (1..=20_000).for_each(|second| history.note(at(second), LogIndex(second)));
+        let lag = |matched| history.lag_ms(at(20_100), LogIndex(matched)) / 1000;
+        assert_eq!([lag(20_000), lag(19_999), lag(19_000)], [0, 100, 1099]);
+        assert!((10_099..11_000).contains(&lag(10_000)) && lag(0) == 20_099, "{}", lag(10_000));
+    }
+}

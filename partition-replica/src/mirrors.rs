@@ -1,0 +1,57 @@
+//! A node's part in read-only mirrors: it refuses the updates of their certificates, and knows which files their mounts
+//! have open.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use metadata::codec::decode_op;
+use metadata::op::FsOp;
+use metadata::types::InodeId;
+use multicast::command::Command;
+use parking_lot::{Mutex, RwLock};
+
+/// Further open files are not recorded.
+const OPEN_MAX: usize = 1 << 20;
+
+#[derive(Debug, Default)]
+pub(crate) struct Mirrors {
+    /// The names of the certificates that may only read, each with its region's number.
+    read_only: RwLock<BTreeMap<String, u16>>,
+    /// Each with the time of its latest report.
+    open: Mutex<HashMap<InodeId, Instant>>,
+}
+
+impl Mirrors {
+    pub fn set_read_only(&self, certificates: BTreeMap<String, u16>) {
+        *self.read_only.write() = certificates;
+    }
+
+    /// A mirror may still let go of files, and keep its own bucket complete.
+    pub fn allows(&self, certificate: &str, command: &Command) -> bool {
+        let Some(own) = self.read_only.read().get(certificate).copied() else { return true };
+        match decode_op(&command.payload) {
+            Ok(FsOp::ReleaseOrphans { .. }) => true,
+            Ok(FsOp::Replicate { direction, .. }) => direction.target == own,
+            Ok(FsOp::Missing { region, .. }) => region == own,
+            _ => false,
+        }
+    }
+
+    pub fn note_open(&self, inodes: &[InodeId]) {
+        let (mut open, now) = (self.open.lock(), Instant::now());
+        for &ino in inodes {
+            if open.len() < OPEN_MAX || open.contains_key(&ino) {
+                open.insert(ino, now);
+            }
+        }
+    }
+
+    pub fn is_open(&self, ino: InodeId) -> bool {
+        self.open.lock().contains_key(&ino)
+    }
+
+    /// Forgets the files that nobody has reported for so long.
+    pub fn expire(&self, silence: Duration) {
+        self.open.lock().retain(|_, reported| reported.elapsed() < silence);
+    }
+}
