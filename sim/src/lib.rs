@@ -3,6 +3,7 @@
 //!
 //! A run is a function of its seed. [`run::run`] plays one.
 
+pub mod buckets;
 mod cached_answers;
 pub mod campaign;
 pub mod checks;

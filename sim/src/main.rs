@@ -1,6 +1,7 @@
 //! `sim --seeds 1000`: plays whole clusters and says what went wrong.
 
 use std::hash::{BuildHasher, RandomState};
+use std::ops::AddAssign;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
@@ -8,8 +9,10 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
+use sim::buckets::{self, BucketBug};
 use sim::campaign::{FailedRun, Plan, Summary, play};
-use sim::journals::{self, Coverage, JournalBug};
+use sim::journals::{self, JournalBug};
 use sim::planted::Bug;
 use sim::run::run;
 
@@ -50,6 +53,12 @@ struct Arguments {
     /// Plant a bug there.
     #[arg(long, requires = "journals")]
     journal_bug: Option<JournalBug>,
+    /// Play copies of blobs between buckets against groups without logs, instead of whole clusters.
+    #[arg(long, conflicts_with_all = ["minutes", "threads", "keep_going", "bug", "traces", "journals"])]
+    buckets: bool,
+    /// Plant a bug there.
+    #[arg(long, requires = "buckets")]
+    bucket_bug: Option<BucketBug>,
     /// Where traces go.
     #[arg(long, default_value = ".")]
     traces: PathBuf,
@@ -61,7 +70,10 @@ struct Arguments {
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     if arguments.journals {
-        return with_journals(&arguments);
+        return smaller(&arguments, "journals", |seed| journals::run(seed, arguments.journal_bug));
+    }
+    if arguments.buckets {
+        return smaller(&arguments, "buckets", |seed| buckets::run(seed, arguments.bucket_bug));
     }
     // Panics are results here: they are caught and reported with their seed.
     std::panic::set_hook(Box::new(|_| {}));
@@ -71,16 +83,20 @@ fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Stops at the first failure.
-fn with_journals(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+/// Plays the simulation of the option `name`, and stops at the first failure.
+fn smaller<Coverage: Default + AddAssign + Serialize>(
+    arguments: &Arguments,
+    name: &str,
+    run: impl Fn(u64) -> Result<Coverage, String>,
+) -> anyhow::Result<ExitCode> {
     let first = arguments.seed.unwrap_or_else(|| if arguments.fresh { fresh_seed() } else { arguments.first });
     let seeds = if arguments.seed.is_some() { 1 } else { arguments.seeds.unwrap_or(100) };
     let mut all = Coverage::default();
     for seed in ProgressBar::new(seeds).wrap_iter(first..first.saturating_add(seeds)) {
-        match journals::run(seed, arguments.journal_bug) {
+        match run(seed) {
             Ok(coverage) => all += coverage,
             Err(what) => {
-                eprintln!("seed {seed} with --journals: {what}");
+                eprintln!("seed {seed} with --{name}: {what}");
                 return Ok(ExitCode::from(10));
             }
         }
@@ -88,12 +104,10 @@ fn with_journals(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     if arguments.json {
         println!("{}", serde_json::to_string_pretty(&all)?);
     } else {
-        let Coverage { committed, lost, local_reads, recalls, revocations, failed_uploads } = all;
-        println!(
-            "{seeds} runs of journals from seed {first}, none failed: {committed} entries committed, {lost} reported \
-             lost, {local_reads} reads from copies, {recalls} recalls, {revocations} revocations, {failed_uploads} \
-             failed uploads"
-        );
+        let counts = serde_json::to_value(&all)?;
+        let counts = counts.as_object().into_iter().flatten();
+        let counts: Vec<String> = counts.map(|(what, count)| format!("{count} {}", what.replace('_', " "))).collect();
+        println!("{seeds} runs of {name} from seed {first}, none failed: {}", counts.join(", "));
     }
     Ok(ExitCode::SUCCESS)
 }

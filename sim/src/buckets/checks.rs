@@ -1,0 +1,76 @@
+//! The promises about copies.
+
+use metadata::copies::Places;
+use metadata::types::BlobId;
+use multicast::ids::GroupId;
+
+use super::groups::held;
+use super::{BucketBug, Checked, GROUPS, REGIONS, World};
+
+impl World {
+    /// After each event.
+    pub(super) fn check(&self) -> Checked {
+        for group in GROUPS {
+            let policy =
+                self.groups.status(group)?.policy.filter(|policy| policy.unscanned.is_none()).unwrap_or_default();
+            for (ino, blob, places) in held(self.groups.store(group))? {
+                let own = self.files.iter().filter(|file| file.node.ino == ino).flat_map(|file| &file.regions);
+                let is_wanted = |region: &&u16| places.wanted().any(|wanted| wanted == **region);
+                if let Some(region) = policy.regions.iter().chain(own).find(|region| !is_wanted(region)) {
+                    return Err(format!("region {region} is not to get {} of group {group}", blob.id));
+                }
+                self.check_places(group, blob.id, &places)?;
+            }
+        }
+        for store in &self.mirror.0 {
+            if let Some((ino, blob, _)) = held(store)?.iter().find(|(_, blob, _)| !self.is_stored(blob.id)) {
+                return Err(format!("the mirror's file {ino} refers to {}, which no bucket has", blob.id));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_places(&self, group: GroupId, blob: BlobId, places: &Places) -> Checked {
+        let may_count =
+            |region: u16| self.objects.contains(&(region, blob)) || self.unnoticed.contains(&(group, region, blob));
+        if !self.is_stored(blob) {
+            return Err(format!("{blob} of group {group} has left its last bucket"));
+        }
+        if let Some(region) = places.stored.iter().find(|region| !may_count(**region)) {
+            return Err(format!("group {group} counts on {blob} in region {region}, which lacks it"));
+        }
+        let counted =
+            if self.has(BucketBug::RiskCountsPending) { places.wanted().collect() } else { places.stored.clone() };
+        for lost in REGIONS {
+            let is_at_risk = counted.iter().all(|region| *region == lost);
+            if !is_at_risk && !REGIONS.into_iter().any(|other| other != lost && may_count(other)) {
+                return Err(format!("{blob} is only in region {lost}, and not listed as at risk"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Long after the last update and fault.
+    pub(super) fn check_end(&self) -> Checked {
+        let stores = GROUPS.into_iter().map(|group| (group, self.groups.store(group))).collect();
+        if let Some(violation) = metadata::check::check(&stores).map_err(|error| error.to_string())?.first() {
+            return Err(violation.to_string());
+        }
+        let usage = [self.usage(GROUPS[0])?, self.usage(GROUPS[1])?];
+        for (group, (_, garbage)) in GROUPS.into_iter().zip(&usage) {
+            let status = self.groups.status(group)?;
+            if status.backlogs.iter().any(|(_, backlog)| backlog.pending() + backlog.bytes > 0) {
+                return Err(format!("group {group} lacks copies for ever: {status:?}"));
+            }
+            for (_, blob, places) in held(self.groups.store(group))? {
+                if let Some(region) = places.wanted().find(|region| !self.objects.contains(&(*region, blob.id))) {
+                    return Err(format!("region {region} never gets {} of group {group}", blob.id));
+                }
+            }
+            if let Some(blob) = garbage.iter().find(|blob| usage.iter().all(|(used, _)| !used.contains(blob))) {
+                return Err(format!("{blob} of group {group} is never collected"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,108 @@
+//! The shipped namespaces, with all updates in one order.
+
+use metadata::check::ScanFact;
+use metadata::codec::{decode_outcome, encode_op};
+use metadata::copies::{CopyStatus, Places, StoredBlob};
+use metadata::namespace::{Genesis, genesis, read};
+use metadata::op::FsOp;
+use metadata::outcome::Outcome;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::survey::{Survey, survey};
+use metadata::types::{InodeId, TimeNs};
+use metadata::{MemStore, Namespace, Overlay};
+use multicast::Contributions;
+use multicast::command::Command;
+use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
+
+use super::{Checked, GROUPS};
+
+const SESSION: SessionId = SessionId(1);
+
+pub struct Groups {
+    pub stores: Vec<MemStore>,
+    pub now: u64,
+    step_rows: usize,
+    sequence: u64,
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+/// Each piece of a file that is in a blob.
+pub fn held(store: &MemStore) -> Checked<Vec<(InodeId, StoredBlob, Places)>> {
+    let mut all = Vec::new();
+    let mut see = |fact| {
+        if let ScanFact::Held { ino, blob, places } = fact {
+            all.push((ino, blob, places));
+        }
+        Ok(())
+    };
+    survey(store, Survey { blobs: true, ..Survey::default() }, &mut see).map_err(text)?;
+    Ok(all)
+}
+
+impl Groups {
+    pub fn new(step_rows: usize) -> Checked<Groups> {
+        let mut groups = Groups { stores: Vec::new(), now: 0, step_rows, sequence: 0 };
+        for group in GROUPS {
+            let mut store = MemStore::new();
+            let mut overlay = Overlay::new(&store).map_err(text)?;
+            let first = Genesis { inline_bytes_max: 0, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0) };
+            genesis(&mut overlay, group, &first).map_err(text)?;
+            store.apply(overlay.into_writes());
+            groups.stores.push(store);
+            groups.on(group, |namespace| namespace.session_opened(SESSION))?;
+        }
+        Ok(groups)
+    }
+
+    pub fn store(&self, group: GroupId) -> &MemStore {
+        &self.stores[usize::from(group.0)]
+    }
+
+    pub fn on<T>(
+        &mut self,
+        group: GroupId,
+        act: impl FnOnce(&mut Namespace<Overlay<'_, MemStore>>) -> T,
+    ) -> Checked<T> {
+        let store = &mut self.stores[usize::from(group.0)];
+        let mut namespace = Overlay::new(&*store).and_then(|overlay| Namespace::open(group, overlay)).map_err(text)?;
+        namespace.set_step_rows(self.step_rows);
+        let result = act(&mut namespace);
+        if let Some(error) = namespace.failure() {
+            return Err(format!("group {group} has stopped: {error}"));
+        }
+        let writes = namespace.into_store().into_writes();
+        store.apply(writes);
+        Ok(result)
+    }
+
+    pub fn submit(&mut self, op: &FsOp) -> Checked<Outcome> {
+        (self.sequence, self.now) = (self.sequence + 1, self.now + 1);
+        let command = Command {
+            id: CommandId { session: SESSION, sequence: self.sequence },
+            acknowledged_below: 0,
+            clock: VectorClock::new(),
+            destinations: op.destinations(),
+            payload: encode_op(op),
+        };
+        let (mut contributions, now) = (Contributions::new(), TimeNs(self.now as i64));
+        for group in command.groups().filter(|_| command.is_multi_group()) {
+            contributions.insert(group, self.on(group, |namespace| namespace.contribute(&command))?);
+        }
+        let mut outcome = bytes::Bytes::new();
+        for group in command.groups() {
+            outcome = self.on(group, |namespace| namespace.execute(now, &command, &contributions))?;
+        }
+        decode_outcome(&outcome).map_err(text)
+    }
+
+    pub fn read(&self, group: GroupId, op: &ReadOp) -> Checked<ReadAnswer> {
+        read(self.store(group), group, op).map_err(text)?.map_err(|error| format!("{op:?} is refused: {error:?}"))
+    }
+
+    pub fn status(&self, group: GroupId) -> Checked<CopyStatus> {
+        metadata::copies::status(self.store(group)).map_err(text)
+    }
+}

@@ -1,0 +1,185 @@
+//! Copies of blobs in virtual time: the shipped namespaces, with a bucket per region, under changing policies, moves,
+//! replicators that die or come late, buckets that are away or lose objects, and a mirror that lags.
+//!
+//! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and grace
+//! periods, which take minutes to show.
+
+mod checks;
+mod groups;
+mod services;
+mod workload;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::ValueEnum;
+use metadata::MemStore;
+use metadata::copies::{CopyTask, Direction, StoredBlob};
+use metadata::types::{BlobId, NodeRef};
+use multicast::ids::GroupId;
+use sim_engine::{EventQueue, MS};
+
+use crate::rng::Rnd;
+use groups::Groups;
+
+const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
+const REGIONS: [u16; 3] = [0, 1, 2];
+const SECOND: u64 = 1000 * MS;
+/// Updates and faults begin for so long.
+const BUSY_NS: u64 = 120 * SECOND;
+/// By then every copy must be made, and all garbage collected.
+const QUIET_NS: u64 = 600 * SECOND;
+
+/// A bug that is planted in the drivers, so that the checks can be seen to fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum BucketBug {
+    /// A replicator reports a copy before it makes it.
+    ReportBeforePut,
+    /// A copy that has failed is reported as made.
+    HideFailure,
+    /// A late report settles whatever request the blob has then.
+    LateReportCounts,
+    /// The collector does not wait for the mirror.
+    CollectBehindMirror,
+    /// The collector does not ask the other group.
+    CollectAlone,
+    /// The collector deletes what has just become garbage in the other group.
+    IgnoreOtherGrace,
+    /// A scrub does not look at originals.
+    SkipOriginals,
+    /// The list of files at risk counts pending copies as made.
+    RiskCountsPending,
+}
+
+/// What runs have covered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+pub struct Coverage {
+    /// Copies that were made.
+    pub copied: u64,
+    /// Attempts that have failed.
+    pub failed: u64,
+    /// Tasks whose replicator died after the put.
+    pub unreported: u64,
+    /// Lost objects that a scrub has reported.
+    pub repairs: u64,
+    /// Blobs that were collected.
+    pub collected: u64,
+    /// Files that have moved to the other group.
+    pub moves: u64,
+}
+
+impl std::ops::AddAssign for Coverage {
+    fn add_assign(&mut self, other: Coverage) {
+        self.copied += other.copied;
+        self.failed += other.failed;
+        self.unreported += other.unreported;
+        self.repairs += other.repairs;
+        self.collected += other.collected;
+        self.moves += other.moves;
+    }
+}
+
+/// The broken promise, for people.
+type Checked<T = ()> = Result<T, String>;
+
+/// A claimed task, with its group and direction.
+type Work = (GroupId, Direction, CopyTask);
+
+#[derive(Debug)]
+enum Event {
+    Update,
+    Fault,
+    /// Groups tick, replicators claim, the mirror follows, and the collector looks.
+    Round,
+    Copy(Work),
+    Report(Work, bool),
+    Scrub(u16),
+    Missing(GroupId, u16, Vec<StoredBlob>),
+}
+
+struct File {
+    node: NodeRef,
+    /// The regions of its own policy.
+    regions: Vec<u16>,
+}
+
+struct World {
+    now: u64,
+    queue: EventQueue<Event>,
+    rnd: Rnd,
+    bug: Option<BucketBug>,
+    groups: Groups,
+    files: Vec<File>,
+    blobs_written: u64,
+    /// Each region with the blobs in its bucket.
+    objects: BTreeSet<(u16, BlobId)>,
+    away_until: [u64; REGIONS.len()],
+    /// Objects that a bucket has lost, with each group that cannot know it yet.
+    unnoticed: BTreeSet<(GroupId, u16, BlobId)>,
+    /// The groups as a mirror has them, and the time at which they were so.
+    mirror: (Vec<MemStore>, u64),
+    mirror_cut_until: u64,
+    /// Since when the collector has seen each blob as garbage.
+    garbage: BTreeMap<(GroupId, BlobId), u64>,
+    coverage: Coverage,
+}
+
+/// Plays one seed.
+pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
+    let mut rnd = Rnd::new(seed, 0);
+    let groups = Groups::new(*rnd.pick(&[8, 64, 1024]))?;
+    let mut world = World {
+        now: 0,
+        queue: EventQueue::default(),
+        rnd,
+        bug,
+        groups,
+        files: Vec::new(),
+        blobs_written: 0,
+        objects: BTreeSet::new(),
+        away_until: Default::default(),
+        unnoticed: BTreeSet::new(),
+        mirror: (Vec::new(), 0),
+        mirror_cut_until: 0,
+        garbage: BTreeMap::new(),
+        coverage: Coverage::default(),
+    };
+    world.create_files()?;
+    for event in [Event::Update, Event::Fault, Event::Round].into_iter().chain(REGIONS.map(Event::Scrub)) {
+        world.within(5 * SECOND, event);
+    }
+    while let Some((at, event)) = world.queue.pop_until(QUIET_NS) {
+        (world.now, world.groups.now) = (at, at.max(world.groups.now));
+        world.handle(event).map_err(|what| format!("at {} ms: {what}", at / MS))?;
+    }
+    world.check_end()?;
+    Ok(world.coverage)
+}
+
+impl World {
+    fn has(&self, bug: BucketBug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    fn is_busy(&self) -> bool {
+        self.now < BUSY_NS
+    }
+
+    fn within(&mut self, most: u64, event: Event) {
+        let delay = self.rnd.range(MS, most);
+        self.queue.push(self.now + delay, event);
+    }
+
+    fn handle(&mut self, event: Event) -> Checked {
+        match event {
+            Event::Update | Event::Fault if !self.is_busy() => return Ok(()),
+            Event::Update => self.update()?,
+            Event::Fault => self.fault()?,
+            Event::Round => self.round()?,
+            Event::Copy(work) => self.copy(work)?,
+            Event::Report(work, is_copied) => self.report(work, is_copied)?,
+            Event::Scrub(region) => self.scrub(region)?,
+            Event::Missing(group, region, blobs) => self.report_missing(group, region, blobs)?,
+        }
+        self.check()
+    }
+}

@@ -1,0 +1,152 @@
+//! Equivalents of replicators, scrubs, the collector and a mirror's replicas.
+
+use metadata::copies::{Claim, CopyReport, StoredBlob};
+use metadata::op::FsOp;
+use metadata::outcome::Done;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::BlobId;
+use multicast::ids::GroupId;
+
+use super::groups::held;
+use super::workload::BLOB_BYTES;
+use super::{BucketBug, Checked, Event, GROUPS, MS, REGIONS, SECOND, Work, World};
+
+const CLAIM_MS: u32 = 5000;
+const GRACE_NS: u64 = 10 * SECOND;
+
+impl World {
+    pub(super) fn round(&mut self) -> Checked {
+        self.within(if self.is_busy() { 2 * SECOND } else { 8 * SECOND }, Event::Round);
+        if self.now >= self.mirror_cut_until {
+            self.mirror = (self.groups.stores.clone(), self.now);
+        }
+        for home in GROUPS {
+            self.groups.on(home, |namespace| namespace.tick())?;
+            self.claim(home)?;
+            self.collect(home)?;
+        }
+        Ok(())
+    }
+
+    fn claim(&mut self, home: GroupId) -> Checked {
+        for (direction, _) in
+            self.groups.status(home)?.backlogs.into_iter().filter(|(_, backlog)| backlog.pending() > 0)
+        {
+            let bytes_max = self.rnd.range(1, 8) * u64::from(BLOB_BYTES);
+            let claim = Some(Claim { bytes_max, lasts_ms: CLAIM_MS, is_in_target: true });
+            let outcome = self.groups.submit(&FsOp::Replicate { home, direction, reports: Vec::new(), claim })?;
+            let Ok(Done::Claimed(tasks)) = outcome else { return Err(format!("a claim is answered by {outcome:?}")) };
+            for task in tasks {
+                if self.has(BucketBug::ReportBeforePut) {
+                    self.report((home, direction, task), true)?;
+                }
+                self.soon_or_late(Event::Copy((home, direction, task)));
+            }
+        }
+        Ok(())
+    }
+
+    /// A replicator may hang for longer than its claim lasts.
+    fn soon_or_late(&mut self, event: Event) {
+        let most = if self.is_busy() && self.rnd.chance(200) { 40 * SECOND } else { 500 * MS };
+        self.within(most, event);
+    }
+
+    fn is_there(&self, region: u16) -> bool {
+        self.now >= self.away_until[usize::from(region)]
+    }
+
+    pub(super) fn copy(&mut self, work @ (_, direction, task): Work) -> Checked {
+        let (target, blob) = (direction.target, task.blob.id);
+        let has_source = REGIONS.iter().any(|region| self.is_there(*region) && self.objects.contains(&(*region, blob)));
+        let is_copied = has_source && self.is_there(target);
+        if is_copied {
+            self.objects.insert((target, blob));
+            self.unnoticed.retain(|(_, region, lost)| (*region, *lost) != (target, blob));
+        }
+        *(if is_copied { &mut self.coverage.copied } else { &mut self.coverage.failed }) += 1;
+        if self.is_busy() && self.rnd.chance(100) {
+            self.coverage.unreported += u64::from(is_copied);
+        } else {
+            self.soon_or_late(Event::Report(work, is_copied || self.has(BucketBug::HideFailure)));
+        }
+        Ok(())
+    }
+
+    pub(super) fn report(&mut self, (home, direction, task): Work, is_copied: bool) -> Checked {
+        let mut number = task.number;
+        if self.has(BucketBug::LateReportCounts) {
+            let all = held(self.groups.store(home))?.into_iter().filter(|(_, blob, _)| *blob == task.blob);
+            let mut pending = all.flat_map(|(_, _, places)| places.pending);
+            number = pending.find(|(region, _)| *region == direction.target).map_or(number, |(_, newest)| newest);
+        }
+        let failure = (!is_copied).then(|| "no bucket answers".to_owned());
+        let reports = vec![CopyReport { blob: task.blob.id, number, failure }];
+        self.groups.submit(&FsOp::Replicate { home, direction, reports, claim: None }).map(drop)
+    }
+
+    /// Its report arrives later, when the files may have changed.
+    pub(super) fn scrub(&mut self, region: u16) -> Checked {
+        self.within(if self.is_busy() { 20 * SECOND } else { 100 * SECOND }, Event::Scrub(region));
+        if !self.is_there(region) {
+            return Ok(());
+        }
+        for group in GROUPS {
+            let expected =
+                held(self.groups.store(group))?.into_iter().filter(|(_, _, places)| places.stored.contains(&region));
+            let mut lost: Vec<StoredBlob> = expected.map(|(_, blob, _)| blob).collect();
+            lost.retain(|blob| !self.objects.contains(&(region, blob.id)));
+            lost.retain(|blob| !self.has(BucketBug::SkipOriginals) || blob.id.origin != region);
+            if !lost.is_empty() {
+                self.within(2 * SECOND, Event::Missing(group, region, lost));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn report_missing(&mut self, home: GroupId, region: u16, blobs: Vec<StoredBlob>) -> Checked {
+        self.coverage.repairs += blobs.len() as u64;
+        // A file that moves takes no note of its lost originals along; the next scrub finds them again.
+        for blob in blobs.iter().filter(|blob| blob.id.origin != region) {
+            self.unnoticed.remove(&(home, region, blob.id));
+        }
+        let outcome = self.groups.submit(&FsOp::Missing { home, region, blobs })?;
+        outcome.map(drop).map_err(|error| format!("a scrub's report is refused: {error:?}"))
+    }
+
+    /// The blobs that a group refers to, and those that are its garbage.
+    pub(super) fn usage(&self, group: GroupId) -> Checked<(Vec<BlobId>, Vec<BlobId>)> {
+        let blobs =
+            (1..=self.blobs_written).flat_map(|sequence| REGIONS.map(|origin| BlobId { origin, writer: 1, sequence }));
+        let blobs = blobs.filter(|blob| self.garbage.contains_key(&(group, *blob)) || self.is_stored(*blob)).collect();
+        match self.groups.read(group, &ReadOp::BlobsInUse { blobs })? {
+            ReadAnswer::BlobsInUse { used, garbage, .. } => Ok((used, garbage)),
+            other => Err(format!("the collector is answered by {other:?}")),
+        }
+    }
+
+    pub(super) fn is_stored(&self, blob: BlobId) -> bool {
+        REGIONS.iter().any(|region| self.objects.contains(&(*region, blob)))
+    }
+
+    fn collect(&mut self, home: GroupId) -> Checked {
+        let ((_, garbage), (used_there, garbage_there)) = (self.usage(home)?, self.usage(GroupId(1 - home.0))?);
+        self.garbage.retain(|(group, blob), _| *group != home || garbage.contains(blob));
+        let lag = if self.has(BucketBug::CollectBehindMirror) { 0 } else { self.now - self.mirror.1 };
+        let mut blobs = garbage;
+        blobs.retain(|blob| self.now - *self.garbage.entry((home, *blob)).or_insert(self.now) >= GRACE_NS + lag);
+        let is_free = |blob: &BlobId| {
+            (!used_there.contains(blob) || self.has(BucketBug::CollectAlone))
+                && (!garbage_there.contains(blob) || self.has(BucketBug::IgnoreOtherGrace))
+        };
+        let free: Vec<BlobId> = blobs.iter().copied().filter(is_free).collect();
+        // The lower group deletes what is garbage in both.
+        blobs.retain(|blob| free.contains(blob) || (home == GROUPS[1] && garbage_there.contains(blob)));
+        if blobs.is_empty() || !REGIONS.iter().all(|region| self.is_there(*region)) {
+            return Ok(());
+        }
+        self.objects.retain(|(_, blob)| !free.contains(blob));
+        self.coverage.collected += free.len() as u64;
+        self.groups.submit(&FsOp::Collected { home, blobs }).map(drop)
+    }
+}

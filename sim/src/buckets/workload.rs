@@ -1,0 +1,106 @@
+//! What users, operators and faults do.
+
+use metadata::copies::InodePolicy;
+use metadata::op::{Change, FsOp, NewNode, SetAttr, WriteAt};
+use metadata::outcome::Done;
+use metadata::types::{BlobId, BlobRange, FileKind, InodeId, NodeRef};
+use multicast::ids::GroupId;
+
+use super::groups::held;
+use super::{Checked, Event, File, GROUPS, REGIONS, SECOND, World};
+
+const FILES: usize = 5;
+pub const BLOB_BYTES: u32 = 100;
+const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
+
+impl World {
+    pub(super) fn create_files(&mut self) -> Checked {
+        for number in 0..FILES {
+            let (name, home) = (number.to_string().into(), ROOT.home);
+            let op = FsOp::Create { parent: ROOT, name, node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home };
+            let Ok(Done::Node { attr, .. }) = self.groups.submit(&op)? else { return Err(format!("{op:?} fails")) };
+            self.files.push(File { node: NodeRef { ino: attr.ino, kind: attr.kind, home }, regions: Vec::new() });
+        }
+        Ok(())
+    }
+
+    /// Groups may refuse these, for example while a truncation goes on.
+    pub(super) fn update(&mut self) -> Checked {
+        self.within(2 * SECOND, Event::Update);
+        let number = self.rnd.index(FILES);
+        let (node, offset, len) = (self.files[number].node, self.rnd.below(200), self.rnd.range(1, BLOB_BYTES.into()));
+        let regions: Vec<u16> = REGIONS.into_iter().filter(|_| self.rnd.chance(600)).collect();
+        let write = |change| FsOp::Write {
+            node,
+            at: WriteAt::Offsets,
+            changes: vec![change],
+            size_min: 0,
+            mtime: None,
+            kill_privileges: false,
+        };
+        let whole = |blob| BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 1, start: 0 };
+        let op = match self.rnd.below(20) {
+            0..9 => {
+                self.blobs_written += 1;
+                let blob = BlobId { origin: *self.rnd.pick(&REGIONS), writer: 1, sequence: self.blobs_written };
+                self.objects.insert((blob.origin, blob));
+                write(Change::Blob { offset, len, source: whole(blob), fresh: true })
+            }
+            9..12 => {
+                let known = held(self.groups.store(node.home))?;
+                let Some((_, blob, _)) = known.get(self.rnd.index(known.len().max(1))) else { return Ok(()) };
+                write(Change::Blob { offset, len, source: whole(blob.id), fresh: false })
+            }
+            12 => write(Change::Hole { offset, len }),
+            13 => FsOp::SetAttr { node, set: SetAttr { size: Some(offset), ..SetAttr::default() } },
+            14..17 => return self.move_file(number),
+            17 => return self.set_policy(number, regions),
+            _ => FsOp::SetData { home: node.home, regions },
+        };
+        self.groups.submit(&op).map(drop)
+    }
+
+    fn move_file(&mut self, number: usize) -> Checked {
+        let node = self.files[number].node;
+        let (name, to) = (number.to_string().into(), GroupId(1 - node.home.0));
+        if self.groups.submit(&FsOp::MoveInode { parent: ROOT, name, node, to })?.is_ok() {
+            self.files[number].node.home = to;
+            self.coverage.moves += 1;
+        }
+        Ok(())
+    }
+
+    fn set_policy(&mut self, number: usize, regions: Vec<u16>) -> Checked {
+        let (node, policy, mut from) = (self.files[number].node, InodePolicy { regions, sync: 0 }, 0);
+        loop {
+            match self.groups.submit(&FsOp::SetInodeData { node, policy: policy.clone(), from })? {
+                Ok(Done::Staged { end: true, .. }) => break,
+                Ok(Done::Staged { upto, .. }) => from = upto,
+                other => return Err(format!("a file's policy is answered by {other:?}")),
+            }
+        }
+        self.files[number].regions = policy.regions;
+        Ok(())
+    }
+
+    pub(super) fn fault(&mut self) -> Checked {
+        self.within(4 * SECOND, Event::Fault);
+        let (region, until) = (*self.rnd.pick(&REGIONS), self.now + self.rnd.range(SECOND, 30 * SECOND));
+        match self.rnd.below(10) {
+            0 => self.away_until[usize::from(region)] = until,
+            1 => self.mirror_cut_until = until,
+            _ => {
+                // Nothing survives the loss of its last copy.
+                let has_two =
+                    |blob: &BlobId| REGIONS.iter().filter(|any| self.objects.contains(&(**any, *blob))).count() > 1;
+                let here = self.objects.iter().filter(|(holder, blob)| *holder == region && has_two(blob));
+                let here: Vec<BlobId> = here.map(|(_, blob)| *blob).collect();
+                if let Some(&blob) = here.get(self.rnd.index(here.len().max(1))) {
+                    self.objects.remove(&(region, blob));
+                    self.unnoticed.extend(GROUPS.map(|group| (group, region, blob)));
+                }
+            }
+        }
+        Ok(())
+    }
+}
