@@ -25,6 +25,7 @@ usage() {
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
+./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
 ./x setup [tests]    only install what building (or testing) needs
 ./x run ARGS...      build, then run globalfs with ARGS
 TXT
@@ -91,6 +92,7 @@ soak() {
   setup_build
   cargo build --release --locked -p sim
   "$CARGO_TARGET_DIR/release/sim" --journals --fresh --seeds 500
+  "$CARGO_TARGET_DIR/release/sim" --buckets --fresh --seeds 500
   # Each failure is told with the command that plays it again; its trace is written beside the others.
   exec "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$minutes" --keep-going --traces "$CARGO_TARGET_DIR/soak"
 }
@@ -118,6 +120,7 @@ case $command in
   lint) setup_build; lint ;;
   unit) setup_tests; cargo nextest run --release --locked --workspace --exclude cli "$@" ;;
   peers) peers "$@" ;;
+  copies) setup_build; packages python3 iproute2; build; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
   soak) soak "$@" ;;
   conformance) setup_tests; build; cargo nextest run --release --locked -p cli --test conformance "$@" ;;
   test)

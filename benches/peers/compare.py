@@ -8,16 +8,13 @@ import argparse
 import json
 import os
 import shutil
-import signal
 import statistics
-import subprocess
 import sys
-import tempfile
 import threading
 from pathlib import Path
 
 from network import connect_far_site
-from processes import Failed, wait_for
+from processes import Failed, isolate, tell, wait_for
 from systems import SYSTEMS, Setting
 from workloads import FAR_SECONDS_MAX, Far, Near, settle_disk
 
@@ -61,10 +58,6 @@ def options():
     if os.geteuid() != 0:
         parser.error("namespaces and mounts need root")
     return chosen
-
-
-def tell(text):
-    print(text, file=sys.stderr, flush=True)
 
 
 class Results:
@@ -164,22 +157,6 @@ def compare(chosen):
             print(table(headings[site], rows, systems))
         print("; ".join(dict.fromkeys(versions.values())))
     return 1 if results.problems else 0
-
-
-def isolate(chosen):
-    """Runs the comparison as the first process of new namespaces, whose end stops all daemons and drops all mounts."""
-    folder = Path(tempfile.mkdtemp(prefix="peers-", dir=chosen.folder.resolve()))
-    namespaces = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
-    inside = subprocess.Popen([*namespaces, sys.executable, "-B", *sys.argv, "--inside", folder])
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: inside.kill())
-    status = inside.wait()
-    if status > 0:
-        tell(f"the logs are in {folder}; remove it when you have read them")
-        return status
-    # After a signal the daemons may still be writing.
-    wait_for(f"{folder} to go", lambda: shutil.rmtree(folder, ignore_errors=True) or not folder.exists())
-    return 130 if status < 0 else 0
 
 
 if __name__ == "__main__":

@@ -1,7 +1,12 @@
-"""Runs commands and daemons. Nothing here stops them: they end with the process namespace of the comparison."""
+"""Runs commands and daemons. Nothing here stops them: they end with the process namespace of the measurement."""
 
+import shutil
+import signal
 import subprocess
+import sys
+import tempfile
 import time
+from pathlib import Path
 
 
 class Failed(Exception):
@@ -21,9 +26,9 @@ def run(*command, timeout=120, cwd=None):
 
 
 def start(log, *command):
-    """Starts a daemon whose output goes to the file `log`."""
+    """Starts a daemon whose output goes to the file `log`, and returns its process."""
     with open(log, "a") as output:
-        subprocess.Popen([str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        return subprocess.Popen([str(word) for word in command], stdin=subprocess.DEVNULL, stdout=output, stderr=output)
 
 
 def wait_for(what, is_ready, timeout=120):
@@ -37,3 +42,23 @@ def wait_for(what, is_ready, timeout=120):
             reason = f": {error}"
         time.sleep(0.2)
     raise Failed(f"waited {timeout} s for {what}{reason}")
+
+
+def tell(text):
+    print(text, file=sys.stderr, flush=True)
+
+
+def isolate(chosen):
+    """Runs this program again as the first process of new namespaces, whose end stops all daemons and drops all mounts."""
+    folder = Path(tempfile.mkdtemp(prefix="peers-", dir=chosen.folder.resolve()))
+    namespaces = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    inside = subprocess.Popen([*namespaces, sys.executable, "-B", *sys.argv, "--inside", folder])
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda *_: inside.kill())
+    status = inside.wait()
+    if status > 0:
+        tell(f"the logs are in {folder}; remove it when you have read them")
+        return status
+    # After a signal the daemons may still be writing.
+    wait_for(f"{folder} to go", lambda: shutil.rmtree(folder, ignore_errors=True) or not folder.exists())
+    return 130 if status < 0 else 0
