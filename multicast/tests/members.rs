@@ -430,6 +430,38 @@ fn forced_group_is_not_joined_by_a_log_that_contradicts_it() {
     assert_eq!(sim.core(third).order().digest(), sim.core(second).order().digest());
 }
 
+/// They are a quorum among themselves, and once took the group back with a ballot above the forced one.
+#[test]
+fn voters_that_were_only_cut_off_never_lead_again_after_a_forced_membership() {
+    for voters in [1, 3] {
+        let mut sim = cluster(&[voters], 1, |_| {});
+        let learner = replica(&sim, voters);
+        add_learner(&mut sim, learner);
+        assert!(executes(&mut sim, A, &write(1, &[A]), 500));
+        let old: Vec<Address> = (0..voters).map(|at| replica(&sim, at)).collect();
+        for &voter in &old {
+            sim.cut(voter, learner);
+            sim.cut(learner, voter);
+        }
+        sim.run_for_ms(5_000);
+        sim.is_forced = true;
+        sim.forget_records();
+        let named = (learner.1, incarnation(&sim, learner));
+        force(&mut sim, learner, named, &[]).unwrap();
+        sim.run_for_ms(1_000);
+        sim.heal();
+        sim.run_for_ms(10_000);
+        for &voter in &old {
+            assert!(sim.core(voter).status().is_expelled, "{}", sim.describe());
+            sim.crash(voter);
+            sim.restart(voter);
+        }
+        sim.run_for_ms(10_000);
+        assert_eq!(sim.primary(A), Some(learner));
+        assert!(executes(&mut sim, A, &write(2, &[A]), 500));
+    }
+}
+
 fn force(
     sim: &mut Sim,
     address: Address,

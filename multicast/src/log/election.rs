@@ -381,8 +381,14 @@ impl Replicator {
     }
 
     pub(super) fn see_round(&mut self, ballot: Ballot) {
-        if ballot.round <= ROUND_MAX {
-            self.round_seen = self.round_seen.max(ballot.round);
+        if ballot.round > ROUND_MAX {
+            return;
+        }
+        self.round_seen = self.round_seen.max(ballot.round);
+        // The promise keeps this replica from leading, also after a restart.
+        if ballot > self.promised && self.is_older_than_forced(ballot) {
+            self.promise_at_least(ballot);
+            self.become_follower(None);
         }
     }
 

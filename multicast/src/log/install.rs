@@ -7,7 +7,7 @@ use super::size::LogSize;
 use super::{Replicator, Role};
 use crate::core::Durable;
 use crate::error::Error;
-use crate::ids::LogIndex;
+use crate::ids::{Ballot, LogIndex};
 use crate::membership::{Membership, Memberships};
 use crate::record::Record;
 use crate::snapshot::Snapshot;
@@ -28,12 +28,12 @@ impl Replicator {
         self.size.push(copied.entry.index, copied.entry.len_bytes());
     }
 
-    /// Promises the snapshot's ballot: a replica that knows what was committed in it must not help a lower ballot
+    /// Promises a ballot, such as a snapshot's: a replica that knows what was committed in it must not help a lower ballot
     /// decide otherwise.
-    pub(super) fn promise_at_least(&mut self, copied: &Snapshot) {
-        if copied.ballot > self.promised {
-            self.promised = copied.ballot;
-            self.disk.promise(copied.ballot);
+    pub(super) fn promise_at_least(&mut self, ballot: Ballot) {
+        if ballot > self.promised {
+            self.promised = ballot;
+            self.disk.promise(ballot);
             self.clock_sent = None;
         }
     }
@@ -61,7 +61,7 @@ impl Replicator {
         if !matches!(self.role, Role::Follower) {
             self.become_follower(None);
         }
-        self.promise_at_least(copied);
+        self.promise_at_least(copied.ballot);
         self.committed = self.committed.max(index);
         self.applied = index;
         self.entries.skip_applied(index);

@@ -55,6 +55,13 @@ impl Replicator {
         self.expelled.is_none()
             && self.too_far_behind.is_none()
             && self.membership().is_voter(self.me, self.incarnation)
+            && !self.is_older_than_forced(self.promised)
+    }
+
+    /// True if this ballot follows a forced membership that this log lacks. The voters that were given up may still be a
+    /// quorum among themselves, and with a higher ballot they would undo all that the survivor has done since.
+    pub(super) fn is_older_than_forced(&self, ballot: Ballot) -> bool {
+        self.entries.last().ballot.round / FORCED_ROUNDS < ballot.round / FORCED_ROUNDS
     }
 
     pub(crate) fn is_expelled(&self) -> bool {

@@ -200,7 +200,7 @@ impl Replicator {
             replicator.finish_install(copied);
         }
         if let Some(copied) = order.copied() {
-            replicator.promise_at_least(copied);
+            replicator.promise_at_least(copied.ballot);
         }
         // The preferred voter begins at once, the others leave it time.
         let rank = replicator.membership().voters().position(|voter| voter.replica == config.replica);

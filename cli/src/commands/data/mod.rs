@@ -74,7 +74,8 @@ a bucket could not be compared to its end.")]
     Scrub(scrub::ScrubArgs),
     /// Scrub, and delete the copies that no policy asks for any more
     #[command(after_help = "Examples:
-  globalfs data set /mnt/globalfs --regions us,eu && globalfs data status --wait && globalfs data trim ap
+  globalfs data set /mnt/globalfs --regions us,eu && globalfs data status --wait
+  globalfs data trim ap
 
 A copy is deleted only after its bytes were found in a region that is meant to have them. Originals always stay. Do \
 not trim a bucket that is being seeded for a policy that is not set yet.")]
