@@ -451,13 +451,15 @@ fn voters_that_were_only_cut_off_never_lead_again_after_a_forced_membership() {
         sim.run_for_ms(1_000);
         sim.heal();
         sim.run_for_ms(10_000);
+        let stand_by =
+            |sim: &Sim| old.iter().all(|voter| sim.core(*voter).status().role == multicast::core::RoleName::Follower);
+        assert!(stand_by(&sim), "{}", sim.describe());
         for &voter in &old {
-            assert!(sim.core(voter).status().is_expelled, "{}", sim.describe());
             sim.crash(voter);
             sim.restart(voter);
         }
         sim.run_for_ms(10_000);
-        assert_eq!(sim.primary(A), Some(learner));
+        assert!(stand_by(&sim) && sim.primary(A) == Some(learner), "{}", sim.describe());
         assert!(executes(&mut sim, A, &write(2, &[A]), 500));
     }
 }

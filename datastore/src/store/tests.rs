@@ -126,8 +126,10 @@ async fn get_asks_own_region_then_origin_then_the_others() {
     let (elsewhere, _) = blob(1, 3, 1000);
     world.place(US, &elsewhere, &blob(1, 3, 1000).1).await;
     let mut before = world.gets();
-    for (blob, expected) in [(own, [0, 0, 1]), (at_origin, [0, 1, 1]), (elsewhere, [1, 1, 1])] {
+    // The first blob from far away is followed by one probe of each far bucket.
+    for (blob, expected) in [(own, [0, 0, 1]), (at_origin, [1, 2, 1]), (elsewhere, [1, 1, 1])] {
         store.get(&blob, 0..10).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
         let after = world.gets();
         assert_eq!([0, 1, 2].map(|region: usize| after[region] - before[region]), expected);
         before = after;
@@ -342,7 +344,7 @@ async fn fetched_blob_is_kept_and_prefetch_brings_it_ahead() {
         }
         store.prefetch(&blob);
         assert_eq!(store.get(&blob, 5..100).await.unwrap(), data[5..100]);
-        assert_eq!(world.gets()[0] - before[0], 1);
+        assert_eq!(world.gets()[0] - before[0], 2, "one fetch, and one probe");
     }
 }
 
@@ -596,7 +598,7 @@ async fn link_delays_other_regions_only_and_a_healed_cut_is_noticed() {
     let (remote, data) = blob(1, 2, 1000);
     world.place(EU, &remote, &data).await;
     store.get(&remote, 0..10).await.unwrap();
-    assert_eq!(link.crossings.load(Ordering::Relaxed), 1);
+    assert_eq!(link.crossings.load(Ordering::Relaxed), 3, "one fetch, and a probe of each far bucket");
     link.cut.store(true, Ordering::Relaxed);
     let error = store.get(&remote, 0..10).await.unwrap_err();
     assert_eq!(error.class(), ErrorClass::Retry);
