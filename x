@@ -12,6 +12,7 @@ export PATH=$PWD/.cargo/unity:$PATH
 nextest_version=0.9.143
 pjdfstest_version=0.2.2
 fsx_version=0.3.2
+csi_sanity_version=5.4.0
 
 say() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
 
@@ -26,6 +27,7 @@ usage() {
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
+./x package          build a Debian package in dist/
 ./x setup [tests]    only install what building (or testing) needs
 ./x run ARGS...      build, then run globalfs with ARGS
 TXT
@@ -62,12 +64,18 @@ cargo_tool() { # name, version, root
 
 setup_tests() {
   setup_build
-  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2
+  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2 curl dpkg-dev mmdebstrap
   # The reports of the lab are looked at in a browser.
   command -v chromium >/dev/null || packages chromium
   cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version
   cargo_tool pjdfstest $pjdfstest_version
   cargo_tool fsx $fsx_version
+  if command -v go >/dev/null; then
+    export GLOBALFS_CSI_SANITY=$tools/csi-sanity-$csi_sanity_version/csi-sanity
+    [ -x "$GLOBALFS_CSI_SANITY" ] || GOBIN=${GLOBALFS_CSI_SANITY%/*} go install github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v$csi_sanity_version
+  else
+    say "Go is missing, so the official suite for the Kubernetes driver is skipped"
+  fi
   # pjdfstest acts as two unprivileged users; Debian has the first.
   id tests >/dev/null 2>&1 || useradd --system --user-group --no-create-home --shell /usr/sbin/nologin tests
   # One more than there are processors: most tests that start clusters wait for them half of the time.
@@ -118,11 +126,12 @@ case $command in
   up) setup_build; build; exec "$binary" up "$@" ;;
   run) setup_build; build; exec "$binary" "$@" ;;
   lint) setup_build; lint ;;
-  unit) setup_tests; cargo nextest run --release --locked --workspace --exclude cli "$@" ;;
+  unit) setup_tests; cargo nextest run --release --locked --workspace --exclude globalfs "$@" ;;
   peers) peers "$@" ;;
   copies) setup_build; packages python3 iproute2; build; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
+  package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;
   soak) soak "$@" ;;
-  conformance) setup_tests; build; cargo nextest run --release --locked -p cli --test conformance "$@" ;;
+  conformance) setup_tests; build; cargo nextest run --release --locked -p globalfs --test conformance "$@" ;;
   test)
     setup_tests
     if [ $# -eq 0 ]; then say "formatting and lints"; lint; fi

@@ -91,6 +91,14 @@ pub enum Command {
     Sync(commands::sync::SyncArgs),
     /// Show nodes, groups and unfinished multi-group commands
     Status(commands::status::StatusArgs),
+    /// Show regions, groups and this machine's mounts, live
+    Top(commands::top::TopArgs),
+    /// Show which operations, paths and processes cost a mount's time
+    Profile(commands::profile::ProfileArgs),
+    /// Show where a path's metadata and blobs are
+    Info(commands::info::InfoArgs),
+    /// Write an archive for a bug report, without secrets
+    Debug(commands::debug::DebugArgs),
     /// Show or change where subtrees live
     Place(commands::place::PlaceArgs),
     /// Show or change in which regions file contents are kept
@@ -117,6 +125,10 @@ pub enum Command {
     Wan(commands::wan::WanArgs),
     /// Run benchmarks
     Bench(commands::bench::BenchArgs),
+    /// Run the storage driver for Kubernetes
+    Csi(commands::csi::CsiArgs),
+    /// Write the manual pages
+    Man(commands::man::ManArgs),
     /// Write a completion script for a shell
     #[command(alias = "completions")]
     Completion(commands::completion::CompletionArgs),

@@ -6,6 +6,8 @@ mod commands;
 mod config;
 mod exit;
 mod hint;
+mod http;
+mod metrics;
 mod mounts;
 mod output;
 mod supervise;
@@ -49,6 +51,7 @@ fn main() -> ExitCode {
         Some(error) => Err(anyhow::Error::from(error).context("stdout").into()),
         None => Ok(exit),
     });
+    telemetry::finish();
     match done {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(failure) => {

@@ -40,8 +40,16 @@ pub fn write_error() -> Option<io::Error> {
     WRITE_ERROR.lock().ok()?.take()
 }
 
+static IS_UNREAD: AtomicBool = AtomicBool::new(false);
+
+/// False once writing to stdout has failed, so that a command without an end can stop.
+pub fn is_read() -> bool {
+    !IS_UNREAD.load(Ordering::Relaxed)
+}
+
 fn note(written: io::Result<()>) {
     let Err(error) = written else { return };
+    IS_UNREAD.store(true, Ordering::Relaxed);
     if error.kind() != ErrorKind::BrokenPipe
         && let Ok(mut write_error) = WRITE_ERROR.lock()
     {
@@ -59,6 +67,14 @@ pub fn init(no_color: bool) {
 /// Whether there are colours.
 pub fn colored() -> bool {
     COLORED.load(Ordering::Relaxed)
+}
+
+/// Clears a terminal.
+pub const CLEAR: &str = "\x1b[H\x1b[J";
+
+/// A name that somebody else has chosen, with control characters escaped so that a terminal does not obey them.
+pub fn plain(text: &str) -> String {
+    text.chars().map(|one| if one.is_control() { one.escape_default().to_string() } else { one.to_string() }).collect()
 }
 
 /// Styles an error.

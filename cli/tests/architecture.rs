@@ -29,7 +29,8 @@ fn dependencies() -> BTreeMap<String, BTreeSet<String>> {
         .map(|package| {
             let normal = package["dependencies"].as_array().unwrap().iter().filter(|one| one["kind"].is_null());
             let names = normal.map(|one| one["name"].as_str().unwrap().to_owned()).collect();
-            (package["name"].as_str().unwrap().to_owned(), names)
+            // The folder `cli` has the package that `cargo install` knows as `globalfs`.
+            (package["name"].as_str().unwrap().replace("globalfs", "cli"), names)
         })
         .collect()
 }

@@ -1,7 +1,7 @@
 //! How long applications wait when a group's primary is killed, or stops in order; how long a voter needs to come back.
 //! Figures for docs/benchmarks.md, no tests:
 //!
-//! `cargo test --release -p cli --test failover -- --ignored --nocapture --test-threads 1`. `GLOBALFS_RUNS` says how often (20),
+//! `cargo test --release -p globalfs --test failover -- --ignored --nocapture --test-threads 1`. `GLOBALFS_RUNS` says how often (20),
 //! `GLOBALFS_FAILOVER_JSON` names a file to which each measurement is added as a line of JSON.
 #![allow(clippy::unwrap_used, missing_docs)]
 

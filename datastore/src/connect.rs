@@ -117,7 +117,7 @@ fn check_endpoint(config: &BucketConfig, shown: &str) -> Result<()> {
 
 /// The HTTP client wants a default provider; another one that the process has chosen already is just as good.
 #[expect(deprecated, reason = "one provider for all connections: see `net`")]
-fn install_tls_provider() {
+pub fn install_tls_provider() {
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         let _ = rustls::crypto::ring::default_provider().install_default();
     }

@@ -197,7 +197,10 @@ impl StoreInner {
                 let attempt = self.fetch_once(&backend, &path, blob);
                 let len = blob.len_bytes as usize;
                 match self.request_admitted(&backend, permit, deadline, len, attempt).await {
-                    Ok(data) => return Ok((data, backend.region)),
+                    Ok(data) => {
+                        backend.traffic.lock().read_bytes += len as u64;
+                        return Ok((data, backend.region));
+                    }
                     Err(failure) => {
                         backend.sightings.note(blob.id.origin, None);
                         source.failed(blob, failure);

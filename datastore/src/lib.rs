@@ -45,13 +45,14 @@ mod uploader;
 pub use bucket::{Bucket, ListedObject};
 pub use cache::{Cache, CacheConfig, CacheStatus};
 pub use config::{BucketConfig, Credentials};
+pub use connect::install_tls_provider;
 pub use divert::Fallback;
 pub use error::{BucketAttempt, Error, ErrorClass, Result};
 pub use id::{BlobId, BlobRef, InvalidBlobName, Region};
 pub use link::{Direct, Link, Unreachable};
 pub use shared_cache::{SharedCache, Warm};
 pub use stamp::Owner;
-pub use store::{BlobStore, BucketStatus, StoreLimits};
+pub use store::{BlobStore, BucketStatus, StoreLimits, Traffic};
 pub use uploader::{Uploader, UploaderConfig, UploaderStatus};
 
 /// Longest blob that is stored or fetched unless [`StoreLimits`] says otherwise: 4 MiB.

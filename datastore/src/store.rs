@@ -97,6 +97,23 @@ pub struct BucketStatus {
     pub paused: bool,
     /// Its last failure, even if it recovered.
     pub last_failure: Option<String>,
+    /// This process's use of it.
+    pub traffic: Traffic,
+}
+
+/// The totals of a process's requests to one bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Traffic {
+    /// Each attempt counts.
+    pub requests: u64,
+    /// Those that failed, or found nothing.
+    pub failures: u64,
+    /// The sum of their durations.
+    pub microseconds: u64,
+    /// Bytes of blobs that were fetched.
+    pub read_bytes: u64,
+    /// Bytes of blobs that were put.
+    pub written_bytes: u64,
 }
 
 /// All regions' buckets and the local cache. Cheap to clone.
@@ -161,6 +178,7 @@ pub(crate) struct Backend {
     pub(crate) ahead: ReadAhead,
     pub(crate) sightings: Sightings,
     last_failure: Mutex<Option<String>>,
+    pub(crate) traffic: Mutex<Traffic>,
 }
 
 impl StoreInner {
@@ -183,6 +201,7 @@ impl Backend {
             ahead: ReadAhead::new(),
             sightings: Sightings::default(),
             last_failure,
+            traffic: Mutex::default(),
         }
     }
 }
@@ -275,6 +294,7 @@ impl BlobStore {
             failures: backend.breaker.failures(),
             paused: backend.breaker.is_open(),
             last_failure: backend.last_failure.lock().clone(),
+            traffic: *backend.traffic.lock(),
         };
         self.shared.backends.all().into_iter().map(status).collect()
     }
@@ -440,6 +460,7 @@ impl StoreInner {
                 Ok(()) => {
                     backend.puts.record_success();
                     backend.bucket.note_put();
+                    backend.traffic.lock().written_bytes += u64::from(blob.len_bytes);
                     return Ok(());
                 }
                 // Keep the earlier failure: it says more than an attempt cut short by the deadline.
@@ -572,6 +593,7 @@ impl StoreInner {
         let allowed = limit.saturating_duration_since(Instant::now());
         // What is left before the deadline may be next to nothing.
         let cut_short = allowed < self.limits.attempt_timeout.min(self.limits.deadline) / 2;
+        let began = Instant::now();
         let result = timeout_at(limit, async {
             if backend.region != self.local
                 && let Err(cut) = self.link.cross(self.local, backend.region, bytes).await
@@ -582,6 +604,12 @@ impl StoreInner {
         })
         .await
         .unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
+        {
+            let mut traffic = backend.traffic.lock();
+            traffic.requests += 1;
+            traffic.failures += u64::from(result.is_err());
+            traffic.microseconds += began.elapsed().as_micros() as u64;
+        }
         match &result {
             Ok(_) => backend.requests.increase(slot),
             // Keeping up the rate would get this client and all others throttled again.

@@ -23,6 +23,11 @@ impl<const N: usize> Counts<N> {
         }
     }
 
+    /// Each name with its count.
+    pub fn all(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        self.names.into_iter().zip(&self.counts).map(|(name, count)| (name, count.load(Ordering::Relaxed)))
+    }
+
     /// The count of a kind.
     #[cfg(test)]
     pub fn get(&self, kind: impl Into<usize>) -> u64 {
@@ -32,8 +37,7 @@ impl<const N: usize> Counts<N> {
 
 impl<const N: usize> fmt::Display for Counts<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = self.names.iter().zip(&self.counts).map(|(name, count)| (name, count.load(Ordering::Relaxed)));
-        for (name, count) in counts.filter(|(_, count)| *count > 0) {
+        for (name, count) in self.all().filter(|(_, count)| *count > 0) {
             write!(f, "{name}={count} ")?;
         }
         Ok(())

@@ -267,6 +267,10 @@ impl Volume for Journaling {
         self.inner.may_hold(group)
     }
 
+    fn report(&self) -> crate::activity::MountReport {
+        self.inner.report()
+    }
+
     fn is_read_only(&self) -> bool {
         self.inner.is_read_only()
     }

@@ -6,6 +6,7 @@
 //! * `journaling`: between the two with `durability=fsync`; answers updates early and commits them in batches.
 //! * `fs`: POSIX operations over inodes. `fuse` is the only module that names fuser.
 
+pub mod activity;
 pub mod config;
 pub mod errno;
 pub mod error;
@@ -41,6 +42,6 @@ pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};
 pub use fuse::SYNC_ATTRIBUTE;
 pub use mirror::OrphanHolder;
-pub use mount::{Mount, check_mountpoint};
+pub use mount::{Mount, Observer, check_mountpoint};
 pub use relocation::MoveProgress;
 pub use warmup::{WARMED_BYTES_MAX, Warmed};

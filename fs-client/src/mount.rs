@@ -10,6 +10,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::runtime::Handle;
 
+use crate::activity::{AccessLog, MountReport};
 use crate::client::Client;
 use crate::config::{MountConfig, MountOptions};
 use crate::error::{Error, Result};
@@ -27,6 +28,27 @@ const LET_GO_PATIENCE: Duration = Duration::from_secs(2);
 pub struct Mount {
     client: Client,
     filesystem: KernelMount,
+}
+
+/// Watches a mount from inside its process.
+#[derive(Clone, Debug)]
+pub struct Observer {
+    fs: Arc<Fs>,
+    requests: Arc<fuse::Requests>,
+}
+
+impl Observer {
+    /// The totals so far.
+    #[must_use]
+    pub fn report(&self) -> MountReport {
+        self.requests.report(&self.fs)
+    }
+
+    /// The latest requests.
+    #[must_use]
+    pub fn accesses(&self) -> &AccessLog {
+        &self.requests.log
+    }
 }
 
 /// The kernel's side of a mount.
@@ -57,6 +79,12 @@ impl Mount {
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// A view of what the mount does.
+    #[must_use]
+    pub fn observer(&self) -> Observer {
+        Observer { fs: self.client.fs().clone(), requests: self.filesystem.served.requests.clone() }
     }
 
     /// Limitations of this mount that are due to the kernel, for the user.

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use crate::fs::file::OpenFile;
 
 const SHARDS: usize = 32;
+const PATH_BYTES_MAX: usize = 4096;
 
 /// Inode numbers are counters: spreading their low bits is all that a table needs.
 #[derive(Default)]
@@ -59,6 +60,8 @@ struct Entry {
     size: u64,
     /// The kernel has no pages older than this data version, and the file has not been written here since.
     pages_of: Option<u64>,
+    /// The directory and name by which the kernel last found it; only for people.
+    name: Option<(InodeId, Box<[u8]>)>,
 }
 
 /// The inode table. Grows with the inodes that the kernel caches.
@@ -149,6 +152,31 @@ impl Table {
         (entry.placement, entry.size) = (attr.placement, attr.size);
         entry.lookups += 1;
         entry.lookups > 1
+    }
+
+    /// Records the name by which the kernel has found an inode.
+    pub fn note_name(&self, ino: InodeId, dir: InodeId, name: &[u8]) {
+        if let Some(entry) = self.shard(ino).get_mut(&ino.0)
+            && entry.name.as_ref().is_none_or(|known| (known.0, &*known.1) != (dir, name))
+        {
+            entry.name = Some((dir, name.into()));
+        }
+    }
+
+    /// An inode's path by those names. It begins with an inode's number if they do not lead to the root.
+    #[must_use]
+    pub fn path(&self, mut ino: InodeId) -> String {
+        let mut path = String::new();
+        // Outdated names may form a loop.
+        while ino != InodeId::ROOT && path.len() < PATH_BYTES_MAX {
+            let Some((dir, name)) = self.shard(ino).get(&ino.0).and_then(|entry| entry.name.clone()) else { break };
+            (path, ino) = (format!("/{}{path}", String::from_utf8_lossy(&name)), dir);
+        }
+        match ino {
+            InodeId::ROOT if path.is_empty() => "/".into(),
+            InodeId::ROOT => path,
+            _ => format!("inode {}{path}", ino.0),
+        }
     }
 
     /// True if the kernel knows the inode.
@@ -306,6 +334,7 @@ impl Entry {
             stands_for: None,
             size: 0,
             pages_of: None,
+            name: None,
         }
     }
 

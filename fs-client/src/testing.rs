@@ -383,6 +383,10 @@ impl Volume for MemVolume {
         true
     }
 
+    fn report(&self) -> crate::activity::MountReport {
+        crate::activity::MountReport::default()
+    }
+
     fn is_read_only(&self) -> bool {
         false
     }

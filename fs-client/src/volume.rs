@@ -78,6 +78,9 @@ pub trait Volume: Send + Sync + 'static {
     /// False if nothing of `group` can be held for this session, because it was never registered there.
     fn may_hold(&self, group: GroupId) -> bool;
 
+    /// The part of a mount's report that is about nodes.
+    fn report(&self) -> crate::activity::MountReport;
+
     /// True while updates are refused because the client's region is a mirror.
     fn is_read_only(&self) -> bool;
 

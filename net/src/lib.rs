@@ -13,6 +13,7 @@
 //! Nothing here knows what a frame means, and nothing a peer sends can make it panic or grow without bound.
 
 pub mod codec;
+pub mod latency;
 pub mod pki;
 pub mod wan;
 
@@ -36,7 +37,7 @@ pub use hello::{ChannelKind, WIRE_VERSION};
 pub use link::{LinkConfig, LinkReceiver, LinkStatus, PeerLink};
 pub use pki::{ClusterCa, Fingerprint, Identity, PeerName, Role};
 pub use runtime::runtime;
-pub use tls::NEWEST_DIALECT;
+pub use tls::{NEWEST_DIALECT, accept_https};
 pub use trust::{CertificateInfo, CertificateStatus, Serial, Trust};
 
 /// A well-mixed function of a counter: enough randomness for pauses and emulated losses.

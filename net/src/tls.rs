@@ -11,6 +11,9 @@ use rustls::{
     sign::CertifiedKey,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
 
 use crate::{
     Error, Result,
@@ -47,14 +50,31 @@ pub(crate) fn client(identity: &Identity) -> Result<QuicClientConfig> {
 }
 
 pub(crate) fn server(identity: &Identity) -> Result<QuicServerConfig> {
+    QuicServerConfig::try_from(server_config(identity, dialects())?).map_err(|error| Error::Invalid(error.to_string()))
+}
+
+/// Secures a browser's connection to a node. The browser needs a certificate of the cluster that is not revoked.
+pub async fn accept_https(
+    identity: &Identity,
+    stream: TcpStream,
+) -> Result<impl AsyncRead + AsyncWrite + Unpin + use<>> {
+    let acceptor = TlsAcceptor::from(Arc::new(server_config(identity, vec![b"http/1.1".to_vec()])?));
+    let secured = acceptor.accept(stream).await.map_err(|error| Error::Lost(error.to_string()))?;
+    match standing(&identity.trust, secured.get_ref().1.peer_certificates().unwrap_or_default())? {
+        CertificateStatus::Valid => Ok(secured),
+        _ => Err(Error::Invalid("the browser's certificate is revoked".into())),
+    }
+}
+
+fn server_config(identity: &Identity, protocols: Vec<Vec<u8>>) -> Result<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(client_verifier(&identity.trust)?)
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
-    config.alpn_protocols = dialects();
+    config.alpn_protocols = protocols;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
-    QuicServerConfig::try_from(config).map_err(|error| Error::Invalid(error.to_string()))
+    Ok(config)
 }
 
 /// Fails where a peer would: key that does not fit, issued by another authority, expired, wrong usage.

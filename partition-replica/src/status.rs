@@ -52,6 +52,25 @@ pub struct NodeStatus {
     /// The buckets that this node scrubs.
     #[serde(default)]
     pub scrubs: Vec<ScrubStatus>,
+    /// Its clients' requests since its start, by kind.
+    #[serde(default)]
+    pub requests: BTreeMap<String, net::latency::Reading>,
+    /// The sessions that were opened at this node and not closed.
+    #[serde(default)]
+    pub sessions: Vec<SessionStatus>,
+}
+
+/// A session of a mount or a tool.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionStatus {
+    /// Its id.
+    pub session: String,
+    /// The name in its certificate.
+    pub client: String,
+    /// What it calls itself.
+    pub label: String,
+    /// The time since its last keep-alive.
+    pub silence_ms: u64,
 }
 
 /// The periodic comparison of a region's bucket with the metadata.

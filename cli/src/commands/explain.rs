@@ -59,6 +59,11 @@ pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
     }))
 }
 
+/// What `--json` prints.
+pub fn document<'a>(cluster: &'a Cluster, path: &'a str, facts: Explanation, members: Members<'a>) -> Value {
+    Report::new(cluster, path, facts, members).as_json()
+}
+
 struct Report<'a> {
     cluster: &'a Cluster,
     path: &'a str,

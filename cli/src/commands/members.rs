@@ -13,6 +13,7 @@ use crate::config::{Cluster, Node};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The newest known membership of each group.
+#[derive(Clone)]
 pub struct Members<'a> {
     cluster: &'a Cluster,
     changed: BTreeMap<GroupId, Membership>,

@@ -8,14 +8,19 @@ pub mod cache;
 pub mod client;
 pub mod collect;
 pub mod completion;
+mod console;
+pub mod csi;
 pub mod data;
+pub mod debug;
 mod default_cache;
 pub mod explain;
 mod follow;
 pub mod fsck;
 pub mod group;
 pub mod identity;
+pub mod info;
 pub mod init;
+pub mod man;
 pub mod members;
 mod mirror;
 pub mod mount;
@@ -23,7 +28,9 @@ mod mount_host;
 pub mod mount_options;
 pub mod node;
 pub mod node_admin;
+mod observe;
 pub mod place;
+pub mod profile;
 pub mod rebuild;
 pub mod region;
 pub mod renewal;
@@ -35,6 +42,7 @@ pub mod service;
 pub mod status;
 mod survey;
 pub mod sync;
+pub mod top;
 pub mod topology;
 pub mod umount;
 pub mod up;
@@ -57,7 +65,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
     let service = match &cli.command {
         Command::Node(args) => args.is_service(),
         Command::Cache(args) => args.is_service(),
-        command => matches!(command, Command::Mount(_) | Command::Replicate(_)),
+        command => matches!(command, Command::Mount(_) | Command::Replicate(_) | Command::Csi(_)),
     };
     telemetry::init(cli.globals.log_format, if service { LOG_SERVICE } else { LOG_TOOL });
     let globals = &cli.globals;
@@ -69,6 +77,10 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Umount(args) => umount::run(&args),
         Command::Sync(args) => sync::run(&args),
         Command::Status(args) => status::run(globals, &args),
+        Command::Top(args) => top::run(globals, &args),
+        Command::Profile(args) => profile::run(&args),
+        Command::Info(args) => info::run(globals, &args),
+        Command::Debug(args) => debug::run(globals, &args),
         Command::Place(args) => place::run(globals, &args),
         Command::Data(args) => data::run(globals, &args),
         Command::Replicate(args) => replicate::run(globals, &args),
@@ -82,6 +94,8 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Fsck(args) => fsck::run(globals, &args),
         Command::Wan(args) => wan::run(globals, &args),
         Command::Bench(args) => bench::run(&args),
+        Command::Csi(args) => csi::run(&args),
+        Command::Man(args) => man::run(&args),
         Command::Completion(args) => completion::run(&args),
         Command::Version(args) => version::run(&args),
     }

@@ -21,6 +21,7 @@ use super::cache::ring::{Asker, Ring};
 use super::client::{self, ClientOptions};
 use super::mount_host::{self, default_log, open_log};
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
+use super::observe::{self, AccessFile};
 use super::renewal::CertificateWatcher;
 use super::service::{self, Parent};
 use super::topology;
@@ -29,6 +30,7 @@ use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::http::{Address, Server};
 use crate::output::tell;
 use crate::units::ByteSize;
 use crate::{mounts, telemetry};
@@ -117,6 +119,8 @@ struct Plan {
     log: Option<PathBuf>,
     /// The rate of the mount's replicator, if it has one.
     replicate: Option<ByteSize>,
+    metrics: Option<Address>,
+    access_log: Option<PathBuf>,
 }
 
 /// Mounts; without `--foreground` returns when the mount answers.
@@ -220,11 +224,18 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         threads: settings.threads.unwrap_or(default.threads),
         kernel_cache: settings.kernel_cache.map_or(default.kernel_cache, Into::into),
     };
-    Ok(Plan { file, cluster, client_options, options, point, log: settings.log, replicate: settings.replicate })
+    let Settings { log, replicate, metrics, access_log, .. } = settings;
+    let access_log = access_log.as_deref().map(mounts::absolute);
+    if access_log.as_ref().is_some_and(|log| log.starts_with(&point)) {
+        return Err(Failure::new(Exit::Usage, "the access log would log itself: put it outside the mount"));
+    }
+    Ok(Plan { file, cluster, client_options, options, point, log, replicate, metrics, access_log })
 }
 
 /// Mounts and serves until a signal or an unmount.
 fn serve(plan: Plan, detached: bool) -> Result<Exit> {
+    let metrics = plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?;
+    plan.access_log.as_deref().map(AccessFile::check).transpose()?;
     let runtime = service::runtime()?;
     runtime.block_on(async move {
         let mut signals = service::signals()?;
@@ -272,7 +283,19 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         if !warnings.is_empty() {
             details["warnings"] = warnings.clone().into();
         }
+        if let Some(server) = metrics {
+            details["metrics"] = format!("http://{}/metrics", server.address).into();
+            let observer = mount.observer();
+            server.serve_metrics(move || observe::metrics(&observer.report()))?;
+        }
+        let _access_log = plan.access_log.clone().map(|path| AccessFile::start(path, mount.observer())).transpose()?;
         service::announce(&details);
+        tokio::spawn(async {
+            loop {
+                service::feed_watchdog();
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
         if detached {
             service::detach_stdio()?;
             log.reopen();

@@ -169,6 +169,12 @@ pub struct Settings {
     /// Also copy file contents into this region's bucket, up to so many bytes per second; see `globalfs data`
     #[arg(long, value_name = "SIZE", value_parser = super::replicate::rate)]
     pub replicate: Option<ByteSize>,
+    /// Serve Prometheus metrics at /metrics: on this port of loopback, or at an address such as 0.0.0.0:9401
+    #[arg(long, value_name = "PORT|ADDRESS")]
+    pub metrics: Option<crate::http::Address>,
+    /// Append a line of JSON for each request to this file; see `globalfs profile`
+    #[arg(long, value_name = "FILE")]
+    pub access_log: Option<PathBuf>,
 }
 
 impl Settings {

@@ -27,12 +27,13 @@ use super::renewal::{self, CertificateWatcher};
 use super::replicator::Replicator;
 use super::scrub_schedule::Schedule;
 use super::service::{self, Parent};
-use super::{bucket_watch, mirror, topology};
+use super::{bucket_watch, console, mirror, status, topology};
 use crate::args::Globals;
 use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
 use crate::config::{self, Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::http::{Address, Server};
 use crate::units::ByteSize;
 
 /// How often the node is asked whether it has failed, and which copies its groups lack.
@@ -50,6 +51,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
   globalfs node --config /etc/globalfs/cluster.toml --name eu-1
   globalfs node --config /etc/globalfs/cluster.toml --name eu-1 --found         at the cluster's very first start
   globalfs node --config /etc/globalfs/cluster.toml --name eu-1 --initialise    once, on a new disk in a running cluster
+  globalfs node --name eu-1 --metrics 0.0.0.0:9400 --console 8400
   RUST_LOG=debug globalfs node --name eu-1 --log-format json
   globalfs node drain eu-1                                                      all its replicas move elsewhere
 
@@ -82,6 +84,12 @@ pub struct NodeArgs {
     /// Memory budget; overrides limits.node_memory of the configuration
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_NODE_MEMORY", hide_env_values = true)]
     memory: Option<ByteSize>,
+    /// Serve Prometheus metrics at /metrics: on this port of loopback, or at an address such as 0.0.0.0:9400
+    #[arg(long, value_name = "PORT|ADDRESS", env = "GLOBALFS_METRICS", hide_env_values = true)]
+    metrics: Option<Address>,
+    /// Serve the console: on this port of loopback, or by HTTPS to browsers with a client certificate at another address
+    #[arg(long, value_name = "PORT|ADDRESS", env = "GLOBALFS_CONSOLE", hide_env_values = true)]
+    console: Option<Address>,
     #[command(flatten)]
     parent: Parent,
     #[command(subcommand)]
@@ -110,6 +118,8 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let cluster = live.cluster();
     let config = node_config(&cluster, args)?;
     let listen = config.listen;
+    let metrics = args.metrics.map(|address| Server::bind(address, "--metrics")).transpose()?;
+    let console = args.console.map(|address| Server::bind(address, "--console")).transpose()?;
     let runtime = service::runtime()?;
     let data = config.data_dir.clone();
     let RunningNode { mut node, mut rejoin } = rebuild::start(&cluster, cluster.node(args.name()?)?, config, &runtime)?;
@@ -119,7 +129,19 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     // Install handlers only now: a start can take long, and a signal may safely abort it.
     let signals = service::Signals::install(&runtime)?;
     collect(&cluster, args, &mut node, &runtime, &data)?;
-    service::announce(&json!({ "node": name, "listen": listen, "pid": std::process::id() }));
+    let (present, hosted) = (watch::Sender::new(cluster.clone()), watch::Sender::new(node.groups()));
+    let mut details = json!({ "node": name, "listen": listen, "pid": std::process::id() });
+    if let Some(server) = metrics {
+        details["metrics"] = format!("http://{}/metrics", server.address).into();
+        let (cluster, report) = (present.subscribe(), node.reporter());
+        server.serve_metrics(move || {
+            report().map(|own| status::node_metrics(&cluster.borrow(), &own)).unwrap_or_default()
+        })?;
+    }
+    if let Some(server) = console {
+        details["console"] = console::serve(server, cluster.node(name)?.clone(), present.subscribe())?.into();
+    }
+    service::announce(&details);
     tracing::info!(node = name, %listen, "ready");
     let (news, endpoint) = follow(&cluster, live, cluster.node(name)?, &runtime)?;
     let mut certificates = CertificateWatcher::watch(&cluster, Role::Node, name);
@@ -127,7 +149,6 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let client_options = ClientOptions::of_node(cluster.node(name)?, "replicator", cluster.timeouts.deadline);
     let replicator =
         (cluster.limits.replicate.0 > 0).then(|| Replicator::new(client_options, cluster.limits.replicate));
-    let (present, hosted) = (watch::Sender::new(cluster.clone()), watch::Sender::new(node.groups()));
     let watched = (present.subscribe(), hosted.subscribe());
     runtime.spawn(mirror::hold_orphans(cluster.node(name)?.clone(), endpoint.clone(), watched, node.open_files()));
     let (schedule, scrubs) = Schedule::new(cluster.node(name)?, &data, present.subscribe());
@@ -150,6 +171,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
             node.set_read_only(cluster.read_only_certificates());
             present.send_replace(cluster);
         }
+        service::feed_watchdog();
         hosted.send_replace(node.groups());
         node.note_scrubs(scrubs.borrow().clone());
         if let Some(replicator) = &replicator {

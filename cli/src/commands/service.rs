@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
+use sd_notify::NotifyState;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -108,8 +109,16 @@ fn allow_open_files() {
     }
 }
 
-/// Prints the ready line. A closed stdout is not an error.
+/// Tells systemd's watchdog, if there is one, that the caller's loop still turns. Call it about once a second.
+pub fn feed_watchdog() {
+    if sd_notify::watchdog_enabled().is_some() {
+        let _ = sd_notify::notify(&[NotifyState::Watchdog]);
+    }
+}
+
+/// Prints the ready line, and tells systemd. A closed stdout is not an error.
 pub fn announce(details: &serde_json::Value) {
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
     let mut stdout = std::io::stdout().lock();
     let _ = writeln!(stdout, "{READY} {details}").and_then(|()| stdout.flush());
 }

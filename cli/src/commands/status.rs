@@ -1,5 +1,6 @@
 //! `globalfs status`: collects every node's status and derives the health of the groups.
 
+mod alarms;
 mod copies;
 mod following;
 mod lag;
@@ -118,6 +119,25 @@ pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
     }))
 }
 
+/// What `--json` prints.
+pub async fn document(client: &Client, cluster: &Cluster, timeout: Duration) -> serde_json::Value {
+    let nodes = ask(client, cluster, timeout).await;
+    let groups: Vec<GroupView> = cluster.groups.iter().map(|group| view(cluster, group, &nodes)).collect();
+    as_json(cluster, &nodes, &groups)
+}
+
+/// What one node knows by itself. It speaks for the groups that it leads.
+pub fn node_metrics(cluster: &Cluster, status: &NodeStatus) -> String {
+    let nodes = [NodeReport {
+        name: &status.name,
+        region: &status.region,
+        address: &status.listen,
+        answer: Ok(status.clone()),
+    }];
+    let led = cluster.groups.iter().map(|group| view(cluster, group, &nodes)).filter(|view| view.has_primary);
+    metrics::of_node(status) + &metrics::details(cluster, &nodes, &led.collect::<Vec<_>>())
+}
+
 async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -> Vec<NodeReport<'a>> {
     let mut asked = Vec::new();
     for node in &cluster.nodes {
@@ -186,21 +206,11 @@ fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
     if nodes.iter().all(|node| node.answer.is_err()) {
         return Exit::Unavailable;
     }
-    let node_bad = |node: &NodeReport<'_>| node.answer.as_ref().map_or(true, |status| status.failure.is_some());
-    let quarantined = nodes.iter().any(|node| !quarantined(node).is_empty());
-    let bad = quarantined
-        || nodes.iter().any(node_bad)
-        || !links::broken(nodes).is_empty()
-        || broken_buckets(nodes).next().is_some()
-        || copies::missing(cluster, groups).any(|(_, missing)| missing.failed > 0 || missing.failure.is_some())
-        || lag::all(cluster, nodes, groups).iter().any(|lag| lag.time > cluster.timeouts.lag)
-        || cluster.regions.iter().any(|region| region.lost.is_some())
-        || groups.iter().any(|group| !group.has_primary || !group.digests_agree);
-    if bad { Exit::Problems } else { Exit::Done }
+    if alarms::all(cluster, nodes, groups).iter().any(|alarm| alarm.is_problem) { Exit::Problems } else { Exit::Done }
 }
 
 fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> serde_json::Value {
-    let unreachable = links::as_json(&links::broken(nodes));
+    let (unreachable, alarms) = (links::as_json(&links::broken(nodes)), alarms::all(cluster, nodes, groups));
     let (regions, lags) = (following::as_json(cluster, groups), lag::as_json(&lag::all(cluster, nodes, groups)));
     let nodes: Vec<_> = nodes
         .iter()
@@ -233,7 +243,7 @@ fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
         .collect();
     json!({
         "schema": 1, "cluster": cluster.name, "regions": regions, "nodes": nodes, "groups": groups,
-        "unreachable": unreachable, "region_lag": lags,
+        "unreachable": unreachable, "region_lag": lags, "alarms": alarms,
     })
 }
 

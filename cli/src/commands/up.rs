@@ -45,6 +45,7 @@ const RUNTIME_END: Duration = Duration::from_millis(100);
   globalfs up --wan geo3-fast                    with 7, 8 and 14 ms between the regions
   globalfs up --regions us,eu --nodes-per-region 3
   globalfs up -o create=immediate,deadline=10s   options of the mounts: see `globalfs mount --help`
+  globalfs up --console 8400                     with the console at http://localhost:8400/
   globalfs up --json                             one JSON line with everything when it is ready
 
 While it runs, try `globalfs status`, `globalfs wan cut us eu` and `globalfs explain PATH`. Logs are in DATA/log, \
@@ -75,6 +76,9 @@ pub struct UpArgs {
     /// Comma-separated options for all mounts; they apply to this run only
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
+    /// Let the first node serve the console on this port of loopback
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    console: Option<u16>,
     /// When ready, print one line of JSON instead of tables
     #[arg(long)]
     json: bool,
@@ -253,7 +257,11 @@ async fn bring_up_and_keep(
     let config = cluster.file.clone();
     let is_new = cluster.nodes.iter().all(|node| node.data.join(partition_replica::INITIALISE_MARKER).exists());
     for node in &cluster.nodes {
-        supervisor.start(node_spec(globals, layout, &config, &node.name, &node.region));
+        let mut spec = node_spec(globals, layout, &config, &node.name, &node.region);
+        if let Some(port) = args.console.filter(|_| node.id == cluster.nodes[0].id) {
+            spec.args.push(format!("--console={port}").into());
+        }
+        supervisor.start(spec);
     }
     let nodes_up = wait_ready(supervisor, |kind| *kind == Kind::Node, Some(NODES_TIMEOUT)).await?;
     if !nodes_up {

@@ -30,6 +30,7 @@ mod prefetch;
 mod ranges;
 mod read;
 mod removals;
+mod report;
 mod single_flight;
 mod warmup;
 mod write;

@@ -13,7 +13,7 @@ use super::directory_aliases::DirectoryAliases;
 use super::interrupts::signalled;
 use super::kernel_cache::KernelCaches;
 use super::name_leases::{DirectoryRequest, Place};
-use super::{FuseFilesystem, errno};
+use super::{FuseFilesystem, errno, timing};
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult, Thread, asked_by};
 use crate::signals::interrupted;
@@ -30,10 +30,11 @@ impl FuseFilesystem {
         work: impl Future<Output = T> + Send + 'static,
         give: impl FnOnce(T) + Send + 'static,
     ) {
-        let caches = self.caches.clone();
+        let (caches, timing) = (self.caches.clone(), timing::take());
         let answered = async move {
             let result = work.await;
             caches.settle().await;
+            let _current = timing::resume(timing);
             give(result);
         };
         self.runtime.spawn(answered.in_current_span());
@@ -117,6 +118,7 @@ impl EntryReplier {
     /// overtaken it.
     pub(super) fn reply_new(&self, attr: &Attr, reply: ReplyEntry) {
         self.fs.table.remember(attr);
+        self.fs.table.note_name(attr.ino, self.aliases.inode(self.parent.0), &self.name);
         reply.entry(&NO_TTL, &self.attr(attr), GENERATION);
     }
 
@@ -125,8 +127,12 @@ impl EntryReplier {
         match found {
             Ok(attr) => {
                 self.fs.note_look(attr.ino, self.asker);
-                self.fs.note_name(self.asker, self.aliases.inode(self.parent.0), &self.name, &attr);
+                let dir = self.aliases.inode(self.parent.0);
+                self.fs.note_name(self.asker, dir, &self.name, &attr);
                 let was_known = self.fs.table.remember(&attr);
+                if !matches!(&self.name[..], b"." | b"..") {
+                    self.fs.table.note_name(attr.ino, dir, &self.name);
+                }
                 let shown = self.attr(&attr);
                 let is_known = was_known && shown.ino.0 == attr.ino.0;
                 let attr_ttl = attr_ttl(&self.fs, &self.caches, shown.ino, &attr, &shown, is_known);
@@ -187,7 +193,10 @@ pub(super) fn attr_ttl(
 
 pub(super) fn reply_data(result: FsResult<Bytes>, reply: ReplyData) {
     match result {
-        Ok(bytes) => reply.data(&bytes),
+        Ok(bytes) => {
+            timing::note_bytes(bytes.len());
+            reply.data(&bytes);
+        }
         Err(error) => reply.error(errno(error)),
     }
 }

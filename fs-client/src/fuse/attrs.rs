@@ -98,6 +98,7 @@ impl FuseFilesystem {
         if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {
             return self.catch_up(req, size, reply);
         }
+        let Some(reply) = self.tell_activity(req, name, size, reply) else { return };
         if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {
             let fs = self.fs.clone();
             let work = async move { Ok(fs.warm(fs.node(ino), action, offset).await?.encode().into()) };

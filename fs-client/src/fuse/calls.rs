@@ -23,7 +23,7 @@ use super::convert::{
 };
 use super::counts::RequestKind;
 use super::opening::Caller;
-use super::{FuseFilesystem, configure, errno};
+use super::{FuseFilesystem, configure, errno, timing};
 use crate::fs::LockRequest;
 
 impl Filesystem for FuseFilesystem {
@@ -38,7 +38,7 @@ impl Filesystem for FuseFilesystem {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _span = self.begin(RequestKind::Lookup, req, parent);
+        let _span = self.begin_at(RequestKind::Lookup, req, parent, name);
         self.look_up(req, parent, name, reply);
     }
 
@@ -108,7 +108,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let _span = self.begin(RequestKind::Make, req, parent);
+        let _span = self.begin_at(RequestKind::Make, req, parent, name);
         match new_node(mode, rdev) {
             Ok(node) => self.make(req, parent, name, new_entry(node, mode, umask, owner), reply),
             Err(error) => reply.error(errno(error)),
@@ -125,18 +125,18 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let _span = self.begin(RequestKind::Make, req, parent);
+        let _span = self.begin_at(RequestKind::Make, req, parent, name);
         let node = NewNode::Directory { placement: None };
         self.make(req, parent, name, new_entry(node, mode, umask, owner), reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = self.begin(RequestKind::Remove, req, parent);
+        let _span = self.begin_at(RequestKind::Remove, req, parent, name);
         self.remove(req, parent, name, false, reply);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let _span = self.begin(RequestKind::Remove, req, parent);
+        let _span = self.begin_at(RequestKind::Remove, req, parent, name);
         self.remove(req, parent, name, true, reply);
     }
 
@@ -149,7 +149,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let _span = self.begin(RequestKind::Make, req, parent);
+        let _span = self.begin_at(RequestKind::Make, req, parent, link_name);
         let node = NewNode::Symlink { target: to_name(target.as_os_str()) };
         self.make(req, parent, link_name, new_entry(node, 0o777, 0, owner), reply);
     }
@@ -165,7 +165,7 @@ impl Filesystem for FuseFilesystem {
         owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let _span = self.begin(RequestKind::Rename, req, parent);
+        let _span = self.begin_at(RequestKind::Rename, req, parent, name);
         match rename_mode(flags, owner) {
             Ok(mode) => self.rename_entry(req, (parent, name), (newparent, newname), mode, reply),
             Err(error) => reply.error(errno(error)),
@@ -194,7 +194,7 @@ impl Filesystem for FuseFilesystem {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let _span = self.begin(RequestKind::Create, req, parent);
+        let _span = self.begin_at(RequestKind::Create, req, parent, name);
         let entry = new_entry(NewNode::File, mode, umask, owner);
         let caller = Caller::of(req).dropping(drops_privileges);
         self.create_file(req, (parent, name), entry, flags, caller, reply);
@@ -243,6 +243,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyWrite,
     ) {
         let _span = self.begin(RequestKind::Write, req, ino);
+        timing::note_bytes(data.len());
         match self.begin_write(req, ino, fh, offset, write_flags, flags) {
             Ok(request) => self.write_and_reply(request, data, reply),
             Err(error) => reply.error(errno(error)),

@@ -25,7 +25,7 @@ pub enum RequestKind {
     Other,
 }
 
-const NAMES: [&str; 20] = [
+pub const NAMES: [&str; 20] = [
     "lookup", "forget", "getattr", "setattr", "create", "make", "remove", "rename", "link", "open", "read", "write",
     "flush", "release", "fsync", "opendir", "readdir", "xattr", "lock", "other",
 ];

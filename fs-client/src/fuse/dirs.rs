@@ -87,6 +87,7 @@ impl FuseFilesystem {
                 }
                 if !dot {
                     fs.table.remember(&attr);
+                    fs.table.note_name(attr.ino, dir.ino, &entry.name);
                 }
             }
             reply.ok();

@@ -25,10 +25,12 @@ mod notify;
 mod opening;
 mod pages;
 mod reading;
+mod timing;
 mod unanswered;
 mod writing;
 
 use std::collections::HashMap;
+use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -56,6 +58,7 @@ pub use newest::SYNC_ATTRIBUTE;
 pub use notify::notify_of_changes;
 use opening::OpenHandle;
 use pages::Pages;
+pub use timing::Requests;
 
 /// Largest read or write in one request; the kernel's own limit unless raised by `fs.fuse.max_pages_limit`.
 pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
@@ -72,6 +75,7 @@ pub struct FuseFilesystem {
     caches: Arc<KernelCaches>,
     pages: Arc<Pages>,
     counts: Arc<Counts>,
+    requests: Arc<Requests>,
     interrupts: Arc<Interrupts>,
     dirs: Arc<Mutex<HashMap<u64, Arc<Directory>>>>,
     next_handle: Arc<AtomicU64>,
@@ -92,6 +96,8 @@ pub struct FuseSession {
     pub pages: Arc<Pages>,
     /// Limitations of this kernel, for the user.
     pub warnings: Vec<String>,
+    /// The durations of the kernel's requests.
+    pub requests: Arc<Requests>,
     /// Unmounts if `fusermount3` has mounted.
     pub unmounter: fuser::SessionUnmounter,
     /// The kernel's requests so far, by kind.
@@ -115,6 +121,7 @@ impl FuseFilesystem {
             runtime,
             aliases: Arc::default(),
             counts: Arc::new(counts::counts()),
+            requests: Arc::default(),
             interrupts: Arc::default(),
             dirs: Arc::default(),
             next_handle: Arc::new(AtomicU64::new(OpenHandle::STEP)),
@@ -133,13 +140,27 @@ impl FuseFilesystem {
         OpenHandle::new(self.next_handle.fetch_add(OpenHandle::STEP, Ordering::Relaxed), flags)
     }
 
-    /// Counts a request and enters its span.
-    fn begin(&self, kind: RequestKind, request: &Request, ino: INodeNo) -> EnteredSpan {
+    /// As [`Self::begin`], for a request about a name in a directory.
+    fn begin_at(
+        &self,
+        kind: RequestKind,
+        request: &Request,
+        dir: INodeNo,
+        name: &OsStr,
+    ) -> (EnteredSpan, timing::Current) {
+        let begun = self.begin(kind, request, dir);
+        timing::note_name(name);
+        begun
+    }
+
+    /// Counts and times a request, and enters its span.
+    fn begin(&self, kind: RequestKind, request: &Request, ino: INodeNo) -> (EnteredSpan, timing::Current) {
         self.counts.add(kind);
         if kind.is_awaited() {
             self.caches.heard_from(request.pid());
         }
-        tracing::debug_span!("fuse", request = request.request_id().0, op = kind.name(), ino = ino.0).entered()
+        let span = tracing::debug_span!("fuse", request = request.request_id().0, op = kind.name(), ino = ino.0);
+        (span.entered(), self.time(kind, request, || self.ino(ino)))
     }
 
     fn file(&self, ino: INodeNo) -> Result<Arc<OpenFile>, Errno> {
@@ -233,7 +254,7 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     config.n_threads = Some(options.threads.max(1));
     config.clone_fd = true;
     let filesystem = FuseFilesystem::new(fs.clone(), runtime.clone(), options);
-    let missing = filesystem.missing.clone();
+    let (missing, requests) = (filesystem.missing.clone(), filesystem.requests.clone());
     let (caches, pages, counts) = (filesystem.caches.clone(), filesystem.pages.clone(), filesystem.counts.clone());
     let mut session = match target {
         Target::Device(device) => {
@@ -270,6 +291,7 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
         notifier,
         pages,
         warnings,
+        requests,
         unmounter,
         #[cfg(test)]
         counts: counted,
@@ -288,6 +310,7 @@ fn helper_options(options: &MountOptions) -> Vec<MountOption> {
 }
 
 fn errno(errno: Errno) -> fuser::Errno {
+    timing::note_errno(errno);
     fuser::Errno::from_i32(errno.0)
 }
 

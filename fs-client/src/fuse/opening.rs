@@ -81,6 +81,7 @@ impl FuseFilesystem {
             && let Some(attr) = self.fs.draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
         {
             self.fs.table.remember(&attr);
+            self.fs.table.note_name(attr.ino, dir, &name);
             note_opened(&self.fs, attr.ino, handle);
             return reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
         }
@@ -103,6 +104,7 @@ impl FuseFilesystem {
             opening.settle().await;
             opening.end();
             fs.table.remember(&attr);
+            fs.table.note_name(attr.ino, dir, &name);
             Ok::<_, Errno>(file_attr(&fs.show(&attr)))
         };
         self.answer_to(req, work, move |shown| match shown {

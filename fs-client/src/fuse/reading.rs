@@ -20,7 +20,7 @@ impl FuseFilesystem {
         if let Some(bytes) = at_hand
             && self.caches.is_settled()
         {
-            return reply.data(&bytes);
+            return reply_data(Ok(bytes), reply);
         }
         let fs = self.fs.clone();
         let work = async move { fs.read(fs.settled_node(ino).await?, offset, size).await };

@@ -31,6 +31,7 @@ use multicast::ids::{GroupId, Level, ReplicaId, SessionId, VectorClock};
 use net::Endpoint;
 use tokio::sync::Semaphore;
 
+use crate::activity::{MountReport, NodeReport};
 use crate::config::{ClientConfig, Consistency, Limits, NodeInfo, OnCut, SessionResume};
 use crate::error::{Error, Result};
 use crate::volume::{BoxFuture, OrphanBox, Volume};
@@ -262,6 +263,15 @@ impl Volume for Engine {
     fn may_hold(&self, group: GroupId) -> bool {
         let is_registering = |permits: &Permits| permits.registering.try_lock().is_err();
         self.is_session_open(group) || self.permits.get(&group).is_some_and(is_registering)
+    }
+
+    fn report(&self) -> MountReport {
+        let node = |link: &Arc<Link>| {
+            let (name, region) = (link.node.name.clone(), link.node.region.clone());
+            Some(NodeReport { name, region, rtt_seconds: link.rtt()?.as_secs_f64() })
+        };
+        let answers = self.dispatcher.replies.all().map(|(kind, count)| (kind.to_owned(), count)).collect();
+        MountReport { nodes: self.links.all().iter().filter_map(node).collect(), answers, ..MountReport::default() }
     }
 
     fn is_read_only(&self) -> bool {

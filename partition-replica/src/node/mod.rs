@@ -188,6 +188,12 @@ impl Node {
         self.shared.status()
     }
 
+    /// As [`Node::status`], for another thread. It gives `None` after the node's end.
+    pub fn reporter(&self) -> impl Fn() -> Option<NodeStatus> + Send + Sync + use<> {
+        let shared = Arc::downgrade(&self.shared);
+        move || Some(shared.upgrade()?.status())
+    }
+
     /// The failure that stopped the node, if any, such as a failed log or a damaged state. The process should then
     /// exit.
     #[must_use]

@@ -1,13 +1,16 @@
 //! A client's connection: its ordered send queue and its requests in flight.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
+use std::time::Instant;
 
 use metadata::codec;
 use metadata::operate::OPERATOR;
-use metadata::protocol::{Reply, ToClient};
+use metadata::protocol::{Reply, Request, ToClient};
 use multicast::Level;
+use net::latency::{Meter, Reading};
 use net::{Connection, FrameSender, PeerName, Role, TrySendError};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -248,7 +251,7 @@ impl Client {
 
     fn issue(self: &Arc<Client>, request: u64, bytes: usize, kind: RequestClass) -> Ticket {
         self.in_flight(kind).add(bytes);
-        Ticket { client: self.clone(), request, bytes, kind }
+        Ticket { client: self.clone(), request, bytes, kind, timing: None }
     }
 }
 
@@ -268,13 +271,39 @@ pub struct Clients {
     connected: AtomicUsize,
     connected_max: usize,
     numbers: AtomicU64,
+    /// Updates, reads, and all other requests.
+    meters: [Arc<Meter>; 3],
 }
 
 impl Clients {
     /// Allows at most `connected_max` clients.
     pub fn new(connected_max: usize) -> Clients {
         let reports = Arc::new(Semaphore::new(REPORTS_MAX));
-        Clients { reports, connected: AtomicUsize::new(0), connected_max, numbers: AtomicU64::new(0) }
+        Clients {
+            reports,
+            connected: AtomicUsize::new(0),
+            connected_max,
+            numbers: AtomicU64::new(0),
+            meters: Default::default(),
+        }
+    }
+
+    /// Where such a request is counted.
+    pub fn meter(&self, request: &Request) -> &Arc<Meter> {
+        match request {
+            Request::Update { .. } => &self.meters[0],
+            Request::Read { .. } => &self.meters[1],
+            _ => &self.meters[2],
+        }
+    }
+
+    /// The totals of all requests, by kind.
+    pub fn readings(&self) -> BTreeMap<String, Reading> {
+        ["update", "read", "other"]
+            .into_iter()
+            .zip(&self.meters)
+            .map(|(kind, meter)| (kind.into(), meter.read()))
+            .collect()
     }
 
     /// Counts a new client; false at the limit.
@@ -338,9 +367,17 @@ pub struct Ticket {
     request: u64,
     bytes: usize,
     kind: RequestClass,
+    /// Where its duration is counted, its start, and its size.
+    timing: Option<(Arc<Meter>, Instant, usize)>,
 }
 
 impl Ticket {
+    /// Counts the request of this size when it ends.
+    pub fn timed(mut self, meter: &Arc<Meter>, bytes: usize) -> Ticket {
+        self.timing = Some((meter.clone(), Instant::now(), bytes));
+        self
+    }
+
     /// Sends the reply.
     pub fn reply(self, body: Reply) {
         self.client.push(&ToClient::Reply { request: self.request, body });
@@ -364,6 +401,9 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
+        if let Some((meter, began, bytes)) = &self.timing {
+            meter.record(began.elapsed(), *bytes as u64);
+        }
         self.client.in_flight(self.kind).remove(self.bytes);
         self.client.freed.notify_waiters();
     }

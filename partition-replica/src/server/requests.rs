@@ -77,7 +77,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
                 burst.wake();
                 ticket = client.admit(message.request, bytes, kind, max).await;
             }
-            match ticket {
+            match ticket.map(|ticket| ticket.timed(shared.clients.meter(&message.body), frame.len())) {
                 Some(ticket) => handle(shared, message.body, ticket, &mut burst),
                 None => client.push(&ToClient::Reply {
                     request: message.request,

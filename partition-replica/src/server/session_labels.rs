@@ -1,22 +1,25 @@
 //! The owners of sessions, as reported by their clients, so that the status can show whose commands are waiting.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use multicast::ids::SessionId;
 use parking_lot::Mutex;
 
-use crate::status::UnfinishedStatus;
+use crate::status::{SessionStatus, UnfinishedStatus};
 
 /// Most sessions remembered. A client that invents more only evicts other sessions' labels.
 const SESSIONS_MAX: usize = 16_384;
+const LISTED_MAX: usize = 1024;
 /// Longer labels are truncated.
 const LABEL_CHARS_MAX: usize = 200;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 struct SessionOwner {
     /// The name in the certificate.
     client: String,
     label: String,
+    heard: Instant,
 }
 
 /// A bounded map from sessions to their owners.
@@ -29,15 +32,15 @@ impl SessionLabels {
     /// Records the client and label of a new session. Returns the truncated label.
     pub fn on_open(&self, session: SessionId, client: &str, label: &str) -> String {
         let label: String = label.chars().take(LABEL_CHARS_MAX).collect();
-        self.put(session, SessionOwner { client: client.to_owned(), label: label.clone() });
+        self.put(session, SessionOwner { client: client.to_owned(), label: label.clone(), heard: Instant::now() });
         label
     }
 
     /// Records the client of a session that is unknown here; another node may have its label.
     pub fn on_keep_alive(&self, session: SessionId, client: &str) {
-        let is_known = self.sessions.lock().contains_key(&session);
+        let is_known = self.sessions.lock().get_mut(&session).map(|owner| owner.heard = Instant::now()).is_some();
         if !is_known {
-            self.put(session, SessionOwner { client: client.to_owned(), label: String::new() });
+            self.put(session, SessionOwner { client: client.to_owned(), label: String::new(), heard: Instant::now() });
         }
     }
 
@@ -55,6 +58,21 @@ impl SessionLabels {
             command.client = Some(owner.client.clone());
             command.label = Some(owner.label.clone()).filter(|label| !label.is_empty());
         }
+    }
+
+    /// The sessions that were opened here, those that were heard last first.
+    pub fn list(&self) -> Vec<SessionStatus> {
+        let status = |(session, owner): (&SessionId, &SessionOwner)| SessionStatus {
+            session: session.to_string(),
+            client: owner.client.clone(),
+            label: owner.label.clone(),
+            silence_ms: owner.heard.elapsed().as_millis() as u64,
+        };
+        let mut all: Vec<_> =
+            self.sessions.lock().iter().filter(|(_, owner)| !owner.label.is_empty()).map(status).collect();
+        all.sort_by_key(|session| session.silence_ms);
+        all.truncate(LISTED_MAX);
+        all
     }
 
     fn put(&self, session: SessionId, owner: SessionOwner) {

@@ -1,20 +1,14 @@
 //! The status in the Prometheus text format.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
 use multicast::ids::GroupId;
-use partition_replica::status::{MissingCopies, ScrubStatus};
+use partition_replica::status::{GroupStatus, MissingCopies, NodeStatus, ScrubStatus};
 
 use super::{GroupView, NodeReport, copies, lag};
 use crate::commands::data::region_name;
 use crate::config::Cluster;
-
-/// One labelled value of a metric.
-struct Sample {
-    labels: String,
-    value: f64,
-}
+use crate::metrics::{Sample, labels, put, put_histogram};
 
 /// Renders all metrics.
 pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
@@ -33,6 +27,41 @@ pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
     put(&mut text, "group_voters_up", "Voters that answer, on the disks that the group knows", voters_up);
     let agree = of_group(|view| f64::from(u8::from(view.digests_agree)));
     put(&mut text, "group_digests_agree", "0 if the voters' states differ", agree);
+    text + &details(cluster, nodes, groups)
+}
+
+/// The figures of one node's process and replicas.
+pub fn of_node(status: &NodeStatus) -> String {
+    let (mut text, storage) = (String::new(), &status.storage);
+    put_histogram(&mut text, "node_request_seconds", "Requests of clients, from arrival to reply", &status.requests);
+    let bytes = status.requests.iter().map(|(op, reading)| Sample::new(&[("op", op)], reading.bytes as f64));
+    put(&mut text, "node_request_bytes_total", "Their bytes", bytes);
+    for (name, help, value) in [
+        ("node_uptime_seconds", "Time since its start", status.uptime_ms / 1000),
+        ("node_clients", "Connected clients", status.clients as u64),
+        ("node_resident_bytes", "Its memory", storage.resident_bytes),
+        ("node_log_bytes", "Its log on disk", storage.log_bytes),
+        ("node_log_flushes_total", "Flushes of the log", storage.log_flushes),
+        ("node_state_bytes", "Its state on disk", storage.state_bytes),
+        ("node_state_cache_bytes", "The state's cache", storage.state_cache_bytes),
+        ("node_state_stalled", "1 while its disk is too slow for the state", storage.state_stalled.into()),
+    ] {
+        put(&mut text, name, help, [Sample::new(&[], value as f64)]);
+    }
+    let mut of_replicas = |name, help, value: fn(&GroupStatus) -> f64| {
+        put(&mut text, name, help, status.groups.iter().map(|one| Sample::new(&[("group", &one.name)], value(one))));
+    };
+    of_replicas("replica_is_primary", "1 if this node leads the group", |one| u8::from(one.role == "primary").into());
+    of_replicas("replica_is_quarantined", "1 if its state has diverged", |one| {
+        u8::from(one.quarantine.is_some()).into()
+    });
+    of_replicas("replica_applied_entries_total", "Its position in the log", |one| one.applied_index as f64);
+    text
+}
+
+/// The figures that one node can give as well as all together.
+pub fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
+    let mut text = String::new();
     let lags = groups.iter().flat_map(|view| {
         let behind = lag(cluster, view).into_iter();
         behind.map(|(node, lag)| {
@@ -100,7 +129,7 @@ fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
     put(text, "commands_waiting", "Commands that wait for another group", count);
     let oldest = waiting.iter().map(|(labels, (_, ms))| Sample { labels: labels.clone(), value: seconds(*ms) });
     put(text, "commands_waiting_seconds_max", "For how long the oldest of them has waited", oldest);
-    put(text, "group_silent_seconds", "For how long a group has not answered another one", silent.into_iter());
+    put(text, "group_silent_seconds", "For how long a group has not answered another one", silent);
 }
 
 /// Metrics of the links between nodes, and of buckets.
@@ -126,32 +155,4 @@ fn connectivity(text: &mut String, nodes: &[NodeReport<'_>]) {
 
 fn seconds(ms: u64) -> f64 {
     ms as f64 / 1000.0
-}
-
-fn put(text: &mut String, name: &str, help: &str, samples: impl Iterator<Item = Sample>) {
-    // Writing to a string cannot fail.
-    let _ = writeln!(text, "# HELP globalfs_{name} {help}\n# TYPE globalfs_{name} gauge");
-    for Sample { labels, value } in samples {
-        let _ = writeln!(text, "globalfs_{name}{{{labels}}} {value}");
-    }
-}
-
-fn labels(pairs: &[(&str, &str)]) -> String {
-    let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    pairs.iter().map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect::<Vec<_>>().join(",")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn labels_are_escaped_as_the_format_wants() {
-        assert_eq!(labels(&[("a", "b"), ("c", "x\"y\\z\n")]), r#"a="b",c="x\"y\\z\n""#);
-        let mut text = String::new();
-        let samples = [Sample { labels: labels(&[("group", "us")]), value: 2.5 }];
-        put(&mut text, "up", "Whether", samples.into_iter());
-        let expected = "# HELP globalfs_up Whether\n# TYPE globalfs_up gauge\nglobalfs_up{group=\"us\"} 2.5\n";
-        assert_eq!(text, expected);
-    }
 }

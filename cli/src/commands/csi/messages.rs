@@ -1,0 +1,154 @@
+//! The messages of the Container Storage Interface, version 1, with only the fields that the driver uses. They are
+//! declared here because generated ones would need `protoc` in every build.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+pub type Map = BTreeMap<String, String>;
+
+/// Also stands for messages whose fields do not matter.
+#[derive(Clone, PartialEq, Message)]
+pub struct Empty {}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct PluginInfo {
+    #[prost(string, tag = 1)]
+    pub name: String,
+    #[prost(string, tag = 2)]
+    pub vendor_version: String,
+}
+
+/// The capabilities of the plugin and of the controller have the same shape.
+#[derive(Clone, PartialEq, Message)]
+pub struct Capabilities {
+    #[prost(message, repeated, tag = 1)]
+    pub capabilities: Vec<Capability>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Capability {
+    #[prost(message, optional, tag = 1)]
+    pub service: Option<Enumerated>,
+}
+
+/// A message that wraps one value of an enumeration.
+#[derive(Clone, PartialEq, Message)]
+pub struct Enumerated {
+    #[prost(int32, tag = 1)]
+    pub value: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct NodeInfo {
+    #[prost(string, tag = 1)]
+    pub node_id: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct VolumeCapability {
+    /// Absent for a block device.
+    #[prost(message, optional, tag = 2)]
+    pub mount: Option<MountVolume>,
+    #[prost(message, optional, tag = 3)]
+    pub access_mode: Option<Enumerated>,
+}
+
+impl VolumeCapability {
+    /// `SINGLE_NODE_READER_ONLY` or `MULTI_NODE_READER_ONLY`.
+    pub fn only_reads(&self) -> bool {
+        self.access_mode.as_ref().is_some_and(|mode| matches!(mode.value, 2 | 3))
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct MountVolume {
+    #[prost(string, tag = 1)]
+    pub fs_type: String,
+    #[prost(string, repeated, tag = 2)]
+    pub mount_flags: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct CreateVolume {
+    #[prost(string, tag = 1)]
+    pub name: String,
+    #[prost(message, optional, tag = 2)]
+    pub capacity_range: Option<CapacityRange>,
+    #[prost(message, repeated, tag = 3)]
+    pub volume_capabilities: Vec<VolumeCapability>,
+    #[prost(btree_map = "string, string", tag = 4)]
+    pub parameters: Map,
+    #[prost(message, optional, tag = 6)]
+    pub volume_content_source: Option<Empty>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct CapacityRange {
+    #[prost(int64, tag = 1)]
+    pub required_bytes: i64,
+    #[prost(int64, tag = 2)]
+    pub limit_bytes: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Created {
+    #[prost(message, optional, tag = 1)]
+    pub volume: Option<Volume>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Volume {
+    #[prost(int64, tag = 1)]
+    pub capacity_bytes: i64,
+    #[prost(string, tag = 2)]
+    pub volume_id: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct DeleteVolume {
+    #[prost(string, tag = 1)]
+    pub volume_id: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Validate {
+    #[prost(string, tag = 1)]
+    pub volume_id: String,
+    #[prost(message, repeated, tag = 3)]
+    pub volume_capabilities: Vec<VolumeCapability>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Validated {
+    #[prost(message, optional, tag = 1)]
+    pub confirmed: Option<Confirmed>,
+    #[prost(string, tag = 2)]
+    pub message: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Confirmed {
+    #[prost(message, repeated, tag = 2)]
+    pub volume_capabilities: Vec<VolumeCapability>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Publish {
+    #[prost(string, tag = 1)]
+    pub volume_id: String,
+    #[prost(string, tag = 4)]
+    pub target_path: String,
+    #[prost(message, optional, tag = 5)]
+    pub volume_capability: Option<VolumeCapability>,
+    #[prost(bool, tag = 6)]
+    pub readonly: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Unpublish {
+    #[prost(string, tag = 1)]
+    pub volume_id: String,
+    #[prost(string, tag = 2)]
+    pub target_path: String,
+}

@@ -1,0 +1,136 @@
+//! `globalfs csi`: a driver for Kubernetes. It has no state, and serves no file itself: volumes are bind mounts of
+//! directories in a mount that another process serves. So the driver can restart at any time.
+
+mod messages;
+mod volumes;
+
+use std::convert::Infallible;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::json;
+use tokio::net::UnixListener;
+use tonic::Status;
+use tonic::body::Body;
+
+use self::messages::{Capabilities, Capability, Empty, Enumerated, NodeInfo, PluginInfo};
+use self::volumes::Volumes;
+use super::service;
+use crate::exit::{Exit, Failure, OrExit, Result};
+
+const DRIVER: &str = "csi.globalfs.io";
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs csi --endpoint unix:///csi/csi.sock --mount /var/lib/globalfs-csi/mount --node-id worker-1
+
+The manifests in packaging/kubernetes start it, and the mount beside it. A volume's id is its path in the file system.")]
+pub struct CsiArgs {
+    /// The socket to listen on
+    #[arg(long, value_name = "unix://PATH", env = "CSI_ENDPOINT", hide_env_values = true)]
+    endpoint: String,
+    /// The point at which GlobalFS is mounted, or will be
+    #[arg(long, value_name = "DIR")]
+    mount: PathBuf,
+    /// This machine's name in Kubernetes [default: its host name]
+    #[arg(long, value_name = "NAME")]
+    node_id: Option<String>,
+}
+
+struct Driver {
+    node_id: String,
+    volumes: Volumes,
+}
+
+/// Serves until a signal arrives.
+pub fn run(args: &CsiArgs) -> Result<Exit> {
+    let socket = Path::new(args.endpoint.strip_prefix("unix://").unwrap_or(&args.endpoint));
+    if !socket.is_absolute() {
+        return Err(Failure::new(Exit::Usage, "--endpoint must be a socket, such as unix:///csi/csi.sock"));
+    }
+    let node_id =
+        args.node_id.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+    let (driver, runtime) = (Arc::new(Driver { node_id, volumes: Volumes::new(&args.mount) }), service::runtime()?);
+    let served = runtime.block_on(async {
+        let mut signals = service::signals()?;
+        // An earlier driver has left it.
+        if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
+            let _ = std::fs::remove_file(socket);
+        }
+        let listener =
+            UnixListener::bind(socket).or_exit_with(Exit::Exists, || format!("--endpoint {}", socket.display()))?;
+        service::announce(&json!({ "csi": DRIVER, "endpoint": args.endpoint, "pid": std::process::id() }));
+        loop {
+            let (stream, _) = tokio::select! {
+                accepted = listener.accept() => accepted.or_exit(Exit::Failed)?,
+                _ = signals.recv() => return Ok(Exit::Done),
+            };
+            let driver = driver.clone();
+            let answer = hyper::service::service_fn(move |request| route(driver.clone(), request));
+            tokio::spawn(
+                hyper::server::conn::http2::Builder::new(TokioExecutor::new())
+                    .serve_connection(TokioIo::new(stream), answer),
+            );
+        }
+    });
+    // A call may hang in the mount. Kubernetes repeats it.
+    runtime.shutdown_background();
+    served
+}
+
+async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::Result<Response<Body>, Infallible> {
+    let method = request.uri().path().strip_prefix("/csi.v1.").unwrap_or_default().to_owned();
+    let call = (driver, request);
+    Ok(match method.as_str() {
+        "Identity/GetPluginInfo" => {
+            unary(call, |_, _: Empty| {
+                Ok(PluginInfo { name: DRIVER.into(), vendor_version: env!("CARGO_PKG_VERSION").into() })
+            })
+            .await
+        }
+        // `CONTROLLER_SERVICE` and `CREATE_DELETE_VOLUME` are both 1.
+        "Identity/GetPluginCapabilities" | "Controller/ControllerGetCapabilities" => {
+            unary(call, |_, _: Empty| {
+                Ok(Capabilities { capabilities: vec![Capability { service: Some(Enumerated { value: 1 }) }] })
+            })
+            .await
+        }
+        "Identity/Probe" | "Node/NodeGetCapabilities" => unary(call, |_, _: Empty| Ok(Empty {})).await,
+        "Node/NodeGetInfo" => unary(call, |driver, _: Empty| Ok(NodeInfo { node_id: driver.node_id.clone() })).await,
+        "Controller/CreateVolume" => unary(call, |driver, asked| driver.volumes.create(&asked)).await,
+        "Controller/DeleteVolume" => unary(call, |driver, asked| driver.volumes.delete(&asked)).await,
+        "Controller/ValidateVolumeCapabilities" => unary(call, |driver, asked| driver.volumes.validate(asked)).await,
+        "Node/NodePublishVolume" => unary(call, |driver, asked| driver.volumes.publish(&asked)).await,
+        "Node/NodeUnpublishVolume" => unary(call, |driver, asked| driver.volumes.unpublish(&asked)).await,
+        _ => Status::unimplemented(format!("GlobalFS does not support {method}")).into_http(),
+    })
+}
+
+/// Decodes a call, and runs `work`, which may block.
+async fn unary<Asked, Answer>(
+    (driver, request): (Arc<Driver>, Request<Incoming>),
+    work: fn(&Driver, Asked) -> std::result::Result<Answer, Status>,
+) -> Response<Body>
+where
+    Asked: prost::Message + Default + 'static,
+    Answer: prost::Message + 'static,
+{
+    let method = request.uri().path().to_owned();
+    let service = tower::service_fn(move |asked: tonic::Request<Asked>| {
+        let (driver, method) = (driver.clone(), method.clone());
+        async move {
+            let done = tokio::task::spawn_blocking(move || work(&driver, asked.into_inner())).await;
+            let answer = done.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
+            answer
+                .map(tonic::Response::new)
+                .inspect_err(|status| tracing::warn!(method, problem = status.message(), "a call has failed"))
+        }
+    });
+    tonic::server::Grpc::new(tonic_prost::ProstCodec::<Answer, Asked>::default()).unary(service, request).await
+}

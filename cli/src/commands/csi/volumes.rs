@@ -1,0 +1,310 @@
+//! Volumes are directories. An id is a path in the file system, and is resolved without symbolic links, which pods could
+//! plant.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags, XattrFlags};
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags};
+use tonic::Status;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::messages::{
+    Confirmed, CreateVolume, Created, DeleteVolume, Empty, Publish, Unpublish, Validate, Validated, Volume,
+    VolumeCapability,
+};
+use crate::mounts;
+
+/// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
+const CAPACITY: &str = "trusted.globalfs.capacity";
+const PARENT_DEFAULT: &str = "/kubernetes";
+/// The interface's limit.
+const ID_BYTES_MAX: usize = 128;
+const NAME_BYTES_MAX: usize = 64;
+
+type Result<T> = std::result::Result<T, Status>;
+
+pub struct Volumes {
+    mount: PathBuf,
+    /// The volumes and targets that calls are working on.
+    busy: Mutex<BTreeSet<String>>,
+}
+
+struct Turn<'a>(&'a Volumes, String);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.busy.lock().remove(&self.1);
+    }
+}
+
+fn failed<E: Display>(what: &str) -> impl Fn(E) -> Status {
+    move |error| Status::internal(format!("{what}: {error}"))
+}
+
+fn require(is_given: bool, what: &str) -> Result<()> {
+    if is_given { Ok(()) } else { Err(Status::invalid_argument(format!("{what} is missing"))) }
+}
+
+fn check_capabilities<'a>(mut all: impl Iterator<Item = &'a VolumeCapability>) -> Result<()> {
+    match all.all(|one| one.mount.is_some()) {
+        true => Ok(()),
+        false => Err(Status::invalid_argument("GlobalFS has no block devices: use volumeMode Filesystem")),
+    }
+}
+
+/// The path of an open directory, whatever happens to its names.
+fn path_of(directory: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
+}
+
+fn capacity(directory: &OwnedFd) -> Result<Option<i64>> {
+    let mut value = [0; 32];
+    match rustix::fs::fgetxattr(directory, CAPACITY, &mut value[..]) {
+        Ok(len) => String::from_utf8_lossy(&value[..len]).parse().map(Some).map_err(failed(CAPACITY)),
+        Err(Errno::NODATA) => Ok(None),
+        Err(errno) => Err(failed(CAPACITY)(errno)),
+    }
+}
+
+impl Volumes {
+    pub fn new(mount: &Path) -> Volumes {
+        Volumes { mount: mounts::absolute(mount), busy: Mutex::default() }
+    }
+
+    fn turn(&self, key: &str) -> Result<Turn<'_>> {
+        match self.busy.lock().insert(key.into()) {
+            true => Ok(Turn(self, key.into())),
+            false => Err(Status::aborted(format!("another call is working on {key}"))),
+        }
+    }
+
+    /// The mount's root. Without this check, volumes would end up on the machine's own disk.
+    fn root(&self) -> Result<OwnedFd> {
+        let away = |why: &dyn Display| {
+            Status::unavailable(format!("GlobalFS is not mounted at {}: {why}", self.mount.display()))
+        };
+        let root = rustix::fs::open(&self.mount, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
+            .map_err(|errno| away(&errno))?;
+        let mut report = vec![0; fs_client::activity::ATTRIBUTE_BYTES_MAX];
+        let asked = rustix::fs::fgetxattr(&root, fs_client::activity::REPORT_ATTRIBUTE, &mut report[..]);
+        asked.map(|_| root).map_err(|_| away(&"see the log of the mount's pod"))
+    }
+
+    fn check_writable(&self) -> Result<()> {
+        if rustix::fs::fstatvfs(self.root()?).map_err(failed("the mount"))?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+            return Err(Status::failed_precondition(
+                "GlobalFS is mounted read-only here, as on a mirror: create and change volumes in a region that may write, \
+                 and use them here as static volumes with ReadOnlyMany",
+            ));
+        }
+        Ok(())
+    }
+
+    fn open(&self, id: &str) -> Result<Option<OwnedFd>> {
+        if id.split('/').any(|name| name == "..") {
+            return Err(Status::invalid_argument(format!("{id:?} has `..` in it")));
+        }
+        let (root, path) = (self.root()?, format!("./{id}"));
+        let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
+        let open = || rustix::fs::openat2(&root, &path, flags, Mode::empty(), resolve);
+        // Another machine may just have made it.
+        let again = |errno| match errno {
+            Errno::NOENT => {
+                rustix::fs::fgetxattr(&root, fs_client::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]).and_then(|_| open())
+            }
+            _ => Err(errno),
+        };
+        match open().or_else(again) {
+            Ok(directory) => Ok(Some(directory)),
+            Err(Errno::NOENT) => Ok(None),
+            Err(Errno::LOOP | Errno::NOTDIR) => {
+                Err(Status::invalid_argument(format!("{id} is no directory, or is behind a symbolic link")))
+            }
+            Err(errno) => Err(failed(id)(errno)),
+        }
+    }
+
+    fn find(&self, id: &str) -> Result<OwnedFd> {
+        self.open(id)?.ok_or_else(|| Status::not_found(format!("GlobalFS has no directory {id}")))
+    }
+
+    /// Opens a directory, after making it and those above it if need be.
+    fn make(&self, id: &str) -> Result<OwnedFd> {
+        if let Some(directory) = self.open(id)? {
+            return Ok(directory);
+        }
+        let (parent, name) = id.rsplit_once('/').unwrap_or(("", id));
+        match rustix::fs::mkdirat(self.make(parent)?, name, Mode::from_raw_mode(0o755)) {
+            Ok(()) | Err(Errno::EXIST) => self.find(id),
+            Err(errno) => Err(failed(id)(errno)),
+        }
+    }
+
+    pub fn create(&self, asked: &CreateVolume) -> Result<Created> {
+        require(!asked.name.is_empty(), "the name")?;
+        require(!asked.volume_capabilities.is_empty(), "a capability")?;
+        check_capabilities(asked.volume_capabilities.iter())?;
+        let id = id_for(asked)?;
+        let (least, most) =
+            asked.capacity_range.as_ref().map_or((0, 0), |range| (range.required_bytes, range.limit_bytes));
+        let (_turn, ()) = (self.turn(&id)?, self.check_writable()?);
+        let directory = self.make(&id)?;
+        let capacity_bytes = match capacity(&directory)? {
+            Some(has) if has >= least && (most == 0 || has <= most) => has,
+            Some(has) => return Err(Status::already_exists(format!("{id} exists with {has} bytes"))),
+            // It would be deleted with the volume.
+            None if !mounts::is_empty(&path_of(&directory)).map_err(failed(&id))? => {
+                return Err(Status::already_exists(format!("{id} has files, and is no volume of this driver")));
+            }
+            None => {
+                let size = if least > 0 { least } else { most.max(0) };
+                // Pods run as any user.
+                rustix::fs::fchmod(&directory, Mode::from_raw_mode(0o777)).map_err(failed(&id))?;
+                rustix::fs::fsetxattr(&directory, CAPACITY, size.to_string().as_bytes(), XattrFlags::empty())
+                    .map_err(failed(&id))?;
+                size
+            }
+        };
+        rustix::fs::fsync(&directory).map_err(failed(&id))?;
+        if let Some(group) = asked.parameters.get("group") {
+            self.place(&id, group)?;
+        }
+        Ok(Created { volume: Some(Volume { capacity_bytes, volume_id: id }) })
+    }
+
+    fn place(&self, id: &str, group: &str) -> Result<()> {
+        let mut command = Command::new("/proc/self/exe");
+        command.args(["place", "set", &format!("--group={group}")]).arg(self.mount.join(&id[1..]));
+        let output = command.output().map_err(failed("globalfs place set"))?;
+        if !output.status.success() {
+            return Err(Status::internal(format!(
+                "parameter group: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            )));
+        }
+        Ok(())
+    }
+
+    pub fn delete(&self, DeleteVolume { volume_id: id }: &DeleteVolume) -> Result<Empty> {
+        require(!id.is_empty(), "the volume's id")?;
+        let _turn = self.turn(id)?;
+        let Some(directory) = self.open(id)? else { return Ok(Empty {}) };
+        self.check_writable()?;
+        let (parent, name) = id.rsplit_once('/').unwrap_or(("", id));
+        if capacity(&directory)?.is_none() || ["", "."].contains(&name) {
+            return Err(Status::failed_precondition(format!(
+                "this driver has not made {id}, so it does not delete it: use the policy Retain"
+            )));
+        }
+        let parent = self.find(parent)?;
+        fs::remove_dir_all(path_of(&parent).join(name)).map_err(failed(id))?;
+        rustix::fs::fsync(parent).map(|()| Empty {}).map_err(failed(id))
+    }
+
+    pub fn validate(&self, Validate { volume_id, volume_capabilities }: Validate) -> Result<Validated> {
+        require(!volume_id.is_empty(), "the volume's id")?;
+        require(!volume_capabilities.is_empty(), "a capability")?;
+        self.find(&volume_id)?;
+        let only_reads = volume_capabilities.iter().all(VolumeCapability::only_reads);
+        Ok(
+            match check_capabilities(volume_capabilities.iter())
+                .and_then(|()| if only_reads { Ok(()) } else { self.check_writable() })
+            {
+                Ok(()) => Validated { confirmed: Some(Confirmed { volume_capabilities }), message: String::new() },
+                Err(refusal) => Validated { confirmed: None, message: refusal.message().into() },
+            },
+        )
+    }
+
+    pub fn publish(
+        &self,
+        Publish { volume_id: id, target_path: target, volume_capability, readonly }: &Publish,
+    ) -> Result<Empty> {
+        require(!id.is_empty(), "the volume's id")?;
+        require(!target.is_empty(), "the target path")?;
+        require(volume_capability.is_some(), "the capability")?;
+        check_capabilities(volume_capability.iter())?;
+        let mut flags =
+            mount_flags(volume_capability.iter().flat_map(|one| &one.mount).flat_map(|mount| &mount.mount_flags))?;
+        if *readonly || volume_capability.iter().any(VolumeCapability::only_reads) {
+            flags |= MountFlags::RDONLY;
+        }
+        if !flags.contains(MountFlags::RDONLY) {
+            self.check_writable()?;
+        }
+        let (_turn, directory) = (self.turn(target)?, self.find(id)?);
+        let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
+        if mounts::mounted_at(target.as_ref()).map_err(failed(target))?.is_some() {
+            match identity(target.as_ref()) {
+                Ok(there) if identity(&path_of(&directory)).is_ok_and(|own| own == there) => {
+                    return restrict(target, flags);
+                }
+                Ok(_) => return Err(Status::already_exists(format!("another volume is mounted at {target}"))),
+                // It is of a mount whose process has ended.
+                Err(_) => rustix::mount::unmount(target, UnmountFlags::DETACH).map_err(failed(target))?,
+            }
+        }
+        fs::create_dir_all(target).map_err(failed(target))?;
+        rustix::mount::mount_bind(path_of(&directory), target).map_err(failed(target))?;
+        restrict(target, flags).inspect_err(|_| _ = rustix::mount::unmount(target, UnmountFlags::DETACH))
+    }
+
+    pub fn unpublish(&self, Unpublish { volume_id, target_path: target }: &Unpublish) -> Result<Empty> {
+        require(!volume_id.is_empty(), "the volume's id")?;
+        require(!target.is_empty(), "the target path")?;
+        let _turn = self.turn(target)?;
+        mounts::detach_all(target.as_ref()).map_err(failed(target))?;
+        match fs::remove_dir(target) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(target)(error)),
+            _ => Ok(Empty {}),
+        }
+    }
+}
+
+fn restrict(target: &str, flags: MountFlags) -> Result<Empty> {
+    rustix::mount::mount_remount(target, flags | MountFlags::BIND, "").map(|()| Empty {}).map_err(failed(target))
+}
+
+/// Any machine with a client key can make devices and set-id files, so volumes honour neither.
+fn mount_flags<'a>(mut options: impl Iterator<Item = &'a String>) -> Result<MountFlags> {
+    options.try_fold(MountFlags::NODEV | MountFlags::NOSUID, |flags, option| match option.as_str() {
+        "ro" => Ok(flags | MountFlags::RDONLY),
+        "noexec" => Ok(flags | MountFlags::NOEXEC),
+        "rw" | "nodev" | "nosuid" => Ok(flags),
+        _ => Err(Status::invalid_argument(format!(
+            "mount option {option:?} is not ro or noexec: give it to the mount's pod"
+        ))),
+    })
+}
+
+fn id_for(CreateVolume { name, parameters, volume_content_source, .. }: &CreateVolume) -> Result<String> {
+    let is_known =
+        |key: &&String| ["parent", "group"].contains(&key.as_str()) || key.starts_with("csi.storage.k8s.io/");
+    if let Some(key) = parameters.keys().find(|key| !is_known(key)) {
+        return Err(Status::invalid_argument(format!("parameter {key:?} is not known; there are parent and group")));
+    }
+    if volume_content_source.is_some() {
+        return Err(Status::invalid_argument("GlobalFS has no snapshots or clones of volumes"));
+    }
+    let is_plain =
+        name.len() <= NAME_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let name = if is_plain { name.clone() } else { format!("volume_{:032x}", xxh3_128(name.as_bytes())) };
+    let parent =
+        parameters.get("parent").map_or(PARENT_DEFAULT, String::as_str).split('/').filter(|name| !name.is_empty());
+    let id: String = parent.chain([name.as_str()]).flat_map(|name| ["/", name]).collect();
+    if id.len() > ID_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "{id} is longer than {ID_BYTES_MAX} bytes: choose a shorter parent"
+        )));
+    }
+    Ok(id)
+}

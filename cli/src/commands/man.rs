@@ -1,0 +1,25 @@
+//! `globalfs man`.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use clap::{Args, CommandFactory};
+
+use crate::args::Cli;
+use crate::exit::{Exit, Result};
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  globalfs man /usr/local/share/man/man1 && man globalfs-mount")]
+pub struct ManArgs {
+    /// The directory for the pages; it is created if need be
+    folder: PathBuf,
+}
+
+/// Writes one page for each command.
+pub fn run(args: &ManArgs) -> Result<Exit> {
+    let written =
+        std::fs::create_dir_all(&args.folder).and_then(|()| clap_mangen::generate_to(Cli::command(), &args.folder));
+    written.with_context(|| args.folder.display().to_string())?;
+    Ok(Exit::Done)
+}

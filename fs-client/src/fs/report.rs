@@ -1,0 +1,22 @@
+//! The file system's part of a [`MountReport`].
+
+use super::Fs;
+use crate::activity::{BucketReport, CacheReport, MountReport};
+
+impl Fs {
+    /// All but the kernel's requests.
+    pub fn report(&self) -> MountReport {
+        let mut report = MountReport { open_files: self.table.open_keys().lock().len() as u64, ..self.volume.report() };
+        let Some(blobs) = &self.blobs else { return report };
+        let bucket = |status: datastore::BucketStatus| BucketReport {
+            region: blobs.store.region_name(status.region).unwrap_or_else(|| status.region.0.to_string()),
+            is_up: !status.paused,
+            traffic: status.traffic,
+        };
+        report.buckets = blobs.store.status().into_iter().map(bucket).collect();
+        let cache = blobs.store.cache().map(datastore::Cache::status);
+        report.cache = cache.map(|cache| CacheReport { bytes: cache.bytes, hits: cache.hits, misses: cache.misses });
+        report.uploading_bytes = blobs.uploader.buffered_bytes() as u64;
+        report
+    }
+}
