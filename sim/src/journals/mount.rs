@@ -16,7 +16,7 @@ use super::workload::Thread;
 use super::{Checked, Event, GROUPS, JournalBug, MOUNTS, MS, Message, World};
 use crate::rng::Rnd;
 
-const THREADS: usize = 2;
+const THREADS: usize = 3;
 const RESEND_NS: u64 = 700 * MS;
 /// A command is given up after so long. Some cuts last longer.
 const DEADLINE_NS: u64 = 6000 * MS;

@@ -213,6 +213,10 @@ impl World {
     /// Begins the call that follows a lookup.
     fn choose(&mut self, mount: usize, thread: usize, (dir, name): (NodeRef, Bytes), result: &ReadResult) {
         let Ok(ReadAnswer::Lookup(found)) = result else { return self.end(mount, thread) };
+        // One thread only reads: while a mount is cut off all writers wait, and nobody would ask its copies.
+        if thread + 1 == self.mounts[mount].threads.len() {
+            return self.end(mount, thread);
+        }
         let stage = match (found.as_ref().map(|(node, _)| *node), self.rnd.below(100)) {
             (found, 0..6) => Stage::Sync(found.unwrap_or(dir).ino),
             (None, 6..20) => Stage::Update(create(dir, name, NewNode::Directory { placement: None }, dir.home)),
