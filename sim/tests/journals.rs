@@ -21,6 +21,12 @@ fn fresh_seeds_keep_the_promises_of_journals() {
     );
 }
 
+/// The check took an entry for an equal one that was lost before.
+#[test]
+fn seed_with_a_lost_entry_that_is_repeated_passes() {
+    run(2_464_950_933_830_078, None).unwrap();
+}
+
 #[test]
 fn same_seed_gives_the_same_run_of_journals() {
     assert_eq!(run(1, None), run(1, None));

@@ -229,10 +229,18 @@ impl Checks {
                 _ => told.nlink == 0,
             };
             let is_it = |told: &Answered| told.op == op && told.attr.as_ref().is_none_or(is_as_told);
-            // Only lost entries may be skipped. One of them may yet execute, if its batch was only late.
+            // Only lost entries may be skipped. One of them may yet execute, if its batch was only late; but not after a
+            // later journal has begun, whose entry may look the same.
             let mut candidates = entries.iter().enumerate().skip(next).filter(|(_, told)| told.group == group);
-            let found = candidates.find(|(_, told)| is_it(told) || !told.is_lost).filter(|(_, told)| is_it(told));
-            let at = found.ok_or_else(|| format!("{op:?} of mount {mount} is out of order, or not as it was told"))?.0;
+            let found = match candidates.clone().find(|(_, told)| !told.is_lost) {
+                Some(open) => Some(open).filter(|(_, told)| is_it(told)),
+                None => candidates.find(|(_, told)| is_it(told)),
+            };
+            let Some((at, _)) = found else {
+                let told = entries.iter().rfind(|told| told.op == op).and_then(|told| told.attr.as_ref());
+                let is = told.map(|told| read(namespace.store(), group, &ReadOp::GetAttr { ino: told.ino }));
+                return Err(format!("{op:?} of mount {mount} is out of order, or gives {is:?} instead of {told:?}"));
+            };
             if !entries[at].is_stored {
                 return Err(format!("{op:?} of mount {mount} is committed without its data"));
             }
