@@ -121,7 +121,8 @@ fn c5_wiped_voter_neither_votes_nor_counts() {
     sim.cut(first, third);
     sim.cut(second, third);
     assert!(executes(&mut sim, A, &write(1, &[A]), 100));
-    // The command is on two disks. One of them is away, the other is lost: those that are left must not go on without it.
+    // The command is on two disks. One of them is away, the other is lost: those that are left must not go on without
+    // it.
     sim.crash(first);
     sim.wipe(second);
     sim.restart(second);
@@ -152,8 +153,8 @@ fn wiped_voter_is_left_alone_unless_it_may_be_replaced() {
     assert!(sim.core(primary).membership().is_voter(second.1, incarnation));
 }
 
-/// Ongaro's single-server changes are safe only behind an entry of the primary's own ballot: here two primaries in a row have
-/// each changed another thing, and without the rule their quorums would not share a voter.
+/// Ongaro's single-server changes are safe only behind an entry of the primary's own ballot: here two primaries in a
+/// row have each changed another thing, and without the rule their quorums would not share a voter.
 #[test]
 fn membership_changes_only_behind_an_entry_of_the_own_ballot_and_one_at_a_time() {
     let mut sim = cluster(&[3], 2, |_| {});
@@ -332,7 +333,8 @@ fn other_groups_find_members_that_have_all_moved() {
     assert!(executes(&mut sim, B, &second, 1_000));
 }
 
-/// Of those that the other group knows one is left: it was removed while it was away, so its own log says that they are the members.
+/// Of those that the other group knows one is left: it was removed while it was away, so its own log says that they are
+/// the members.
 #[test]
 fn removed_replica_sends_other_groups_on_to_those_who_came_after_it() {
     let mut sim = cluster(&[1, 3], 3, |_| {});
@@ -397,7 +399,8 @@ fn learner_leads_after_its_group_is_lost_only_by_force() {
     assert!(executes(&mut sim, A, &write(3, &[A]), 500));
 }
 
-/// The survivor had less than another one that may come back: what that one has more is gone, and it must not pretend to agree.
+/// The survivor had less than another one that may come back: what that one has more is gone, and it must not pretend
+/// to agree.
 #[test]
 fn forced_group_is_not_joined_by_a_log_that_contradicts_it() {
     let mut sim = cluster(&[3], 0, |options| options.log_tail_bytes = 1);
@@ -430,7 +433,7 @@ fn forced_group_is_not_joined_by_a_log_that_contradicts_it() {
     assert_eq!(sim.core(third).order().digest(), sim.core(second).order().digest());
 }
 
-/// They are a quorum among themselves, and once took the group back with a ballot above the forced one.
+/// They are a quorum among themselves, and could take the group back with a ballot above the forced one.
 #[test]
 fn voters_that_were_only_cut_off_never_lead_again_after_a_forced_membership() {
     for voters in [1, 3] {
@@ -454,6 +457,8 @@ fn voters_that_were_only_cut_off_never_lead_again_after_a_forced_membership() {
         let stand_by =
             |sim: &Sim| old.iter().all(|voter| sim.core(*voter).status().role == multicast::core::RoleName::Follower);
         assert!(stand_by(&sim), "{}", sim.describe());
+        // Otherwise they would go on answering reads from their old state.
+        assert!(old.iter().all(|voter| sim.core(*voter).is_expelled()), "{}", sim.describe());
         for &voter in &old {
             sim.crash(voter);
             sim.restart(voter);
@@ -545,7 +550,8 @@ fn primary_whose_disk_hangs_lets_another_lead() {
     assert_ne!(sim.primary(A).unwrap(), old, "it is not preferred as long as it is behind");
 }
 
-/// A learner, or a voter whose log ends with its own removal: neither probes to lead, and no primary speaks to them any more.
+/// A learner, or a voter whose log ends with its own removal: neither probes to lead, and no primary speaks to them any
+/// more.
 #[test]
 fn removed_replica_that_cannot_lead_learns_of_it() {
     let mut sim = cluster(&[3], 1, |_| {});
