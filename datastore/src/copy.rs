@@ -1,5 +1,5 @@
-//! Copies a blob into another region's bucket. A copy counts only if its bucket is provably that region's, and no object
-//! is taken for the blob without a look at its bytes.
+//! Copies a blob into another region's bucket. A copy counts only if its bucket is provably that region's, and no
+//! object is taken for the blob without a look at its bytes.
 
 use object_store::path::Path;
 use tokio::time::Instant;
@@ -45,7 +45,8 @@ impl BlobStore {
         self.shared.has(backend, blob).await
     }
 
-    /// Reads an object of this length, and returns it as a blob with its actual checksum. `None` if there is no such one.
+    /// Reads an object of this length, and returns it as a blob with its actual checksum. `None` if there is no such
+    /// one.
     pub async fn describe_stored(&self, id: BlobId, len_bytes: u32, region: Region) -> Result<Option<BlobRef>> {
         let backend = &*self.shared.backends.get(region).ok_or(Error::NoBucket { region })?;
         if len_bytes > self.shared.limits.blob_len_bytes_max {

@@ -79,7 +79,8 @@ impl BlobStore {
             };
             match put.await {
                 Ok(()) => {
-                    tracing::info!(blob = %renamed.id, bucket = backend.bucket.url(), "the local bucket fails, so a blob went to another");
+                    let bucket = backend.bucket.url();
+                    tracing::info!(blob = %renamed.id, bucket, "the local bucket fails, so a blob went to another");
                     shared.cache_blob(&renamed, data, false).await;
                     return Some(backend.region);
                 }

@@ -1,6 +1,6 @@
 //! Keeps a region that was given up from deleting. It may only be cut off, and would then collect blobs that the other
-//! regions still refer to. A failover raises the *epoch* in every bucket that it can reach, and whoever deletes compares
-//! it with the epoch that it knows.
+//! regions still refer to. A failover raises the *epoch* in every bucket that it can reach, and whoever deletes
+//! compares it with the epoch that it knows.
 
 use futures::future::join_all;
 use object_store::path::Path;
@@ -29,8 +29,8 @@ impl BlobStore {
         self.shared.ask_once(backend, "fence", 0, write).await
     }
 
-    /// As [`BlobStore::delete`], in all buckets or in one. Deletes nothing if any of them has a later epoch than `known`,
-    /// and nothing in one whose epoch cannot be read.
+    /// As [`BlobStore::delete`], in all buckets or in one. Deletes nothing if any of them has a later epoch than
+    /// `known`, and nothing in one whose epoch cannot be read.
     pub async fn delete_fenced(&self, ids: &[BlobId], only: Option<Region>, known: u64) -> Vec<(BlobId, Error)> {
         let all_fail = |error: Error| ids.iter().map(|id| (*id, error.clone())).collect::<Vec<_>>();
         let mut backends = self.shared.backends.all();

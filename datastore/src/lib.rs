@@ -3,7 +3,8 @@
 //! The way of a blob: [`Uploader`] takes it from a writer, [`BlobStore`] puts it into the writer's region's [`Bucket`]
 //! and into the local [`Cache`]; its [`BlobRef`] (name, length, checksum) goes into the metadata. A reader hands that
 //! reference to [`BlobStore::get`], which tries the caches, its own region's bucket and then the other regions', the
-//! nearest with a copy first, and believes no bucket: only bytes of the right length and checksum ever leave this crate.
+//! nearest with a copy first, and believes no bucket: only bytes of the right length and checksum ever leave this
+//! crate.
 //!
 //! Nothing here starts a runtime. Every `async` function must be polled inside a tokio runtime with time (and I/O, for
 //! buckets over the network) enabled.
@@ -18,6 +19,7 @@ mod config;
 mod connect;
 mod copy;
 mod credentials;
+mod delete;
 mod divert;
 mod error;
 mod failure;
@@ -32,6 +34,7 @@ mod limiter;
 mod link;
 mod listing;
 mod lru;
+mod memory_cache;
 mod nearest;
 #[cfg(test)]
 mod s3_tests;

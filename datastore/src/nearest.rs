@@ -48,8 +48,8 @@ impl Sightings {
 }
 
 impl StoreInner {
-    /// All buckets in the order in which they are asked: ours, those known to have the origin's blobs by their speed, the
-    /// origin's, the others.
+    /// All buckets in the order in which they are asked: ours, those known to have the origin's blobs by their speed,
+    /// the origin's, the others.
     pub(crate) fn ranked(&self, origin: Region) -> Vec<Arc<Backend>> {
         let mut backends = self.backends.all();
         backends.sort_by_cached_key(|backend| {

@@ -35,8 +35,8 @@ impl BlobStore {
         let _ = self.shared.shared_cache.set(cache);
     }
 
-    /// Acts on the shared cache if there is one, else on the local one. Returns whether the blob is in it afterwards; after
-    /// [`Warm::Evict`], whether it was.
+    /// Acts on the shared cache if there is one, else on the local one. Returns whether the blob is in it afterwards;
+    /// after [`Warm::Evict`], whether it was.
     pub async fn warm(&self, blob: &BlobRef, action: Warm) -> Result<bool, String> {
         let Some(shared) = self.shared.shared_cache.get() else { return self.warm_here(blob, action).await };
         match shared.warm(blob, action).await {

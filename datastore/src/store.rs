@@ -1,5 +1,5 @@
-//! The view over all regions' buckets: put and delete. Reading is in `fetch.rs`, listing in `listing.rs`,
-//! copying in `copy.rs`.
+//! The view over all regions' buckets: put. Reading is in `fetch.rs`, listing in `listing.rs`, copying in `copy.rs`,
+//! deleting in `delete.rs`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -19,18 +19,12 @@ use crate::breaker::{Admission, Breaker};
 use crate::failure::{Failure, FailureKind};
 use crate::fetch::Flights;
 use crate::limiter::ConcurrencyLimiter;
-use crate::lru::Lru;
+use crate::memory_cache::MemoryCache;
 use crate::nearest::Sightings;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result, SharedCache};
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.
 pub(crate) const CORRUPT_ATTEMPTS_MAX: u32 = 2;
-/// Deletions in one request.
-const DELETE_BATCH: usize = 1000;
-/// How often a deletion is tried; the collector comes back anyway.
-const DELETE_ATTEMPTS_MAX: u32 = 3;
-/// A blob that was fetched and not read to its end is kept for its reader for so long after its last use.
-const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Attempts after which other blobs' progress no longer extends a put's deadline: a blob that is too large for the link
 /// will never arrive.
 const SHARED_ATTEMPTS_MAX: u32 = 16;
@@ -206,17 +200,6 @@ impl Backend {
     }
 }
 
-/// Blobs that the disk cache could not take, or all if there is none. Blobs that no reader needs are evicted first,
-/// however recent: prefetched blobs arrive in any order and would otherwise evict those being read.
-pub(crate) struct MemoryCache {
-    /// Blobs not yet read to their end, with the time of their last use.
-    blobs: Lru<BlobRef, (Instant, Bytes)>,
-    /// Blobs that were read to their end, written by this process, or unused for [`UNREAD_TIMEOUT`].
-    read: Lru<BlobRef, Bytes>,
-    bytes: usize,
-    read_bytes: usize,
-}
-
 impl BlobStore {
     /// The store of a process in region `local`. Fails when that region has no bucket.
     pub fn new(
@@ -383,31 +366,6 @@ impl BlobStore {
         if fits && self.check_range(blob, &(0..blob.len_bytes)).is_ok() && !self.shared.is_cached(blob) {
             drop(self.shared.fetch(blob));
         }
-    }
-
-    /// Deletes blobs everywhere: in all regions' buckets and in the cache. A blob that is not there is fine. Returns
-    /// those that may still exist somewhere, with the first reason.
-    pub async fn delete(&self, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
-        self.delete_in(ids, &self.shared.backends.all()).await
-    }
-
-    pub(crate) async fn delete_in(&self, ids: &[BlobId], backends: &[Arc<Backend>]) -> Vec<(BlobId, Error)> {
-        let mut failed = BTreeMap::new();
-        if let Some(cache) = self.shared.cache.clone() {
-            let ids = ids.to_vec();
-            let removed = tokio::task::spawn_blocking(move || ids.into_iter().for_each(|id| cache.remove(id))).await;
-            if removed.is_err() {
-                tracing::debug!("the cache was not cleaned: the runtime is shutting down");
-            }
-        }
-        for backend in backends {
-            for batch in ids.chunks(DELETE_BATCH) {
-                for (id, error) in self.shared.delete_batch(backend, batch).await {
-                    failed.entry(id).or_insert(error);
-                }
-            }
-        }
-        failed.into_iter().collect()
     }
 
     pub(crate) fn check_range(&self, blob: &BlobRef, range: &Range<u32>) -> Result<()> {
@@ -640,57 +598,6 @@ impl StoreInner {
         }
         result
     }
-
-    /// Deletes a batch at once, or one by one when that does not work. Returns those that failed.
-    async fn delete_batch(&self, backend: &Backend, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
-        if backend.bucket.is_bare() {
-            // Nothing has ever been put there, so the region's blobs are elsewhere, and must not count as deleted.
-            let reason = "the folder has never been a bucket: mount its disk, and give every machine the same one";
-            let failure = Failure::new(FailureKind::Foreign, reason);
-            let own = ids.iter().filter(|id| id.origin == backend.region);
-            return own.map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
-        }
-        let path = |id: &BlobId| Path::from(id.object_path());
-        let deadline = Instant::now() + self.limits.deadline;
-        let all = async || {
-            backend.bucket.verify().await?;
-            backend.bucket.delete_all(ids.iter().map(path).collect()).await
-        };
-        let Err(failure) = self.try_to_delete(backend, deadline, all).await else { return Vec::new() };
-        if [FailureKind::Unreachable, FailureKind::Foreign].contains(&failure.kind) || ids.len() == 1 {
-            return ids.iter().map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
-        }
-        let mut failed = Vec::new();
-        for id in ids {
-            let one = async || backend.bucket.delete_one(&path(id)).await;
-            if let Err(failure) = self.try_to_delete(backend, deadline, one).await {
-                failed.push((*id, bucket_error(backend, "delete", failure)));
-            }
-        }
-        failed
-    }
-
-    async fn try_to_delete(
-        &self,
-        backend: &Backend,
-        deadline: Instant,
-        mut attempt: impl AsyncFnMut() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
-        let mut attempts = 1;
-        loop {
-            let Some(deleted) = self.request(backend, deadline, 0, attempt()).await else {
-                return Err(Failure::new(FailureKind::Transient, backend.last_reason()));
-            };
-            match deleted {
-                Err(failure) if failure.kind == FailureKind::Transient && attempts < DELETE_ATTEMPTS_MAX => {
-                    attempts += 1;
-                    tokio::time::sleep(backoff.next_pause()).await;
-                }
-                other => return other,
-            }
-        }
-    }
 }
 
 struct PutState {
@@ -703,72 +610,6 @@ struct PutState {
 impl Backend {
     pub(crate) fn last_reason(&self) -> String {
         self.last_failure.lock().clone().unwrap_or_else(|| "no answer before the deadline".to_owned())
-    }
-}
-
-impl MemoryCache {
-    fn new() -> MemoryCache {
-        MemoryCache { blobs: Lru::new(), read: Lru::new(), bytes: 0, read_bytes: 0 }
-    }
-
-    /// A range of a blob.
-    pub(crate) fn get(&mut self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
-        let part = |data: &Bytes| data.slice(range.start as usize..range.end as usize);
-        if let Some(data) = self.read.get(blob) {
-            return Some(part(data));
-        }
-        let (used, data) = self.blobs.get(blob)?;
-        *used = Instant::now();
-        let found = part(data);
-        if range.end == blob.len_bytes {
-            self.mark_read(blob);
-        }
-        Some(found)
-    }
-
-    pub(crate) fn contains(&self, blob: &BlobRef) -> bool {
-        self.blobs.peek(blob).is_some() || self.read.peek(blob).is_some()
-    }
-
-    /// Bytes of blobs that are still to be read. Expires those unused for [`UNREAD_TIMEOUT`] first.
-    pub(crate) fn unread_bytes(&mut self) -> usize {
-        while let Some((blob, (used, _))) = self.blobs.oldest()
-            && used.elapsed() > UNREAD_TIMEOUT
-        {
-            let blob = *blob;
-            self.mark_read(&blob);
-        }
-        self.bytes - self.read_bytes
-    }
-
-    /// Caches a blob. `is_wanted`: a reader needs it now or soon.
-    pub(crate) fn insert(&mut self, blob: BlobRef, data: Bytes, bytes_max: usize, is_wanted: bool) {
-        if self.contains(&blob) {
-            return;
-        }
-        self.bytes += data.len();
-        self.blobs.insert(blob, (Instant::now(), data));
-        if !is_wanted {
-            self.mark_read(&blob);
-        }
-        while self.bytes > bytes_max
-            && let Some((_, data)) = self.read.pop_oldest()
-        {
-            self.bytes -= data.len();
-            self.read_bytes -= data.len();
-        }
-        while self.bytes > bytes_max
-            && let Some((_, (_, data))) = self.blobs.pop_oldest()
-        {
-            self.bytes -= data.len();
-        }
-    }
-
-    fn mark_read(&mut self, blob: &BlobRef) {
-        if let Some((_, data)) = self.blobs.remove(blob) {
-            self.read_bytes += data.len();
-            self.read.insert(*blob, data);
-        }
     }
 }
 

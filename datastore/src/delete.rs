@@ -1,0 +1,97 @@
+//! Deletes blobs from all buckets.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use object_store::path::Path;
+use tokio::time::Instant;
+
+use crate::backoff::Backoff;
+use crate::failure::{Failure, FailureKind};
+use crate::store::{Backend, StoreInner, bucket_error};
+use crate::{BlobId, BlobStore, Error, Result};
+
+/// Deletions in one request.
+const DELETE_BATCH: usize = 1000;
+/// How often a deletion is tried; the collector comes back anyway.
+const DELETE_ATTEMPTS_MAX: u32 = 3;
+
+impl BlobStore {
+    /// Deletes blobs everywhere: in all regions' buckets and in the cache. A blob that is not there is fine. Returns
+    /// those that may still exist somewhere, with the first reason.
+    pub async fn delete(&self, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
+        self.delete_in(ids, &self.shared.backends.all()).await
+    }
+
+    pub(crate) async fn delete_in(&self, ids: &[BlobId], backends: &[Arc<Backend>]) -> Vec<(BlobId, Error)> {
+        let mut failed = BTreeMap::new();
+        if let Some(cache) = self.shared.cache.clone() {
+            let ids = ids.to_vec();
+            let removed = tokio::task::spawn_blocking(move || ids.into_iter().for_each(|id| cache.remove(id))).await;
+            if removed.is_err() {
+                tracing::debug!("the cache was not cleaned: the runtime is shutting down");
+            }
+        }
+        for backend in backends {
+            for batch in ids.chunks(DELETE_BATCH) {
+                for (id, error) in self.shared.delete_batch(backend, batch).await {
+                    failed.entry(id).or_insert(error);
+                }
+            }
+        }
+        failed.into_iter().collect()
+    }
+}
+
+impl StoreInner {
+    /// Deletes a batch at once, or one by one when that does not work. Returns those that failed.
+    async fn delete_batch(&self, backend: &Backend, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
+        if backend.bucket.is_bare() {
+            // Nothing has ever been put there, so the region's blobs are elsewhere, and must not count as deleted.
+            let reason = "the folder has never been a bucket: mount its disk, and give every machine the same one";
+            let failure = Failure::new(FailureKind::Foreign, reason);
+            let own = ids.iter().filter(|id| id.origin == backend.region);
+            return own.map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
+        }
+        let path = |id: &BlobId| Path::from(id.object_path());
+        let deadline = Instant::now() + self.limits.deadline;
+        let all = async || {
+            backend.bucket.verify().await?;
+            backend.bucket.delete_all(ids.iter().map(path).collect()).await
+        };
+        let Err(failure) = self.try_to_delete(backend, deadline, all).await else { return Vec::new() };
+        if [FailureKind::Unreachable, FailureKind::Foreign].contains(&failure.kind) || ids.len() == 1 {
+            return ids.iter().map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
+        }
+        let mut failed = Vec::new();
+        for id in ids {
+            let one = async || backend.bucket.delete_one(&path(id)).await;
+            if let Err(failure) = self.try_to_delete(backend, deadline, one).await {
+                failed.push((*id, bucket_error(backend, "delete", failure)));
+            }
+        }
+        failed
+    }
+
+    async fn try_to_delete(
+        &self,
+        backend: &Backend,
+        deadline: Instant,
+        mut attempt: impl AsyncFnMut() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
+        let mut attempts = 1;
+        loop {
+            let Some(deleted) = self.request(backend, deadline, 0, attempt()).await else {
+                return Err(Failure::new(FailureKind::Transient, backend.last_reason()));
+            };
+            match deleted {
+                Err(failure) if failure.kind == FailureKind::Transient && attempts < DELETE_ATTEMPTS_MAX => {
+                    attempts += 1;
+                    tokio::time::sleep(backoff.next_pause()).await;
+                }
+                other => return other,
+            }
+        }
+    }
+}
