@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 
 /// The attribute whose value is a [`MountReport`] in JSON.
 pub const REPORT_ATTRIBUTE: &str = "system.globalfs.report";
-/// With a number appended, the attribute whose value is the next [`Access`]es, one JSON object per line. Only root and the
-/// mount's owner may read it.
+/// With a number appended, the attribute whose value is the next [`Access`]es, one JSON object per line. Only root and
+/// the mount's owner may read it.
 pub const ACCESSES_ATTRIBUTE: &str = "system.globalfs.accesses.";
 /// The kernel's limit for the value of an attribute.
 pub const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 /// The bytes of accesses that wait for their readers. Beyond it the oldest are dropped.
 const KEPT_BYTES_MAX: usize = 16 << 20;
-/// Recording ends when nobody has asked for so long.
-const WATCH_LASTS: Duration = Duration::from_secs(5);
+/// Recording ends when nobody has asked for so long, unless it is [permanent](AccessLog::record_always).
+pub const WATCH_LASTS: Duration = Duration::from_secs(5);
 
 /// A mount's totals since its start.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -105,6 +105,7 @@ pub struct Access {
 #[derive(Debug, Default)]
 pub struct AccessLog {
     is_watched: AtomicBool,
+    is_permanent: AtomicBool,
     kept: Mutex<Kept>,
 }
 
@@ -121,10 +122,15 @@ impl AccessLog {
         self.is_watched.load(Ordering::Relaxed)
     }
 
+    /// Goes on recording while its reader stalls.
+    pub fn record_always(&self) {
+        self.is_permanent.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn push(&self, access: Access) {
         let mut kept = self.kept.lock();
         kept.last_number += 1;
-        if kept.asked.is_none_or(|asked| asked.elapsed() > WATCH_LASTS) {
+        if !self.is_permanent.load(Ordering::Relaxed) && kept.asked.is_none_or(|asked| asked.elapsed() > WATCH_LASTS) {
             self.is_watched.store(false, Ordering::Relaxed);
             *kept = Kept { last_number: kept.last_number, ..Kept::default() };
             return;

@@ -289,7 +289,7 @@ impl Client {
         let write_groups = vec![found.as_ref().map_or(parent.placement, |attr| attr.home)];
         let (mut content, mut pending) = (BTreeSet::new(), BTreeSet::new());
         if let Some(file) = found.as_ref().filter(|attr| attr.kind == FileKind::File && attr.size > 0) {
-            let blobs: Vec<BlobId> = self.fs.blobs_of(node_of(file)).await?.into_iter().collect();
+            let blobs: Vec<BlobId> = self.fs.blobs_of(node_of(file)).await?.iter().map(|blob| blob.id).collect();
             for places in self.places(file.home, &blobs).await?.into_iter().flatten() {
                 pending.extend(places.pending.iter().map(|(region, _)| *region));
                 content.insert(places.stored);
@@ -386,8 +386,8 @@ impl Client {
         Ok(self.fs.inode_policy(self.walk(path).await?.0).await?)
     }
 
-    /// Sets the own data policy of a file, or of a directory and all below it. Returns the number of inodes; `report` gets
-    /// those done and found so far. After a failure, another call sets the rest.
+    /// Sets the own data policy of a file, or of a directory and all below it. Returns the number of inodes; `report`
+    /// gets those done and found so far. After a failure, another call sets the rest.
     pub async fn set_policy(&self, path: &str, policy: &InodePolicy, report: impl FnMut(u64, u64)) -> Result<u64> {
         Ok(policies::set_below(&self.fs, self.walk(path).await?.0, policy, report).await?)
     }

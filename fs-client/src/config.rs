@@ -281,8 +281,9 @@ pub enum KernelCache {
     /// Also names that exist, for up to a second at a time, if the kernel can expire single names.
     #[default]
     On,
-    /// Also names that were looked up, for long, and missing ones (Linux 6.16 or newer). When a cached name changes, here or elsewhere, or too many are cached, the
-    /// kernel drops *all* names of the mount, and detaches whatever is mounted on its directories.
+    /// Also names that were looked up, for long, and missing ones (Linux 6.16 or newer). When a cached name changes,
+    /// here or elsewhere, or too many are cached, the kernel drops *all* names of the mount, and detaches whatever is
+    /// mounted on its directories.
     Names,
 }
 

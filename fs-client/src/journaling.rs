@@ -49,8 +49,8 @@ fn now() -> Duration {
 }
 
 impl Journaling {
-    /// Wraps a volume. `on_loss` runs when answered updates turn out not to have happened. Must be called inside a tokio
-    /// runtime.
+    /// Wraps a volume. `on_loss` runs when answered updates turn out not to have happened. Must be called inside a
+    /// tokio runtime.
     pub fn start(
         inner: Arc<dyn Volume>,
         config: &ClientConfig,

@@ -1,10 +1,11 @@
 //! The [data policies](metadata::copies::InodePolicy) of whole trees.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
 use metadata::copies::InodePolicy;
-use metadata::types::{FileKind, NodeRef};
+use metadata::types::{FileKind, InodeId, NodeRef};
 
 use crate::errno::Errno;
 use crate::fs::{Fs, FsResult};
@@ -20,27 +21,52 @@ fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
     }
 }
 
-/// Sets the policy of `top` and of all below it, and returns the number of inodes. A directory is set before it is listed,
-/// so what is created meanwhile inherits the policy. `report` gets the inodes done and found so far.
+/// Sets the policy of `top` and of all below it, and returns the number of inodes. `report` gets the inodes done and
+/// found so far.
 pub(crate) async fn set_below(
     fs: &Arc<Fs>,
     top: NodeRef,
     policy: &InodePolicy,
     mut report: impl FnMut(u64, u64),
 ) -> FsResult<u64> {
-    let (mut waiting, mut done) = (vec![top], 0);
+    if *policy != InodePolicy::default() || top.kind != FileKind::Directory {
+        return set_trees(fs, vec![top], policy, 0, &mut report).await;
+    }
+    // The top is cleared last: after an interruption its policy shows that some below it are left.
+    let first = children(fs, top).await?;
+    let known: BTreeSet<InodeId> = first.iter().map(|node| node.ino).collect();
+    let done = set_trees(fs, first, policy, 0, &mut report).await?;
+    fs.set_inode_policy(top, policy).await?;
+    let mut new = children(fs, top).await?;
+    new.retain(|node| !known.contains(&node.ino));
+    set_trees(fs, new, policy, done + 1, &mut report).await
+}
+
+/// The entries that can have a policy.
+async fn children(fs: &Arc<Fs>, dir: NodeRef) -> FsResult<Vec<NodeRef>> {
+    let nodes = fs.list(dir).await?.into_iter().map(|entry| entry.dirent);
+    Ok(nodes.filter(|node| matches!(node.kind, FileKind::File | FileKind::Directory)).collect())
+}
+
+/// Counts on from `done`. A directory is set before it is listed, so what is created meanwhile inherits the policy.
+async fn set_trees(
+    fs: &Arc<Fs>,
+    mut waiting: Vec<NodeRef>,
+    policy: &InodePolicy,
+    mut done: u64,
+    report: &mut impl FnMut(u64, u64),
+) -> FsResult<u64> {
     while !waiting.is_empty() {
         // Taken from the end, so that the walk goes deep and the list stays short.
         let batch = waiting.split_off(waiting.len().saturating_sub(8 * AT_ONCE));
         let found = done + (waiting.len() + batch.len()) as u64;
         let visit = |node: NodeRef| async move {
             fs.set_inode_policy(node, policy).await?;
-            if node.kind == FileKind::Directory { fs.list(node).await } else { Ok(Vec::new()) }
+            if node.kind == FileKind::Directory { children(fs, node).await } else { Ok(Vec::new()) }
         };
         let mut visits = futures::stream::iter(batch).map(visit).buffer_unordered(AT_ONCE);
         while let Some(entries) = visits.next().await {
-            let nodes = unless_gone(entries)?.into_iter().map(|entry| entry.dirent);
-            waiting.extend(nodes.filter(|node| matches!(node.kind, FileKind::File | FileKind::Directory)));
+            waiting.extend(unless_gone(entries)?);
             done += 1;
             report(done, found);
         }

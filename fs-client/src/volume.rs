@@ -84,8 +84,8 @@ pub trait Volume: Send + Sync + 'static {
     /// True while updates are refused because the client's region is a mirror.
     fn is_read_only(&self) -> bool;
 
-    /// Returns when a region has on its disks all that this client has seen: of `home`, and of each other group that it has
-    /// a replica of.
+    /// Returns when a region has on its disks all that this client has seen: of `home`, and of each other group that it
+    /// has a replica of.
     fn await_region(&self, region: String, home: GroupId) -> BoxFuture<'_, Result<()>>;
 
     /// Sends an operator's request to a node.

@@ -1,5 +1,5 @@
-//! How `globalfs warmup` talks to a mount: it reads an extended attribute of a file, whose name says what to do and whose
-//! value is the result. So the mount's own cache, certificate and credentials are used.
+//! How `globalfs warmup` talks to a mount: it reads an extended attribute of a file, whose name says what to do and
+//! whose value is the result. So the mount's own cache, certificate and credentials are used.
 
 use datastore::Warm;
 

@@ -144,7 +144,10 @@ impl Fs {
             }
             let op = FsOp::SetAttr { node, set };
             match self.update(op, &mut facts).await? {
-                Some(Done::Node { attr, .. }) => return Ok(*attr),
+                Some(Done::Node { attr, .. }) => {
+                    self.table.file(node.ino).inspect(|file| file.unsynced.lock().note_change(&attr));
+                    return Ok(*attr);
+                }
                 Some(_) => return Err(Errno::EIO),
                 None => {}
             }

@@ -1,8 +1,8 @@
 //! A mount's part in [data policies](metadata::copies): `close` and `fsync` of a file whose policy says `sync` wait for
 //! other regions, and new blobs go to a region of the policy while the local bucket fails.
 //!
-//! The writer copies after its commit, as a replicator would. The group has queued those copies already, so they are made
-//! even if the writer dies.
+//! The writer copies after its commit, as a replicator would. The group has queued those copies already, so they are
+//! made even if the writer dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use metadata::copies::{COPIES_LEVEL, CopyReport, Direction, InodePolicy, POLICY_
 use metadata::op::{Change, FsOp};
 use metadata::outcome::Done;
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, InodeId, NodeRef};
+use metadata::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::blobs::stored_ref;
@@ -107,6 +107,22 @@ impl Fs {
         Ok(())
     }
 
+    /// As [`Fs::sync_copies`], also for what was written before the file was opened.
+    pub(super) async fn sync_all_copies(&self, file: &OpenFile) -> FsResult<()> {
+        if !file.unsynced.lock().has_older {
+            let node = self.node(file.ino);
+            let older = match self.attr(node).await {
+                Ok(attr) if attr.waits_for_copies() => self.blobs_of(node).await?,
+                Ok(_) | Err(Errno::ESTALE) => return self.sync_copies(file).await,
+                Err(errno) => return Err(errno),
+            };
+            let mut unsynced = file.unsynced.lock();
+            unsynced.blobs.extend(older);
+            unsynced.has_older = true;
+        }
+        self.sync_copies(file).await
+    }
+
     /// Returns when enough regions of the inode's policy have these blobs, and all metadata that this mount has seen.
     pub(super) async fn await_copies(&self, mut node: NodeRef, blobs: &[StoredBlob]) -> FsResult<()> {
         let Some(store) = self.blobs.as_ref().map(|blobs| &blobs.store) else { return Ok(()) };
@@ -171,9 +187,16 @@ pub struct Unsynced {
     committed: u64,
     synced: u64,
     blobs: BTreeSet<StoredBlob>,
+    /// The blobs that the file had before it was opened are among them, or are synced.
+    has_older: bool,
 }
 
 impl Unsynced {
+    /// Records a change that adds no blob, if its file waits for other regions.
+    pub fn note_change(&mut self, attr: &Attr) {
+        self.committed += u64::from(attr.waits_for_copies());
+    }
+
     /// Records a successful update, if its file waits for other regions.
     pub(super) fn note(&mut self, op: &FsOp, done: &Done) {
         if !done.inodes().any(|attr| attr.waits_for_copies()) {

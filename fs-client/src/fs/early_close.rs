@@ -1,5 +1,6 @@
 //! With `durability=fsync`, `close` of a small leased file does not wait for its upload: the journal keeps the write
-//! back until the blob is in the bucket. A program that writes one file after the other then has many uploads under way.
+//! back until the blob is in the bucket. A program that writes one file after the other then has many uploads under
+//! way.
 
 use metadata::outcome::Outcome;
 

@@ -328,7 +328,8 @@ impl Fs {
         }
     }
 
-    /// Commits all files and journals, and returns the first error. Open handles still get their own reports of lost data.
+    /// Commits all files and journals, and returns the first error. Open handles still get their own reports of lost
+    /// data.
     pub async fn flush_all(self: &Arc<Self>) -> FsResult<()> {
         let mut result = Ok(());
         let mut flushing = tokio::task::JoinSet::new();

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use client_core::content::{FileMap, Piece, Source};
 use client_core::walk::Demand;
 use datastore::BlobRef;
+use metadata::copies::StoredBlob;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
@@ -147,13 +148,13 @@ impl Fs {
     }
 
     /// The blobs of a file.
-    pub async fn blobs_of(&self, node: NodeRef) -> FsResult<BTreeSet<BlobId>> {
+    pub async fn blobs_of(&self, node: NodeRef) -> FsResult<BTreeSet<StoredBlob>> {
         let (mut at, mut blobs) = (0, BTreeSet::new());
         loop {
             let map = self.map(node, at, FILE_BYTES_MAX, false).await?;
             let known = map.known_to().min(map.attr.size);
             blobs.extend(map.pieces(at, known).filter_map(|piece| match piece.source {
-                Source::Blob(range) => Some(range.blob),
+                Source::Blob(range) => Some(StoredBlob::from(range)),
                 Source::Inline(_) | Source::Zeros => None,
             }));
             if known <= at || known >= map.attr.size {

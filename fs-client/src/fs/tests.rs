@@ -1300,7 +1300,8 @@ fn only_the_first_who_opens_a_file_of_a_group_that_is_cut_off_waits_for_it() {
     });
 }
 
-/// An effect of a stranger's update was seen elsewhere: the group is asked, but its stream comes to it before the answer does.
+/// An effect of a stranger's update was seen elsewhere: the group is asked, but its stream comes to it before the
+/// answer does.
 #[test]
 fn what_is_kept_answers_as_soon_as_the_stream_has_come_so_far() {
     run(async {

@@ -92,8 +92,9 @@ impl FuseFilesystem {
             let (attr, is_new) = create_or_open(&fs, dir, &name, &entry, flags, caller).await?;
             let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
             let opening = OpenGuard::begin(&fs, node, handle);
-            if is_new && let Some(file) = fs.table.file(attr.ino) {
-                file.is_new.store(true, Ordering::Relaxed);
+            if let Some(file) = fs.table.file(attr.ino).filter(|_| is_new || flags & libc::O_TRUNC != 0) {
+                file.is_new.fetch_or(is_new, Ordering::Relaxed);
+                file.unsynced.lock().note_change(&attr);
             }
             // On ESTALE the kernel repeats the lookup and creates a new file.
             match fs.removal_of(attr.ino) {

@@ -1,4 +1,5 @@
-//! Real mounts of a cluster in memory: what POSIX programs see. Needs root and `/dev/fuse`; without them nothing is tested.
+//! Real mounts of a cluster in memory: what POSIX programs see. Needs root and `/dev/fuse`; without them nothing is
+//! tested.
 
 #![allow(clippy::unwrap_used)]
 
@@ -342,7 +343,8 @@ fn mounts_see_each_other_at_once(mode: Variant) {
     assert!(fs::read_to_string(fixture.path(0, "f")).unwrap().starts_with("unsaved"));
     assert!(!file.is_dirty());
     drop(writing);
-    // An open file follows, too: its size, its pages. The kernel is told of files on a thread of its own, a moment later.
+    // An open file follows, too: its size, its pages. The kernel is told of files on a thread of its own, a moment
+    // later.
     let reader = File::open(fixture.path(0, "f")).unwrap();
     let mut text = [0; 8];
     reader.read_exact_at(&mut text, 0).unwrap();
@@ -359,7 +361,8 @@ fn mounts_see_each_other_at_once(mode: Variant) {
     panic!("{:?} after a second", String::from_utf8_lossy(&text));
 }
 
-/// Several threads each open file after file, and make a directory while the newest is open. Whoever sees the directory sees the file.
+/// Several threads each open file after file, and make a directory while the newest is open. Whoever sees the directory
+/// sees the file.
 fn mounts_see_open_files_before_what_follows_from_them(mode: Variant) {
     const ROUNDS: usize = 100;
     let Some(mut fixture) = Fixture::new(2, mode) else { return };
@@ -553,7 +556,8 @@ fn mounts_agree_on_modes_names_and_content(mode: Variant) {
         fs::set_permissions(here.join("d"), fs::Permissions::from_mode(0o755)).unwrap();
         let text = format!("{round:03}");
         fs::write(here.join("d/f"), &text).unwrap();
-        // A mount may trail behind another until it answers anything newer; then its kernel has been told of all before.
+        // A mount may trail behind another until it answers anything newer; then its kernel has been told of all
+        // before.
         assert!(!there.join(format!("none {round}")).exists());
         let mut seen = [0; 3];
         reader.read_exact_at(&mut seen, 0).unwrap();

@@ -1,7 +1,7 @@
 //! Times each request from its arrival to its reply, for [`crate::activity`].
 //!
-//! A request's [`Timing`] is in a thread-local while code runs for it, so that replies can add their result without every
-//! function passing it on. It is recorded when it is dropped.
+//! A request's [`Timing`] is in a thread-local while code runs for it, so that replies can add their result without
+//! every function passing it on. It is recorded when it is dropped.
 
 use std::cell::RefCell;
 use std::os::unix::ffi::OsStrExt;

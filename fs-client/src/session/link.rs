@@ -31,8 +31,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const LASTING: Duration = Duration::from_secs(5);
 /// Handshakes take one or two round trips; what takes longer than this is probably down.
 const CONNECT_PATIENCE: Duration = Duration::from_millis(1500);
-/// A node that has calls to answer and sends nothing at all, not even an acknowledgement, for this and four round trips is not
-/// asked any more while others live. Its connection may go on: it may only be busy.
+/// A node that has calls to answer and sends nothing at all, not even an acknowledgement, for this and four round trips
+/// is not asked any more while others live. Its connection may go on: it may only be busy.
 const SILENCE: Duration = Duration::from_millis(600);
 /// How often the link checks for silence, and pings a quiet node.
 const LISTEN_INTERVAL: Duration = Duration::from_millis(200);
@@ -109,8 +109,8 @@ impl Link {
         link
     }
 
-    /// False if the node could not be reached, or not yet in a time that should have sufficed, or its connection was lost, or
-    /// it is silent.
+    /// False if the node could not be reached, or not yet in a time that should have sufficed, or its connection was
+    /// lost, or it is silent.
     pub fn may_be_up(&self) -> bool {
         let state = self.state.lock();
         let patient = || state.trying_since.is_none_or(|since| since.elapsed() < CONNECT_PATIENCE);
@@ -305,8 +305,8 @@ async fn run(link: Arc<Link>, dispatcher: Arc<Dispatcher>) {
 
 type Channel = (FrameSender, FrameReceiver, net::Connection);
 
-/// One attempt, and another beside it when another node says that the node works: a handshake whose first datagrams met a dead node
-/// repeats them at growing intervals only.
+/// One attempt, and another beside it when another node says that the node works: a handshake whose first datagrams met
+/// a dead node repeats them at growing intervals only.
 async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
     let mut attempts = JoinSet::new();
     attempts.spawn(connect(link.clone()));

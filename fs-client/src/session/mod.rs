@@ -1,4 +1,5 @@
-//! The driver of a [`Session`]: it supplies connections, timers and bounds on concurrency. The decisions are in `client-core`.
+//! The driver of a [`Session`]: it supplies connections, timers and bounds on concurrency. The decisions are in
+//! `client-core`.
 
 mod calls;
 mod directory;

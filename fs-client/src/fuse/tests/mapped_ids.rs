@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Mounts a folder at another place with ids from 100000 on, makes a file there as one of them, and tells whose files are.
+/// Mounts a folder at another place with ids from 100000 on, makes a file there as one of them, and tells whose files
+/// are.
 const SCRIPT: &str = r"
 import ctypes, os, signal, sys
 libc = ctypes.CDLL(None, use_errno=True)
