@@ -85,7 +85,8 @@ impl Server {
         self.serve(None, pages)
     }
 
-    /// Serves until the process ends. `make` runs on the server's thread, and gives the function that finds a path's page.
+    /// Serves until the process ends. `make` runs on the server's thread, and gives the function that finds a path's
+    /// page.
     pub fn serve<P>(self, identities: Option<Identities>, make: impl FnOnce() -> P + Send + 'static) -> Result
     where
         P: AsyncFn(&str) -> Option<Page> + 'static,

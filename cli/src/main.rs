@@ -33,6 +33,10 @@ const MOUNT_HELPERS: [&str; 2] = ["mount.globalfs", "mount.fuse.globalfs"];
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
+    // Children are started as /proc/self/exe, and `ps` would show them as "exe".
+    if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {
+        let _ = rustix::thread::set_name(c"globalfs");
+    }
     let called_as = arguments.first().map(Path::new).and_then(Path::file_name);
     if called_as.is_some_and(|name| MOUNT_HELPERS.iter().any(|helper| name == *helper)) {
         return commands::mount::helper(&arguments[1..]);

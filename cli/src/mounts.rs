@@ -20,6 +20,8 @@ const STACKED_MAX: usize = 64;
 pub struct MountEntry {
     /// The mount point.
     pub point: PathBuf,
+    /// The directory of the file system that it shows: `/`, unless it is a bind mount.
+    pub root: PathBuf,
     /// The source: `REGION@CONFIG` for GlobalFS.
     pub source: OsString,
     /// The type, [`FS_TYPE`] for ours.
@@ -81,12 +83,21 @@ pub fn absolute(path: &Path) -> PathBuf {
 
 /// Unmounts every GlobalFS mount at this point, even dead and busy ones. Returns their number.
 pub fn detach_all(point: &Path) -> anyhow::Result<usize> {
+    detach_each(point, abort)
+}
+
+/// As [`detach_all`], for bind mounts: their connection is that of the whole mount, which must go on.
+pub fn detach_bound(point: &Path) -> anyhow::Result<usize> {
+    detach_each(point, |_| ())
+}
+
+fn detach_each(point: &Path, first: fn(&MountEntry)) -> anyhow::Result<usize> {
     let mut detached = 0;
     while let Some(entry) = mounted_at(point)? {
         if entry.fs_type != FS_TYPE || detached == STACKED_MAX {
             break;
         }
-        abort(&entry);
+        first(&entry);
         match unmount(&entry.point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
             Ok(()) => detached += 1,
             // Another process has unmounted it.
@@ -143,12 +154,12 @@ pub fn abort(entry: &MountEntry) {
 fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|&byte| byte == b' ');
     let device = std::str::from_utf8(fields.nth(2)?).ok()?;
-    let point = unescape(fields.nth(1)?);
+    let (root, point) = (unescape(fields.next()?), unescape(fields.next()?));
     let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
     let fs_type = String::from_utf8_lossy(rest.next()?).into_owned();
     let source = unescape(rest.next()?);
     let minor = device.split_once(':')?.1.parse().ok()?;
-    Some(MountEntry { point: point.into(), source, fs_type, minor })
+    Some(MountEntry { point: point.into(), root: root.into(), source, fs_type, minor })
 }
 
 /// The kernel writes blanks, tabs, newlines and backslashes as three octal digits.
@@ -180,9 +191,9 @@ pub fn is_empty(folder: &Path) -> io::Result<bool> {
 /// The path of something inside a mount, as the volume names it (`/eu/photos`).
 pub fn volume_path(entry: &MountEntry, path: &Path) -> anyhow::Result<String> {
     let path = absolute(path);
-    let inside = path.strip_prefix(&entry.point).unwrap_or(Path::new(""));
+    let inside: PathBuf = entry.root.iter().chain(path.strip_prefix(&entry.point).unwrap_or(Path::new(""))).collect();
     let inside = inside.to_str().with_context(|| format!("{:?} is not UTF-8", inside.as_os_str().as_bytes()))?;
-    Ok(format!("/{inside}"))
+    Ok(inside.into())
 }
 
 #[cfg(test)]
@@ -210,8 +221,12 @@ mod tests {
 
     #[test]
     fn volume_path_counts_from_the_mount() {
-        let entry = MountEntry { point: "/".into(), source: "x".into(), fs_type: FS_TYPE.into(), minor: 1 };
+        let entry =
+            MountEntry { point: "/".into(), root: "/".into(), source: "x".into(), fs_type: FS_TYPE.into(), minor: 1 };
         assert_eq!(volume_path(&entry, Path::new("/usr/share")).unwrap(), "/usr/share");
         assert_eq!(volume_path(&entry, Path::new("/")).unwrap(), "/");
+        let bound = parse_line(b"36 35 0:57 /volumes/a /usr rw - fuse.globalfs eu@/c.toml rw").unwrap();
+        assert_eq!(volume_path(&bound, Path::new("/usr/share")).unwrap(), "/volumes/a/share");
+        assert_eq!(volume_path(&bound, Path::new("/usr")).unwrap(), "/volumes/a");
     }
 }

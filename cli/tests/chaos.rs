@@ -1,6 +1,7 @@
-//! Everything at once, for minutes or, by option, for hours: nodes and mounts are killed, nodes are paused, stopped and started,
-//! regions are cut off from each other, a disk is lost, groups' members change, and all the while three mounts are worked on. At
-//! the end nothing acknowledged is missing, all mounts show the same tree, the replicas agree, and `globalfs fsck` finds nothing.
+//! Everything at once, for minutes or, by option, for hours: nodes and mounts are killed, nodes are paused, stopped and
+//! started, regions are cut off from each other, a disk is lost, groups' members change, and all the while three mounts
+//! are worked on. At the end nothing acknowledged is missing, all mounts show the same tree, the replicas agree, and
+//! `globalfs fsck` finds nothing.
 //!
 //! `GLOBALFS_CHAOS_SECONDS` says for how long (120), `GLOBALFS_TEST_SEED` repeats a run's choices.
 #![allow(clippy::unwrap_used, missing_docs)]
@@ -35,8 +36,9 @@ const ROUNDS_PER_LOST_DISK: u32 = 4;
 /// A dead mount's locks end with its session, and that a minute after its death.
 const LOCKS_LAST: Duration = Duration::from_secs(100);
 
-/// Runs commands in a process that was started before anybody worked on the mounts. A child of this one would have its open
-/// files, and when it closes them, waits for what they have not written yet: until a cut is mended that it was to mend.
+/// Runs commands in a process that was started before anybody worked on the mounts. A child of this one would have its
+/// open files, and when it closes them, waits for what they have not written yet: until a cut is mended that it was to
+/// mend.
 struct Shell {
     process: Child,
     answers: Lines<BufReader<ChildStdout>>,
@@ -138,8 +140,8 @@ impl Fate<'_> {
         }
     }
 
-    /// Frozen for a while: it wakes up and does not know. Never a mount: whoever touches a mount whose process is stopped waits
-    /// in the kernel, be it the shell in which one wants to see why.
+    /// Frozen for a while: it wakes up and does not know. Never a mount: whoever touches a mount whose process is
+    /// stopped waits in the kernel, be it the shell in which one wants to see why.
     fn pauses_a_node(&mut self, time: Duration) {
         let node = self.node();
         self.says(&format!("pause {node} for {time:?}"));

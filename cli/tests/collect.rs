@@ -152,3 +152,21 @@ fn sweep_deletes_old_strays_and_neither_young_ones_nor_what_is_in_use() {
     assert!(!gone(&young));
     assert!(fs::read(cluster.seen("ap", &used)).unwrap() == content);
 }
+
+#[test]
+fn collection_goes_on_after_a_group_through_which_a_file_has_passed_is_deleted() {
+    let cluster = Cluster::with(Options::default(), &[("collect", "\"1s\"")]);
+    fs::create_dir(cluster.path("us", "us/dir")).unwrap();
+    for name in ["kept", "removed"] {
+        fs::write(cluster.path("us", "us/dir").join(name), Random::fresh().bytes(BLOB)).unwrap();
+    }
+    cluster.globalfs_ok(&["group", "create", "stop", "--on", "us-1"]);
+    for group in ["stop", "eu"] {
+        cluster.globalfs_ok(&["place", "set", "/us/dir", "--group", group]);
+    }
+    cluster.globalfs_ok(&["group", "delete", "stop"]);
+    let mount = cluster.second_mount("us", &["-o", "cache_size=0"]);
+    fs::remove_file(mount.join("us/dir/removed")).unwrap();
+    wait_for_blobs(&cluster, 1);
+    assert_eq!(fs::read(mount.join("us/dir/kept")).unwrap().len(), BLOB);
+}

@@ -14,9 +14,9 @@ use common::cluster::{Cluster, Options, is_reference, run};
 /// Test cases of pjdfstest that fail on GlobalFS, each with its reason. There are none; keep it so.
 const EXPECTED_FAILURES: &[(&str, &str)] = &[];
 
-/// What pjdfstest 0.2.2 passes here. On ext4 it is one more: `link::link_count_max` asks the C library for the greatest link
-/// count, which it knows by file system and for none that is mounted through FUSE, and skips. The others that are skipped
-/// need file flags, NFSv4 ACLs, a second file system or a read-only remount, as on ext4.
+/// What pjdfstest 0.2.2 passes here. On ext4 it is one more: `link::link_count_max` asks the C library for the greatest
+/// link count, which it knows by file system and for none that is mounted through FUSE, and skips. The others that are
+/// skipped need file flags, NFSv4 ACLs, a second file system or a read-only remount, as on ext4.
 const PASSED_MIN: u64 = 382;
 const SKIPPED_MAX: u64 = 16;
 

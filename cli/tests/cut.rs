@@ -46,8 +46,8 @@ fn holds_keys(cluster: &Cluster, group: &str) -> bool {
     commands.map(|command| &command["locks_keys"]).any(|holds| *holds == Value::Bool(true))
 }
 
-/// Starts renames of `old` until one of them is caught by a cut between us and eu while it holds its keys in us. (A little
-/// later us has executed it, holds nothing any more, and only waits for eu to say the same.)
+/// Starts renames of `old` until one of them is caught by a cut between us and eu while it holds its keys in us. (A
+/// little later us has executed it, holds nothing any more, and only waits for eu to say the same.)
 fn rename_caught_by_a_cut(cluster: &Cluster, from: &Path, to: &Path) -> (PathBuf, PathBuf, thread::JoinHandle<()>) {
     for attempt in 0..20 {
         let (old, new) = (from.join(format!("moving-{attempt}")), to.join(format!("moved-{attempt}")));

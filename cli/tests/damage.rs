@@ -1,5 +1,5 @@
-//! What was written is lost or altered, in buckets and on nodes' disks: that is an error or mended, and never other bytes
-//! than were written.
+//! What was written is lost or altered, in buckets and on nodes' disks: that is an error or mended, and never other
+//! bytes than were written.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod common;

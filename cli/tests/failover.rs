@@ -1,8 +1,8 @@
 //! How long applications wait when a group's primary is killed, or stops in order; how long a voter needs to come back.
 //! Figures for docs/benchmarks.md, no tests:
 //!
-//! `cargo test --release -p globalfs --test failover -- --ignored --nocapture --test-threads 1`. `GLOBALFS_RUNS` says how often (20),
-//! `GLOBALFS_FAILOVER_JSON` names a file to which each measurement is added as a line of JSON.
+//! `cargo test --release -p globalfs --test failover -- --ignored --nocapture --test-threads 1`. `GLOBALFS_RUNS` says
+//! how often (20), `GLOBALFS_FAILOVER_JSON` names a file to which each measurement is added as a line of JSON.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod common;
@@ -189,7 +189,9 @@ fn measure(what: &str, mut one: impl FnMut() -> Duration) {
     if let Some(path) = std::env::var_os("GLOBALFS_FAILOVER_JSON") {
         let ms: Vec<_> = all.iter().map(|took| took.as_secs_f64() * 1000.0).collect();
         let of = |percent| at(percent).as_secs_f64() * 1000.0;
-        let line = json!({ "what": what, "runs": runs, "median_ms": of(50), "p95_ms": of(95), "max_ms": of(100), "all_ms": ms });
+        let line = json!({
+            "what": what, "runs": runs, "median_ms": of(50), "p95_ms": of(95), "max_ms": of(100), "all_ms": ms,
+        });
         let mut file = File::options().create(true).append(true).open(path).unwrap();
         writeln!(file, "{line}").unwrap();
     }

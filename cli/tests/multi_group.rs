@@ -51,7 +51,8 @@ fn moving_files_shows_one_name_at_any_time() {
                         rounds += 1;
                         let n = random.below(FILES as u64).to_string();
                         let (old, new) = (source.join(&n), target.join(&n));
-                        // Each file moves once: gone from the old place means that it is in the new one, and the reverse.
+                        // Each file moves once: gone from the old place means that it is in the new one, and the
+                        // reverse.
                         if !exists(&old) {
                             assert!(exists(&new), "{what}: {region} sees neither name of {n}");
                             assert_eq!(text(&new), format!("file {n}"), "{what}: {region}");

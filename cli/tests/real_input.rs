@@ -1,4 +1,5 @@
-//! Real programs on three mounts with distances between them: source packages, git, make and a compiler, sqlite, mv, rm.
+//! Real programs on three mounts with distances between them: source packages, git, make and a compiler, sqlite, mv,
+//! rm.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod common;

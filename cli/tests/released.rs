@@ -1,4 +1,5 @@
-//! What released versions have stored, and what was written for them, works on. `released/` has it, as those versions left it.
+//! What released versions have stored, and what was written for them, works on. `released/` has it, as those versions
+//! left it.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod common;
@@ -16,8 +17,8 @@ use serde_json::Value;
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
 
-/// One line for each file below a folder: name, mode, owner, group, time; for all but directories links and length; then what is in it.
-/// Sorted, as names are any bytes.
+/// One line for each file below a folder: name, mode, owner, group, time; for all but directories links and length;
+/// then what is in it. Sorted, as names are any bytes.
 fn listing(root: &Path) -> Vec<Vec<u8>> {
     let (mut left, mut paths) = (vec![root.to_owned()], Vec::new());
     while let Some(folder) = left.pop() {

@@ -78,7 +78,8 @@ fn load(certificate: &std::path::Path, key: &std::path::Path) -> Shown {
     (chain, PrivateKeyDer::from_pem_file(key).unwrap())
 }
 
-/// Does all that a client does, with a certificate of the caller's choice, and answers how many bytes a node gave for it.
+/// Does all that a client does, with a certificate of the caller's choice, and answers how many bytes a node gave for
+/// it.
 async fn try_in(address: SocketAddr, node: &str, hello: &[u8], shown: Option<Shown>) -> Result<usize, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =

@@ -118,7 +118,8 @@ impl Call {
         Ok(Call::new(group, Kind::Register { label, start }))
     }
 
-    /// Reads a state that includes the client's causal past and `behind`: at the primary if `linearizable`, else nearby.
+    /// Reads a state that includes the client's causal past and `behind`: at the primary if `linearizable`, else
+    /// nearby.
     #[must_use]
     pub fn read(group: GroupId, op: ReadOp, linearizable: bool, behind: Option<VectorClock>) -> Call {
         Call::new(group, Kind::Read { op, linearizable, behind })

@@ -278,7 +278,8 @@ impl Session {
         match (expect, reply) {
             (Expect::Stream(group), Reply::Session(position)) => self.begin_stream(group, connection, position),
             (Expect::Stream(group), _) => self.end_stream(group, connection),
-            // No program sees a registration, so it moves no clock: reads would wait for it at a replica that is cut off.
+            // No program sees a registration, so it moves no clock: reads would wait for it at a replica that is cut
+            // off.
             (Expect::Registration(group), Reply::Session(_)) => _ = self.learn_primary(group, connection.node),
             // The same holds for the release of a file that has no name.
             (Expect::Update { group, op, .. }, Reply::Updated { .. }) if matches!(*op, FsOp::ReleaseOrphans { .. }) => {

@@ -1,8 +1,9 @@
 //! Detects programs that work through a directory which they have listed, such as `ls -l`, `find` or `cp -r`.
 //!
 //! Such a program misses the cache once per entry, and pays a round trip each time. The detector remembers recent
-//! listings in chunks. After the second miss of a kind in a chunk it tells the driver to prefetch that kind for the whole
-//! chunk; while a walk goes on, the first miss is enough. Prefetches are ordinary reads, so they cannot affect consistency.
+//! listings in chunks. After the second miss of a kind in a chunk it tells the driver to prefetch that kind for the
+//! whole chunk; while a walk goes on, the first miss is enough. Prefetches are ordinary reads, so they cannot affect
+//! consistency.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

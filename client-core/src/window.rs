@@ -7,14 +7,14 @@ use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
 /// A group remembers only so many replies of a session. So a command that waits to be asked for again, while so many
-/// others of one of its groups have begun, is given up: else those others would have to wait for it. A quarter of what a
-/// group remembers (4,096): the rest is for commands that are being asked for.
+/// others of one of its groups have begun, is given up: else those others would have to wait for it. A quarter of what
+/// a group remembers (4,096): the rest is for commands that are being asked for.
 const OVERTAKEN_MAX: u64 = 1024;
 
 /// Hands out sequence numbers and knows below which one no reply is needed any more. Pure.
 ///
-/// A command's acknowledgement counts in its own groups only. So one that a group does not answer holds up the window of
-/// that group, and of no other.
+/// A command's acknowledgement counts in its own groups only. So one that a group does not answer holds up the window
+/// of that group, and of no other.
 #[derive(Debug)]
 pub struct SequenceWindow {
     next: u64,

@@ -99,6 +99,14 @@ pub fn garbage_after<S: Store + ?Sized>(
     Ok((blobs?, last))
 }
 
+/// The number of the blob that last became garbage.
+///
+/// # Errors
+/// If the row cannot be read.
+pub fn garbage_last<S: Store + ?Sized>(store: &S) -> Result<u64, Error> {
+    Ok(rows::read(store, &keys::counters())?.map_or(0, |counters: Counters| counters.garbage_last))
+}
+
 struct Reader<'s, S: ?Sized> {
     store: &'s S,
     group: GroupId,

@@ -144,6 +144,13 @@ pub enum ScanFact {
         /// The location of the bytes.
         source: Source,
     },
+    /// From a survey: this inode has a data policy of its own.
+    Policy {
+        /// The file or directory.
+        ino: InodeId,
+        /// The regions that it names.
+        regions: Vec<u16>,
+    },
 }
 
 /// Scans one group's rows and passes each fact to `see`.

@@ -1,12 +1,12 @@
 //! Copies of blobs in other regions' buckets.
 //!
-//! A group's [`Policy`] names the regions that keep all its blobs, and a file's [`InodePolicy`] may name more. The update
-//! that refers to a blob also writes a [`PendingCopy`] for each of them, and only a replicator's report removes that. So
-//! these rows are exactly what the regions lack, whoever has crashed. After a change of a group's policy, ticks go through
-//! the extents to bring the older blobs in line.
+//! A group's [`Policy`] names the regions that keep all its blobs, and a file's [`InodePolicy`] may name more. The
+//! update that refers to a blob also writes a [`PendingCopy`] for each of them, and only a replicator's report removes
+//! that. So these rows are exactly what the regions lack, whoever has crashed. After a change of a group's policy,
+//! ticks go through the extents to bring the older blobs in line.
 //!
-//! Replicators claim pending copies and report on them through the log. A claim only spares others the work: a copy that
-//! is made twice does no harm.
+//! Replicators claim pending copies and report on them through the log. A claim only spares others the work: a copy
+//! that is made twice does no harm.
 
 use multicast::ids::Level;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::check::ScanFact;
-use crate::copies::{self, StoredBlob};
+use crate::copies::{self, InodePolicy, POLICY_XATTR, StoredBlob};
 use crate::error::Error;
 use crate::ops::pieces_from;
 use crate::rows::{DirentRow, InodeRow, Source};
@@ -21,7 +21,7 @@ const PAGE: usize = 1024;
 pub struct Survey {
     /// [`ScanFact::Name`] for every name.
     pub names: bool,
-    /// [`ScanFact::Held`] for every piece of a file that is in a blob.
+    /// [`ScanFact::Held`] for every piece of a file that is in a blob, and [`ScanFact::Policy`] for every policy.
     pub blobs: bool,
     /// [`ScanFact::Changed`] for every inode with a name that has changed since then, followed by its pieces.
     pub changed_since: Option<TimeNs>,
@@ -46,6 +46,12 @@ pub fn survey<S: Store + ?Sized>(store: &S, asked: Survey, see: See<'_>) -> Resu
         let is_changed = attr.nlink > 0 && asked.changed_since.is_some_and(|since| attr.ctime >= since);
         if is_changed {
             see(ScanFact::Changed(Box::new(attr.clone())))?;
+        }
+        if asked.blobs
+            && attr.xattrs > 0
+            && let Some(policy) = store.get(&keys::xattr(attr.ino, POLICY_XATTR))?
+        {
+            see(ScanFact::Policy { ino: attr.ino, regions: InodePolicy::decode(&policy)?.regions })?;
         }
         let has_pieces = attr.kind == FileKind::File && extents > 0;
         if has_pieces && (asked.blobs || is_changed) {

@@ -135,7 +135,8 @@ const MODIFIED_NEXT: u32 = 2;
 const WAITS_FOR_COPIES: u32 = 4;
 
 impl Attr {
-    /// True if `close` and `fsync` must read the inode's [policy](crate::copies::InodePolicy), and wait for other regions.
+    /// True if `close` and `fsync` must read the inode's [policy](crate::copies::InodePolicy), and wait for other
+    /// regions.
     #[must_use]
     pub fn waits_for_copies(&self) -> bool {
         !self.is_device() && self.rdev & WAITS_FOR_COPIES != 0

@@ -1,4 +1,5 @@
-//! Blobs are deleted only when nothing refers to them and nothing will: the steps of a collector, and whoever comes between.
+//! Blobs are deleted only when nothing refers to them and nothing will: the steps of a collector, and whoever comes
+//! between.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -130,8 +131,8 @@ fn file_without_blobs_counts_as_no_move() {
     assert_eq!(in_use(&cluster, 1, 1).2, Moves::default());
 }
 
-/// One group has executed an exchange, the other not yet: a file has arrived that has not departed, and one has departed that
-/// has not arrived. Nothing refers to the blob of the latter.
+/// One group has executed an exchange, the other not yet: a file has arrived that has not departed, and one has
+/// departed that has not arrived. Nothing refers to the blob of the latter.
 #[test]
 fn half_of_an_exchange_does_not_pass_for_a_whole_one() {
     let mut cluster = cluster(2);

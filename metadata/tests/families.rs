@@ -637,8 +637,8 @@ mod renames {
         chain
     }
 
-    /// Every two entries of a tree, files and directories, beside each other, under each other, far from each other: with
-    /// all directories in one group and with all in different ones.
+    /// Every two entries of a tree, files and directories, beside each other, under each other, far from each other:
+    /// with all directories in one group and with all in different ones.
     #[test]
     fn exchange_of_any_two_entries_swaps_them_or_refuses_a_loop() {
         let trees = [[0; 6], [1, 2, 0, 1, 2, 0], [0, 0, 1, 1, 2, 2]];
@@ -782,8 +782,8 @@ mod renames {
         cluster.check();
     }
 
-    /// The directory's home has locked nothing for the first rename that the second one changes, so it may execute them the other way
-    /// round. The group of the names puts them in order.
+    /// The directory's home has locked nothing for the first rename that the second one changes, so it may execute them
+    /// the other way round. The group of the names puts them in order.
     #[test]
     fn directory_is_where_the_later_rename_puts_it_whichever_executes_first_at_its_home() {
         let (names, home) = (GroupId(1), GroupId(2));

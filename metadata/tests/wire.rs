@@ -529,8 +529,8 @@ fn golden() -> String {
     text
 }
 
-/// A difference means that nodes and clients of two versions, or a node and its own disk, would misunderstand each other.
-/// Set `UPDATE_GOLDEN` to write the file anew, and raise the version that belongs to it.
+/// A difference means that nodes and clients of two versions, or a node and its own disk, would misunderstand each
+/// other. Set `UPDATE_GOLDEN` to write the file anew, and raise the version that belongs to it.
 #[test]
 fn formats_stay_as_they_are() {
     let now = golden();

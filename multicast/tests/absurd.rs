@@ -1,5 +1,5 @@
-//! Well-formed nonsense: every message and every record, with numbers that no honest replica would say, in every role. A
-//! replica drops it or takes it; it lives, and says no more than it should.
+//! Well-formed nonsense: every message and every record, with numbers that no honest replica would say, in every role.
+//! A replica drops it or takes it; it lives, and says no more than it should.
 
 #![allow(clippy::unwrap_used)]
 

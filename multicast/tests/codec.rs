@@ -152,8 +152,8 @@ fn messages_and_records_come_back_as_they_were() {
     }
 }
 
-/// A state with a row of each kind, but for that of a copy: an open session and one that has ended, members, replies, a command
-/// that has its contribution and one that is settled.
+/// A state with a row of each kind, but for that of a copy: an open session and one that has ended, members, replies, a
+/// command that has its contribution and one that is settled.
 fn sample_rows() -> Vec<(Vec<u8>, Vec<u8>)> {
     let command = |sequence, groups: usize| {
         let mut command = Command::clone(&sample_command());

@@ -221,8 +221,8 @@ fn mere_news_is_not_answered_and_a_heartbeat_is() {
     assert_eq!(drain(&mut core).0, [answer]);
 }
 
-/// Commands of two groups that conflict with each other, all asked for at once. Those that need the order alone follow each other in
-/// the log; the others wait until the one before has its contributions.
+/// Commands of two groups that conflict with each other, all asked for at once. Those that need the order alone follow
+/// each other in the log; the others wait until the one before has its contributions.
 #[test]
 fn conflicting_commands_that_need_the_order_alone_do_not_wait_for_each_other() {
     let took_ms = |payload: &'static str| {
@@ -240,8 +240,8 @@ fn conflicting_commands_that_need_the_order_alone_do_not_wait_for_each_other() {
     assert!(joint > 10 * ordered_only, "{joint} and {ordered_only} ms");
 }
 
-/// Two groups with 300 commands under way: each tells the other in a few messages what it is through with, and in the end
-/// neither keeps anything of them.
+/// Two groups with 300 commands under way: each tells the other in a few messages what it is through with, and in the
+/// end neither keeps anything of them.
 #[test]
 fn busy_groups_tell_of_many_closed_commands_together() {
     let closings = Rc::new(Cell::new(0));

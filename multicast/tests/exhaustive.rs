@@ -119,7 +119,8 @@ fn commands_that_need_the_order_alone_have_one_and_an_end() {
     assert!(all("3 groups, ordered only", &patterns, ordered_only).is_complete);
 }
 
-/// What is told twice, lost, or asked for again, executes once; a session that one group hears of late means all or nothing.
+/// What is told twice, lost, or asked for again, executes once; a session that one group hears of late means all or
+/// nothing.
 #[test]
 fn faults_at_any_time_make_no_difference() {
     let patterns: Vec<Pattern> = (1..=2).flat_map(|commands| Pattern::all(2, commands, BOTH)).collect();
@@ -134,7 +135,8 @@ fn faults_at_any_time_make_no_difference() {
     all("late session", &patterns, faults(Faults { late_session: true, ..Faults::default() }));
 }
 
-/// The same scope with less left out: every order that it shows is, or is part of, one that the reduced exploration shows.
+/// The same scope with less left out: every order that it shows is, or is part of, one that the reduced exploration
+/// shows.
 fn loses_nothing(reduced: &Scope, whole: &Scope) -> Explored {
     let (fewer, more) = (must_hold(reduced), must_hold(whole));
     assert!(fewer.is_complete && more.is_complete);
@@ -161,8 +163,8 @@ fn reductions_lose_nothing(patterns: &[Pattern], flush: Flush) {
     }
 }
 
-/// A command of three groups with two of one of them, which it conflicts with: the larger of two timestamps may let one of
-/// them go, and the smaller one come only after it has been seen.
+/// A command of three groups with two of one of them, which it conflicts with: the larger of two timestamps may let one
+/// of them go, and the smaller one come only after it has been seen.
 #[test]
 fn reductions_lose_no_order_when_timestamps_come_late() {
     let mut pattern = pattern(3, &[(0b111, 0), (0b100, 2), (0b100, 2)]);
@@ -179,7 +181,8 @@ fn without_clocks(pattern: &Pattern) -> Scope {
     Scope { reduction: Reduction::Facts, identity: Identity::Behaviour(false), ..Scope::of(pattern) }
 }
 
-/// What clocks allow to leave out shows no other orders; and wherever something is put before the rest, it commutes with it.
+/// What clocks allow to leave out shows no other orders; and wherever something is put before the rest, it commutes
+/// with it.
 fn clocks_lose_nothing(patterns: &[Pattern], adjust: impl Fn(&mut Scope)) {
     let (began, mut total) = (seconds(), Explored::default());
     for pattern in patterns {

@@ -226,7 +226,8 @@ fn c8_session_unknown_at_one_destination_aborts_everywhere() {
     }
 }
 
-/// B has refused a command and forgotten it. Asked for again, it is refused again, and no timestamp from before comes back with it.
+/// B has refused a command and forgotten it. Asked for again, it is refused again, and no timestamp from before comes
+/// back with it.
 #[test]
 fn timestamp_of_a_refused_command_does_not_come_back_with_it() {
     for payload in ["payload".to_owned(), format!("{ORDERED_ONLY}1")] {
@@ -255,8 +256,8 @@ fn timestamp_of_a_refused_command_does_not_come_back_with_it() {
     }
 }
 
-/// What B has sent about a command arrives at A a second time after A's refusal is forgotten, B has aborted the command, and A
-/// would have no reason to refuse it any more.
+/// What B has sent about a command arrives at A a second time after A's refusal is forgotten, B has aborted the
+/// command, and A would have no reason to refuse it any more.
 #[test]
 fn refused_command_is_not_revived_by_late_messages() {
     for reason in [Refusal::UnknownSession, Refusal::BeyondWindow] {

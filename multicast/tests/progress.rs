@@ -90,8 +90,8 @@ impl World {
         id
     }
 
-    /// B commits about 200 entries a second, or none; the client submits 50 commands a second. Returns how long each of these
-    /// took.
+    /// B commits about 200 entries a second, or none; the client submits 50 commands a second. Returns how long each of
+    /// these took.
     fn drive(&mut self, duration_ms: u64, b_is_busy: bool, claims: Claims) -> Vec<u64> {
         let mut submitted: Vec<(CommandId, u64)> = Vec::new();
         // Out of step with each other, and with what is told every 10 ms.

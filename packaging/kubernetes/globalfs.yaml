@@ -25,7 +25,7 @@ spec:
       containers:
         - name: mount
           image: globalfs
-          command: [sh, -c, "mkdir -p /globalfs/mount 2>/dev/null; exec globalfs mount --foreground /globalfs/mount"]
+          command: [sh, -c, "mkdir -p /globalfs/mount 2>/dev/null; exec globalfs mount --foreground -o nodev,nosuid $OPTIONS /globalfs/mount"]
           envFrom: [{ configMapRef: { name: globalfs } }]
           securityContext: { privileged: true }
           volumeMounts:

@@ -2,7 +2,7 @@
 //! that they are gone. A crash in between leaves them listed, which is harmless: deletion is idempotent. The
 //! preconditions for deleting a blob are documented in `metadata`, where `Collected` is executed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
@@ -62,7 +62,8 @@ pub struct CollectorTimes {
     pub interval: Duration,
     /// How long a blob stays after it was first listed, for readers that still use it. Default 10 min.
     pub grace: Duration,
-    /// The most by which the grace period grows while a region lags: its readers still find the old names. Default 1 day.
+    /// The most by which the grace period grows while a region lags: its readers still find the old names. Default 1
+    /// day.
     pub lag_max: Duration,
     /// Blobs that one node deletes in a second, at most. Default 100.
     pub blobs_per_second: u32,
@@ -85,6 +86,26 @@ struct Candidate {
     is_used: bool,
 }
 
+/// When a group's garbage numbers were reached. Only the head of a long list is read, and the grace period of the rest
+/// must run meanwhile: it may be a day.
+#[derive(Default)]
+struct GarbageAges(BTreeMap<u64, Instant>);
+
+impl GarbageAges {
+    /// Keeps only the latest of the times that are further back than `enough`.
+    fn note(&mut self, last: u64, now: Instant, enough: Duration) {
+        self.0.entry(last).or_insert(now);
+        while self.0.values().nth(1).is_some_and(|at| now.duration_since(*at) >= enough) {
+            self.0.pop_first();
+        }
+    }
+
+    /// A time at which all blobs up to this number were garbage already.
+    fn since(&self, number: u64) -> Option<Instant> {
+        self.0.range(number..).next().map(|(_, at)| *at)
+    }
+}
+
 pub(crate) struct Collector {
     shared: Arc<NodeContext>,
     deleter: Arc<dyn BlobDeleter>,
@@ -94,6 +115,7 @@ pub(crate) struct Collector {
     session: SessionId,
     sequence: u64,
     seen: BTreeMap<GroupId, BTreeMap<BlobId, Candidate>>,
+    ages: BTreeMap<GroupId, GarbageAges>,
     /// Per group, the position in the doubtful list up to which all blobs are in use by other groups.
     cursors: BTreeMap<GroupId, u64>,
     /// Per group, when the blobs that a bucket refused to delete are retried, and the bucket's reason.
@@ -115,6 +137,7 @@ impl Collector {
             session,
             sequence: 0,
             seen: BTreeMap::new(),
+            ages: BTreeMap::new(),
             cursors: BTreeMap::new(),
             refused: BTreeMap::new(),
             collected: 0,
@@ -135,6 +158,7 @@ impl Collector {
                 let id = group.id;
                 if group.view.primary() != Some(shared.config.number) {
                     self.seen.remove(&id);
+                    self.ages.remove(&id);
                     self.cursors.remove(&id);
                     self.refused.remove(&id);
                 } else if let Err(why) = self.collect(id, &group) {
@@ -152,19 +176,23 @@ impl Collector {
     }
 
     /// Lists the group's own garbage and the doubtful blobs, which other groups may use: as many as can be deleted
-    /// within one grace period. Blobs found in use do not count, so they do not hold up the rest.
-    fn list(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<BTreeSet<BlobId>, String> {
-        let seen = self.seen.entry(id).or_default();
+    /// within one grace period. Blobs found in use do not count, so they do not hold up the rest. Each comes with a
+    /// time at which it was garbage already.
+    fn list(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<BTreeMap<BlobId, Instant>, String> {
+        let (seen, ages) = (self.seen.entry(id).or_default(), self.ages.entry(id).or_default());
+        let last = group.view.garbage_last().ok_or("the list cannot be read")?;
+        ages.note(last, Instant::now(), self.times.grace + self.times.lag_max);
         let enough = u64::from(self.times.blobs_per_second) * self.times.grace.as_secs();
         let enough = usize::try_from(enough).unwrap_or(usize::MAX).max(PAGE_BLOBS);
-        let mut listed = BTreeSet::new();
+        let mut listed = BTreeMap::new();
         for doubtful in [false, true] {
             let start = if doubtful { self.cursors.get(&id).copied().unwrap_or(0) } else { 0 };
             let (mut after, mut waiting) = (start, 0);
             for _ in 0..PAGES_MAX {
                 let page = group.view.garbage(doubtful, after, PAGE_BLOBS).ok_or("the list cannot be read")?;
                 waiting += page.0.iter().filter(|blob| seen.get(blob).is_none_or(|seen| !seen.is_used)).count();
-                listed.extend(page.0);
+                let since = page.1.and_then(|last| ages.since(last)).unwrap_or_else(Instant::now);
+                listed.extend(page.0.into_iter().map(|blob| (blob, since)));
                 after = page.1.unwrap_or(0);
                 if after == 0 || waiting >= enough {
                     break;
@@ -179,15 +207,15 @@ impl Collector {
     }
 
     fn collect(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<(), String> {
-        let now = Instant::now();
         let garbage = self.list(id, group)?;
+        let now = Instant::now();
         let lag = if garbage.is_empty() { Duration::ZERO } else { self.lag(group)? };
         let seen = self.seen.entry(id).or_default();
-        seen.retain(|blob, seen| garbage.contains(blob) || seen.since > now);
+        seen.retain(|blob, seen| garbage.contains_key(blob) || seen.since > now);
         let grace = self.times.grace + lag.min(self.times.lag_max);
-        let due = garbage.into_iter().filter(|&blob| {
-            let since = seen.entry(blob).or_insert(Candidate { since: now, is_used: false }).since;
-            since <= now && now.duration_since(since) >= grace
+        let due = garbage.into_iter().filter_map(|(blob, since)| {
+            let since = seen.entry(blob).or_insert(Candidate { since, is_used: false }).since;
+            (since <= now && now.duration_since(since) >= grace).then_some(blob)
         });
         // Limit the round so that other groups are not starved.
         let at_once = u64::from(self.times.blobs_per_second) * self.times.interval.as_secs();
@@ -292,5 +320,22 @@ impl Collector {
         self.client = Client::local(self.shared.clients.next_number(), answer);
         self.replies = replies;
         Err("no answer in time".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn garbage_is_never_dated_earlier_than_it_was_seen() {
+        let (mut ages, start) = (GarbageAges::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (last, seconds) in [(10, 0), (10, 1), (20, 2), (30, 3)] {
+            ages.note(last, at(seconds), Duration::from_secs(5));
+        }
+        assert_eq!([10, 11, 30, 31].map(|number| ages.since(number)), [Some(at(0)), Some(at(2)), Some(at(3)), None]);
+        ages.note(40, at(7), Duration::from_secs(5));
+        assert_eq!((ages.0.len(), ages.since(10)), (3, Some(at(2))));
     }
 }

@@ -8,6 +8,7 @@ use metadata::codec::decode_op;
 use metadata::op::FsOp;
 use metadata::types::InodeId;
 use multicast::command::Command;
+use net::PeerName;
 use parking_lot::{Mutex, RwLock};
 
 /// Further open files are not recorded.
@@ -16,18 +17,18 @@ const OPEN_MAX: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Mirrors {
     /// The names of the certificates that may only read, each with its region's number.
-    read_only: RwLock<BTreeMap<String, u16>>,
+    read_only: RwLock<BTreeMap<PeerName, u16>>,
     /// Each with the time of its latest report.
     open: Mutex<HashMap<InodeId, Instant>>,
 }
 
 impl Mirrors {
-    pub fn set_read_only(&self, certificates: BTreeMap<String, u16>) {
+    pub fn set_read_only(&self, certificates: BTreeMap<PeerName, u16>) {
         *self.read_only.write() = certificates;
     }
 
     /// A mirror may still let go of files, and keep its own bucket complete.
-    pub fn allows(&self, certificate: &str, command: &Command) -> bool {
+    pub fn allows(&self, certificate: &PeerName, command: &Command) -> bool {
         let Some(own) = self.read_only.read().get(certificate).copied() else { return true };
         match decode_op(&command.payload) {
             Ok(FsOp::ReleaseOrphans { .. }) => true,

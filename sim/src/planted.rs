@@ -1,5 +1,5 @@
-//! Bugs planted on purpose, one at a time: a checker that cannot fail is worthless. None is active unless a run asks for
-//! it; all sit in the simulator's own driver and wrappers, so that the shipped code stays as it is.
+//! Bugs planted on purpose, one at a time: a checker that cannot fail is worthless. None is active unless a run asks
+//! for it; all sit in the simulator's own driver and wrappers, so that the shipped code stays as it is.
 
 use clap::ValueEnum;
 

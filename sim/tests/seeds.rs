@@ -66,7 +66,8 @@ fn own_update_may_be_seen_before_a_strangers_that_its_group_puts_first() {
     assert_eq!(run(701_632, None, false).verdict, Verdict::Clean);
 }
 
-/// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the other may do more.
+/// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
+/// other may do more.
 #[test]
 fn levels_are_raised_while_the_cluster_works() {
     for seed in 1..=100 {

@@ -90,10 +90,17 @@ impl ClientOptions {
         })
     }
 
-    /// Options for a read-only tool, which can use any client certificate.
+    /// Options for a read-only tool, which can use any certificate.
     pub fn read_only(cluster: &Cluster, region: Option<&str>, deadline: Duration) -> Result<ClientOptions> {
         let client_options = ClientOptions::tool(cluster, region, deadline)?;
-        Ok(ClientOptions { identity: cluster.read_only_identity(&client_options.region), ..client_options })
+        let identity = cluster.read_only_identity(&client_options.region);
+        // A server has only its node's certificate.
+        let has_key = |role, name: &str| std::fs::File::open(cluster.identity_files(role, name).1).is_ok();
+        let node = cluster.nodes.iter().find(|node| has_key(Role::Node, &node.name));
+        Ok(match node.filter(|_| !has_key(Role::Client, &identity)) {
+            Some(node) => ClientOptions { identity: node.name.clone(), role: Role::Node, ..client_options },
+            None => ClientOptions { identity, ..client_options },
+        })
     }
 
     /// Options for a client inside a node, with the node's certificate. `part` names the component in the label.
@@ -346,7 +353,7 @@ pub fn path_failure(path: &str, error: fs_client::Error) -> Failure {
         _ => return client_failure(error),
     };
     let exit = posix_failure(errno, error).exit;
-    Failure::new(exit, format!("{path}: {}", std::io::Error::from_raw_os_error(errno.0)))
+    Failure::new(exit, format!("{}: {}", crate::output::plain(path), std::io::Error::from_raw_os_error(errno.0)))
 }
 
 fn posix_failure(errno: fs_client::Errno, error: fs_client::Error) -> Failure {

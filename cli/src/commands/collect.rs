@@ -21,8 +21,10 @@ use metadata::rows::Moves;
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use net::wan::Wan;
+use partition_replica::status::{GroupStatus, NodeStatus};
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
+use tokio::time::timeout;
 
 use super::client::{self, ClientOptions};
 use super::node;
@@ -32,6 +34,8 @@ use crate::exit::{Exit, Failure, Result};
 
 /// Limit for one request to a group or a bucket.
 const DEADLINE: Duration = Duration::from_secs(15);
+/// A node that takes longer to report counts as down.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Objects that the sweep checks in one batch.
 const SWEEP_BATCH: usize = 256;
 /// Pause after a full sweep and after a failure.
@@ -57,6 +61,8 @@ pub struct Deleter {
     client_options: ClientOptions,
     runtime: Handle,
     strays: AtomicU64,
+    /// See [`Groups::imbalance`].
+    imbalance: AtomicU64,
     /// The previous client's session, while no client uses it.
     past: Mutex<Option<SessionResume>>,
     /// All buckets, with their connections.
@@ -78,6 +84,7 @@ impl Deleter {
             client_options,
             runtime,
             strays: AtomicU64::new(0),
+            imbalance: AtomicU64::new(0),
             past: Mutex::default(),
             store: Mutex::default(),
         }
@@ -127,7 +134,7 @@ impl Deleter {
         let mut config = client::client_config(cluster, &self.client_options);
         config.past = self.past.lock().ok().and_then(|mut past| past.take());
         let client = Client::connect(config, endpoint, None).map_err(client::client_failure)?;
-        let freed = Groups::of(&client, cluster).await.free(garbage_of, blobs).await;
+        let freed = Groups::of(&client, cluster).await.free(garbage_of, blobs, &self.imbalance).await;
         // Every open session delays the end of unlinked files.
         if let Err(error) = client.close().await {
             tracing::debug!(%error, "a collector's sessions were not closed");
@@ -159,7 +166,8 @@ pub fn pause(cluster: &Cluster) -> Option<String> {
 }
 
 async fn delete((removed, epoch): (&[config::Region], u64), store: &BlobStore, free: &[BlobId]) -> Outcome {
-    // A blob whose origin's bucket is unknown must not count as deleted, unless that bucket is abandoned: it would leak.
+    // A blob whose origin's bucket is unknown must not count as deleted, unless that bucket is abandoned: it would
+    // leak.
     let is_known =
         |blob: &&BlobId| store.knows(Region(blob.origin)) || removed.iter().any(|region| region.number == blob.origin);
     let (known, unknown): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(is_known);
@@ -219,7 +227,7 @@ pub fn check_known(cluster: &Cluster, groups: impl IntoIterator<Item = GroupId>)
 struct Groups<'a> {
     client: &'a Client,
     all: BTreeSet<GroupId>,
-    deleted: &'a [GroupId],
+    cluster: &'a Cluster,
 }
 
 /// The merged answers of all groups.
@@ -254,11 +262,16 @@ impl<'a> Groups<'a> {
         let reported = reported.flat_map(|directory| directory.groups).map(|known| known.group);
         let all = reported.chain(cluster.groups.iter().map(|group| group.id));
         let deleted = &cluster.deleted_groups[..];
-        Groups { client, all: all.filter(|group| !deleted.contains(group)).collect(), deleted }
+        Groups { client, all: all.filter(|group| !deleted.contains(group)).collect(), cluster }
     }
 
     /// `None` if files moved between groups meanwhile.
-    async fn free(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Option<Freed>> {
+    async fn free(
+        &self,
+        garbage_of: Option<GroupId>,
+        blobs: &[BlobId],
+        imbalance: &AtomicU64,
+    ) -> Result<Option<Freed>> {
         // Filter first, so that nothing is logged for blobs in use.
         let answers = self.ask(garbage_of, blobs).await?;
         self.check_complete()?;
@@ -274,17 +287,51 @@ impl<'a> Groups<'a> {
         }
         let answers = self.ask(garbage_of, &free).await?;
         free.retain(|blob| answers.is_free(blob));
+        let moves = self.moves().await?;
+        let difference = moves.departed.wrapping_sub(answers.moves.arrived);
+        if difference != imbalance.load(Ordering::Relaxed)
+            && let Some(found) = self.imbalance(moves).await?
+        {
+            imbalance.store(found, Ordering::Relaxed);
+        }
+        Ok((difference == imbalance.load(Ordering::Relaxed)).then_some(Freed { free, handed_over }))
+    }
+
+    /// The sums of all groups, after each has logged something.
+    async fn moves(&self) -> Result<Moves> {
+        self.log_in_all().await?;
+        Ok(self.ask(None, &[]).await?.moves)
+    }
+
+    async fn log_in_all(&self) -> Result {
         for &group in &self.all {
             self.log(group, Vec::new()).await?;
         }
-        let departed = self.ask(garbage_of, &[]).await?.moves.departed;
-        Ok((departed == answers.moves.arrived).then_some(Freed { free, handed_over }))
+        Ok(())
+    }
+
+    /// The difference between departures and arrivals that stays for good: a deleted group has taken its sums along, or
+    /// a recovered one has lost its half of a move. `None` unless it is certain that no move is under way: one that
+    /// `before` has in part is in the logs of all its groups, so it is unfinished there, or changes the sums.
+    async fn imbalance(&self, before: Moves) -> Result<Option<u64>> {
+        self.log_in_all().await?;
+        let clock = self.client.clock();
+        let asked = self.cluster.nodes.iter().map(|node| timeout(STATUS_TIMEOUT, self.client.node_status(node.id)));
+        let statuses = futures::future::join_all(asked).await.into_iter().flatten().flatten();
+        let statuses = statuses.filter_map(|document| serde_json::from_slice::<NodeStatus>(&document).ok());
+        let is_quiet = |replica: &GroupStatus| {
+            let has_caught_up = replica.applied_index >= clock.index(GroupId(replica.group)).0;
+            replica.role == "primary" && has_caught_up && replica.unfinished.is_empty()
+        };
+        let quiet = statuses.flat_map(|status| status.groups).filter(is_quiet).map(|replica| GroupId(replica.group));
+        let is_still = self.all.is_subset(&quiet.collect()) && self.moves().await? == before;
+        Ok(is_still.then_some(before.departed.wrapping_sub(before.arrived)))
     }
 
     /// Fails if a group was missed. The state of a group that a file has left depends on the destination group, so the
     /// client's clock names that group by now.
     fn check_complete(&self) -> Result<()> {
-        let is_known = |group: &GroupId| self.all.contains(group) || self.deleted.contains(group);
+        let is_known = |group: &GroupId| self.all.contains(group) || self.cluster.deleted_groups.contains(group);
         let missed = self.client.clock().iter().map(|(group, _)| group).find(|group| !is_known(group));
         let problem = |group| format!("group {group} is new, and no node that answers knows who belongs to it");
         missed.map_or(Ok(()), |group| Err(Failure::new(Exit::Unavailable, problem(group))))

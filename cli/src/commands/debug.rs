@@ -17,7 +17,7 @@ use super::{mount_host, observe, survey};
 use crate::args::Globals;
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, OrExit, Result};
-use crate::output::say;
+use crate::output::{say, without_secrets};
 
 /// Of a longer log only the end is taken.
 const LOG_BYTES_MAX: u64 = 4 << 20;
@@ -78,7 +78,10 @@ pub fn run(globals: &Globals, args: &DebugArgs) -> Result<Exit> {
     match args.json {
         true => say!(
             "{}",
-            json!({ "schema": 1, "archive": path.display().to_string(), "parts": parts.iter().map(|(name, _)| name).collect::<Vec<_>>() })
+            json!({
+                "schema": 1, "archive": path.display().to_string(),
+                "parts": parts.iter().map(|(name, _)| name).collect::<Vec<_>>(),
+            })
         ),
         false => say!("{} has {} files; look into it before you send it", path.display(), parts.len()),
     }
@@ -107,7 +110,9 @@ fn gather(cluster: &Cluster, args: &DebugArgs) -> Result<Vec<(String, String)>> 
     bar.finish_and_clear();
     let mounts = observe::local_mounts(&cluster.file)?.into_iter().map(|(entry, report)| {
         let report = report.map_or_else(|error| json!(error.to_string()), |report| json!(report));
-        json!({ "point": entry.point.display().to_string(), "source": entry.source.to_string_lossy(), "report": report })
+        json!({
+            "point": entry.point.display().to_string(), "source": entry.source.to_string_lossy(), "report": report,
+        })
     });
     parts.push(("mounts.json".into(), format!("{:#}\n", json!(mounts.collect::<Vec<_>>()))));
     parts.push((
@@ -140,29 +145,4 @@ fn end_of(path: &Path) -> String {
         file.take(LOG_BYTES_MAX).read_to_end(&mut bytes).map(|_| String::from_utf8_lossy(&bytes).into_owned())
     };
     read().unwrap_or_else(|error| format!("it cannot be read: {error}\n"))
-}
-
-/// Removes user, password and query from each URL.
-fn without_secrets(text: &str) -> String {
-    let mut parts = text.split("://");
-    let mut clean = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (url, rest) =
-            part.split_at(part.find(|end: char| end.is_whitespace() || "\"'".contains(end)).unwrap_or(part.len()));
-        let (url, query) = url.split_once('?').map_or((url, ""), |(url, _)| (url, "?…"));
-        let (user, url) = url.rsplit_once('@').map_or(("", url), |(_, url)| ("…@", url));
-        clean.extend(["://", user, url, query, rest]);
-    }
-    clean
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn urls_lose_their_passwords_and_queries() {
-        let text = "a = \"https://me:se/cret@host/x?sig=secret\" and s3://plain/y, me@example.org";
-        assert_eq!(without_secrets(text), "a = \"https://…@host/x?…\" and s3://plain/y, me@example.org");
-    }
 }

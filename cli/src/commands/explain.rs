@@ -130,7 +130,11 @@ impl<'a> Report<'a> {
             _ => format!("in the buckets of {}", regions.join(" and ")),
         };
         let stored = match &parts[..] {
-            [] => return "Content beyond the inline limit is in the bucket of its writer's region, and where a policy says.".into(),
+            [] => {
+                return "Content beyond the inline limit is in the bucket of its writer's region, and \
+                          where a policy says."
+                    .into();
+            }
             [whole] => place(whole),
             _ => parts.iter().map(|part| format!("partly {}", place(part))).collect::<Vec<_>>().join(", "),
         };
@@ -271,7 +275,8 @@ impl<'a> Report<'a> {
             "schema": 1, "path": self.path, "exists": attr.is_some(),
             "home": attr.map(|attr| self.cluster.group_name(attr.home)),
             "placement": self.cluster.group_name(attr.map_or(self.facts.parent.placement, |attr| attr.placement)),
-            "followed_in": self.followers(), "actions": actions, "content": self.buckets(), "pending_copies": self.pending(),
+            "followed_in": self.followers(), "actions": actions, "content": self.buckets(),
+            "pending_copies": self.pending(),
         })
     }
 }

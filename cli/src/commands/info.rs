@@ -65,13 +65,15 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
         let (members, pieces) = (Members::ask(client, cluster).await, pieces(client, cluster, &attr).await?);
         let voters: Vec<&str> = members.voters(attr.home).iter().map(|node| node.name.as_str()).collect();
         let all = members.readable(attr.home);
-        let learners: Vec<&str> = all.iter().map(|node| node.name.as_str()).filter(|name| !voters.contains(name)).collect();
+        let learners: Vec<&str> =
+            all.iter().map(|node| node.name.as_str()).filter(|name| !voters.contains(name)).collect();
         let (group, kind) = (cluster.group_name(attr.home), format!("{:?}", attr.kind).to_lowercase());
         if args.json {
             say!(
                 "{}",
                 json!({
-                    "schema": 1, "path": path, "inode": attr.ino.0.to_string(), "kind": kind, "bytes": attr.size, "links": attr.nlink,
+                    "schema": 1, "path": path, "inode": attr.ino.0.to_string(), "kind": kind, "bytes": attr.size,
+                    "links": attr.nlink,
                     "group": group, "voters": voters, "learners": learners, "own_policy": policy, "pieces": pieces,
                 })
             );

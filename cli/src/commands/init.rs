@@ -11,12 +11,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use clap::Args;
+use datastore::BucketConfig;
 use multicast::Level;
 use net::{ClusterCa, Role};
 use serde_json::json;
 
 use crate::config::template::{self, Plan};
-use crate::config::{Cluster, Limits, TOOL_CLIENT, Volume, find};
+use crate::config::{self, Cluster, Limits, TOOL_CLIENT, Volume, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::say;
 
@@ -30,8 +31,9 @@ const FREE_PORTS: std::ops::Range<u16> = 20_000..32_000;
   globalfs init /etc/globalfs
   globalfs init ./cluster --regions us,eu --nodes-per-region 3
   globalfs init ./cluster --listen 10.0.0.1 --listen 10.0.1.1 --listen 10.0.2.1 --port 4400
+  globalfs init ./cluster --nodes-per-region 3 --listen '{node}.example.com' --bucket 's3://my-bucket-{region}'
 
-Then adapt the addresses and buckets in cluster.toml, copy it with tls/ca.crt and each machine's own certificate
+Then check the addresses and buckets in cluster.toml, copy it with tls/ca.crt and each machine's own certificate \
 and key to the machines, and run `globalfs node` and `globalfs mount` there.")]
 pub struct InitArgs {
     /// The folder to write to; created if missing
@@ -45,9 +47,13 @@ pub struct InitArgs {
     /// Nodes in each region
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=99))]
     nodes_per_region: u16,
-    /// A host on which nodes listen; given once for all regions, or once for each in their order
+    /// A host on which nodes listen; given once for all regions, once for each, or once for each node. {region} and
+    /// {node} stand for their names
     #[arg(long, default_value = "127.0.0.1", value_name = "HOST")]
     listen: Vec<String>,
+    /// A bucket, as for `region add`; given once for each region, or once with {region} in it
+    #[arg(long, value_name = "URL|TABLE")]
+    bucket: Vec<String>,
     /// The first node's port; the following nodes of one host count up from it
     #[arg(long, default_value_t = 4400, value_parser = clap::value_parser!(u16).range(1..))]
     port: u16,
@@ -61,9 +67,10 @@ pub struct InitArgs {
 
 /// Writes the files and prints the next steps.
 pub fn run(args: &InitArgs) -> Result<Exit> {
-    let regions = addresses(args)?;
+    let (regions, buckets) = (addresses(args)?, buckets(args)?);
     let (follow, limits) = (!args.no_follow, Limits::default());
-    let plan = Plan { cluster: args.name.clone(), regions, follow, wan_file: None, limits, volume: new_volume() };
+    let plan =
+        Plan { cluster: args.name.clone(), regions, buckets, follow, wan_file: None, limits, volume: new_volume() };
     let cluster = create(&args.dir, &plan, false)?;
     if args.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
@@ -72,7 +79,7 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     }
     say!("{}", cluster.file.display());
     say!("certificates are in {}; keep ca.key to yourself", cluster.tls.display());
-    if !plan.is_on_one_machine() {
+    if !plan.is_on_one_machine() && plan.buckets.is_empty() {
         say!("before anything is mounted, give each region a bucket there that every machine can reach, such as");
         say!("  bucket = {}", template::EXAMPLE_S3);
     }
@@ -87,16 +94,19 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
 
 fn addresses(args: &InitArgs) -> Result<Vec<(String, Vec<String>)>> {
     let (hosts, regions) = (args.listen.len(), args.regions.len());
-    if hosts != 1 && hosts != regions {
-        let problem = format!("{hosts} hosts with --listen for {regions} regions: give one, or one for each");
+    let per_region = usize::from(args.nodes_per_region);
+    if ![1, regions, regions * per_region].contains(&hosts) {
+        let problem =
+            format!("{hosts} hosts with --listen for {regions} regions: give one, or one for each region or node");
         return Err(Failure::new(Exit::Usage, problem));
     }
     let mut used = std::collections::BTreeMap::<String, u32>::new();
     let mut planned = Vec::new();
     for (at, region) in args.regions.iter().enumerate() {
-        let host = &args.listen[at % hosts];
         let mut nodes = Vec::new();
-        for _ in 0..args.nodes_per_region {
+        for number in 0..per_region {
+            let host = &args.listen[if hosts > regions { at * per_region + number } else { at % hosts }];
+            let host = host.replace("{region}", region).replace("{node}", &template::node_name(region, number + 1));
             let taken = used.entry(host.clone()).or_default();
             let port = u16::try_from(u32::from(args.port) + *taken)
                 .map_err(|_| Failure::new(Exit::Usage, format!("--port {}: too high for all nodes", args.port)))?;
@@ -108,6 +118,18 @@ fn addresses(args: &InitArgs) -> Result<Vec<(String, Vec<String>)>> {
         planned.push((region.clone(), nodes));
     }
     Ok(planned)
+}
+
+fn buckets(args: &InitArgs) -> Result<Vec<BucketConfig>> {
+    let (given, regions) = (args.bucket.len(), args.regions.len());
+    let is_pattern = given == 1 && args.bucket[0].contains("{region}");
+    if given != 0 && given != regions && !is_pattern {
+        let problem =
+            format!("{given} --bucket for {regions} regions: give one for each, or one with {{region}} in it");
+        return Err(Failure::new(Exit::Usage, problem));
+    }
+    let texts = args.bucket.iter().cycle().zip(&args.regions).map(|(text, region)| text.replace("{region}", region));
+    texts.map(|text| config::bucket_option(&text)).collect()
 }
 
 /// Creates a cluster in a folder. With `starts_here`, its nodes are marked for their first start. Otherwise they need
@@ -228,6 +250,7 @@ pub fn plan_of_one_machine(regions: &[String], nodes_per_region: u16) -> Result<
     Ok(Plan {
         cluster: "globalfs".into(),
         regions,
+        buckets: Vec::new(),
         follow: true,
         wan_file: Some("net.wan".into()),
         limits: template::limits_of_one_machine(),
@@ -296,6 +319,35 @@ mod tests {
         let plan = plan_of_one_machine(&["US".into()], 1).unwrap();
         assert_eq!(create(&dir, &plan, true).unwrap_err().exit, Exit::Usage);
         assert!(!dir.exists());
+    }
+
+    fn init(dir: &Path, options: &[&str]) -> Result<Cluster> {
+        let command = InitArgs::augment_args(clap::Command::new("init"));
+        let matches = command.get_matches_from([&["init", dir.to_str().unwrap(), "--regions=us,eu"], options].concat());
+        run(&clap::FromArgMatches::from_arg_matches(&matches).unwrap())?;
+        Cluster::load(&dir.join(find::FILE_NAME))
+    }
+
+    #[test]
+    fn hosts_and_buckets_are_listed_or_follow_a_pattern() {
+        let folder = tempfile::tempdir().unwrap();
+        let addresses = |cluster: &Cluster| cluster.nodes.iter().map(|node| node.address.clone()).collect::<Vec<_>>();
+        let bucket = r#"--bucket={ url = "s3://b", endpoint = "https://{region}.test", path_style = false }"#;
+        let cluster =
+            init(&folder.path().join("a"), &["--nodes-per-region=2", "--listen={node}.test", bucket]).unwrap();
+        assert_eq!(addresses(&cluster), ["us-1.test:4400", "us-2.test:4400", "eu-1.test:4400", "eu-2.test:4400"]);
+        let (endpoint, path_style) = (Some("https://eu.test".into()), Some(false));
+        assert_eq!(cluster.regions[1].bucket, BucketConfig { endpoint, path_style, ..BucketConfig::new("s3://b") });
+
+        let listed = ["--listen=a", "--listen=b", "--listen=b", "--listen=c", "--bucket=/x", "--bucket=/y\"z"];
+        let cluster = init(&folder.path().join("b"), &[&["--nodes-per-region=2"], &listed[..]].concat()).unwrap();
+        assert_eq!(addresses(&cluster), ["a:4400", "b:4400", "b:4401", "c:4400"]);
+        assert_eq!(cluster.regions[1].bucket.url, "/y\"z");
+
+        for wrong in [&listed[..3], &["--bucket=s3://same"], &["--bucket={ {region}"]] {
+            assert_eq!(init(&folder.path().join("c"), wrong).unwrap_err().exit, Exit::Usage);
+            assert!(!folder.path().join("c").exists());
+        }
     }
 
     #[test]

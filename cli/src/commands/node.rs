@@ -87,7 +87,8 @@ pub struct NodeArgs {
     /// Serve Prometheus metrics at /metrics: on this port of loopback, or at an address such as 0.0.0.0:9400
     #[arg(long, value_name = "PORT|ADDRESS", env = "GLOBALFS_METRICS", hide_env_values = true)]
     metrics: Option<Address>,
-    /// Serve the console: on this port of loopback, or by HTTPS to browsers with a client certificate at another address
+    /// Serve the console: on this port of loopback, or by HTTPS to browsers with a client certificate at another
+    /// address
     #[arg(long, value_name = "PORT|ADDRESS", env = "GLOBALFS_CONSOLE", hide_env_values = true)]
     console: Option<Address>,
     #[command(flatten)]
@@ -272,7 +273,10 @@ fn collect(cluster: &Cluster, args: &NodeArgs, node: &mut Node, runtime: &Runtim
 }
 
 fn node_config(cluster: &Cluster, args: &NodeArgs) -> Result<NodeConfig> {
-    let config = config_of(cluster, cluster.node(args.name()?)?)?;
+    let mut node = cluster.node(args.name()?)?.clone();
+    // With `--listen` the node's own name need not resolve, as it may not early in a boot.
+    node.listen = args.listen.map(|listen| listen.to_string()).or(node.listen);
+    let config = config_of(cluster, &node)?;
     let memory = args.memory.unwrap_or(cluster.limits.node_memory);
     Ok(NodeConfig {
         data_dir: args.data.clone().unwrap_or(config.data_dir),
@@ -281,7 +285,6 @@ fn node_config(cluster: &Cluster, args: &NodeArgs) -> Result<NodeConfig> {
             (false, true) => FirstStart::NewDisk,
             (false, false) => FirstStart::No,
         },
-        listen: args.listen.unwrap_or(config.listen),
         limits: Limits { log_bytes_max: cluster.limits.node_log.0, ..limits(memory, cluster.groups.len()) },
         ..config
     })

@@ -310,7 +310,8 @@ async fn drain_group(
 }
 
 /// Picks a replacement that is up and not in `taken`: the first such node in `named`, if any are named. Otherwise
-/// prefers a joining member left by an interrupted drain, then the same region, then the fewest replicas.
+/// prefers a joining member left by an interrupted drain, then the same region, then no mirror, then the fewest
+/// replicas.
 async fn target<'a>(
     operator: &Operator<'a>,
     node: &Node,
@@ -325,7 +326,9 @@ async fn target<'a>(
         return named.iter().find(is_free).copied();
     }
     let all: Vec<&Node> = operator.cluster.nodes.iter().collect();
-    let order = |free: &&&Node| (!is_joining(free.id), free.region != node.region, replicas(free.id), free.id);
+    let is_mirror = |free: &Node| operator.cluster.region(&free.region).is_ok_and(Region::is_read_only);
+    let order =
+        |free: &&&Node| (!is_joining(free.id), free.region != node.region, is_mirror(free), replicas(free.id), free.id);
     all.iter().filter(is_free).min_by_key(order).copied()
 }
 

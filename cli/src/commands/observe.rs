@@ -75,6 +75,7 @@ impl AccessFile {
 
     /// The file is opened for each batch, so it can be rotated by a rename.
     pub fn start(path: PathBuf, observer: Observer) -> Result<AccessFile> {
+        observer.accesses().record_always();
         let ((stop, stopped), (_, mut after)) = (mpsc::channel(), observer.accesses().read(None));
         let write = move || {
             let (mut goes_on, mut has_failed) = (true, false);

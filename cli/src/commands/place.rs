@@ -19,7 +19,7 @@ use crate::args::Globals;
 use crate::config::{Cluster, Group, Placement, Region, find};
 use crate::exit::{Exit, Failure, Result};
 use crate::mounts;
-use crate::output::{Table, say, say_all, tell};
+use crate::output::{Table, plain, say, say_all, tell};
 use crate::units::TimeSpan;
 
 const DIRECTORY_MODE: u16 = 0o755;
@@ -241,7 +241,7 @@ async fn set(client: &Client, path: &str, group: &Group, moves: bool, json: bool
         say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept }));
         return Ok(Exit::Done);
     }
-    say!("{path} is placed on group {}; {moved} inodes moved", group.name);
+    say!("{} is placed on group {}; {moved} inodes moved", plain(path), group.name);
     if kept > 0 {
         say!("{kept} inodes stay in their groups: they have several names or locks, or are too large to move");
     }
@@ -295,7 +295,7 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
     let members = Members::ask(client, cluster).await;
     for placed in &placed {
         table.row(vec![
-            placed.path.clone(),
+            plain(&placed.path),
             cluster.group_name(placed.placement),
             cluster.group_name(placed.home),
             members.regions(placed.placement).join(","),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
-use fs_client::activity::{ACCESSES_ATTRIBUTE, ATTRIBUTE_BYTES_MAX, Access};
+use fs_client::activity::{ACCESSES_ATTRIBUTE, ATTRIBUTE_BYTES_MAX, Access, WATCH_LASTS};
 use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
 use serde_json::json;
@@ -70,6 +70,8 @@ struct Profile {
     last_number: Option<u64>,
     /// Accesses that the mount dropped before they were read.
     missed: u64,
+    /// How often this command stood still for so long that the mount stopped recording.
+    pauses: u64,
     /// Lines that are no accesses.
     unreadable: u64,
 }
@@ -87,11 +89,12 @@ pub fn run(args: &ProfileArgs) -> Result<Exit> {
     }
     if args.json {
         let [operations, paths, processes] = profile.costliest(args.rows);
-        let Profile { missed, unreadable, .. } = profile;
-        say!(
-            "{}",
-            json!({ "schema": 1, "operations": operations, "paths": paths, "processes": processes, "missed": missed, "unreadable": unreadable })
-        );
+        let Profile { missed, pauses, unreadable, .. } = profile;
+        let document = json!({
+            "schema": 1, "operations": operations, "paths": paths, "processes": processes,
+            "missed": missed, "pauses": pauses, "unreadable": unreadable,
+        });
+        say!("{document}");
     } else {
         say_all(&profile.render(args.rows));
     }
@@ -118,10 +121,12 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
         entry.ok_or_else(|| Failure::new(Exit::Usage, format!("{} is in no mount of GlobalFS", path.display())))?.point;
     let (mut signals, mut after) = (service::signals()?, String::new());
     let (began, mut drawn, is_live) = (Instant::now(), Instant::now(), !args.json && std::io::stdout().is_terminal());
+    let mut asked = began;
     loop {
         let is_last = signals.try_recv().is_ok() || args.time.is_some_and(|time| began.elapsed() >= time.0);
         let value = observe::attribute(&point, &format!("{ACCESSES_ATTRIBUTE}{after}"))
             .with_context(|| point.display().to_string())?;
+        profile.pauses += u64::from(std::mem::replace(&mut asked, Instant::now()).elapsed() > WATCH_LASTS);
         let (number, lines) = value.split_at(value.iter().position(|byte| *byte == b'\n').unwrap_or(0));
         after = String::from_utf8_lossy(number).into_owned();
         profile.add_lines(lines, args.depth)?;
@@ -204,9 +209,11 @@ impl Profile {
         let tables: Vec<String> =
             ["operation", "path", "process"].into_iter().zip(self.costliest(rows)).map(table).collect();
         let mut text = tables.join("\n");
-        for (count, what) in
-            [(self.missed, "requests came too fast to be counted"), (self.unreadable, "lines are no accesses")]
-        {
+        for (count, what) in [
+            (self.missed, "requests came too fast to be counted"),
+            (self.pauses, "times this command stood still, and requests went uncounted"),
+            (self.unreadable, "lines are no accesses"),
+        ] {
             text.extend((count > 0).then(|| format!("\n{count} {what}\n")));
         }
         text

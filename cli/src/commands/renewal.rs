@@ -13,7 +13,7 @@ use crate::exit::Result;
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Modification time and length of each file.
-type Stamps = [Option<(SystemTime, u64)>; 4];
+pub type Stamps = [Option<(SystemTime, u64)>; 4];
 
 /// Watches a member's certificate and key, the authorities and the revocation list.
 pub struct CertificateWatcher {
@@ -33,6 +33,11 @@ impl CertificateWatcher {
         let files = [certificate, key, authorities.with_file_name("revoked"), authorities];
         let used = stamps(&files);
         CertificateWatcher { cluster: cluster.clone(), role, name: name.into(), files, used, latest: used }
+    }
+
+    /// The state of the files that are in use.
+    pub fn stamps(&self) -> Stamps {
+        self.used
     }
 
     /// Returns the new identity once the files have changed and then stayed the same for two calls: they may be copied

@@ -1,8 +1,8 @@
 //! Compares a region's bucket with the metadata, one shard at a time, and has what it lacks copied again.
 //!
 //! The rows are read first and the bucket is listed later, while files change. So a difference is only a suspicion: the
-//! groups are asked again and the object is read before anything is reported. A listing that fails ends the scrub at its
-//! shard, with no conclusion.
+//! groups are asked again and the object is read before anything is reported. A listing that fails ends the scrub at
+//! its shard, with no conclusion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -122,6 +122,12 @@ impl Scrub<'_> {
         datastore::Region(self.region.number)
     }
 
+    /// A blob that is in no bucket any more stays lost for each that should have it.
+    fn expects(&self, places: &Places) -> bool {
+        let own = self.region.number;
+        places.stored.contains(&own) || (places.stored.is_empty() && places.wanted().any(|region| region == own))
+    }
+
     /// The blobs that the region counts as having. A replica that lags only puts some off until the next scrub.
     async fn expected(&self) -> Result<Spill> {
         let (endpoint, _) = client::endpoint(self.cluster, self.client_options)?;
@@ -137,7 +143,7 @@ impl Scrub<'_> {
             let mut done = Err(Failure::new(Exit::Unavailable, format!("group {} has no replica", group.name)));
             for node in nodes {
                 let see = |fact| match fact {
-                    ScanFact::Held { blob, places, .. } if places.stored.contains(&self.region.number) => {
+                    ScanFact::Held { blob, places, .. } if self.expects(&places) => {
                         let record = postcard::to_allocvec(&blob).expect("a blob in memory always encodes");
                         spill.put(part_of(collect::name(blob.id).shard()), &record)
                     }
@@ -190,7 +196,7 @@ impl Scrub<'_> {
         let bad: Vec<Option<StoredBlob>> = verified.try_collect().await.or_exit(Exit::Unavailable)?;
         let bad: Vec<StoredBlob> = bad.into_iter().flatten().collect();
         let known = self.places(&bad.iter().map(|blob| blob.id).collect::<Vec<_>>()).await?;
-        let counts = |places: &Places| places.stored.contains(&self.region.number);
+        let counts = |places: &Places| self.expects(places);
         for group in &self.cluster.groups {
             let is_expected =
                 |blob: &&StoredBlob| known.get(&blob.id).and_then(|all| all.get(&group.id)).is_some_and(counts);
@@ -257,8 +263,11 @@ impl Scrub<'_> {
             return Ok(false);
         };
         let mut is_elsewhere = false;
-        for region in known.values().flat_map(|places| &places.stored) {
-            is_elsewhere = is_elsewhere || self.store.verify(&here, datastore::Region(*region)).await.unwrap_or(false);
+        for region in known.values().flat_map(|places| &places.stored).copied().map(datastore::Region) {
+            // Without its own stamp it may be this very bucket under another spelling.
+            is_elsewhere = is_elsewhere
+                || (self.store.confirm(region).await.is_ok()
+                    && self.store.verify(&here, region).await.unwrap_or(false));
         }
         if !is_elsewhere {
             return Ok(false);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use datastore::BucketConfig;
 use net::wan::{self, Matrix};
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -18,6 +19,7 @@ use super::service::Parent;
 use super::{client, init, service};
 use crate::args::{Globals, LogFormat};
 use crate::config::template::Plan;
+use crate::config::topology::Topology;
 use crate::config::{Cluster, Region, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::mounts;
@@ -93,7 +95,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
     let layout = Layout::prepare(&args.data, args.mount.as_deref())?;
     let _lock = DataLock::take(&layout.run(), &layout.data)?;
     let cluster = cluster(&layout, &args)?;
-    let is_other = |given: &PathBuf| fs::canonicalize(given).ok().as_ref() != Some(&cluster.file);
+    let is_other = |given: &PathBuf| fs::canonicalize(given).ok() != fs::canonicalize(&cluster.file).ok();
     if let Some(given) = globals.config.as_ref().filter(|given| is_other(given)) {
         // Not an error: `GLOBALFS_CONFIG` may be set for other commands.
         let (given, own) = (given.display(), cluster.file.display());
@@ -147,7 +149,13 @@ fn cluster(layout: &Layout, args: &UpArgs) -> Result<Cluster> {
         let plan = init::plan_of_one_machine(&regions, args.nodes_per_region.unwrap_or(1))?;
         return init::create(&layout.data, &Plan { follow: !args.no_follow, ..plan }, true);
     }
-    let cluster = Cluster::load(&file)?;
+    let mut cluster = Cluster::load(&file)?;
+    // The bucket of a region that `region add` has made is only in the topology.
+    let saved = cluster.nodes.iter().map(|node| Topology::load(&node.data)).max_by_key(|saved| saved.version);
+    let added = cluster.clone().with_topology(&saved.unwrap_or_default());
+    for region in cluster.regions.iter_mut().filter(|region| region.bucket.url == BucketConfig::UNCHOSEN) {
+        added.region(&region.name).into_iter().for_each(|added| *region = added.clone());
+    }
     let known = cluster.region_names();
     let conflict = |option: &str, has: String| {
         let problem = format!("{} has {has}; {option} is for new clusters: choose another --data", file.display());
@@ -195,6 +203,7 @@ fn emulate(cluster: &Cluster, wanted: Option<&str>) -> Result {
         None if file.exists() => wan::read_file(file).or_exit_with(Exit::Config, || "emulated network")?,
         None => matrix("none", &regions)?,
     };
+    matrix.include(&regions).or_exit(Exit::Config)?;
     if wanted.is_none() && !matrix.cuts().is_empty() {
         tell!("globalfs: mending the links that were cut: {:?}", matrix.cuts());
         matrix.heal();
@@ -428,7 +437,8 @@ fn announce(supervisor: &Supervisor, args: &UpArgs, layout: &Layout, cluster: &C
     let text = if args.json {
         format!("{}\n", as_json(supervisor, layout, cluster))
     } else {
-        as_table(supervisor, layout, cluster)
+        let console = args.console.map(|port| format!("the console is at http://localhost:{port}/\n"));
+        as_table(supervisor, layout, cluster, &console.unwrap_or_default())
     };
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).context("stdout")?;
@@ -470,7 +480,7 @@ fn as_json(supervisor: &Supervisor, layout: &Layout, cluster: &Cluster) -> serde
     })
 }
 
-fn as_table(supervisor: &Supervisor, layout: &Layout, cluster: &Cluster) -> String {
+fn as_table(supervisor: &Supervisor, layout: &Layout, cluster: &Cluster, note: &str) -> String {
     let mut table = Table::new(["process", "region", "pid", "where"]).right(&[2]);
     for child in supervisor.children() {
         let place = match &child.spec.kind {
@@ -489,6 +499,7 @@ fn as_table(supervisor: &Supervisor, layout: &Layout, cluster: &Cluster) -> Stri
         text.push_str(&format!("{} is placed on group {}\n", placement.path, cluster.group_name(placement.group)));
     }
     text.push_str(&format!("configuration {}, logs {}\n", cluster.file.display(), layout.data.join("log").display()));
+    text.push_str(note);
     let mounts = match cluster.regions.len() {
         1 => "the mount answers".to_owned(),
         mounts => format!("{mounts} mounts answer"),

@@ -12,7 +12,7 @@ use super::client::{self, ClientOptions};
 use super::fsck::spill::Spill;
 use super::group::operator::Operator;
 use crate::exit::{Exit, Failure, Result};
-use crate::output::{say, tell};
+use crate::output::{plain, say, tell};
 
 /// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,10 +44,10 @@ pub struct Usage {
 impl Usage {
     /// Prints the paths, one per line, and returns the failure that refuses the removal.
     pub fn refuse(&self, what: &str, remedy: &str) -> Failure {
-        self.paths.iter().for_each(|path| say!("{path}"));
-        let some = self.paths.iter().take(3).cloned().collect::<Vec<_>>().join(", ");
+        self.paths.iter().for_each(|path| say!("{}", plain(path)));
+        let some = self.paths.iter().take(3).map(|path| plain(path)).collect::<Vec<_>>().join(", ");
         let such_as = match self.paths.len() {
-            0 => " without a name, which are open somewhere".to_owned(),
+            0 => " without a name, which are open somewhere or were removed only just".to_owned(),
             _ => format!(", such as {some}"),
         };
         Failure::new(

@@ -21,7 +21,7 @@ use std::time::Duration;
 use anyhow::Context;
 use datastore::{BucketConfig, Owner};
 use multicast::ids::{GroupId, Level, ReplicaId};
-use net::{Identity, Role, Trust};
+use net::{Identity, PeerName, Role, Trust};
 use partition_replica::Founded;
 
 pub use check::{check_address, located};
@@ -241,7 +241,11 @@ impl Cluster {
     /// Reads and checks a file.
     pub fn load(path: &Path) -> Result<Cluster> {
         let shown = path.display().to_string();
-        let file = fs::canonicalize(path).or_exit_with(Exit::Config, || format!("configuration {shown}"))?;
+        let mut file = fs::canonicalize(path).or_exit_with(Exit::Config, || format!("configuration {shown}"))?;
+        // Kubernetes links a secret's files into a folder `..TIME`, which differs by pod and goes with each update.
+        if file.parent().and_then(Path::file_name).is_some_and(|name| name.as_encoded_bytes().starts_with(b"..")) {
+            file = crate::mounts::absolute(path);
+        }
         let length = fs::metadata(&file).map_or(0, |metadata| metadata.len());
         if length > FILE_BYTES_MAX {
             return Err(Failure::new(Exit::Config, format!("configuration {shown} is too long to be one")));
@@ -330,7 +334,8 @@ impl Cluster {
         same.map(|other| other.number).chain([region.number]).collect()
     }
 
-    /// The regions whose buckets do not count once this one is lost too. A shared bucket is in the first region that has it.
+    /// The regions whose buckets do not count once this one is lost too. A shared bucket is in the first region that
+    /// has it.
     pub fn buckets_gone_with(&self, region: &Region) -> BTreeSet<u16> {
         let is_gone = |number: u16| {
             number == region.number || self.numbered_region(number).is_some_and(|other| other.lost.is_some())
@@ -346,16 +351,12 @@ impl Cluster {
     }
 
     /// The certificates that may only read, each with its region's number: those of mirrors and of cache nodes.
-    pub fn read_only_certificates(&self) -> BTreeMap<String, u16> {
-        // Nodes tell certificates by their names alone.
-        let is_node = |name: &String| self.nodes.iter().any(|node| node.name == *name);
-        let mirrors = self
-            .regions
-            .iter()
-            .filter(|region| region.is_read_only())
-            .map(|region| (region.name.clone(), region.number));
-        let caches = self.caches.iter().map(|cache| (cache.name.clone(), self.region_number(&cache.region)));
-        mirrors.chain(caches).filter(|(name, _)| !is_node(name)).collect()
+    pub fn read_only_certificates(&self) -> BTreeMap<PeerName, u16> {
+        let peer = |role, name: &String| PeerName { role, name: name.clone() };
+        let mirrors = self.regions.iter().filter(|region| region.is_read_only());
+        let mirrors = mirrors.map(|region| (peer(Role::Client, &region.name), region.number));
+        let caches = self.caches.iter().filter(|cache| self.node(&cache.name).is_err());
+        mirrors.chain(caches.map(|cache| (peer(Role::Node, &cache.name), self.region_number(&cache.region)))).collect()
     }
 
     /// Certificate, key and authority of a member.
@@ -443,6 +444,19 @@ impl Node {
             None => self.resolve(),
         }
     }
+}
+
+/// Parses `--bucket`: a table as in `cluster.toml`, or only a URL or path.
+pub fn bucket_option(text: &str) -> Result<BucketConfig> {
+    #[derive(serde::Deserialize)]
+    struct Document {
+        bucket: BucketConfig,
+    }
+    if !text.trim_start().starts_with('{') {
+        return Ok(BucketConfig { create: true, ..BucketConfig::new(text) });
+    }
+    let parsed: Document = toml::from_str(&format!("bucket = {text}")).or_exit_with(Exit::Usage, || "--bucket")?;
+    Ok(parsed.bucket)
 }
 
 /// Resolves `HOST:PORT`.

@@ -24,6 +24,8 @@ pub struct Plan {
     pub cluster: String,
     /// Regions with the addresses of their nodes.
     pub regions: Vec<(String, Vec<String>)>,
+    /// The buckets, in the order of the regions; empty if none is chosen.
+    pub buckets: Vec<BucketConfig>,
     /// Whether every region is to have a replica of every group.
     pub follow: bool,
     /// A description of an emulated network, if there is to be one.
@@ -74,7 +76,8 @@ fn region_voters(region: &str, nodes: usize) -> Vec<String> {
     (1..=odd.min(VOTERS_MAX)).map(|number| node_name(region, number)).collect()
 }
 
-fn node_name(region: &str, number: usize) -> String {
+/// The name of a region's node, counted from 1.
+pub fn node_name(region: &str, number: usize) -> String {
     format!("{region}-{number}")
 }
 
@@ -120,7 +123,7 @@ fn regions(out: &mut String, plan: &Plan) {
     put!(out, "#   anonymous = true                requests without a signature");
     put!(out, "#   create = true                   the bucket may be a new one; a missing folder is created");
     let is_on_one_machine = plan.is_on_one_machine();
-    if !is_on_one_machine {
+    if !is_on_one_machine && plan.buckets.is_empty() {
         put!(out, "#");
         put!(
             out,
@@ -138,11 +141,13 @@ fn regions(out: &mut String, plan: &Plan) {
     );
     put!(out, "# there. Its mounts then read all metadata nearby, and every update crosses to the region once.");
     put!(out, "# With `access = \"read\"` a region is a read-only mirror.");
-    for (region, _) in &plan.regions {
+    for (at, (region, _)) in plan.regions.iter().enumerate() {
         put!(out, "");
         put!(out, "[[region]]");
         put!(out, "name = {region:?}");
-        if is_on_one_machine {
+        if let Some(bucket) = plan.buckets.get(at) {
+            put!(out, "bucket = {}", inline_table(bucket));
+        } else if is_on_one_machine {
             put!(out, "bucket = {{ url = \"buckets/{region}\", create = true }}");
         } else {
             put!(out, "bucket = {{ url = \"{}\" }}", BucketConfig::UNCHOSEN);
@@ -150,6 +155,15 @@ fn regions(out: &mut String, plan: &Plan) {
         put!(out, "follow = {}", plan.follow);
     }
     put!(out, "");
+}
+
+/// The keys that differ from their defaults, `url` first.
+fn inline_table(bucket: &BucketConfig) -> String {
+    let mut table = toml::Table::try_from(bucket).unwrap_or_default();
+    table.retain(|key, value| key == "path_style" || value.as_bool() != Some(false));
+    let url = table.remove_entry("url");
+    let pairs: Vec<_> = url.into_iter().chain(table).map(|(key, value)| format!("{key} = {value}")).collect();
+    format!("{{ {} }}", pairs.join(", "))
 }
 
 fn nodes(out: &mut String, plan: &Plan) {

@@ -15,6 +15,7 @@ fn plan(per_region: usize) -> Plan {
     Plan {
         cluster: "demo".into(),
         regions: ["us", "eu", "ap"].iter().map(|region| ((*region).to_owned(), addresses())).collect(),
+        buckets: Vec::new(),
         follow: true,
         wan_file: Some("net.wan".into()),
         limits: Limits::default(),
@@ -227,4 +228,13 @@ fn released_configuration_is_understood() {
     assert!(
         complaint(&format!("level = {}", multicast::Level::FIRST), "level = 999").contains("a newer one is needed")
     );
+}
+
+#[test]
+fn bucket_is_a_place_or_a_table() {
+    assert_eq!(bucket_option("s3://b/sa").unwrap().url, "s3://b/sa");
+    let table = bucket_option(" { url = \"s3://b\", region = \"sa-east-1\" }").unwrap();
+    assert_eq!((table.url.as_str(), table.region.as_deref()), ("s3://b", Some("sa-east-1")));
+    let failure = bucket_option("{ ulr = \"s3://b\" }").unwrap_err();
+    assert!(failure.exit == Exit::Usage && failure.message().contains("ulr"), "{failure:?}");
 }

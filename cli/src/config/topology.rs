@@ -316,6 +316,7 @@ mod tests {
         let plan = Plan {
             cluster: "demo".into(),
             regions: regions.iter().enumerate().map(|(at, region)| ((*region).to_owned(), address(at))).collect(),
+            buckets: Vec::new(),
             follow: true,
             wan_file: None,
             limits: Limits::default(),

@@ -1,8 +1,8 @@
 //! A real cluster for one test: `globalfs up` and its processes, found, killed and stopped by their ids.
 //!
-//! Whatever happens to the test, dropping the [`Cluster`] ends every process, unmounts every mount and removes the folder;
-//! `KEEP=1` leaves the folder with its logs. A watchdog ends the mounts when a test takes too long, so that a request that
-//! is never answered fails the test instead of hanging it.
+//! Whatever happens to the test, dropping the [`Cluster`] ends every process, unmounts every mount and removes the
+//! folder; `KEEP=1` leaves the folder with its logs. A watchdog ends the mounts when a test takes too long, so that a
+//! request that is never answered fails the test instead of hanging it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -250,8 +250,8 @@ impl Cluster {
 
     /// The same path on another mount, once that mount has learnt of everything the path's own mount knows.
     ///
-    /// Reads are causal and not instantaneous: a mount may trail behind another one until it sees an effect of what that one
-    /// did. So the test makes such an effect, waits until it shows, and may then rely on the cause.
+    /// Reads are causal and not instantaneous: a mount may trail behind another one until it sees an effect of what
+    /// that one did. So the test makes such an effect, waits until it shows, and may then rely on the cause.
     pub fn seen(&self, region: &str, path: &Path) -> PathBuf {
         let inside = path.strip_prefix(self.mounts()).unwrap();
         let mut components = inside.components();
@@ -558,9 +558,14 @@ pub struct Service(Child);
 impl Service {
     /// Runs `globalfs` with these arguments until it says that it is ready; `name` is that of its log.
     pub fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Service {
-        let log = fs::File::create(cluster.folder.join(format!("{name}.log"))).unwrap();
         let mut command = Command::new(binary());
         command.arg("--config").arg(cluster.data().join("cluster.toml")).args(arguments);
+        Service::of(cluster, name, command)
+    }
+
+    /// The same for any command that becomes `globalfs`.
+    pub fn of(cluster: &Cluster, name: &str, mut command: Command) -> Service {
+        let log = fs::File::create(cluster.folder.join(format!("{name}.log"))).unwrap();
         let mut service = Service(command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().unwrap());
         let ready =
             wait_for_line(service.0.stdout.take().unwrap(), "ready", cluster.folder.join(format!("{name}.out")));

@@ -21,7 +21,8 @@ pub struct Counters {
 
 #[derive(Default)]
 struct Counter {
-    /// A counter is given up when a write to it may still happen, or its holder has died: the next file takes its place.
+    /// A counter is given up when a write to it may still happen, or its holder has died: the next file takes its
+    /// place.
     generation: u32,
     holder: Option<String>,
     /// The values that somebody was told to have written.

@@ -1,4 +1,5 @@
-//! Work on mounts while processes die, with a journal of what was acknowledged, which is compared with what mounts show.
+//! Work on mounts while processes die, with a journal of what was acknowledged, which is compared with what mounts
+//! show.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -111,8 +112,8 @@ fn remove_directory(path: &Path) -> io::Result<()> {
 pub struct Expected {
     /// At any time.
     pub always: &'static [i32],
-    /// How often the mount has been killed and has come back: odd while it is dead. What overlaps with that may fail as calls
-    /// on dead mounts do.
+    /// How often the mount has been killed and has come back: odd while it is dead. What overlaps with that may fail as
+    /// calls on dead mounts do.
     pub deaths: Arc<AtomicU64>,
 }
 

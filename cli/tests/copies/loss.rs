@@ -1,6 +1,9 @@
 //! A region is lost, given up, and comes back.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
@@ -17,6 +20,8 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
     cluster.sync_all();
     let safe = [("us/kept/copied", BLOB), ("us/small", 100)].map(|(path, len)| (path, write(&cluster, path, len)));
     write(&cluster, "us/only here", BLOB);
+    let odd = OsStr::from_bytes(b"us/caf\xe9\n\\");
+    fs::hard_link(cluster.path("us", "us/only here"), cluster.path("us", odd)).unwrap();
     write(&cluster, "eu/written from afar", BLOB);
     let (seed, blob) = write_blob(&cluster, "us/seeded");
     fs::create_dir_all(bucket(&cluster, "ap").join(blob.parent().unwrap())).unwrap();
@@ -24,7 +29,7 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
     fs::write(cluster.path("eu", "us/from eu"), &seed).unwrap();
     await_copies(&cluster);
     cluster.sync_all();
-    let doomed = json!(["/eu/written from afar", "/us/only here"]);
+    let doomed = json!(["/eu/written from afar", r"/us/caf\xe9\x0a\\", "/us/only here"]);
     let (code, risk) = json(&cluster, "region risk us");
     assert_eq!((code, &risk["files"]), (Some(5), &doomed), "{risk}");
     assert_eq!(json(&cluster, "region risk ap").0, Some(0));
@@ -93,4 +98,36 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     create(&home.join("alone"), &alone).unwrap();
     await_copies(&cluster);
     cluster.globalfs_ok(&["fsck", "--online"]);
+}
+
+#[test]
+fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_collection() {
+    let cluster = Cluster::with(Options::default().no_follow(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    cluster.globalfs_ok(&["region", "follow", "ap"]);
+    fs::write(cluster.path("eu", "eu/moved"), vec![1; BLOB]).unwrap();
+    cluster.sync_all();
+    // Only the region that takes the group over misses the move.
+    cluster.cut("eu", "ap");
+    fs::rename(cluster.path("eu", "eu/moved"), cluster.path("eu", "us/moved")).unwrap();
+    cluster.cut("eu", "us");
+    let odd = Path::new(OsStr::from_bytes(b"eu/caf\xe9"));
+    fs::write(cluster.path("eu", odd), "late").unwrap();
+    let list = cluster.folder().join("lost.json");
+    eventually(PATIENCE, "the silence to be long enough", || {
+        let failover = cluster.globalfs(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
+        [Some(0), Some(6)].contains(&failover.status.code()).then_some(())
+    });
+    cluster.heal();
+    eventually(PATIENCE, "the late file to be listed", || {
+        let listed = cluster.globalfs(&["region", "return", "eu"]).stdout;
+        String::from_utf8_lossy(&listed).contains(r"/eu/caf\xe9").then_some(())
+    });
+    let saved = cluster.folder().join("saved");
+    cluster.globalfs_ok(&["region", "return", "eu", "--yes", "--save", saved.to_str().unwrap()]);
+    assert_eq!(text(&saved.join(odd)), "late");
+
+    let garbage = cluster.second_mount("ap", &[]).join("ap/garbage");
+    create(&garbage, &vec![2; BLOB]).unwrap();
+    fs::remove_file(garbage).unwrap();
+    eventually(PATIENCE, "its blob to be collected", || blobs(&cluster, "ap").is_empty().then_some(()));
 }

@@ -175,6 +175,11 @@ fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
     let journaling = cluster.second_mount("us", &["-o", "durability=fsync"]);
     create(&journaling.join("us/orders/synced"), &content).unwrap();
     assert_eq!(blobs(&cluster, "eu").len(), 2);
+    fs::write(journaling.join("us/orders/opened again"), &content).unwrap();
+    // The kernel releases a file after `close` has returned.
+    std::thread::sleep(Duration::from_millis(200));
+    fs::File::open(journaling.join("us/orders/opened again")).unwrap().sync_all().unwrap();
+    assert_eq!(blobs(&cluster, "eu").len(), 3);
     fs::write(cluster.path("us", "us/orders/small"), "in the metadata").unwrap();
     cluster.cut("us", "eu");
     assert_eq!(fs::read(cluster.path("eu", "us/orders/small")).unwrap(), b"in the metadata");
@@ -182,6 +187,10 @@ fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
 
     assert!(!cp("us/orders/cut") && create(&journaling.join("us/orders/small and cut"), b"x").is_err());
     assert!(cp("us/elsewhere"));
+    let empty = cluster.folder().join("empty");
+    fs::write(&empty, "").unwrap();
+    let emptied = Command::new("cp").arg(&empty).arg(cluster.path("us", "us/orders/closed")).status().unwrap();
+    assert!(!emptied.success(), "a truncation is a change too");
 }
 
 #[test]
@@ -204,4 +213,30 @@ fn new_contents_go_to_another_region_of_the_policy_while_the_near_bucket_refuses
     eventually(PATIENCE, "the copy at home", || {
         blobs(&cluster, "us").is_superset(&blobs(&cluster, "eu")).then_some(())
     });
+}
+
+#[test]
+fn a_region_joins_a_cluster_on_one_machine_and_cannot_be_removed_while_a_directory_names_it() {
+    let mut cluster = Cluster::up(Options::default());
+    let far = cluster.folder().join("far");
+    cluster.globalfs_ok(&["region", "add", "sa", "--bucket", far.to_str().unwrap(), "--no-follow"]);
+    cluster.globalfs_ok(&["identity", "issue", "sa"]);
+    fs::create_dir_all(cluster.path("us", "us/top/below")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/top", "--regions", "sa"]);
+    let (code, said) = refusal(&cluster, "region remove sa");
+    assert!(code == 9 && said.contains("policy of 1 files and directories, such as /us/top:"), "{said}");
+    assert_eq!(json(&cluster, "data set /us/top --none").1["inodes"], 2);
+    assert_eq!(json(&cluster, "data list").1["directories"], json!([]));
+
+    let address = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
+    let node = Service::start(&cluster, "sa-1", &["node", "--name", "sa-1", "--initialise"]);
+    let saved = || fs::read_to_string(cluster.data().join("nodes/us-1/topology")).unwrap_or_default();
+    eventually(PATIENCE, "the nodes to learn of it", || saved().contains("sa-1").then_some(()));
+    drop(node);
+    cluster.stop();
+    let [data, mounts] = [cluster.data(), cluster.mounts()].map(|path| path.display().to_string());
+    let _up = Service::start(&cluster, "again", &["up", "--data", &data, "--mount", &mounts]);
+    create(&cluster.path("sa", "us/from sa"), &Random::fresh().bytes(BLOB)).unwrap();
+    assert_eq!(crate::blobs_in(&far).len(), 1);
 }

@@ -89,6 +89,31 @@ fn seeds_are_kept_as_they_are_and_a_trim_spares_the_last_copy() {
 }
 
 #[test]
+fn a_bucket_does_not_vouch_for_itself_under_another_spelling() {
+    let cluster = Cluster::up(Options::default());
+    cluster.globalfs_ok(&["region", "add", "sa", "--bucket-of", "us", "--no-follow"]);
+    cluster.globalfs_ok(&["identity", "issue", "sa"]);
+    fs::write(cluster.second_mount("sa", &[]).join("us/file"), vec![1; BLOB]).unwrap();
+    let (file, spelled) = (cluster.data().join("cluster.toml"), format!("file://{}", bucket(&cluster, "us").display()));
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("buckets/us", &spelled)).unwrap();
+    let found = &json(&cluster, "data trim us").1["buckets"][0]["found"];
+    assert!(found["unwanted"] == 1 && found["trimmed"] == 0 && blobs(&cluster, "us").len() == 1, "{found}");
+}
+
+#[test]
+fn a_blob_without_any_copy_stays_lost_and_is_no_other_regions_risk() {
+    let cluster = Cluster::up(Options::default());
+    let (_, blob) = write_blob(&cluster, "us/file");
+    fs::remove_file(bucket(&cluster, "us").join(blob)).unwrap();
+    for _ in 0..2 {
+        let (code, report) = json(&cluster, "data scrub us");
+        assert_eq!((code, counts(&report)), (Some(5), [1, 0, 0]), "{report}");
+    }
+    cluster.sync_all();
+    assert_eq!(json(&cluster, "region risk eu").0, Some(0));
+}
+
+#[test]
 fn nodes_scrub_by_themselves() {
     let cluster = Cluster::with(Options::default(), &[("scrub", "\"2s\"")]);
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);

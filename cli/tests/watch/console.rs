@@ -141,6 +141,11 @@ fn beyond_loopback_the_console_wants_a_certificate_that_is_not_revoked() {
     let all = [&url, "--resolve", &resolved, "--cacert", &ca, "--cert", &certificate, "--key", &key];
     assert!(curl(&all).contains("\"served_by\":\"us-1\""));
     assert_eq!(curl(&all[..5]) + &curl(&[&format!("http://127.0.0.1:{port}/")]), "");
+    cluster.globalfs_ok(&["identity", "renew", "node.us-1"]);
+    cluster.globalfs_ok(&["identity", "revoke", "node.us-1", "--replaced"]);
+    // By then all nodes refuse the old certificate.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    eventually(PATIENCE, "the console to use the new one", || curl(&all).contains("\"alarms\":[]").then_some(()));
     cluster.globalfs_ok(&["identity", "revoke", "client.laptop"]);
     assert_eq!(curl(&all), "");
 }

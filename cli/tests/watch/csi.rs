@@ -2,12 +2,15 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
+use rustix::fs::StatVfsMountFlags;
 use rustix::io::Errno;
+use rustix::mount::MountPropagationFlags;
 
-use crate::common::cluster::{Cluster, Options, Service, run_ok};
+use crate::common::cluster::{Cluster, Options, Service, binary, run_ok};
 use crate::common::files::{exists, refused, text};
 use crate::{PATIENCE, curl};
 
@@ -79,7 +82,11 @@ fn a_volume_is_shared_outlives_its_driver_and_is_only_read_on_a_mirror() {
     assert!(cluster.globalfs_ok(&["place", "list"]).contains(ID));
     first.publish(ID, &writer, false, 0);
     other.publish(ID, &reader, true, 0);
+    other.publish(ID, &reader, false, 6);
     refused(fs::write(reader.join("no"), "x"), Errno::ROFS);
+    let unplaced = [field(1, "pvc-2"), capability(3), field(4, [field(1, "group"), field(2, "mars")].concat())];
+    first.call("Controller/CreateVolume", &unplaced, 3);
+    assert!(!exists(&cluster.path("us", "kubernetes/pvc-2")));
     let mut open = File::create(writer.join("file")).unwrap();
     open.write_all(b"before, ").unwrap();
     drop(first);
@@ -90,7 +97,7 @@ fn a_volume_is_shared_outlives_its_driver_and_is_only_read_on_a_mirror() {
     cluster.sync("us", "eu");
     assert_eq!(text(&reader.join("file")), "before, meanwhile");
 
-    std::os::unix::fs::symlink(cluster.folder(), writer.join("out")).unwrap();
+    symlink(cluster.folder(), writer.join("out")).unwrap();
     again.publish(&format!("{ID}/out"), &mirrored, false, 3);
     again.publish("/..", &mirrored, false, 3);
     again.call("Controller/DeleteVolume", &[field(1, "/us")], 9);
@@ -108,4 +115,52 @@ fn a_volume_is_shared_outlives_its_driver_and_is_only_read_on_a_mirror() {
     }
     again.call("Controller/DeleteVolume", &[field(1, ID)], 0);
     assert!(!exists(&cluster.path("us", ID)) && exists(&cluster.data()));
+}
+
+/// As the manifests run it: with a mount namespace and a copy of the secret of its own, on a host with FUSE's control
+/// file system.
+#[test]
+fn in_a_container_the_driver_places_restricts_and_unpublishes_volumes() {
+    const ID: &str = "/kubernetes/pvc-1";
+    let cluster = Cluster::up(Options::default());
+    let [secret, pods, socket] = ["secret", "pods", "csi.sock"].map(|name| cluster.folder().join(name));
+    let update_secret = |version: &str| {
+        fs::create_dir_all(secret.join(version)).unwrap();
+        let file = text(&cluster.data().join("cluster.toml"));
+        let file = file.replace("\"buckets/", &format!("\"{}/buckets/", cluster.data().display()));
+        fs::write(secret.join(version).join("cluster.toml"), file.split("\n[wan]").next().unwrap()).unwrap();
+        symlink(cluster.data().join("tls"), secret.join(version).join("tls")).unwrap();
+        symlink(version, secret.join("..new")).and_then(|()| fs::rename(secret.join("..new"), secret.join("..data")))
+    };
+    update_secret("..1").unwrap();
+    ["cluster.toml", "tls"].iter().for_each(|name| symlink(format!("..data/{name}"), secret.join(name)).unwrap());
+    let mount = cluster.folder().join("mount");
+    [&mount, &pods].iter().for_each(|folder| fs::create_dir(folder).unwrap());
+    let mut command = Command::new(binary());
+    command.arg("--config").arg(secret.join("cluster.toml"));
+    command.args(["mount", "--foreground", "--region=eu", "--cache-size=0"]).arg(&mount);
+    let _mount = Service::of(&cluster, "mount", command);
+    update_secret("..2").and_then(|()| fs::remove_dir_all(secret.join("..1"))).unwrap();
+
+    rustix::mount::mount_bind(&pods, &pods).unwrap();
+    rustix::mount::mount_change(&pods, MountPropagationFlags::SHARED).unwrap();
+    let script = "mount --make-rslave /sys; mount -t fusectl none /sys/fs/fuse/connections; exec \"$@\"";
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--propagation=unchanged", "sh", "-c", script, "sh", binary(), "csi", "--endpoint"]);
+    command.arg(&socket).arg("--mount").arg(&mount);
+    let driver = Driver { socket: socket.display().to_string(), _process: Service::of(&cluster, "csi", command) };
+    let create = [field(1, "pvc-1"), capability(3), field(4, [field(1, "group"), field(2, "eu")].concat())];
+    driver.call("Controller/CreateVolume", &create, 0);
+    let [writer, reader] = ["writer", "reader"].map(|name| pods.join(name));
+    driver.publish(ID, &writer, false, 0);
+    driver.publish(ID, &reader, true, 0);
+    refused(fs::write(reader.join("no"), "x"), Errno::ROFS);
+    assert!(
+        rustix::fs::statvfs(&writer).unwrap().f_flag.contains(StatVfsMountFlags::NOSUID | StatVfsMountFlags::NODEV)
+    );
+    driver.call("Node/NodeUnpublishVolume", &[field(1, ID), field(2, reader.to_str().unwrap())], 0);
+    fs::write(writer.join("file"), "the other volumes go on").unwrap();
+    let mut info = Command::new(binary());
+    info.arg("info").arg(writer.join("file"));
+    assert!(run_ok(info, PATIENCE).contains("/kubernetes/pvc-1/file"));
 }

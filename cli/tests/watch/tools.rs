@@ -131,3 +131,16 @@ fn the_package_does_the_main_job_in_an_empty_debian_tree() {
     command.args(["-ec", "\"$0/try\" \"$(\"$0/build\" \"$1\" \"$2\")\"", scripts, binary()]).arg(folder.path());
     assert!(run_ok(command, PATIENCE * 20).contains("Purging configuration files for globalfs"));
 }
+
+#[test]
+fn a_server_shows_the_status_with_its_nodes_certificate() {
+    let cluster = Cluster::up(Options::default());
+    let server = cluster.folder().join("server");
+    fs::create_dir_all(server.join("tls")).unwrap();
+    for name in ["cluster.toml", "net.wan", "tls/ca.crt", "tls/node.eu-1.crt", "tls/node.eu-1.key"] {
+        fs::copy(cluster.data().join(name), server.join(name)).unwrap();
+    }
+    let mut status = Command::new(binary());
+    status.arg("status").arg("--config").arg(server.join("cluster.toml"));
+    assert!(run_ok(status, PATIENCE).contains("3/3"));
+}

@@ -19,7 +19,8 @@ fn dirent(written: u64) -> Dirent {
     NodeRef { ino: InodeId(1000 + written), kind: FileKind::File, home: G }
 }
 
-/// A group whose log changes names, one stream from a replica that may lag, a primary whose replies overtake the stream.
+/// A group whose log changes names, one stream from a replica that may lag, a primary whose replies overtake the
+/// stream.
 struct Model {
     /// What was written at each index, from 1.
     log: Vec<u8>,

@@ -1,5 +1,5 @@
-//! Any bytes as an operation, an outcome, and as messages between clients and nodes. What an operation is decoded from is
-//! executed, too, on an empty volume.
+//! Any bytes as an operation, an outcome, and as messages between clients and nodes. What an operation is decoded from
+//! is executed, too, on an empty volume.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -119,7 +119,8 @@ impl<H: SpillStore> CrossCheck<H> {
             | ScanFact::Wrong { .. }
             | ScanFact::Held { .. }
             | ScanFact::Changed(_)
-            | ScanFact::Piece { .. } => Ok(()),
+            | ScanFact::Piece { .. }
+            | ScanFact::Policy { .. } => Ok(()),
             ScanFact::Inode { ino, kind, nlink, parent } => {
                 if kind == FileKind::Directory && nlink > 0 {
                     self.directories.push(Directory { ino, parent, group });
@@ -256,12 +257,21 @@ impl<H: SpillStore> CrossCheck<H> {
         }
     }
 
-    /// Finds a path for each wanted inode that has one.
+    /// Finds a path for each wanted inode that has one. Bytes that are not UTF-8 are replaced.
     ///
     /// # Errors
     /// If the spilled facts cannot be read.
     pub fn paths(&mut self, wanted: &BTreeSet<InodeId>) -> Result<BTreeMap<InodeId, String>, Error> {
-        let mut names: BTreeMap<InodeId, (InodeId, Bytes)> = BTreeMap::new();
+        let first = |(ino, all): (InodeId, Vec<Vec<u8>>)| Some((ino, String::from_utf8_lossy(all.first()?).into()));
+        Ok(self.all_paths(wanted)?.into_iter().filter_map(first).collect())
+    }
+
+    /// Finds all paths of each wanted inode, byte for byte.
+    ///
+    /// # Errors
+    /// If the spilled facts cannot be read.
+    pub fn all_paths(&mut self, wanted: &BTreeSet<InodeId>) -> Result<BTreeMap<InodeId, Vec<Vec<u8>>>, Error> {
+        let mut names: BTreeMap<InodeId, Vec<(InodeId, Bytes)>> = BTreeMap::new();
         let mut open: BTreeSet<InodeId> = wanted.clone();
         for _ in 0..DEPTH_MAX {
             open.retain(|ino| *ino != InodeId::ROOT && !names.contains_key(ino));
@@ -275,26 +285,29 @@ impl<H: SpillStore> CrossCheck<H> {
                     if let InodeRecord::Name { dir, name, node, .. } = fact
                         && open.contains(&node.ino)
                     {
-                        names.entry(node.ino).or_insert((dir, name));
+                        names.entry(node.ino).or_default().push((dir, name));
                         next.insert(dir);
                     }
                 }
             }
             open = next;
         }
-        let path = |&ino: &InodeId| {
-            let (mut at, mut path) = (ino, String::new());
+        let path = |link: &(InodeId, Bytes)| {
+            let (mut link, mut path) = (link, Vec::new());
             for _ in 0..DEPTH_MAX {
-                if at == InodeId::ROOT {
-                    return Some((ino, if path.is_empty() { "/".to_owned() } else { path }));
+                path = [b"/", &link.1[..], &path].concat();
+                if link.0 == InodeId::ROOT {
+                    return Some(path);
                 }
-                let (dir, name) = names.get(&at)?;
-                path = format!("/{}{path}", String::from_utf8_lossy(name));
-                at = *dir;
+                link = names.get(&link.0)?.first()?;
             }
             None
         };
-        Ok(wanted.iter().filter_map(path).collect())
+        let paths = |&ino: &InodeId| match ino {
+            InodeId::ROOT => (ino, vec![b"/".to_vec()]),
+            _ => (ino, names.get(&ino).into_iter().flatten().filter_map(path).collect()),
+        };
+        Ok(wanted.iter().map(paths).collect())
     }
 }
 

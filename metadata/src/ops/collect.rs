@@ -14,11 +14,12 @@
 //! 3. has every group log something, and asks again. Groups add up a mark of each file that departed and of each that
 //!    arrived. If those that had departed by the second answers are those that had arrived by the first, then nothing
 //!    was under way in between, and what no group referred to is free for ever. (Counts would not suffice: a file can
-//!    arrive before its old home hears of it, and of an exchange one file has then arrived, and another departed.);
+//!    arrive before its old home hears of it, and of an exchange one file has then arrived, and another departed.)
+//!    Deleted and recovered groups leave a constant difference, which the collector measures while nothing moves;
 //! 4. deletes the free ones, and then has the garbage's group log `Collected`, which drops its rows.
 //!
-//! A blob that has moved is garbage in several groups, each with a grace period of its own. The lowest of them deletes it,
-//! after the others have only dropped their rows.
+//! A blob that has moved is garbage in several groups, each with a grace period of its own. The lowest of them deletes
+//! it, after the others have only dropped their rows.
 //!
 //! An interrupted collector leaves the garbage rows in place and starts again.
 

@@ -1,5 +1,5 @@
-//! The naive model: nodes in a map, contents byte by byte, link counts by counting. It shares nothing with the namespace
-//! but the types of its words.
+//! The naive model: nodes in a map, contents byte by byte, link counts by counting. It shares nothing with the
+//! namespace but the types of its words.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Any rows as the replicated state of a group, and any records applied to it: an error, or a state that its own rows restore.
+//! Any rows as the replicated state of a group, and any records applied to it: an error, or a state that its own rows
+//! restore.
 #![no_main]
 
 use std::collections::BTreeMap;

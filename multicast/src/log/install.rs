@@ -28,8 +28,8 @@ impl Replicator {
         self.size.push(copied.entry.index, copied.entry.len_bytes());
     }
 
-    /// Promises a ballot, such as a snapshot's: a replica that knows what was committed in it must not help a lower ballot
-    /// decide otherwise.
+    /// Promises a ballot, such as a snapshot's: a replica that knows what was committed in it must not help a lower
+    /// ballot decide otherwise.
     pub(super) fn promise_at_least(&mut self, ballot: Ballot) {
         if ballot > self.promised {
             self.promised = ballot;

@@ -58,8 +58,8 @@ impl Replicator {
             && !self.is_older_than_forced(self.promised)
     }
 
-    /// True if this ballot follows a forced membership that this log lacks. The voters that were given up may still be a
-    /// quorum among themselves, and with a higher ballot they would undo all that the survivor has done since.
+    /// True if this ballot follows a forced membership that this log lacks. The voters that were given up may still be
+    /// a quorum among themselves, and with a higher ballot they would undo all that the survivor has done since.
     pub(super) fn is_older_than_forced(&self, ballot: Ballot) -> bool {
         self.entries.last().ballot.round / FORCED_ROUNDS < ballot.round / FORCED_ROUNDS
     }

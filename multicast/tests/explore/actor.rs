@@ -35,8 +35,8 @@ pub enum Identity {
     Whole,
     /// What may make a difference, see `Core::hash_behaviour`. The flag: also if others ask again for what is settled.
     Behaviour(bool),
-    /// Of that only what may still make one if every message arrives once, and timestamps before contributions: no timestamp
-    /// of the own group, and no clock once there is nothing left that would get a timestamp here.
+    /// Of that only what may still make one if every message arrives once, and timestamps before contributions: no
+    /// timestamp of the own group, and no clock once there is nothing left that would get a timestamp here.
     Future,
 }
 

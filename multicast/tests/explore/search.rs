@@ -39,9 +39,9 @@ pub enum Reduction {
     None,
     /// Messages that only say that a group is through arrive before anything else happens.
     Closings,
-    /// Contributions, too, once the timestamp of the same group has arrived, and timestamps that are not the last of their
-    /// command, unless a larger one may be missing that lets something go. Timestamps do not overtake their command, nor
-    /// contributions their timestamp. Sound while nothing gets lost, doubled, refused or asked for again.
+    /// Contributions, too, once the timestamp of the same group has arrived, and timestamps that are not the last of
+    /// their command, unless a larger one may be missing that lets something go. Timestamps do not overtake their
+    /// command, nor contributions their timestamp. Sound while nothing gets lost, doubled, refused or asked for again.
     Facts,
     /// Timestamps, too, that leave the clock as it is, or come when the clock has no use any more, and proposals whose
     /// timestamp is sure. Rests on what `follows_clock` checks in each step.
@@ -52,8 +52,8 @@ pub enum Reduction {
 #[derive(Clone, Debug)]
 pub struct Scope {
     pub pattern: Pattern,
-    /// Commands that need no contributions, as bits: only their order is promised, not that it is the one of real time. With
-    /// any, at most [`Reduction::Closings`].
+    /// Commands that need no contributions, as bits: only their order is promised, not that it is the one of real time.
+    /// With any, at most [`Reduction::Closings`].
     pub ordered_only: u8,
     /// How many voters each group has.
     pub voters: u8,
@@ -63,14 +63,15 @@ pub struct Scope {
     pub flush: Flush,
     pub identity: Identity,
     pub reduction: Reduction,
-    /// In each state, all that [`Reduction::Clocks`] has come first is tried before and after all else that its receiver may
-    /// be given.
+    /// In each state, all that [`Reduction::Clocks`] has come first is tried before and after all else that its
+    /// receiver may be given.
     pub tries_both: bool,
     /// Between two replicas messages arrive in the order in which they were sent, as the transport has it.
     pub ordered_links: bool,
     pub planted: Option<Planted>,
     pub states_max: usize,
-    /// In which order moves are tried: none, or drawn from a seed, which finds mistakes sooner where there is much to try.
+    /// In which order moves are tried: none, or drawn from a seed, which finds mistakes sooner where there is much to
+    /// try.
     pub shuffle: Option<u64>,
 }
 
@@ -664,14 +665,14 @@ impl World {
         if lacks == from {
             return has_clocks && reach == standings.clock;
         }
-        // The last one that comes moves the clock, whichever it is. What differs is who must wait for the command until then:
-        // nobody, or nobody who need not wait anyway.
+        // The last one that comes moves the clock, whichever it is. What differs is who must wait for the command until
+        // then: nobody, or nobody who need not wait anyway.
         self.scope.pattern.conflicts[usize::from(*at)][command] == 0
             || self.largest_missing(state, envelope.to, command, lacks & !from).is_some_and(|largest| largest <= reach)
     }
 
-    /// The largest of those timestamps of a command that these groups have given it and an actor lacks. None if one of them
-    /// has not given it one.
+    /// The largest of those timestamps of a command that these groups have given it and an actor lacks. None if one of
+    /// them has not given it one.
     fn largest_missing(&self, state: &State, actor: u8, command: usize, groups: u8) -> Option<u64> {
         let of = |group: u8| {
             let is_it = |envelope: &&Envelope| {
@@ -692,8 +693,8 @@ impl World {
         (visitors & !standings.known != 0).then_some(standings.clock)
     }
 
-    /// True if it is sure which timestamp a command will get from an actor: it is the last to get one there, and no final
-    /// timestamp of another will move the clock.
+    /// True if it is sure which timestamp a command will get from an actor: it is the last to get one there, and no
+    /// final timestamp of another will move the clock.
     fn is_sure(&self, state: &State, actor: u8, command: usize) -> bool {
         let Known { visitors, standings, .. } = &self.known[state.actors[usize::from(actor)] as usize];
         let stays_below = |at: usize| {
@@ -725,8 +726,8 @@ impl World {
         }
     }
 
-    /// Takes a move, and then those that are the only ones: to a state where there is a choice, or the end. Returns the moves
-    /// there; or what is wrong.
+    /// Takes a move, and then those that are the only ones: to a state where there is a choice, or the end. Returns the
+    /// moves there; or what is wrong.
     fn follow(&mut self, state: &mut State, taken: Move, mut trace: Option<&mut String>) -> Result<Vec<Move>, String> {
         let mut taken = taken;
         loop {
@@ -1050,8 +1051,8 @@ fn without_repetition(mut message: Message) -> Message {
     message
 }
 
-/// What [`Reduction::Clocks`] rests on: clocks do not go back, new timestamps are beyond the clock, final ones are not, and what
-/// has its place in the order only moves to later ones, until its timestamp is final.
+/// What [`Reduction::Clocks`] rests on: clocks do not go back, new timestamps are beyond the clock, final ones are not,
+/// and what has its place in the order only moves to later ones, until its timestamp is final.
 fn follows_clock(before: &Known, after: &Actor) -> Result<(), String> {
     let executed = after.notes.executed;
     let (before, after) = (&before.standings, &after.standings());

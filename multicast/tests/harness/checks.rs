@@ -126,8 +126,8 @@ impl Checks {
         assert_acyclic(&edges);
     }
 
-    /// No read misses a write in its causal past, which goes through replies, reads, and what a command depended on in any of
-    /// its groups.
+    /// No read misses a write in its causal past, which goes through replies, reads, and what a command depended on in
+    /// any of its groups.
     fn causal_reads(&self, histories: &BTreeMap<GroupId, Vec<Executed>>) {
         let numbers: BTreeMap<CommandId, usize> = self.commands.keys().enumerate().map(|(at, &id)| (id, at)).collect();
         let ids: Vec<CommandId> = self.commands.keys().copied().collect();

@@ -1,5 +1,5 @@
-//! A cluster of cores joined by queues in virtual time, under one seed: delays, loss, duplication, reordering, crashes that
-//! lose unsynced writes, cuts, skewed clocks. Checkers watch from outside.
+//! A cluster of cores joined by queues in virtual time, under one seed: delays, loss, duplication, reordering, crashes
+//! that lose unsynced writes, cuts, skewed clocks. Checkers watch from outside.
 
 #![allow(clippy::unwrap_used, dead_code)]
 

@@ -51,8 +51,8 @@ impl Sim {
         })
     }
 
-    /// True if all replicas of the group run and have the same members in their logs, each with its own disk: then one voter
-    /// of three may lose its disk, and nothing is lost.
+    /// True if all replicas of the group run and have the same members in their logs, each with its own disk: then one
+    /// voter of three may lose its disk, and nothing is lost.
     fn may_lose_a_disk(&self, primary: Address) -> bool {
         let members = self.core(primary).membership();
         let of_group = self.nodes.iter().filter(|(address, _)| address.0 == primary.0);

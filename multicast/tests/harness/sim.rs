@@ -640,8 +640,8 @@ impl Sim {
         self.at(next, Happening::Crash);
     }
 
-    /// Crashes a primary, or freezes it for so long that the others choose another, or not quite so long; at times the next
-    /// one as well.
+    /// Crashes a primary, or freezes it for so long that the others choose another, or not quite so long; at times the
+    /// next one as well.
     fn strike_primary(&mut self) {
         if !self.faults {
             return;

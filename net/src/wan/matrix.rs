@@ -64,6 +64,18 @@ impl Matrix {
         })
     }
 
+    /// Appends those of these regions that it lacks, without any delay.
+    pub fn include(&mut self, regions: &[String]) -> Result<()> {
+        let new = regions.iter().filter(|region| !self.regions.contains(region));
+        let all = Matrix::flat(&self.regions.iter().chain(new).cloned().collect::<Vec<_>>())?;
+        let mut shapes = all.shapes;
+        for (new, old) in shapes.chunks_mut(all.regions.len()).zip(self.shapes.chunks(self.regions.len())) {
+            new[..old.len()].copy_from_slice(old);
+        }
+        (self.regions, self.shapes) = (all.regions, shapes);
+        Ok(())
+    }
+
     /// A built-in network, laid over the regions in their order.
     pub fn preset(name: &str, regions: &[String]) -> Result<Self> {
         let text = match name {

@@ -96,10 +96,10 @@ impl Wan {
         self.matrix.read().clone()
     }
 
-    /// Replaces the network; the regions must stay the same.
+    /// Replaces the network; regions may only be appended, because sockets keep their positions.
     pub fn set(&self, matrix: Matrix) -> Result<()> {
         let mut current = self.matrix.write();
-        if current.regions() != matrix.regions() {
+        if !matrix.regions().starts_with(current.regions()) {
             return Err(Error::Invalid(format!(
                 "the emulated network has the regions {:?}, not {:?}",
                 current.regions(),

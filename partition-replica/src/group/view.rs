@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use metadata::answer::garbage_after;
+use metadata::answer::{garbage_after, garbage_last};
 use metadata::copies::{self, CopyStatus};
 use metadata::protocol::{Event, Reply, ToClient};
 use metadata::types::BlobId;
@@ -246,6 +246,12 @@ impl View {
         let _header = self.header.read();
         let listed = garbage_after(&self.state, doubtful, after, limit);
         self.state.record_damage(listed.map_err(|error| Error::of_store(&error))).ok()
+    }
+
+    /// See [`garbage_last`]; nothing if the state cannot be read.
+    pub fn garbage_last(&self) -> Option<u64> {
+        let _header = self.header.read();
+        self.state.record_damage(garbage_last(&self.state).map_err(|error| Error::of_store(&error))).ok()
     }
 
     /// The data policy and its backlogs; nothing if the state cannot be read.

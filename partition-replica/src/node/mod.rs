@@ -218,7 +218,7 @@ impl Node {
     }
 
     /// Names the certificates of read-only mirrors, each with its region's number.
-    pub fn set_read_only(&self, certificates: BTreeMap<String, u16>) {
+    pub fn set_read_only(&self, certificates: BTreeMap<net::PeerName, u16>) {
         self.shared.mirrors.set_read_only(certificates);
     }
 

@@ -24,8 +24,7 @@ const _: () = assert!(net::NEWEST_DIALECT == Level::NEWEST.0, "who knows a level
 /// A connected client. All messages to it go through one queue, in the order in which they were pushed.
 pub struct Client {
     number: u64,
-    name: String,
-    is_operator: bool,
+    peer: PeerName,
     outlet: Outlet,
     cut_off: AtomicBool,
     updates: InFlight,
@@ -90,20 +89,18 @@ pub struct InFlightMax {
 impl Client {
     /// Creates a remote client. `number` is unique to the connection.
     pub fn new(number: u64, peer: PeerName, sender: FrameSender, connection: Connection) -> Arc<Client> {
-        let is_operator = peer.role == Role::Client && peer.name == OPERATOR;
-        Client::over(number, (peer.name, is_operator), Outlet::Channel { sender, connection })
+        Client::over(number, peer, Outlet::Channel { sender, connection })
     }
 
     /// Creates a client inside this node.
     pub fn local(number: u64, replies: SyncSender<Reply>) -> Arc<Client> {
-        Client::over(number, ("local".into(), false), Outlet::Local(replies))
+        Client::over(number, PeerName { role: Role::Node, name: "local".into() }, Outlet::Local(replies))
     }
 
-    fn over(number: u64, (name, is_operator): (String, bool), outlet: Outlet) -> Arc<Client> {
+    fn over(number: u64, peer: PeerName, outlet: Outlet) -> Arc<Client> {
         Arc::new(Client {
             number,
-            name,
-            is_operator,
+            peer,
             outlet,
             cut_off: AtomicBool::new(false),
             updates: InFlight::default(),
@@ -119,12 +116,22 @@ impl Client {
 
     /// The name in the client's certificate.
     pub fn name(&self) -> &str {
-        &self.name
+        &self.peer.name
+    }
+
+    /// That name with its role.
+    pub fn peer(&self) -> &PeerName {
+        &self.peer
+    }
+
+    /// False if the client's program is older than this level.
+    pub fn knows(&self, level: Level) -> bool {
+        !matches!(&self.outlet, Outlet::Channel { connection, .. } if connection.dialect() < level.0)
     }
 
     /// True if the client has the operator certificate, which allows changing memberships.
     pub fn is_operator(&self) -> bool {
-        self.is_operator
+        self.peer.role == Role::Client && self.peer.name == OPERATOR
     }
 
     /// Sends the levels of the hosted groups, if the client's dialect has that message.
@@ -162,7 +169,7 @@ impl Client {
                     Err(TrySendError::Full(_) | TrySendError::TooLong) => {
                         self.cut_off.store(true, Ordering::Relaxed);
                         tracing::warn!(
-                            peer = self.name,
+                            peer = self.name(),
                             "disconnecting a client whose send queue is full; check its host and network"
                         );
                         connection.close("too much unread");
@@ -338,7 +345,7 @@ impl Clients {
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Client({}, {})", self.number, self.name)
+        write!(f, "Client({}, {})", self.number, self.name())
     }
 }
 
@@ -413,7 +420,11 @@ impl Drop for Ticket {
 impl Client {
     /// A client whose messages are kept.
     pub fn test(number: u64) -> Arc<Client> {
-        Client::over(number, ("test".into(), false), Outlet::Test(parking_lot::Mutex::default()))
+        Client::over(
+            number,
+            PeerName { role: Role::Client, name: "test".into() },
+            Outlet::Test(parking_lot::Mutex::default()),
+        )
     }
 
     /// The messages pushed since the last call.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metadata::codec;
+use metadata::copies::COPIES_LEVEL;
 use metadata::footprint::key_topology;
 use metadata::op::FsOp;
 use metadata::outcome::{Errno, OpError};
@@ -174,9 +175,8 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         Request::Update { group, command } => {
             shared.leases.lock().note(command.id.session, shared.clock.now());
             let client = ticket.client();
-            if !client.is_operator() && (changes_topology(&command) || !shared.mirrors.allows(client.name(), &command))
-            {
-                tracing::warn!(peer = client.name(), "refused an update that this certificate does not allow");
+            if let Some(why) = objection(shared, client, &command) {
+                tracing::warn!(peer = client.name(), "refused an update: {why}");
                 let (outcome, position) = (Err(OpError::Errno(Errno::NotPermitted)), Position::default());
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
             }
@@ -222,6 +222,17 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         Request::Members => ticket.reply(Reply::Members(operate::directory(shared))),
         Request::Operate(operation) => operate::handle(shared, operation, ticket),
     }
+}
+
+/// Why this client may not send this command, if so.
+fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option<&'static str> {
+    if !client.is_operator() && (changes_topology(command) || !shared.mirrors.allows(client.peer(), command)) {
+        return Some("its certificate does not allow it");
+    }
+    // It would write the topology back without the mirrors, cache nodes and failovers that it does not know.
+    let level = || shared.replicas.get(GroupId::GLOBAL).map(|global| global.view.header().level);
+    let is_outdated = !client.knows(COPIES_LEVEL) && changes_topology(command) && level() >= Some(COPIES_LEVEL);
+    is_outdated.then_some("its program is too old to change the topology; upgrade it")
 }
 
 /// Judges by the declared footprint; an update with a false footprint is refused later.

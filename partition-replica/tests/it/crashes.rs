@@ -118,8 +118,8 @@ fn session_of_a_silent_client_expires_and_a_live_one_stays() {
 /// What one client has made: (directory, name) → file.
 type Files = BTreeMap<(usize, String), NodeRef>;
 
-/// Creates and renames across groups until told to stop. Every outcome is checked: a command that executed twice, or not at
-/// all, shows.
+/// Creates and renames across groups until told to stop. Every outcome is checked: a command that executed twice, or
+/// not at all, shows.
 fn work(cluster: &Cluster, client: &mut Client, dirs: &[NodeRef], stop: &AtomicBool) -> Files {
     let mut files = Files::new();
     for count in 0_usize.. {

@@ -1,8 +1,8 @@
 //! Copies of blobs in virtual time: the shipped namespaces, with a bucket per region, under changing policies, moves,
 //! replicators that die or come late, buckets that are away or lose objects, and a mirror that lags.
 //!
-//! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and grace
-//! periods, which take minutes to show.
+//! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
+//! grace periods, which take minutes to show.
 
 mod checks;
 mod groups;

@@ -229,8 +229,8 @@ impl Checks {
                 _ => told.nlink == 0,
             };
             let is_it = |told: &Answered| told.op == op && told.attr.as_ref().is_none_or(is_as_told);
-            // Only lost entries may be skipped. One of them may yet execute, if its batch was only late; but not after a
-            // later journal has begun, whose entry may look the same.
+            // Only lost entries may be skipped. One of them may yet execute, if its batch was only late; but not after
+            // a later journal has begun, whose entry may look the same.
             let mut candidates = entries.iter().enumerate().skip(next).filter(|(_, told)| told.group == group);
             let found = match candidates.clone().find(|(_, told)| !told.is_lost) {
                 Some(open) => Some(open).filter(|(_, told)| is_it(told)),

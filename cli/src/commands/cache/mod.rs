@@ -166,6 +166,9 @@ async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &Cac
                 format!("there is a node {name:?} already, or was: choose another name"),
             ));
         }
+        if let Some(other) = next.caches.iter().find(|cache| cache.address == entry.address) {
+            return Err(Failure::new(Exit::Exists, format!("--address: {} has it already", other.name)));
+        }
         // Keep the certificate of an earlier attempt: it may have been copied already.
         if !certificate.exists() || !key.exists() {
             ca.issue(Role::Node, name).and_then(|identity| identity.save(&certificate, &key)).or_exit(Exit::Failed)?;
@@ -217,7 +220,9 @@ async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> 
     let mut rows = Vec::new();
     for (CacheEntry { name, region, address, weight }, answer) in cluster.caches.iter().zip(&answers) {
         let (usage, problem) = (answer.as_ref().ok(), answer.as_ref().err());
-        rows.push(json!({ "name": name, "region": region, "address": address, "weight": weight, "usage": usage, "problem": problem }));
+        rows.push(json!({
+            "name": name, "region": region, "address": address, "weight": weight, "usage": usage, "problem": problem,
+        }));
         let mut row = vec![name.clone(), region.clone(), address.clone(), weight.to_string()];
         row.extend(match answer {
             Ok(usage) => vec![

@@ -1,8 +1,9 @@
 //! A region's cache nodes, as a mount or one of them uses them.
 //!
-//! Weighted rendezvous hashing ranks the *configured* nodes for each blob. A node that is down is passed over and keeps its
-//! rank, so its restart moves nothing. Half of the mounts ask the second node before the first, so that the readers of one
-//! file do not queue at one node. A node asks those ranked above it before a bucket, so the region fetches a blob once.
+//! Weighted rendezvous hashing ranks the *configured* nodes for each blob. A node that is down is passed over and keeps
+//! its rank, so its restart moves nothing. Half of the mounts ask the second node before the first, so that the readers
+//! of one file do not queue at one node. A node asks those ranked above it before a bucket, so the region fetches a
+//! blob once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

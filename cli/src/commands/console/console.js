@@ -142,7 +142,8 @@ function placements() {
     above.push({ prefix: path.replace(/\/?$/, '/'), branch });
   }
   const note = !placed ? 'asking…' : placed.problem && `The placements cannot be read now: ${placed.problem}`;
-  return [section('Placements', note && html('p', { class: 'warn' }, prose(note)), root)];
+  return [section('Placements', note && html('p', { class: 'warn' }, prose(note)), root,
+    placed?.depth && html('p', {}, prose(`The search goes ${placed.depth} levels deep; \`globalfs place list --depth\` goes further.`)))];
 }
 
 const VIEWS = { overview, groups, buckets, mounts, placements };

@@ -10,10 +10,12 @@ use tokio::time::{Instant, timeout};
 
 use super::client::{self, ClientOptions};
 use super::members::Members;
+use super::renewal::{CertificateWatcher, Stamps};
 use super::{explain, status};
-use crate::config::{Cluster, Node};
+use crate::config::{Cluster, Node, Region};
 use crate::exit::Result;
 use crate::http::{Identities, Page, Server};
+use crate::output::without_secrets;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// However many pages are open, the cluster is asked only so often.
@@ -33,11 +35,13 @@ const FILES: [(&str, &str, &str); 3] = [
 /// A document with the time at which it was made.
 type Kept = Mutex<Option<(Instant, Bytes)>>;
 
+/// The names of the nodes and groups that a client knows, and the certificates that it has.
+type MadeFor = (Vec<String>, Stamps);
+
 struct Console {
     node: Node,
     cluster: watch::Receiver<Cluster>,
-    /// With the names of the nodes and groups that it was made for.
-    client: Mutex<Option<(Vec<String>, Client)>>,
+    client: Mutex<Option<(MadeFor, Client)>>,
     status: Kept,
     placements: Kept,
 }
@@ -89,8 +93,9 @@ impl Console {
     async fn client(&self, cluster: &Cluster) -> Result<Client> {
         let nodes = cluster.nodes.iter().map(|node| format!("{} {}", node.name, node.address));
         let names: Vec<String> = nodes.chain(cluster.groups.iter().map(|group| group.name.clone())).collect();
+        let made_for = (names, CertificateWatcher::watch(cluster, net::Role::Node, &self.node.name).stamps());
         let mut kept = self.client.lock().await;
-        if let Some((_, outdated)) = kept.take_if(|(known, _)| *known != names) {
+        if let Some((_, outdated)) = kept.take_if(|(known, _)| *known != made_for) {
             let _ = outdated.close().await;
         }
         if let Some((_, client)) = &*kept {
@@ -99,12 +104,16 @@ impl Console {
         // An emulated cut must not hide nodes from the operator.
         let options =
             ClientOptions { emulated: false, ..ClientOptions::of_node(&self.node, "console", NODE_TIMEOUT * 2) };
-        Ok(kept.insert((names, client::connect(cluster, &options)?)).1.clone())
+        Ok(kept.insert((made_for, client::connect(cluster, &options)?)).1.clone())
     }
 
     async fn status(&self, client: &Client, cluster: &Cluster) -> Value {
         let mut status = status::document(client, cluster, NODE_TIMEOUT).await;
-        let bucket = |region: &crate::config::Region| json!({ "region": region.name, "number": region.number, "url": region.bucket.url });
+        let bucket = |region: &Region| {
+            json!({
+                "region": region.name, "number": region.number, "url": without_secrets(&region.bucket.url),
+            })
+        };
         status["buckets"] = cluster.regions.iter().map(bucket).collect();
         status["session_ms"] = json!(cluster.timeouts.session.as_millis() as u64);
         status["served_by"] = json!(self.node.name);
@@ -125,7 +134,7 @@ async fn placements(client: &Client, cluster: &Cluster) -> Value {
         Ok::<_, fs_client::Error>(rows)
     };
     match timeout(PLACEMENTS_TIMEOUT, find).await {
-        Ok(Ok(rows)) => json!({ "placements": rows }),
+        Ok(Ok(rows)) => json!({ "placements": rows, "depth": PLACEMENTS_DEPTH }),
         Ok(Err(error)) => json!({ "problem": error.to_string() }),
         Err(_) => json!({ "problem": "the search takes too long: see `globalfs place list`" }),
     }

@@ -30,7 +30,8 @@ const DRIVER: &str = "csi.globalfs.io";
 #[command(after_help = "Examples:
   globalfs csi --endpoint unix:///csi/csi.sock --mount /var/lib/globalfs-csi/mount --node-id worker-1
 
-The manifests in packaging/kubernetes start it, and the mount beside it. A volume's id is its path in the file system.")]
+The manifests in packaging/kubernetes start it, and the mount beside it. A volume's id is its path in the file \
+system.")]
 pub struct CsiArgs {
     /// The socket to listen on
     #[arg(long, value_name = "unix://PATH", env = "CSI_ENDPOINT", hide_env_values = true)]

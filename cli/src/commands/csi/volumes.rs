@@ -1,26 +1,27 @@
-//! Volumes are directories. An id is a path in the file system, and is resolved without symbolic links, which pods could
-//! plant.
+//! Volumes are directories. An id is a path in the file system, and is resolved without symbolic links, which pods
+//! could plant.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags, XattrFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatVfsMountFlags, XattrFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
-use tonic::Status;
+use tonic::{Code, Status};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::messages::{
     Confirmed, CreateVolume, Created, DeleteVolume, Empty, Publish, Unpublish, Validate, Validated, Volume,
     VolumeCapability,
 };
+use crate::exit::Exit;
 use crate::mounts;
 
 /// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
@@ -102,8 +103,8 @@ impl Volumes {
     fn check_writable(&self) -> Result<()> {
         if rustix::fs::fstatvfs(self.root()?).map_err(failed("the mount"))?.f_flag.contains(StatVfsMountFlags::RDONLY) {
             return Err(Status::failed_precondition(
-                "GlobalFS is mounted read-only here, as on a mirror: create and change volumes in a region that may write, \
-                 and use them here as static volumes with ReadOnlyMany",
+                "GlobalFS is mounted read-only here, as on a mirror: create and change volumes in a region that may \
+                 write, and use them here as static volumes with ReadOnlyMany",
             ));
         }
         Ok(())
@@ -158,7 +159,8 @@ impl Volumes {
             asked.capacity_range.as_ref().map_or((0, 0), |range| (range.required_bytes, range.limit_bytes));
         let (_turn, ()) = (self.turn(&id)?, self.check_writable()?);
         let directory = self.make(&id)?;
-        let capacity_bytes = match capacity(&directory)? {
+        let recorded = capacity(&directory)?;
+        let capacity_bytes = match recorded {
             Some(has) if has >= least && (most == 0 || has <= most) => has,
             Some(has) => return Err(Status::already_exists(format!("{id} exists with {has} bytes"))),
             // It would be deleted with the volume.
@@ -175,8 +177,17 @@ impl Volumes {
             }
         };
         rustix::fs::fsync(&directory).map_err(failed(&id))?;
-        if let Some(group) = asked.parameters.get("group") {
-            self.place(&id, group)?;
+        if let Some(group) = asked.parameters.get("group")
+            && let Err(refusal) = self.place(&id, group)
+        {
+            // After this code Kubernetes never deletes the volume.
+            if recorded.is_none()
+                && refusal.code() == Code::InvalidArgument
+                && let Some((parent, name)) = id.rsplit_once('/')
+            {
+                let _ = rustix::fs::unlinkat(self.find(parent)?, name, AtFlags::REMOVEDIR);
+            }
+            return Err(refusal);
         }
         Ok(Created { volume: Some(Volume { capacity_bytes, volume_id: id }) })
     }
@@ -185,13 +196,12 @@ impl Volumes {
         let mut command = Command::new("/proc/self/exe");
         command.args(["place", "set", &format!("--group={group}")]).arg(self.mount.join(&id[1..]));
         let output = command.output().map_err(failed("globalfs place set"))?;
-        if !output.status.success() {
-            return Err(Status::internal(format!(
-                "parameter group: {}",
-                String::from_utf8_lossy(&output.stderr).trim()
-            )));
+        let problem = format!("parameter group: {}", String::from_utf8_lossy(&output.stderr).trim());
+        match output.status.code() {
+            Some(0) => Ok(()),
+            Some(code) if code == Exit::Config as i32 => Err(Status::invalid_argument(problem)),
+            _ => Err(Status::internal(problem)),
         }
-        Ok(())
     }
 
     pub fn delete(&self, DeleteVolume { volume_id: id }: &DeleteVolume) -> Result<Empty> {
@@ -246,7 +256,11 @@ impl Volumes {
         if mounts::mounted_at(target.as_ref()).map_err(failed(target))?.is_some() {
             match identity(target.as_ref()) {
                 Ok(there) if identity(&path_of(&directory)).is_ok_and(|own| own == there) => {
-                    return restrict(target, flags);
+                    let has = rustix::fs::statvfs(target).map_err(failed(target))?.f_flag;
+                    let is_same = has.contains(StatVfsMountFlags::RDONLY) == flags.contains(MountFlags::RDONLY)
+                        && has.contains(StatVfsMountFlags::NOEXEC) == flags.contains(MountFlags::NOEXEC);
+                    let problem = || Status::already_exists(format!("{id} is mounted at {target} with other options"));
+                    return is_same.then_some(Empty {}).ok_or_else(problem);
                 }
                 Ok(_) => return Err(Status::already_exists(format!("another volume is mounted at {target}"))),
                 // It is of a mount whose process has ended.
@@ -254,15 +268,14 @@ impl Volumes {
             }
         }
         fs::create_dir_all(target).map_err(failed(target))?;
-        rustix::mount::mount_bind(path_of(&directory), target).map_err(failed(target))?;
-        restrict(target, flags).inspect_err(|_| _ = rustix::mount::unmount(target, UnmountFlags::DETACH))
+        bind(&path_of(&directory), target, flags).map(|()| Empty {}).map_err(failed(target))
     }
 
     pub fn unpublish(&self, Unpublish { volume_id, target_path: target }: &Unpublish) -> Result<Empty> {
         require(!volume_id.is_empty(), "the volume's id")?;
         require(!target.is_empty(), "the target path")?;
         let _turn = self.turn(target)?;
-        mounts::detach_all(target.as_ref()).map_err(failed(target))?;
+        mounts::detach_bound(target.as_ref()).map_err(failed(target))?;
         match fs::remove_dir(target) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(target)(error)),
             _ => Ok(Empty {}),
@@ -270,8 +283,20 @@ impl Volumes {
     }
 }
 
-fn restrict(target: &str, flags: MountFlags) -> Result<Empty> {
-    rustix::mount::mount_remount(target, flags | MountFlags::BIND, "").map(|()| Empty {}).map_err(failed(target))
+/// A new mount reaches the host's namespace with its flags, and a later change of them does not. So they are set on a
+/// mount elsewhere, which is then bound to the target.
+fn bind(source: &Path, target: &str, flags: MountFlags) -> std::io::Result<()> {
+    // Never removed recursively: the volume might still be mounted in it.
+    let private = tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir()?.keep();
+    let stage = private.join("volume");
+    let bound = fs::create_dir(&stage).and_then(|()| {
+        rustix::mount::mount_bind(source, &stage)?;
+        let bound = rustix::mount::mount_remount(&stage, flags | MountFlags::BIND, "")
+            .and_then(|()| rustix::mount::mount_bind(&stage, target));
+        Ok(rustix::mount::unmount(&stage, UnmountFlags::DETACH).and(bound)?)
+    });
+    [stage, private].iter().for_each(|folder| _ = fs::remove_dir(folder));
+    bound
 }
 
 /// Any machine with a client key can make devices and set-id files, so volumes honour neither.

@@ -168,7 +168,7 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
     for (path, policy) in client.policies(depth).await.map_err(client::client_failure)? {
         let regions: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
         own.row(vec![
-            path.clone(),
+            crate::output::plain(&path),
             if regions.is_empty() { "-".into() } else { regions.join(", ") },
             policy.sync.to_string(),
         ]);

@@ -27,7 +27,8 @@ pub struct ScrubArgs {
     #[arg(long)]
     content: bool,
     /// Go on at this shard of the first region, after an interruption
-    #[arg(long, value_name = "SHARD", default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..i64::from(SHARDS)))]
+    #[arg(long, value_name = "SHARD", default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u16).range(0..i64::from(SHARDS)))]
     from: u16,
 }
 
@@ -72,7 +73,11 @@ impl Run<'_> {
         }
         self.name_files(&mut all).await;
         if json {
-            let one = |one: &Scrubbed<'_>| json!({ "region": one.region.name, "found": one.findings, "problem": one.problem });
+            let one = |one: &Scrubbed<'_>| {
+                json!({
+                    "region": one.region.name, "found": one.findings, "problem": one.problem,
+                })
+            };
             say!("{}", json!({ "schema": 1, "buckets": all.iter().map(one).collect::<Vec<_>>() }));
         } else {
             show(&all, trims);

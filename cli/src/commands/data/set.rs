@@ -92,7 +92,9 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     if json {
         say!(
             "{}",
-            json!({ "schema": 1, "path": path, "groups": groups, "inodes": inodes, "regions": regions, "sync": args.sync })
+            json!({
+                "schema": 1, "path": path, "groups": groups, "inodes": inodes, "regions": regions, "sync": args.sync,
+            })
         );
         return Ok(Exit::Done);
     }
@@ -102,8 +104,8 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         _ => format!("groups {}", groups.join(", ")),
     };
     if regions.is_empty() {
-        let rest = if groups.is_empty() { ", except by their group's policy" } else { "" };
-        say!("the contents of {what} get no further copies{rest}");
+        let rest = if groups.is_empty() { "their group's policy" } else { "the policies in `globalfs data list`" };
+        say!("the contents of {what} get no further copies, except by {rest}");
         return Ok(Exit::Done);
     }
     say!("the contents of {what} are copied to {}", regions.join(", "));

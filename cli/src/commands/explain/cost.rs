@@ -148,6 +148,7 @@ mod tests {
         let plan = Plan {
             cluster: "demo".into(),
             regions,
+            buckets: Vec::new(),
             follow: true,
             wan_file: None,
             limits: Limits::default(),

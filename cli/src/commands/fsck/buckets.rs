@@ -18,7 +18,11 @@ pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut 
     let store = client::store_unchecked(cluster, client_options, None)?;
     let mut missing = Vec::new();
     for region in &cluster.regions {
-        if let Err(why) = list_one(&store, (region.number, &region.name), cluster.timeouts.stray, scan).await {
+        if region.lost.is_some() {
+            // Its blobs may be read from their copies.
+            let name = &region.name;
+            missing.push(format!("the bucket of region {name}, which was given up: see `globalfs region risk {name}`"));
+        } else if let Err(why) = list_one(&store, (region.number, &region.name), cluster.timeouts.stray, scan).await {
             missing.push(format!("the bucket of region {}: {why}", region.name));
         }
     }

@@ -2,7 +2,9 @@
 //! has, so those are saved before the replicas are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::fs::{DirBuilder, File};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -29,7 +31,7 @@ use crate::commands::{follow, survey, topology};
 use crate::config::topology::{Lost, Topology};
 use crate::config::{Cluster, Region};
 use crate::exit::{Exit, Failure, OrExit, Result};
-use crate::output::{say, tell};
+use crate::output::{escaped, say, tell};
 
 #[derive(Debug, Args)]
 pub struct ReturnArgs {
@@ -60,7 +62,7 @@ struct Update {
     path: String,
     /// `file`, `directory` (its names or attributes have changed) or `other`.
     kind: &'static str,
-    saved: Option<PathBuf>,
+    saved: Option<String>,
     problem: Option<String>,
 }
 
@@ -84,6 +86,7 @@ pub async fn run(
         DirBuilder::new()
             .mode(0o700)
             .create(folder)
+            .and_then(|()| File::open(folder.join(".."))?.sync_all())
             .or_exit_with(Exit::Usage, || format!("--save {}", folder.display()))?;
     }
     let (mut updates, bar) = (Vec::new(), survey::bar(operator.shows_progress, "files"));
@@ -96,29 +99,55 @@ pub async fn run(
         };
         let saved = match args.save.as_deref().filter(|_| kind == "file") {
             Some(folder) => Some(save(&store, folder, &path, &inode).await.map_err(|error| format!("{error:#}"))),
+            None if kind == "other" && args.save.is_some() => {
+                Some(Err("it is a symbolic link or a special file".into()))
+            }
             None => None,
         };
         updates.push(Update {
-            path,
+            path: escaped(&path),
             kind,
-            saved: saved.clone().and_then(|saved| saved.ok()),
+            saved: saved.clone().and_then(|saved| Some(escaped(saved.ok()?.as_os_str().as_bytes()))),
             problem: saved.and_then(|saved| saved.err()),
         });
     }
     bar.finish_and_clear();
-    let unsaved = updates.iter().filter(|update| update.kind == "file" && update.saved.is_none()).count();
-    let returns = args.yes && (unsaved == 0 || args.discard);
+    let unsaved = updates.iter().filter(|update| update.kind != "directory" && update.saved.is_none()).count();
+    let unread: Vec<String> = standings.iter().filter_map(unread).collect();
+    let returns = args.yes && ((unsaved == 0 && unread.is_empty()) || args.discard);
     let unfinished = if returns { rejoin(operator, file, region, standings.iter().zip(members)).await? } else { None };
     if args.json {
-        say!("{}", json!({ "schema": 1, "region": region.name, "returned": returns, "updates": updates }));
+        let name = &region.name;
+        say!("{}", json!({ "schema": 1, "region": name, "returned": returns, "updates": updates, "problems": unread }));
     } else {
+        unread.iter().for_each(|problem| tell!("globalfs: {problem}"));
         show(region, &updates, returns);
     }
     if args.yes && !returns {
-        let problem = format!("{unsaved} files are not saved, so nothing was changed: give --save DIR, or --discard");
+        let problem = match (unsaved, &args.save) {
+            (0, _) => "some updates cannot be listed, so nothing was changed: --discard gives them up".to_owned(),
+            (_, None) => {
+                format!("{unsaved} files are not saved, so nothing was changed: give --save DIR, or --discard")
+            }
+            (_, Some(_)) => format!("{unsaved} files are not saved, so nothing was changed: --discard gives them up"),
+        };
         return Err(Failure::new(Exit::Exists, problem));
     }
     unfinished.map_or(Ok(Exit::Done), |problem| Err(Failure::new(Exit::Partly, problem)))
+}
+
+/// Says so if the best old replica has entries that it has not applied. After a crash it knows only from a quorum
+/// that they were committed.
+fn unread(Standing { group, inside, .. }: &Standing<'_>) -> Option<String> {
+    let (node, replica) = inside.first()?;
+    let count = replica.last_index.saturating_sub(replica.applied_index);
+    (count > 0).then(|| {
+        format!(
+            "{} has not applied its last {count} entries of group {}: they may have been acknowledged, and their files \
+             are not listed. Keep a copy of its data directory if they matter",
+            node.name, group.name
+        )
+    })
 }
 
 /// The groups with their present members. Only replicas that are no members any more are left as `inside`.
@@ -152,7 +181,7 @@ async fn changed(
     client_options: &ClientOptions,
     lost: &Lost,
     standings: &[Standing<'_>],
-) -> Result<Vec<(String, Changed)>> {
+) -> Result<Vec<(Vec<u8>, Changed)>> {
     let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
     let (mut names, bar) = (CrossCheck::new(Spill::default()), survey::bar(operator.shows_progress, "rows"));
     let mut found: BTreeMap<InodeId, Changed> = BTreeMap::new();
@@ -185,9 +214,11 @@ async fn changed(
     for (ino, inode) in &found {
         new.extend((!is_known(operator, &inode.attr).await?).then_some(*ino));
     }
-    let mut paths = names.paths(&new).or_exit(Exit::Failed)?;
-    let named =
-        |(ino, inode): (InodeId, Changed)| (paths.remove(&ino).unwrap_or_else(|| format!("/inode-{ino}")), inode);
+    let mut paths = names.all_paths(&new).or_exit(Exit::Failed)?;
+    let named = |(ino, inode): (InodeId, Changed)| {
+        let path = paths.remove(&ino).and_then(|all| all.into_iter().min());
+        (path.unwrap_or_else(|| format!("/inode-{ino}").into()), inode)
+    };
     let mut changed: Vec<_> = found.into_iter().filter(|(ino, _)| new.contains(ino)).map(named).collect();
     changed.sort_by(|one, other| one.0.cmp(&other.0));
     Ok(changed)
@@ -207,15 +238,15 @@ async fn is_known(operator: &Operator<'_>, old: &Attr) -> Result<bool> {
 async fn save(
     store: &BlobStore,
     folder: &Path,
-    path: &str,
+    path: &[u8],
     Changed { attr, pieces }: &Changed,
 ) -> anyhow::Result<PathBuf> {
     let create = |path: PathBuf| {
         DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(folder))?;
         std::io::Result::Ok((File::options().write(true).create_new(true).mode(0o600).open(&path)?, path))
     };
-    // Names that are not UTF-8 may collide, and a path may be too long for this file system.
-    let made = create(folder.join(path.trim_start_matches('/')))
+    // This file system may refuse the name, or a path so long.
+    let made = create(folder.join(OsStr::from_bytes(&path[1..])))
         .or_else(|_| create(folder.join(format!("inode-{}", attr.ino))));
     let (file, path) = made.context("it cannot be created")?;
     file.set_len(attr.size)?;
@@ -250,7 +281,7 @@ async fn rejoin<'a>(
             if !operator.unhost(group, node.id, members.clone()).await? {
                 return Err(Failure::new(
                     Exit::Unavailable,
-                    format!("{} does not answer: run the command again", node.name),
+                    format!("{} does not answer: run the command again, with a new folder to save to", node.name),
                 ));
             }
         }

@@ -59,14 +59,16 @@ pub async fn run(
     let forced: Vec<&Standing> =
         before.standings.iter().filter(|one| !one.has_quorum && !one.outside.is_empty()).collect();
     let names: Vec<&str> = forced.iter().map(|one| one.group.name.as_str()).collect();
+    let plan = json!({ "schema": 1, "done": false, "forced": names, "risk": before.as_json(region) });
     if !args.yes {
         match args.json {
-            true => say!("{}", json!({ "schema": 1, "done": false, "forced": names, "risk": before.as_json(region) })),
+            true => say!("{plan}"),
             false => {
                 before.show(region);
                 tell!(
-                    "with --yes: what the bucket of {0} still gives is copied to {1}; groups that need a failover go on from \
-                     their best replica elsewhere; the mounts of {0} end; no blob is deleted until `globalfs region return {0}`",
+                    "with --yes: what the bucket of {0} still gives is copied to {1}; groups that need a failover \
+                     go on from their best replica elsewhere; the mounts of {0} end; no blob is deleted until \
+                     `globalfs region return {0}`",
                     region.name,
                     refuge.name
                 );
@@ -79,7 +81,7 @@ pub async fn run(
         std::fs::write(&list, format!("{document:#}\n"))
             .or_exit_with(Exit::Failed, || format!("--list {}", list.display()))
     };
-    keep(&before.as_json(region))?;
+    keep(&plan)?;
     let store = client::store_unchecked(cluster, client_options, None)?;
     let epoch = cluster.epoch + u64::from(region.lost.is_none());
     let unfenced = fence(cluster, &store, epoch).await?;
@@ -108,7 +110,8 @@ pub async fn run(
         after = risk::assess(operator, client_options, region).await?;
     }
     let report = json!({
-        "schema": 1, "done": true, "forced": names, "rescued_blobs": rescued, "unfenced": unfenced, "risk": after.as_json(region),
+        "schema": 1, "done": true, "forced": names, "rescued_blobs": rescued, "unfenced": unfenced,
+        "risk": after.as_json(region),
     });
     keep(&report)?;
     if args.json {
@@ -152,7 +155,7 @@ fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Resul
 
 fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     let refuse = |exit, problem: String| Err(Failure::new(exit, format!("{problem}; nothing was changed")));
-    for Standing { group, outside, has_quorum, .. } in standings {
+    for Standing { group, outside, has_quorum, goes_on, .. } in standings {
         let name = &group.name;
         let Some((node, best)) = outside.first() else {
             if group.id == GroupId::GLOBAL {
@@ -168,6 +171,10 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
                 Exit::Unavailable,
                 format!("{} does not say how long its log of group {name} is: try again", busy.name),
             );
+        }
+        if group.id == GroupId::GLOBAL && *has_quorum && !goes_on {
+            let remedy = "start them, or run `globalfs group recover` if they are lost too";
+            return refuse(Exit::Unavailable, format!("group {name} needs voters elsewhere that are down: {remedy}"));
         }
         if best.level < COPIES_LEVEL.0 {
             return refuse(

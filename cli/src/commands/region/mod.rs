@@ -12,7 +12,6 @@ use datastore::BucketConfig;
 use metadata::copies::COPIES_LEVEL;
 use multicast::Level;
 use multicast::ids::GroupId;
-use serde::Deserialize;
 use serde_json::json;
 
 use super::client::{self, ClientOptions};
@@ -96,7 +95,8 @@ their learners.")]
   globalfs region follow ap eu --json       only the groups eu and global
 
 Groups without a member in the region get a learner there. Run the command again after an interruption. Later \
-groups get a learner only if the region has `follow = true` in cluster.toml. `globalfs group remove-learner` undoes it.")]
+groups get a learner only if the region has `follow = true` in cluster.toml. `globalfs group remove-learner` \
+undoes it.")]
     Follow(follow::FollowArgs),
     /// Make a region a read-only mirror, or let it write again
     #[command(after_help = "Examples:
@@ -120,9 +120,11 @@ within 5 s. Mount them anew after either change: only then do they drop or regai
   globalfs region risk us
   globalfs region risk us >files       only the paths go to the standard output
   globalfs region risk us --json | jq '.groups'
+  while IFS= read -r path; do ls -l \"/mnt/globalfs$(printf %b \"$path\")\"; done <files
 
 The command reads every group where it would survive, and lists the other regions' buckets. It also works when the \
-region is gone already. Exit code 5 if anything is only there.")]
+region is gone already. Exit code 5 if anything is only there. In paths, also in JSON, a backslash is doubled, and \
+control characters and bytes that are not UTF-8 are written as \\xHH.")]
     Risk {
         /// The region
         region: String,
@@ -172,14 +174,18 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     }
     let options =
         if matches!(args.action, Action::Risk { .. }) { ClientOptions::read_only } else { ClientOptions::tool };
-    let client_options = ClientOptions { emulated: false, ..options(&cluster, None, ANSWER_TIMEOUT)? };
+    let mut client_options = ClientOptions { emulated: false, ..options(&cluster, None, ANSWER_TIMEOUT)? };
+    if matches!(args.action, Action::Return(_)) {
+        // An old replica that has not heard of its removal would answer with the very updates that the others lack.
+        client_options.consistency = fs_client::Consistency::Linearizable;
+    }
     let work = async |client: &fs_client::Client| match &args.action {
         Action::List { .. } => Ok(Exit::Done),
         Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, json } => {
             let follow = *follow || (!no_follow && cluster.regions.iter().any(Region::follows));
             let bucket = match other {
                 Some(other) => cluster.region(other)?.bucket.clone(),
-                None => bucket_of(bucket.as_deref().unwrap_or_default())?,
+                None => crate::config::bucket_option(bucket.as_deref().unwrap_or_default())?,
             };
             add(client, (&file, &cluster), (region, bucket, follow, *access), !no_check, *json).await
         }
@@ -252,19 +258,6 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
     Exit::Done
 }
 
-/// Parses `--bucket`: a table as in `cluster.toml`, or only a URL or path.
-fn bucket_of(text: &str) -> Result<BucketConfig> {
-    #[derive(Deserialize)]
-    struct Document {
-        bucket: BucketConfig,
-    }
-    if !text.trim_start().starts_with('{') {
-        return Ok(BucketConfig { create: true, ..BucketConfig::new(text) });
-    }
-    let parsed: Document = toml::from_str(&format!("bucket = {text}")).or_exit_with(Exit::Usage, || "--bucket")?;
-    Ok(parsed.bucket)
-}
-
 async fn add(
     client: &fs_client::Client,
     (file, cluster): (&Cluster, &Cluster),
@@ -309,6 +302,9 @@ async fn add(
         Ok(())
     };
     topology::change(client, file, add).await?;
+    if let Some(emulated) = cluster.wan.as_deref().filter(|emulated| emulated.exists()) {
+        net::wan::update_file(emulated, |matrix| matrix.include(&[name.to_owned()])).or_exit(Exit::Partly)?;
+    }
     match json {
         true => say!(
             "{}",
@@ -388,12 +384,25 @@ async fn remove(
         let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
         // With copies, other regions may have its blobs, and it may have the last copy of theirs.
         let has_copies = operator.client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? >= COPIES_LEVEL;
-        if has_copies && operator.cluster.sharing_bucket(region).len() == 1 {
+        if has_copies {
             let risk = risk::assess(operator, client_options, region).await?;
-            let count = risk.paths.len().max(usize::from(!risk.blobs.is_empty())) as u64;
-            usage = Usage { count, paths: risk.paths, ..usage };
+            if !risk.policies.is_empty() {
+                let named = Usage { count: risk.policies.len() as u64, paths: risk.policies, ..Usage::default() };
+                let what = format!("region {name} is in the data policy of");
+                return Err(named.refuse(&what, "leave it out with `globalfs data set`"));
+            }
+            if operator.cluster.sharing_bucket(region).len() == 1 {
+                let count = risk.paths.len().max(usize::from(!risk.blobs.is_empty())) as u64;
+                usage = Usage { count, paths: risk.paths, ..usage };
+            }
         }
-        let remedy = "`globalfs data set` copies them to another region, and so does `cp -a --reflink=never FILE NEW && mv NEW FILE` on a mount there";
+        let remedy = match region.lost {
+            Some(_) => "delete them, or copy their blobs from a backup into another region's bucket",
+            None => {
+                "`globalfs data set` copies them to another region, and so does \
+                 `cp -a --reflink=never FILE NEW && mv NEW FILE` on a mount there"
+            }
+        };
         let what = format!("the bucket of region {name} has the only copy of");
         if usage.count > 0 { Err(usage.refuse(&what, remedy)) } else { Ok(()) }
     };
@@ -425,19 +434,4 @@ async fn remove(
         false => say!("{name} is no region of the cluster any more; nothing needs its bucket, {}", region.bucket.url),
     }
     Ok(Exit::Done)
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn bucket_is_a_place_or_a_table() {
-        assert_eq!(bucket_of("s3://b/sa").unwrap().url, "s3://b/sa");
-        let table = bucket_of(" { url = \"s3://b\", region = \"sa-east-1\" }").unwrap();
-        assert_eq!((table.url.as_str(), table.region.as_deref()), ("s3://b", Some("sa-east-1")));
-        let failure = bucket_of("{ ulr = \"s3://b\" }").unwrap_err();
-        assert!(failure.exit == Exit::Usage && failure.message().contains("ulr"), "{failure:?}");
-    }
 }

@@ -20,7 +20,7 @@ use crate::commands::group::recover::log_end;
 use crate::commands::survey;
 use crate::config::{Group, Node, Region};
 use crate::exit::{Exit, OrExit, Result};
-use crate::output::{Table, say, tell};
+use crate::output::{Table, escaped, say, tell};
 
 /// A group's replicas on both sides of a region's border, of those that answer.
 pub struct Standing<'a> {
@@ -31,13 +31,17 @@ pub struct Standing<'a> {
     pub inside: Vec<(&'a Node, GroupStatus)>,
     /// A quorum of its voters is outside, whether it answers or not.
     pub has_quorum: bool,
+    /// A quorum of its voters is outside, and answers.
+    pub goes_on: bool,
 }
 
 /// What is in one region only.
 pub struct Risk<'a> {
     pub standings: Vec<Standing<'a>>,
-    /// The paths of the files and directories, sorted. A file with several names has one.
+    /// All paths of the files and directories, sorted and [`escaped`].
     pub paths: Vec<String>,
+    /// Likewise the topmost ones whose own policy names the region.
+    pub policies: Vec<String>,
     /// The blobs.
     pub blobs: Vec<StoredBlob>,
     /// Why the list may be too long.
@@ -71,7 +75,8 @@ pub async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> Vec<Stan
         });
         let voters = outside.first().map(|(_, best)| &best.voters[..]).unwrap_or_default();
         let has_quorum = voters.iter().filter(|voter| node(**voter).is_some_and(survives)).count() > voters.len() / 2;
-        Standing { group, outside, inside, has_quorum }
+        let goes_on = outside.iter().filter(|(node, _)| voters.contains(&node.id.0)).count() > voters.len() / 2;
+        Standing { group, outside, inside, has_quorum, goes_on }
     };
     cluster.groups.iter().map(standing).collect()
 }
@@ -84,12 +89,14 @@ pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions,
     let (endpoint, _) = client::endpoint(cluster, client_options)?;
     let (mut names, bar) = (CrossCheck::new(Spill::default()), survey::bar(operator.shows_progress, "rows"));
     let mut blobs: BTreeMap<BlobId, (StoredBlob, BTreeSet<InodeId>)> = BTreeMap::new();
-    let mut inodes = BTreeSet::new();
+    let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     for Standing { group, outside, inside, .. } in &standings {
         let Some((node, _)) = outside.first().or(inside.first()) else { continue };
         let see = |fact| match fact {
             ScanFact::Held { ino, blob, places } => {
-                if places.stored.iter().all(|region| gone.contains(region)) {
+                // A blob that was lost before is none of this region's business.
+                let is_gone = |region: u16| gone.contains(&region);
+                if places.stored.iter().copied().all(is_gone) && places.wanted().any(is_gone) {
                     blobs.entry(blob.id).or_insert_with(|| (blob, BTreeSet::new())).1.insert(ino);
                 }
                 Ok(())
@@ -97,6 +104,10 @@ pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions,
             ScanFact::Name { node, .. } => {
                 inodes.extend((doomed.contains(&node.home) || doomed.contains(&group.id)).then_some(node.ino));
                 names.add(group.id, fact)
+            }
+            ScanFact::Policy { ino, regions } => {
+                policies.extend(regions.contains(&region.number).then_some(ino));
+                Ok(())
             }
             _ => Ok(()),
         };
@@ -113,9 +124,17 @@ pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions,
     }
     bar.finish_and_clear();
     inodes.extend(blobs.values().flat_map(|(_, files)| files));
-    let paths: BTreeSet<String> = names.paths(&inodes).or_exit(Exit::Failed)?.into_values().collect();
+    let mut paths_of = |inodes| -> Result<BTreeSet<String>> {
+        Ok(names.all_paths(inodes).or_exit(Exit::Failed)?.values().flatten().map(|path| escaped(path)).collect())
+    };
+    let (paths, policies) = (paths_of(&inodes)?, paths_of(&policies)?);
+    let is_top = |path: &&String| {
+        let parent = path.rsplit_once('/').map(|(parent, _)| if parent.is_empty() { "/" } else { parent });
+        *path == "/" || parent.is_none_or(|parent| !policies.contains(parent))
+    };
+    let policies = policies.iter().filter(is_top).cloned().collect();
     let blobs = blobs.into_values().map(|(blob, _)| blob).collect();
-    Ok(Risk { standings, paths: paths.into_iter().collect(), blobs, problems })
+    Ok(Risk { standings, paths: paths.into_iter().collect(), policies, blobs, problems })
 }
 
 /// Removes the blobs that a bucket has after all: copies that were not reported yet, seeds, and rescued ones.
@@ -172,7 +191,11 @@ impl Risk<'_> {
             let (fate, node, index) = match one.outside.first() {
                 None => ("is lost", "none".to_owned(), "-".to_owned()),
                 Some((node, replica)) => (
-                    if one.has_quorum { "goes on" } else { "needs a failover" },
+                    match (one.goes_on, one.has_quorum) {
+                        (true, _) => "goes on",
+                        (false, true) => "needs voters that are down",
+                        (false, false) => "needs a failover",
+                    },
                     node.name.clone(),
                     replica.applied_index.to_string(),
                 ),
@@ -187,6 +210,10 @@ impl Risk<'_> {
             region.name
         );
         tell!("the list is exact up to these entries; later updates would be lost as well");
+        let later: u64 = self.standings.iter().filter(|one| !one.has_quorum).filter_map(Standing::behind).sum();
+        if later > 0 {
+            tell!("{} has {later} later entries now, whose files are not in the list", region.name);
+        }
         self.problems.iter().for_each(|problem| tell!("globalfs: {problem}"));
     }
 }

@@ -47,7 +47,8 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
     for view in groups {
         let (name, up, voters) = (&view.group.name, view.voters_up, view.voters.len());
         if !view.has_primary {
-            let action = "Start its voters. If their disks are gone, see `globalfs group recover` or `globalfs region failover`.";
+            let action = "Start its voters. If their disks are gone, see `globalfs group recover` or \
+                          `globalfs region failover`.";
             found.push((format!("group {name} has no primary; {up} of {voters} voters answer"), action));
         }
         if !view.digests_agree {

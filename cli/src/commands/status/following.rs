@@ -27,7 +27,11 @@ pub fn describe(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
 
 /// All regions, for `--json`.
 pub fn as_json(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Value> {
-    let one = |region: &Region| json!({ "name": region.name, "follow": region.follows(), "missing": missing(cluster, region, groups) });
+    let one = |region: &Region| {
+        json!({
+            "name": region.name, "follow": region.follows(), "missing": missing(cluster, region, groups),
+        })
+    };
     cluster.regions.iter().map(one).collect()
 }
 

@@ -204,7 +204,8 @@ fn log_segments_are_removed_when_all_groups_have_trimmed() {
     assert_eq!(found[&GroupId(1)].trimmed, 200);
 }
 
-/// The segments before are gone; what is left begins with an entry that a trim came before, and that is written again later.
+/// The segments before are gone; what is left begins with an entry that a trim came before, and that is written again
+/// later.
 #[test]
 fn ballot_of_the_last_trimmed_entry_survives_entries_that_are_written_again() {
     let group = GroupId(1);
