@@ -1,0 +1,37 @@
+# Alerting rules for Prometheus. They expect that all nodes and mounts are scraped by a job named `globalfs`.
+groups:
+  - name: globalfs
+    rules:
+      - alert: GlobalfsProcessDown
+        expr: up{job="globalfs"} == 0
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} does not answer. Start the node or mount there, and read its log."
+      - alert: GlobalfsNoPrimary
+        expr: max by (group) (globalfs_replica_is_primary) == 0
+        for: 1m
+        annotations:
+          summary: "Group {{ $labels.group }} takes no updates. Start the voters that `globalfs status` shows as down."
+      - alert: GlobalfsLinkDown
+        expr: count by (peer) (globalfs_link_up == 0)
+        for: 1m
+        annotations:
+          summary: "{{ $value }} nodes do not reach {{ $labels.peer }}. If it runs, check that UDP passes both ways."
+      - alert: GlobalfsBucketFails
+        expr: min by (region) (globalfs_bucket_up) == 0
+        for: 1m
+        annotations:
+          summary: "The bucket of {{ $labels.region }} fails. `globalfs status` gives the reason."
+      - alert: GlobalfsRegionLags
+        expr: max by (region) (globalfs_region_lag_seconds) > 60
+        annotations:
+          summary: "Region {{ $labels.region }} is {{ $value | humanizeDuration }} behind. Check its nodes and links."
+      - alert: GlobalfsCopiesFail
+        expr: sum by (region) (globalfs_copies_failed) > 0
+        for: 10m
+        annotations:
+          summary: "Blobs cannot be copied to {{ $labels.region }}. `globalfs data status` names files and reasons."
+      - alert: GlobalfsReplicaDiverged
+        expr: globalfs_replica_is_quarantined == 1
+        annotations:
+          summary: "Group {{ $labels.group }} has diverged on {{ $labels.instance }}. Check that machine's disk and memory."
