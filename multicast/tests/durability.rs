@@ -96,6 +96,33 @@ fn c3_append_of_an_older_ballot_after_a_promise_is_refused() {
     assert_eq!(core.status().last, LogIndex::ZERO);
 }
 
+/// Otherwise a log whose tail takes longer to fetch than an election lasts would never get a primary.
+#[test]
+fn a_fetch_goes_on_in_the_next_campaign_if_it_is_of_the_same_log() {
+    let (mut core, before, incarnation) = (core(ME, Durable::default()), ballot(4, THIRD), Incarnation::GENESIS);
+    let mut now = Time(1);
+    for (end, resumes_after) in [(9, 0), (9, 1), (9, 2), (8, 0)] {
+        let probe = loop {
+            core.handle_timeout(now);
+            match drain(&mut core).0.first() {
+                Some((_, Message::Probe { ballot, .. })) => break *ballot,
+                _ => now = now.after_ms(10),
+            }
+        };
+        let willing = Message::ProbeAnswer { ballot: probe, willing: true, promised: before, incarnation };
+        core.handle_message(now, (GROUP, SECOND), willing);
+        let token = drain(&mut core).1.unwrap();
+        core.handle_persisted(now, token);
+        let Message::Campaign { ballot } = drain(&mut core).0[0].1 else { panic!("no campaign") };
+        let (last, after) = (Position { ballot: before, index: LogIndex(end) }, LogIndex(resumes_after));
+        core.handle_message(now, (GROUP, SECOND), Message::Promise { ballot, last, incarnation });
+        assert_eq!(drain(&mut core).0, [(SECOND, Message::Fetch { ballot, after })]);
+        let entries = vec![entry(resumes_after + 1, before)];
+        core.handle_message(now, (GROUP, SECOND), Message::Fetched { ballot, after, entries });
+        drain(&mut core);
+    }
+}
+
 #[test]
 fn c4_candidate_adopts_the_most_advanced_log_before_it_leads() {
     let mut core = core(ME, Durable::default());

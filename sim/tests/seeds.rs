@@ -53,6 +53,12 @@ fn seeds_that_once_failed_are_clean() {
     }
 }
 
+/// Each campaign would begin the fetch anew, and time out before its end.
+#[test]
+fn a_group_gets_a_primary_although_the_best_log_takes_long_to_fetch() {
+    assert_eq!(run(5_507_813_622_286_441, None, false).verdict, Verdict::Clean);
+}
+
 /// It would let the other group forget a command for which the new primary waits.
 #[test]
 fn woken_primary_does_not_close_what_it_has_not_heard_of() {

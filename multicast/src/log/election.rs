@@ -229,7 +229,11 @@ impl Replicator {
         #[cfg(feature = "explore")]
         let best = best.filter(|_| self.planted != Some(crate::planted::Planted::OwnLogWins));
         let Some((until, from)) = best else { return self.start_ballot(ballot, self.first_record()) };
-        let after = self.committed;
+        // Logs that have an entry in common agree up to it.
+        let is_valid = |(end, reached): &(Position, Position)| {
+            *end == until && self.entries.position(reached.index) == Some(*reached)
+        };
+        let after = self.fetched.filter(is_valid).map_or(self.committed, |(_, at)| at.index.max(self.committed));
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.fetching = Some(FetchProgress { from, after, until });
         self.fetch();
@@ -289,6 +293,7 @@ impl Replicator {
             self.ask_silent_voters();
             return self.lead_if_promised();
         }
+        self.fetched = self.entries.position(reached).map(|reached| (fetching.until, reached));
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.fetching = Some(FetchProgress { after: reached, ..fetching });
         self.fetch();

@@ -67,6 +67,9 @@ pub(crate) struct Replicator {
     expelled: Option<Membership>,
     /// A membership, reported by others, that is newer than the log's. Used to choose whom to ask, never for quorums.
     heard_of: Option<Membership>,
+    /// The end of the log that a campaign has fetched in part, and the last entry that it took. A fetch may take longer
+    /// than a campaign lasts, so the next one goes on from there.
+    fetched: Option<(Position, Position)>,
     auto_replace: bool,
     founding_level: Level,
     timing: Timing,
@@ -165,6 +168,7 @@ impl Replicator {
             genesis,
             expelled: None,
             heard_of: None,
+            fetched: None,
             auto_replace: config.auto_replace,
             founding_level: config.founding_level,
             timing: config.timing,
