@@ -47,6 +47,8 @@ struct Entry {
     kind: FileKind,
     /// A directory's last known placement.
     placement: GroupId,
+    /// It waited for copies when the kernel last looked it up.
+    waits_for_copies: bool,
     /// The kernel's lookup count.
     lookups: u64,
     /// Open handles.
@@ -150,6 +152,7 @@ impl Table {
         let entry = shard.entry(attr.ino.0).or_insert_with(|| Entry::new(attr.kind, attr.home));
         entry.home = attr.home;
         (entry.placement, entry.size) = (attr.placement, attr.size);
+        entry.waits_for_copies = attr.waits_for_copies();
         entry.lookups += 1;
         entry.lookups > 1
     }
@@ -196,6 +199,12 @@ impl Table {
     #[must_use]
     pub fn placement(&self, dir: InodeId) -> Option<GroupId> {
         self.shard(dir).get(&dir.0).filter(|entry| entry.lookups > 0).map(|entry| entry.placement)
+    }
+
+    /// Whether the inode waited for copies when the kernel last looked it up.
+    #[must_use]
+    pub fn waited_for_copies(&self, ino: InodeId) -> bool {
+        self.shard(ino).get(&ino.0).is_some_and(|entry| entry.waits_for_copies)
     }
 
     /// The kernel drops `count` lookups. Returns the inode's home if none are left.
@@ -327,6 +336,7 @@ impl Entry {
             home,
             kind,
             placement: home,
+            waits_for_copies: false,
             lookups: 0,
             opens: 0,
             orphan: false,

@@ -288,6 +288,8 @@ impl<'a> Groups<'a> {
         let answers = self.ask(garbage_of, &free).await?;
         free.retain(|blob| answers.is_free(blob));
         let moves = self.moves().await?;
+        // A move into a group that is not asked would look like one that is lost.
+        self.check_complete()?;
         let difference = moves.departed.wrapping_sub(answers.moves.arrived);
         if difference != imbalance.load(Ordering::Relaxed)
             && let Some(found) = self.imbalance(moves).await?

@@ -88,6 +88,11 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
         let (code, said) = refusal(&cluster, "region return us --yes");
         (code == 9 && said.contains("2 files are not saved")).then_some(())
     });
+    let [failed, aside] = ["failed", "aside"].map(|name| cluster.folder().join(name));
+    fs::rename(bucket(&cluster, "us").join("blobs"), &aside).unwrap();
+    let (_, said) = refusal(&cluster, &format!("region return us --yes --discard --save {}", failed.display()));
+    assert!(said.contains("saving 1 files has failed") && !exists(&failed.join("us/alone")), "{said}");
+    fs::rename(&aside, bucket(&cluster, "us").join("blobs")).unwrap();
     let saved = cluster.folder().join("saved");
     let (code, report) = json(&cluster, &format!("region return us --yes --save {}", saved.display()));
     assert!(code == Some(0) && report["returned"] == true, "{report}");

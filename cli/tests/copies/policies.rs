@@ -180,6 +180,14 @@ fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
     std::thread::sleep(Duration::from_millis(200));
     fs::File::open(journaling.join("us/orders/opened again")).unwrap().sync_all().unwrap();
     assert_eq!(blobs(&cluster, "eu").len(), 3);
+    let held = fs::File::open(cluster.path("us", "us/orders/closed")).unwrap();
+    held.sync_all().unwrap();
+    fs::write(journaling.join("us/orders/closed"), &content[1..]).unwrap();
+    eventually(PATIENCE, "the other mount to see it", || {
+        (held.metadata().unwrap().len() == BLOB as u64 - 1).then_some(())
+    });
+    fs::File::open(cluster.path("us", "us/orders/closed")).unwrap().sync_all().unwrap();
+    assert_eq!(blobs(&cluster, "eu").len(), 4, "also while an older handle is open");
     fs::write(cluster.path("us", "us/orders/small"), "in the metadata").unwrap();
     cluster.cut("us", "eu");
     assert_eq!(fs::read(cluster.path("eu", "us/orders/small")).unwrap(), b"in the metadata");

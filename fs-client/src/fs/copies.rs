@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use datastore::{BlobStore, Fallback, Region};
@@ -20,7 +21,7 @@ use multicast::ids::GroupId;
 
 use super::blobs::stored_ref;
 use super::facts::Facts;
-use super::file::OpenFile;
+use super::file::{ErrorRecipient, OpenFile};
 use super::{Fs, FsResult, MOVES_MAX, log_errno};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
@@ -99,6 +100,11 @@ impl Fs {
         }
     }
 
+    /// The same for an open file, by the latest that is known: `fsync` of other files must need no request.
+    pub(super) fn waits_for_copies(&self, file: &OpenFile) -> bool {
+        self.may_wait_for_copies(file.ino).unwrap_or_else(|| self.table.waited_for_copies(file.ino))
+    }
+
     /// Returns when the regions that a file waits for have all that this mount has committed to it.
     pub(super) async fn sync_copies(&self, file: &OpenFile) -> FsResult<()> {
         let (updates, blobs) = file.unsynced.lock().snapshot();
@@ -107,10 +113,10 @@ impl Fs {
         Ok(())
     }
 
-    /// As [`Fs::sync_copies`], also for what was written before the file was opened.
-    pub(super) async fn sync_all_copies(&self, file: &OpenFile) -> FsResult<()> {
-        if !file.unsynced.lock().has_older {
-            let node = self.node(file.ino);
+    /// As [`Fs::sync_copies`], also for what was written before the handle was opened.
+    pub(super) async fn sync_all_copies(&self, file: &OpenFile, asker: &ErrorRecipient) -> FsResult<()> {
+        if asker.handle >= file.unsynced.lock().listed_below {
+            let (node, next_handle) = (self.node(file.ino), asker.next.load(Ordering::Relaxed));
             let older = match self.attr(node).await {
                 Ok(attr) if attr.waits_for_copies() => self.blobs_of(node).await?,
                 Ok(_) | Err(Errno::ESTALE) => return self.sync_copies(file).await,
@@ -118,7 +124,7 @@ impl Fs {
             };
             let mut unsynced = file.unsynced.lock();
             unsynced.blobs.extend(older);
-            unsynced.has_older = true;
+            unsynced.listed_below = unsynced.listed_below.max(next_handle);
         }
         self.sync_copies(file).await
     }
@@ -187,8 +193,8 @@ pub struct Unsynced {
     committed: u64,
     synced: u64,
     blobs: BTreeSet<StoredBlob>,
-    /// The blobs that the file had before it was opened are among them, or are synced.
-    has_older: bool,
+    /// The blobs that the file had when a handle below this number was opened are among them, or are synced.
+    listed_below: u64,
 }
 
 impl Unsynced {

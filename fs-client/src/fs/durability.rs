@@ -11,7 +11,7 @@ use crate::errno::Errno;
 impl Fs {
     /// False if fsync(2) of the file has nothing to commit or to report.
     pub fn needs_sync(&self, file: &OpenFile) -> bool {
-        self.journaling.is_some() || file.needs_flush() || self.may_wait_for_copies(file.ino) != Some(false)
+        self.journaling.is_some() || file.needs_flush() || self.waits_for_copies(file)
     }
 
     /// False if fsync(2) of a directory has nothing to commit or to report.
@@ -28,8 +28,8 @@ impl Fs {
             self.with_state(file, |state| state.note_loss(Errno::EIO));
         }
         self.report_loss(file, &recipient).and(flushed).and(committed)?;
-        let waits = file.unsynced.lock().is_any() || self.may_wait_for_copies(file.ino) != Some(false);
-        if waits { self.sync_all_copies(file).await } else { Ok(()) }
+        let waits = file.unsynced.lock().is_any() || self.waits_for_copies(file);
+        if waits { self.sync_all_copies(file, &recipient).await } else { Ok(()) }
     }
 
     /// Commits the changes of a directory's names and attributes.

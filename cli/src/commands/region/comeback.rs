@@ -114,7 +114,9 @@ pub async fn run(
     bar.finish_and_clear();
     let unsaved = updates.iter().filter(|update| update.kind != "directory" && update.saved.is_none()).count();
     let unread: Vec<String> = standings.iter().filter_map(unread).collect();
-    let returns = args.yes && ((unsaved == 0 && unread.is_empty()) || args.discard);
+    // Nobody could know beforehand that a save would fail, so `--discard` is not about that.
+    let failed = updates.iter().filter(|update| update.kind == "file" && update.problem.is_some()).count();
+    let returns = args.yes && failed == 0 && ((unsaved == 0 && unread.is_empty()) || args.discard);
     let unfinished = if returns { rejoin(operator, file, region, standings.iter().zip(members)).await? } else { None };
     if args.json {
         let name = &region.name;
@@ -125,6 +127,10 @@ pub async fn run(
     }
     if args.yes && !returns {
         let problem = match (unsaved, &args.save) {
+            _ if failed > 0 => format!(
+                "saving {failed} files has failed, so nothing was changed: try again with a new folder, or give them \
+                 up with --discard and without --save"
+            ),
             (0, _) => "some updates cannot be listed, so nothing was changed: --discard gives them up".to_owned(),
             (_, None) => {
                 format!("{unsaved} files are not saved, so nothing was changed: give --save DIR, or --discard")
@@ -235,20 +241,24 @@ async fn is_known(operator: &Operator<'_>, old: &Attr) -> Result<bool> {
     Ok(matches!(answer, Ok(ReadAnswer::Attr(now)) if state(&now) == state(old)))
 }
 
-async fn save(
-    store: &BlobStore,
-    folder: &Path,
-    path: &[u8],
-    Changed { attr, pieces }: &Changed,
-) -> anyhow::Result<PathBuf> {
+async fn save(store: &BlobStore, folder: &Path, path: &[u8], inode: &Changed) -> anyhow::Result<PathBuf> {
     let create = |path: PathBuf| {
         DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(folder))?;
         std::io::Result::Ok((File::options().write(true).create_new(true).mode(0o600).open(&path)?, path))
     };
     // This file system may refuse the name, or a path so long.
     let made = create(folder.join(OsStr::from_bytes(&path[1..])))
-        .or_else(|_| create(folder.join(format!("inode-{}", attr.ino))));
+        .or_else(|_| create(folder.join(format!("inode-{}", inode.attr.ino))));
     let (file, path) = made.context("it cannot be created")?;
+    // What is left of it would pass for the file.
+    fill(store, &file, inode).await.inspect_err(|_| _ = std::fs::remove_file(&path))?;
+    for above in path.ancestors().skip(1).take_while(|above| above.starts_with(folder)) {
+        File::open(above)?.sync_all()?;
+    }
+    Ok(path)
+}
+
+async fn fill(store: &BlobStore, file: &File, Changed { attr, pieces }: &Changed) -> anyhow::Result<()> {
     file.set_len(attr.size)?;
     for (offset, len, source) in pieces {
         let len = u32::try_from(*len).unwrap_or(u32::MAX);
@@ -262,11 +272,7 @@ async fn save(
         file.write_all_at(&bytes, *offset)?;
     }
     file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_nanos(attr.mtime.0.max(0).unsigned_abs()))?;
-    file.sync_all()?;
-    for above in path.ancestors().skip(1).take_while(|above| above.starts_with(folder)) {
-        File::open(above)?.sync_all()?;
-    }
-    Ok(path)
+    Ok(file.sync_all()?)
 }
 
 /// Deletes the old replicas and takes the region back. Returns why it lacks learners, if it does.

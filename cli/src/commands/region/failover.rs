@@ -123,6 +123,10 @@ pub async fn run(
             region.name,
             list.display()
         );
+        let dropped: u64 = forced.iter().filter_map(|one| one.behind()).sum();
+        if dropped > 0 {
+            tell!("{dropped} entries are only in {0}: `globalfs region return {0}` can save their files", region.name);
+        }
         if !names.is_empty() {
             tell!(
                 "these groups have one voter now: {}; give them more with `globalfs group add-voter`",

@@ -40,7 +40,7 @@ pub struct Risk<'a> {
     pub standings: Vec<Standing<'a>>,
     /// All paths of the files and directories, sorted and [`escaped`].
     pub paths: Vec<String>,
-    /// Likewise the topmost ones whose own policy names the region.
+    /// Likewise the topmost ones whose own policy names the region, if they were asked for.
     pub policies: Vec<String>,
     /// The blobs.
     pub blobs: Vec<StoredBlob>,
@@ -50,7 +50,7 @@ pub struct Risk<'a> {
 
 impl Standing<'_> {
     /// The entries that only the region has; `None` if it does not answer, or no other has the group.
-    fn behind(&self) -> Option<u64> {
+    pub fn behind(&self) -> Option<u64> {
         Some(self.inside.first()?.1.committed_index.saturating_sub(self.outside.first()?.1.applied_index))
     }
 }
@@ -83,6 +83,16 @@ pub async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> Vec<Stan
 
 /// Surveys every group where it would survive, and looks into the other buckets for what the rows do not count there.
 pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions, region: &Region) -> Result<Risk<'a>> {
+    assess_with(operator, client_options, region, false).await
+}
+
+/// As [`assess`]. `finds_policies` costs memory for every inode below a policy.
+pub async fn assess_with<'a>(
+    operator: &Operator<'a>,
+    client_options: &ClientOptions,
+    region: &Region,
+    finds_policies: bool,
+) -> Result<Risk<'a>> {
     let (cluster, standings) = (operator.cluster, standings(operator, region).await);
     let gone = cluster.buckets_gone_with(region);
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
@@ -105,7 +115,7 @@ pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions,
                 inodes.extend((doomed.contains(&node.home) || doomed.contains(&group.id)).then_some(node.ino));
                 names.add(group.id, fact)
             }
-            ScanFact::Policy { ino, regions } => {
+            ScanFact::Policy { ino, regions } if finds_policies => {
                 policies.extend(regions.contains(&region.number).then_some(ino));
                 Ok(())
             }
