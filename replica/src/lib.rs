@@ -3,7 +3,8 @@
 //! * [`ReplicaCore`]: the ordering core plus pending requests, barriers for linearizable reads, session leases,
 //!   deferred deletes and the execution of committed entries. `handle_*` in, `poll_*` out.
 //! * [`StateHeader`], [`Verdict`], [`ParkedReads`], [`Watch`]: when a read may be answered, and whether it may be
-//! cached. * [`Subscriptions`]: the keys that each session may have cached, and their invalidation.
+//!   cached.
+//! * [`Subscriptions`]: the keys that each session may have cached, and their invalidation.
 //!
 //! A node runs the core on a thread and puts the rest behind locks, so that reads bypass that thread; the simulator
 //! holds everything as plain values. Neither driver decides anything.
