@@ -92,11 +92,25 @@ pub fn garbage_after<S: Store + ?Sized>(
     after: u64,
     limit: usize,
 ) -> Result<(Vec<BlobId>, Option<u64>), Error> {
+    let page = numbered_garbage(store, doubtful, after, limit.max(1))?;
+    let last = page.last().filter(|_| page.len() == limit.max(1)).map(|(number, _)| *number);
+    Ok((page.into_iter().map(|(_, blob)| blob).collect(), last))
+}
+
+/// As [`garbage_after`], each blob with its number. One that becomes garbage again gets a new number.
+///
+/// # Errors
+/// If a row cannot be read.
+pub fn numbered_garbage<S: Store + ?Sized>(
+    store: &S,
+    doubtful: bool,
+    after: u64,
+    limit: usize,
+) -> Result<Vec<(u64, BlobId)>, Error> {
     let kind = if doubtful { keys::DOUBTFUL } else { keys::GARBAGE };
-    let page = store.scan(&[kind], &keys::numbered(kind, after.saturating_add(1)), limit.max(1))?;
-    let last = page.last().filter(|_| page.len() == limit.max(1)).and_then(|(key, _)| keys::number_at(key, 1));
-    let blobs: Result<Vec<BlobId>, Error> = page.iter().map(|(key, value)| rows::decode(key, value)).collect();
-    Ok((blobs?, last))
+    let page = store.scan(&[kind], &keys::numbered(kind, after.saturating_add(1)), limit)?;
+    let number = |key: &Vec<u8>| keys::number_at(key, 1).ok_or_else(|| Error::CorruptRow { key: key.clone() });
+    page.iter().map(|(key, value)| Ok((number(key)?, rows::decode(key, value)?))).collect()
 }
 
 /// The number of the blob that last became garbage.

@@ -190,10 +190,10 @@ impl Collector {
             let (mut after, mut waiting) = (start, 0);
             for _ in 0..PAGES_MAX {
                 let page = group.view.garbage(doubtful, after, PAGE_BLOBS).ok_or("the list cannot be read")?;
-                waiting += page.0.iter().filter(|blob| seen.get(blob).is_none_or(|seen| !seen.is_used)).count();
-                let since = page.1.and_then(|last| ages.since(last)).unwrap_or_else(Instant::now);
-                listed.extend(page.0.into_iter().map(|blob| (blob, since)));
-                after = page.1.unwrap_or(0);
+                waiting += page.iter().filter(|(_, blob)| seen.get(blob).is_none_or(|seen| !seen.is_used)).count();
+                after = page.last().filter(|_| page.len() == PAGE_BLOBS).map_or(0, |(number, _)| *number);
+                let now = Instant::now();
+                listed.extend(page.into_iter().map(|(number, blob)| (blob, ages.since(number).unwrap_or(now))));
                 if after == 0 || waiting >= enough {
                     break;
                 }
@@ -214,7 +214,8 @@ impl Collector {
         seen.retain(|blob, seen| garbage.contains_key(blob) || seen.since > now);
         let grace = self.times.grace + lag.min(self.times.lag_max);
         let due = garbage.into_iter().filter_map(|(blob, since)| {
-            let since = seen.entry(blob).or_insert(Candidate { since, is_used: false }).since;
+            // Since the last round a file may have come with the blob, and have gone.
+            let since = since.max(seen.entry(blob).or_insert(Candidate { since, is_used: false }).since);
             (since <= now && now.duration_since(since) >= grace).then_some(blob)
         });
         // Limit the round so that other groups are not starved.

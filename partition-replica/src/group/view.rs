@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use metadata::answer::{garbage_after, garbage_last};
+use metadata::answer::{garbage_last, numbered_garbage};
 use metadata::copies::{self, CopyStatus};
 use metadata::protocol::{Event, Reply, ToClient};
 use metadata::types::BlobId;
@@ -241,10 +241,10 @@ impl View {
         Ok((header.clone(), self.state.snapshot()?))
     }
 
-    /// Blobs that nothing refers to, as [`garbage_after`] lists them; nothing if the state cannot be read.
-    pub fn garbage(&self, doubtful: bool, after: u64, limit: usize) -> Option<(Vec<BlobId>, Option<u64>)> {
+    /// Blobs that nothing refers to, as [`numbered_garbage`] lists them; nothing if the state cannot be read.
+    pub fn garbage(&self, doubtful: bool, after: u64, limit: usize) -> Option<Vec<(u64, BlobId)>> {
         let _header = self.header.read();
-        let listed = garbage_after(&self.state, doubtful, after, limit);
+        let listed = numbered_garbage(&self.state, doubtful, after, limit);
         self.state.record_damage(listed.map_err(|error| Error::of_store(&error))).ok()
     }
 

@@ -118,8 +118,8 @@ struct World {
     /// The groups as a mirror has them, and the time at which they were so.
     mirror: (Vec<MemStore>, u64),
     mirror_cut_until: u64,
-    /// Since when the collector has seen each blob as garbage.
-    garbage: BTreeMap<(GroupId, BlobId), u64>,
+    /// Each blob's garbage number, and since when the collector has seen it.
+    garbage: BTreeMap<(GroupId, BlobId), (u64, u64)>,
     coverage: Coverage,
 }
 

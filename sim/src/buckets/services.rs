@@ -1,5 +1,6 @@
 //! Equivalents of replicators, scrubs, the collector and a mirror's replicas.
 
+use metadata::answer::numbered_garbage;
 use metadata::copies::{Claim, CopyReport, StoredBlob};
 use metadata::op::FsOp;
 use metadata::outcome::Done;
@@ -134,7 +135,15 @@ impl World {
         self.garbage.retain(|(group, blob), _| *group != home || garbage.contains(blob));
         let lag = if self.has(BucketBug::CollectBehindMirror) { 0 } else { self.now - self.mirror.1 };
         let mut blobs = garbage;
-        blobs.retain(|blob| self.now - *self.garbage.entry((home, *blob)).or_insert(self.now) >= GRACE_NS + lag);
+        for doubtful in [false, true] {
+            let listed = numbered_garbage(self.groups.store(home), doubtful, 0, usize::MAX);
+            for (number, blob) in listed.map_err(|error| error.to_string())? {
+                if self.garbage.get(&(home, blob)).is_none_or(|(known, _)| *known != number) {
+                    self.garbage.insert((home, blob), (number, self.now));
+                }
+            }
+        }
+        blobs.retain(|blob| self.garbage.get(&(home, *blob)).is_some_and(|(_, at)| self.now - at >= GRACE_NS + lag));
         let is_free = |blob: &BlobId| {
             (!used_there.contains(blob) || self.has(BucketBug::CollectAlone))
                 && (!garbage_there.contains(blob) || self.has(BucketBug::IgnoreOtherGrace))
