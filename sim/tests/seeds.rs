@@ -72,6 +72,12 @@ fn own_update_may_be_seen_before_a_strangers_that_its_group_puts_first() {
     assert_eq!(run(701_632, None, false).verdict, Verdict::Clean);
 }
 
+/// A client sees the file that it has moved into a group, where a stranger's update looks for it before it arrives.
+#[test]
+fn own_file_may_be_seen_in_a_group_that_it_has_yet_to_reach() {
+    assert_eq!(run(8_579_440_802_407_944, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]

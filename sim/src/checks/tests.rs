@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use metadata::op::{FsOp, NewNode};
-use metadata::outcome::{Done, Outcome};
+use metadata::op::{FsOp, NewNode, RenameMode};
+use metadata::outcome::{Done, Errno, OpError, Outcome};
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use metadata::{MemStore, codec};
@@ -119,4 +119,51 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
 fn what_an_own_update_foretold_holds_until_the_stream_tells_of_what_came_behind_its_contribution() {
     assert_eq!(answers_what_was_foretold(17), Ok(()));
     assert!(answers_what_was_foretold(18).unwrap_err().contains("answered GetAttr"));
+}
+
+/// A client's update of a file executes at index 33. The file's recorded states are `versions`, where `None` means that
+/// the group does not have it. After the reply, at index 23, the client answers from its cache that the file exists.
+fn answers_that_a_file_exists(op: FsOp, file: NodeRef, versions: &[(u64, Option<NodeRef>)]) -> Result<(), String> {
+    let found = |node: NodeRef| ReadAnswer::Attr(Box::new(Attr::blank(node)));
+    let (question, outcome) = (ReadOp::GetAttr { ino: file.ino }, made(file, Vec::new()));
+    let mut ledger = Ledger::default();
+    let places: Vec<_> = op.destinations().iter().map(|destination| (destination.group, 33)).collect();
+    execute(&mut ledger, &places, id(1), &op, &outcome);
+    let answer = |node: Option<NodeRef>| node.map(found).ok_or(OpError::Errno(Errno::StaleHandle));
+    let versions = versions.iter().map(|&(index, node)| (LogIndex(index), answer(node)));
+    ledger.versions.insert(query_key(file.home, &question), versions.collect());
+    let client = 0;
+    ledger.seen.push(Observation::Submitted { client, update: 1, id: id(1), op: Arc::new(op) });
+    ledger.seen.push(Observation::Replied { at: 1, client, id: id(1), group: HERE, outcome });
+    ledger.seen.push(Observation::Asked { client, ask: 2 });
+    let (group, result, index) = (file.home, Ok(found(file)), LogIndex(23));
+    let how = ReadSource::Cache { told: index };
+    ledger.seen.push(Observation::Read { ask: 2, since: 2, client, group, op: question, result, index, how });
+    causal::check(&ledger, &History::new(&ledger).unwrap())
+}
+
+#[test]
+fn a_file_that_its_client_has_moved_in_exists_although_a_stranger_has_just_missed_it() {
+    let source = node(8, FileKind::File, HERE);
+    let arrived = NodeRef { home: THERE, ..source };
+    let rename = FsOp::Rename {
+        from_parent: ROOT,
+        from_name: "a".into(),
+        source,
+        to_parent: node(7, FileKind::Directory, THERE),
+        to_name: "b".into(),
+        target: None,
+        mode: RenameMode::Replace,
+        ancestors: Vec::new(),
+        keep_open: false,
+    };
+    assert_eq!(answers_that_a_file_exists(rename, arrived, &[(30, None), (33, Some(arrived))]), Ok(()));
+}
+
+#[test]
+fn a_file_that_its_client_has_removed_does_not_exist() {
+    let target = node(8, FileKind::File, THERE);
+    let unlink = FsOp::Unlink { parent: ROOT, name: "a".into(), target, keep_open: false };
+    let verdict = answers_that_a_file_exists(unlink, target, &[(5, Some(target)), (33, None)]);
+    assert!(verdict.unwrap_err().contains("answered GetAttr"));
 }

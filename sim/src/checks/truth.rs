@@ -66,7 +66,8 @@ impl Ledger {
         };
         let mut spans: Vec<Span> = Vec::new();
         spans.extend(is_first.then(|| Span { from: 0, until: end(0) }));
-        let fitting = versions.iter().enumerate().filter(|(_, (_, was))| fits(op, told, was));
+        // The cache holds no errors, so it never shows a state in which the inode is yet to come, or has gone.
+        let fitting = versions.iter().enumerate().filter(|(_, (_, was))| was.is_ok() && fits(op, told, was));
         spans.extend(fitting.map(|(at, (since, _))| Span { from: since.0, until: end(at + 1).max(since.0) }));
         let later = spans.iter().position(|span| span.from > newest).unwrap_or(spans.len());
         spans.truncate(later + 1);
