@@ -4,8 +4,9 @@
 use object_store::path::Path;
 use tokio::time::Instant;
 
+use crate::backend::Backend;
 use crate::failure::{Failure, FailureKind};
-use crate::store::{Backend, StoreInner, bucket_error};
+use crate::store::{StoreInner, bucket_error};
 use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result};
 
 impl BlobStore {
@@ -94,7 +95,7 @@ impl StoreInner {
         bytes: usize,
         request: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T> {
-        let answer = self.request(backend, Instant::now() + self.limits.deadline, bytes, request).await;
+        let answer = backend.request(Instant::now() + self.limits.deadline, bytes, request).await;
         let answer = answer.unwrap_or_else(|| Err(Failure::new(FailureKind::Transient, backend.last_reason())));
         answer.map_err(|failure| bucket_error(backend, doing, failure))
     }

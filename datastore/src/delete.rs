@@ -6,9 +6,10 @@ use std::sync::Arc;
 use object_store::path::Path;
 use tokio::time::Instant;
 
+use crate::backend::Backend;
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
-use crate::store::{Backend, StoreInner, bucket_error};
+use crate::store::{StoreInner, bucket_error};
 use crate::{BlobId, BlobStore, Error, Result};
 
 /// Deletions in one request.
@@ -82,7 +83,7 @@ impl StoreInner {
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let mut attempts = 1;
         loop {
-            let Some(deleted) = self.request(backend, deadline, 0, attempt()).await else {
+            let Some(deleted) = backend.request(deadline, 0, attempt()).await else {
                 return Err(Failure::new(FailureKind::Transient, backend.last_reason()));
             };
             match deleted {

@@ -5,8 +5,9 @@
 use futures::future::join_all;
 use object_store::path::Path;
 
+use crate::backend::Backend;
 use crate::failure::{Failure, FailureKind};
-use crate::store::{Backend, bucket_error};
+use crate::store::bucket_error;
 use crate::{BlobId, BlobStore, Error, Region, Result};
 
 /// The object's name, beside the stamp. A bucket without it is at epoch zero.

@@ -13,10 +13,11 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use crate::backend::Backend;
 use crate::backoff::Backoff;
 use crate::breaker::Admission;
 use crate::failure::{Failure, FailureKind};
-use crate::store::{Backend, CORRUPT_ATTEMPTS_MAX, StoreInner};
+use crate::store::{CORRUPT_ATTEMPTS_MAX, StoreInner};
 use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result};
 
 /// How long a read waits for this process to learn of a new region.
@@ -109,7 +110,7 @@ impl StoreInner {
         flight
     }
 
-    async fn fetch_budgeted(self: &Arc<Self>, blob: &BlobRef) -> Result<Bytes> {
+    async fn fetch_budgeted(&self, blob: &BlobRef) -> Result<Bytes> {
         // An earlier fetch may have completed since the caller checked the caches.
         if let Some(data) = self.read_cached(blob, 0..blob.len_bytes).await {
             return Ok(data);
@@ -141,7 +142,7 @@ impl StoreInner {
         is_right.then_some(data)
     }
 
-    async fn fetch_from_buckets(self: &Arc<Self>, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
+    async fn fetch_from_buckets(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {
         let (data, region) = match self.fetch_verified(blob, None, deadline).await {
             Err(_) if self.await_new_region(blob.id.origin, deadline).await => {
                 self.fetch_verified(blob, None, deadline).await?
@@ -196,7 +197,7 @@ impl StoreInner {
                 source.attempts += 1;
                 let attempt = self.fetch_once(&backend, &path, blob);
                 let len = blob.len_bytes as usize;
-                match self.request_admitted(&backend, permit, deadline, len, attempt).await {
+                match backend.request_admitted(permit, deadline, len, attempt).await {
                     Ok(data) => {
                         backend.traffic.lock().read_bytes += len as u64;
                         return Ok((data, backend.region));

@@ -10,6 +10,7 @@
 //! buckets over the network) enabled.
 
 mod ahead;
+mod backend;
 mod backoff;
 mod breaker;
 mod bucket;

@@ -6,9 +6,10 @@ use futures::stream::{self, BoxStream};
 use object_store::path::Path;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::backend::Backend;
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
-use crate::store::{Backend, StoreInner, bucket_error};
+use crate::store::{StoreInner, bucket_error};
 use crate::{BlobStore, Error, ListedObject, Region, Result};
 
 /// Shards that are listed at once.

@@ -10,7 +10,8 @@ use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::store::{Backend, StoreInner};
+use crate::backend::Backend;
+use crate::store::StoreInner;
 use crate::{BlobId, Region};
 
 /// A bucket is asked about one origin at most this often.
@@ -60,17 +61,16 @@ impl StoreInner {
     }
 
     /// A blob has come from far away: asks the far buckets whether they have it, if there is a choice.
-    pub(crate) fn probe(self: &Arc<Self>, id: BlobId) {
+    pub(crate) fn probe(&self, id: BlobId) {
         let mut far = self.backends.all();
         far.retain(|backend| backend.region != self.local);
         if far.len() < 2 {
             return;
         }
         for backend in far.into_iter().filter(|backend| backend.sightings.begin_probe(id.origin)) {
-            let shared = self.clone();
             tokio::spawn(async move {
                 let (began, path) = (Instant::now(), Path::from(id.object_path()));
-                let found = shared.request(&backend, began + PROBE_INTERVAL, 0, backend.bucket.exists(&path)).await;
+                let found = backend.request(began + PROBE_INTERVAL, 0, backend.bucket.exists(&path)).await;
                 backend.sightings.note(id.origin, matches!(found, Some(Ok(true))).then(|| began.elapsed()));
             });
         }

@@ -1,7 +1,7 @@
 //! The view over all regions' buckets: put. Reading is in `fetch.rs`, listing in `listing.rs`, copying in `copy.rs`,
 //! deleting in `delete.rs`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -9,18 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::path::Path;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::ahead::ReadAhead;
+use crate::backend::{Backend, Backends};
 use crate::backoff::Backoff;
-use crate::breaker::{Admission, Breaker};
 use crate::failure::{Failure, FailureKind};
 use crate::fetch::Flights;
-use crate::limiter::ConcurrencyLimiter;
 use crate::memory_cache::MemoryCache;
-use crate::nearest::Sightings;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result, SharedCache};
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.
@@ -130,73 +127,9 @@ pub(crate) struct StoreInner {
     pub(crate) memory: Mutex<MemoryCache>,
 }
 
-/// The regions' buckets. Regions can be added at run time, and are never removed.
-#[derive(Default)]
-pub(crate) struct Backends(RwLock<BTreeMap<Region, Arc<Backend>>>);
-
-impl Backends {
-    pub(crate) fn get(&self, region: Region) -> Option<Arc<Backend>> {
-        self.0.read().get(&region).cloned()
-    }
-
-    pub(crate) fn has(&self, region: Region) -> bool {
-        self.0.read().contains_key(&region)
-    }
-
-    /// Adds a bucket. Returns false and changes nothing if its region already has one.
-    fn add(&self, backend: Backend) -> bool {
-        let mut backends = self.0.write();
-        let is_new = !backends.contains_key(&backend.region);
-        if is_new {
-            backends.insert(backend.region, Arc::new(backend));
-        }
-        is_new
-    }
-
-    /// A snapshot of all buckets, sorted by region.
-    pub(crate) fn all(&self) -> Vec<Arc<Backend>> {
-        self.0.read().values().cloned().collect()
-    }
-}
-
-/// A region's bucket with its health and flow control.
-pub(crate) struct Backend {
-    pub(crate) region: Region,
-    pub(crate) bucket: Bucket,
-    pub(crate) breaker: Breaker,
-    /// Limits all requests; shrinks when the bucket throttles.
-    pub(crate) requests: ConcurrencyLimiter,
-    /// Limits puts; also shrinks when they time out.
-    puts: ConcurrencyLimiter,
-    /// How far ahead blobs that were written in this region are fetched.
-    pub(crate) ahead: ReadAhead,
-    pub(crate) sightings: Sightings,
-    last_failure: Mutex<Option<String>>,
-    pub(crate) traffic: Mutex<Traffic>,
-}
-
 impl StoreInner {
     pub(crate) fn is_unusable(&self, region: Region) -> bool {
         self.unusable.lock().contains(&region)
-    }
-}
-
-impl Backend {
-    fn new(region: Region, bucket: Bucket, limits: &StoreLimits) -> Backend {
-        let (breaker, last_failure) = (Breaker::new(), Mutex::new(None));
-        let (requests, puts) = (limits.requests_max, limits.requests_max.min(bucket.puts_max()));
-        let (requests, puts) = (ConcurrencyLimiter::new(requests), ConcurrencyLimiter::new(puts));
-        Backend {
-            region,
-            bucket,
-            breaker,
-            requests,
-            puts,
-            ahead: ReadAhead::new(),
-            sightings: Sightings::default(),
-            last_failure,
-            traffic: Mutex::default(),
-        }
     }
 }
 
@@ -211,7 +144,7 @@ impl BlobStore {
     ) -> Result<BlobStore> {
         let backends = Backends::default();
         for (region, bucket) in buckets {
-            backends.add(Backend::new(region, bucket, &limits));
+            backends.add(Backend::new(region, bucket, local, &link, &limits));
         }
         if !backends.has(local) {
             return Err(Error::NoBucket { region: local });
@@ -254,7 +187,8 @@ impl BlobStore {
 
     /// Adds a region's bucket. Returns false and changes nothing if the region already has one.
     pub fn add(&self, region: Region, bucket: Bucket) -> bool {
-        self.shared.backends.add(Backend::new(region, bucket, &self.shared.limits))
+        let StoreInner { backends, local, link, limits, .. } = &*self.shared;
+        backends.add(Backend::new(region, bucket, *local, link, limits))
     }
 
     /// Records that a region's bucket cannot be used from here, so that reads do not wait for it to be added.
@@ -400,9 +334,7 @@ impl StoreInner {
             let turn = backend.puts.turn(until).await;
             let deadline = until();
             let attempt = match turn {
-                Some(_) => {
-                    self.request(backend, deadline, 0, self.put_once(backend, &path, blob, &data, &mut state)).await
-                }
+                Some(_) => backend.request(deadline, 0, self.put_once(backend, &path, blob, &data, &mut state)).await,
                 None => None,
             };
             let (Some(turn), Some(attempt)) = (turn, attempt) else {
@@ -509,95 +441,6 @@ impl StoreInner {
             Err(failure) => Err(failure),
         }
     }
-
-    /// Sends one request to a bucket, after waiting for its breaker, a free slot and the link. `None` if the breaker
-    /// stays open until the deadline.
-    pub(crate) async fn request<T>(
-        &self,
-        backend: &Backend,
-        deadline: Instant,
-        bytes: usize,
-        attempt: impl Future<Output = Result<T, Failure>>,
-    ) -> Option<Result<T, Failure>> {
-        let permit = loop {
-            match backend.breaker.admit() {
-                Admission::Go(permit) => break permit,
-                Admission::Wait(until) if until >= deadline => return None,
-                Admission::Wait(until) => sleep_until(until).await,
-            }
-        };
-        Some(self.request_admitted(backend, permit, deadline, bytes, attempt).await)
-    }
-
-    /// Sends a request that the breaker has admitted, and reports the result to the breaker.
-    pub(crate) async fn request_admitted<T>(
-        &self,
-        backend: &Backend,
-        permit: crate::breaker::Permit<'_>,
-        deadline: Instant,
-        bytes: usize,
-        attempt: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        let Some(slot) = backend.requests.turn(|| deadline).await else {
-            return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for it"));
-        };
-        if bytes > 0 && permit.is_outdated() {
-            // Fail the read early: another bucket may have the blob.
-            return Err(Failure::new(FailureKind::Transient, backend.last_reason()));
-        }
-        // Reads get more time: concurrent ones may need it on a slow link, and a stall is detected separately.
-        let reads = if bytes > 0 { self.limits.deadline / 2 } else { Duration::ZERO };
-        let limit = deadline.min(Instant::now() + self.limits.attempt_timeout.max(reads));
-        let allowed = limit.saturating_duration_since(Instant::now());
-        // What is left before the deadline may be next to nothing.
-        let cut_short = allowed < self.limits.attempt_timeout.min(self.limits.deadline) / 2;
-        let began = Instant::now();
-        let result = timeout_at(limit, async {
-            if backend.region != self.local
-                && let Err(cut) = self.link.cross(self.local, backend.region, bytes).await
-            {
-                return Err(Failure::new(FailureKind::Unreachable, cut.to_string()));
-            }
-            attempt.await
-        })
-        .await
-        .unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
-        {
-            let mut traffic = backend.traffic.lock();
-            traffic.requests += 1;
-            traffic.failures += u64::from(result.is_err());
-            traffic.microseconds += began.elapsed().as_micros() as u64;
-        }
-        match &result {
-            Ok(_) => backend.requests.increase(slot),
-            // Keeping up the rate would get this client and all others throttled again.
-            Err(failure) if failure.throttled => backend.requests.decrease(slot),
-            Err(_) => drop(slot),
-        }
-        match &result {
-            Ok(_) => permit.answered(),
-            Err(failure) if failure.cut_short => drop(permit),
-            Err(failure) => {
-                *backend.last_failure.lock() = Some(failure.reason.clone());
-                match failure.kind {
-                    FailureKind::Transient => permit.failed(failure.slow),
-                    // Asking again costs nothing, and a healed link is to be noticed at once.
-                    FailureKind::Unreachable => drop(permit),
-                    // One bad blob says nothing about the others.
-                    FailureKind::Corrupt => drop(permit),
-                    FailureKind::Missing
-                    | FailureKind::Denied
-                    | FailureKind::Revoked
-                    | FailureKind::Misconfigured
-                    | FailureKind::Foreign
-                    | FailureKind::Exists
-                    | FailureKind::Full
-                    | FailureKind::OverQuota => permit.answered(),
-                }
-            }
-        }
-        result
-    }
 }
 
 struct PutState {
@@ -605,12 +448,6 @@ struct PutState {
     overwrite: bool,
     /// How often another object was read under the name.
     different: u32,
-}
-
-impl Backend {
-    pub(crate) fn last_reason(&self) -> String {
-        self.last_failure.lock().clone().unwrap_or_else(|| "no answer before the deadline".to_owned())
-    }
 }
 
 fn put_error(blob: &BlobRef, backend: &Backend, attempts: u32, started: Instant, failure: Failure) -> Error {

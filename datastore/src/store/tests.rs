@@ -137,6 +137,21 @@ async fn get_asks_own_region_then_origin_then_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn unanswered_probe_does_not_keep_the_cache_of_a_dropped_store_locked() {
+    let (world, folder) = (World::new(), tempfile::tempdir().unwrap());
+    let open = || Cache::open(CacheConfig::new(folder.path()));
+    let store = world.store_with(EU, Some(open().unwrap()), Arc::new(Direct), limits());
+    let (blob, data) = blob(0, 1, 1000);
+    world.place(US, &blob, &data).await;
+    world.faults[2].always(Operation::Get, Some(Fault::Delay(Duration::from_secs(60))));
+    store.get(&blob, 0..10).await.unwrap();
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    assert_eq!(world.gets()[2], 1, "the probe is under way");
+    drop(store);
+    open().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn get_of_a_blob_that_is_nowhere_says_so_at_once() {
     let world = World::new();
     let (blob, _) = blob(1, 1, 1000);

@@ -1,5 +1,7 @@
 //! Stores against a map: whatever is done, and whatever buckets do wrong.
 
+use std::collections::BTreeMap;
+
 use super::*;
 
 #[derive(Clone, Debug)]

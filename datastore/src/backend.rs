@@ -1,0 +1,189 @@
+//! A region's bucket as the store uses it: every request passes its breaker, its limiter and the link.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::ahead::ReadAhead;
+use crate::breaker::{Admission, Breaker, Permit};
+use crate::failure::{Failure, FailureKind};
+use crate::limiter::ConcurrencyLimiter;
+use crate::nearest::Sightings;
+use crate::store::{StoreLimits, Traffic};
+use crate::{Bucket, Link, Region};
+
+/// The regions' buckets. Regions can be added at run time, and are never removed.
+#[derive(Default)]
+pub(crate) struct Backends(RwLock<BTreeMap<Region, Arc<Backend>>>);
+
+impl Backends {
+    pub(crate) fn get(&self, region: Region) -> Option<Arc<Backend>> {
+        self.0.read().get(&region).cloned()
+    }
+
+    pub(crate) fn has(&self, region: Region) -> bool {
+        self.0.read().contains_key(&region)
+    }
+
+    /// Adds a bucket. Returns false and changes nothing if its region already has one.
+    pub(crate) fn add(&self, backend: Backend) -> bool {
+        let mut backends = self.0.write();
+        let is_new = !backends.contains_key(&backend.region);
+        if is_new {
+            backends.insert(backend.region, Arc::new(backend));
+        }
+        is_new
+    }
+
+    /// A snapshot of all buckets, sorted by region.
+    pub(crate) fn all(&self) -> Vec<Arc<Backend>> {
+        self.0.read().values().cloned().collect()
+    }
+}
+
+/// A region's bucket with its health and flow control. It holds nothing of the store, so a request in the background
+/// does not keep a dropped store's cache locked.
+pub(crate) struct Backend {
+    pub(crate) region: Region,
+    pub(crate) bucket: Bucket,
+    pub(crate) breaker: Breaker,
+    /// Limits all requests; shrinks when the bucket throttles.
+    pub(crate) requests: ConcurrencyLimiter,
+    /// Limits puts; also shrinks when they time out.
+    pub(crate) puts: ConcurrencyLimiter,
+    /// How far ahead blobs that were written in this region are fetched.
+    pub(crate) ahead: ReadAhead,
+    pub(crate) sightings: Sightings,
+    pub(crate) last_failure: Mutex<Option<String>>,
+    pub(crate) traffic: Mutex<Traffic>,
+    /// The region of this process.
+    local: Region,
+    link: Arc<dyn Link>,
+    /// See [`StoreLimits::deadline`].
+    deadline: Duration,
+    /// See [`StoreLimits::attempt_timeout`].
+    attempt_timeout: Duration,
+}
+
+impl Backend {
+    pub(crate) fn new(
+        region: Region,
+        bucket: Bucket,
+        local: Region,
+        link: &Arc<dyn Link>,
+        limits: &StoreLimits,
+    ) -> Backend {
+        let (breaker, last_failure) = (Breaker::new(), Mutex::new(None));
+        let (requests, puts) = (limits.requests_max, limits.requests_max.min(bucket.puts_max()));
+        let (requests, puts) = (ConcurrencyLimiter::new(requests), ConcurrencyLimiter::new(puts));
+        Backend {
+            region,
+            bucket,
+            breaker,
+            requests,
+            puts,
+            ahead: ReadAhead::new(),
+            sightings: Sightings::default(),
+            last_failure,
+            traffic: Mutex::default(),
+            local,
+            link: link.clone(),
+            deadline: limits.deadline,
+            attempt_timeout: limits.attempt_timeout,
+        }
+    }
+
+    /// Sends one request to the bucket, after waiting for its breaker, a free slot and the link. `None` if the breaker
+    /// stays open until the deadline.
+    pub(crate) async fn request<T>(
+        &self,
+        deadline: Instant,
+        bytes: usize,
+        attempt: impl Future<Output = Result<T, Failure>>,
+    ) -> Option<Result<T, Failure>> {
+        let permit = loop {
+            match self.breaker.admit() {
+                Admission::Go(permit) => break permit,
+                Admission::Wait(until) if until >= deadline => return None,
+                Admission::Wait(until) => sleep_until(until).await,
+            }
+        };
+        Some(self.request_admitted(permit, deadline, bytes, attempt).await)
+    }
+
+    /// Sends a request that the breaker has admitted, and reports the result to the breaker.
+    pub(crate) async fn request_admitted<T>(
+        &self,
+        permit: Permit<'_>,
+        deadline: Instant,
+        bytes: usize,
+        attempt: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let Some(slot) = self.requests.turn(|| deadline).await else {
+            return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for it"));
+        };
+        if bytes > 0 && permit.is_outdated() {
+            // Fail the read early: another bucket may have the blob.
+            return Err(Failure::new(FailureKind::Transient, self.last_reason()));
+        }
+        // Reads get more time: concurrent ones may need it on a slow link, and a stall is detected separately.
+        let reads = if bytes > 0 { self.deadline / 2 } else { Duration::ZERO };
+        let limit = deadline.min(Instant::now() + self.attempt_timeout.max(reads));
+        let allowed = limit.saturating_duration_since(Instant::now());
+        // What is left before the deadline may be next to nothing.
+        let cut_short = allowed < self.attempt_timeout.min(self.deadline) / 2;
+        let began = Instant::now();
+        let result = timeout_at(limit, async {
+            if self.region != self.local
+                && let Err(cut) = self.link.cross(self.local, self.region, bytes).await
+            {
+                return Err(Failure::new(FailureKind::Unreachable, cut.to_string()));
+            }
+            attempt.await
+        })
+        .await
+        .unwrap_or_else(|_| Err(Failure { cut_short, ..Failure::slow(allowed) }));
+        {
+            let mut traffic = self.traffic.lock();
+            traffic.requests += 1;
+            traffic.failures += u64::from(result.is_err());
+            traffic.microseconds += began.elapsed().as_micros() as u64;
+        }
+        match &result {
+            Ok(_) => self.requests.increase(slot),
+            // Keeping up the rate would get this client and all others throttled again.
+            Err(failure) if failure.throttled => self.requests.decrease(slot),
+            Err(_) => drop(slot),
+        }
+        match &result {
+            Ok(_) => permit.answered(),
+            Err(failure) if failure.cut_short => drop(permit),
+            Err(failure) => {
+                *self.last_failure.lock() = Some(failure.reason.clone());
+                match failure.kind {
+                    FailureKind::Transient => permit.failed(failure.slow),
+                    // Asking again costs nothing, and a healed link is to be noticed at once.
+                    FailureKind::Unreachable => drop(permit),
+                    // One bad blob says nothing about the others.
+                    FailureKind::Corrupt => drop(permit),
+                    FailureKind::Missing
+                    | FailureKind::Denied
+                    | FailureKind::Revoked
+                    | FailureKind::Misconfigured
+                    | FailureKind::Foreign
+                    | FailureKind::Exists
+                    | FailureKind::Full
+                    | FailureKind::OverQuota => permit.answered(),
+                }
+            }
+        }
+        result
+    }
+
+    pub(crate) fn last_reason(&self) -> String {
+        self.last_failure.lock().clone().unwrap_or_else(|| "no answer before the deadline".to_owned())
+    }
+}
