@@ -92,6 +92,7 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     fs::rename(bucket(&cluster, "us").join("blobs"), &aside).unwrap();
     let (_, said) = refusal(&cluster, &format!("region return us --yes --discard --save {}", failed.display()));
     assert!(said.contains("saving 1 files has failed") && !exists(&failed.join("us/alone")), "{said}");
+    assert_eq!(fs::read_dir(&failed).unwrap().count(), 1, "nothing unfinished is left beside us/");
     fs::rename(&aside, bucket(&cluster, "us").join("blobs")).unwrap();
     let saved = cluster.folder().join("saved");
     let (code, report) = json(&cluster, &format!("region return us --yes --save {}", saved.display()));

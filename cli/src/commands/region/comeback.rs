@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -21,6 +21,7 @@ use metadata::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
 use serde::Serialize;
 use serde_json::json;
+use tempfile::{NamedTempFile, PersistError};
 
 use super::risk::{self, Standing};
 use crate::commands::client::{self, ClientOptions, client_failure};
@@ -242,16 +243,21 @@ async fn is_known(operator: &Operator<'_>, old: &Attr) -> Result<bool> {
 }
 
 async fn save(store: &BlobStore, folder: &Path, path: &[u8], inode: &Changed) -> anyhow::Result<PathBuf> {
-    let create = |path: PathBuf| {
-        DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(folder))?;
-        std::io::Result::Ok((File::options().write(true).create_new(true).mode(0o600).open(&path)?, path))
+    // It gets its name when it is whole: after a crash, a part of it would pass for the file.
+    let unfinished = tempfile::Builder::new().prefix(".unfinished-").tempfile_in(folder);
+    let unfinished = unfinished.context("it cannot be created")?;
+    fill(store, unfinished.as_file(), inode).await?;
+    let name = |unfinished: NamedTempFile, path: PathBuf| {
+        if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(folder)) {
+            return Err(PersistError { error, file: unfinished });
+        }
+        unfinished.persist_noclobber(&path).map(|_| path)
     };
     // This file system may refuse the name, or a path so long.
-    let made = create(folder.join(OsStr::from_bytes(&path[1..])))
-        .or_else(|_| create(folder.join(format!("inode-{}", inode.attr.ino))));
-    let (file, path) = made.context("it cannot be created")?;
-    // What is left of it would pass for the file.
-    fill(store, &file, inode).await.inspect_err(|_| _ = std::fs::remove_file(&path))?;
+    let path = name(unfinished, folder.join(OsStr::from_bytes(&path[1..])))
+        .or_else(|refused| name(refused.file, folder.join(format!("inode-{}", inode.attr.ino))))
+        .map_err(|refused| refused.error)
+        .context("it cannot be named")?;
     for above in path.ancestors().skip(1).take_while(|above| above.starts_with(folder)) {
         File::open(above)?.sync_all()?;
     }
