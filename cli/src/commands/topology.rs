@@ -37,9 +37,7 @@ pub fn current(file: Cluster) -> Cluster {
         Ok(topology) => file.with_topology(&topology),
         Err(failure) => {
             tracing::debug!(problem = failure.message(), "cannot fetch the topology; using the saved one");
-            let kept = file.nodes.iter().map(|node| Topology::load(&node.data));
-            let newest = kept.max_by_key(|kept| kept.version).unwrap_or_default();
-            file.with_topology(&newest)
+            file.with_saved_topology()
         }
     }
 }

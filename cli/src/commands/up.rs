@@ -19,7 +19,6 @@ use super::service::Parent;
 use super::{client, init, service};
 use crate::args::{Globals, LogFormat};
 use crate::config::template::Plan;
-use crate::config::topology::Topology;
 use crate::config::{Cluster, Region, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::mounts;
@@ -151,8 +150,7 @@ fn cluster(layout: &Layout, args: &UpArgs) -> Result<Cluster> {
     }
     let mut cluster = Cluster::load(&file)?;
     // The bucket of a region that `region add` has made is only in the topology.
-    let saved = cluster.nodes.iter().map(|node| Topology::load(&node.data)).max_by_key(|saved| saved.version);
-    let added = cluster.clone().with_topology(&saved.unwrap_or_default());
+    let added = cluster.clone().with_saved_topology();
     for region in cluster.regions.iter_mut().filter(|region| region.bucket.url == BucketConfig::UNCHOSEN) {
         added.region(&region.name).into_iter().for_each(|added| *region = added.clone());
     }

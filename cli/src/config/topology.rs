@@ -215,6 +215,13 @@ impl Topology {
 }
 
 impl Cluster {
+    /// Applies the newest topology that a node on this machine has saved.
+    #[must_use]
+    pub fn with_saved_topology(self) -> Cluster {
+        let saved = self.nodes.iter().map(|node| Topology::load(&node.data)).max_by_key(|saved| saved.version);
+        self.with_topology(&saved.unwrap_or_default())
+    }
+
     /// Applies the topology. The file still decides machine-local settings of its entries: addresses, folders and
     /// access to buckets. A region's `follow` and `access` in the file win too, so that editing them takes effect.
     #[must_use]
