@@ -170,6 +170,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_stalled_reader_ends_the_recording_unless_that_is_permanent() {
+        for is_permanent in [false, true] {
+            let log = AccessLog::default();
+            if is_permanent {
+                log.record_always();
+            }
+            let (_, after) = log.read(None);
+            log.kept.lock().asked = Instant::now().checked_sub(2 * WATCH_LASTS);
+            log.push(Access::default());
+            assert_eq!(log.is_watched(), is_permanent);
+            let (lines, last) = log.read(Some(after));
+            assert_eq!((!lines.is_empty(), last), (is_permanent, 1));
+        }
+    }
+
+    #[test]
     fn a_reader_gets_each_access_once_and_a_slow_one_sees_a_gap() {
         let log = AccessLog::default();
         assert!(!log.is_watched());

@@ -1,5 +1,5 @@
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use metadata::op::{Change, FsOp, NewNode, WriteAt};
 use metadata::read::{ReadAnswer, ReadOp};
@@ -93,4 +93,32 @@ fn blobs_that_a_bucket_keeps_do_not_hold_up_others() {
         cluster.node(node).collect(bucket.clone(), times).unwrap();
     }
     wait_until("the one that may go is deleted", || *bucket.deleted.lock() == [blob(count + 1)]);
+}
+
+/// Two files share a blob. One leaves the group and the other drops the blob; then the first returns and drops it too.
+/// So the blob is in the garbage list at every round.
+#[test]
+fn a_blob_that_becomes_garbage_again_between_two_rounds_gets_a_new_grace_period() {
+    let cluster = Cluster::start();
+    let mut client = Client::open(&cluster, 1);
+    let bucket = Arc::new(Bucket::default());
+    let (interval, grace) = (Duration::from_secs(1), Duration::from_secs(6));
+    let times = CollectorTimes { interval, grace, ..CollectorTimes::default() };
+    for node in 1..=3 {
+        cluster.node(node).collect(bucket.clone(), times).unwrap();
+    }
+    let (here, there) = (client.placed_directory(&cluster, 1), client.placed_directory(&cluster, 2));
+    let file = client.create(&cluster, here, "a", NewNode::File, here.home);
+    let blob = |sequence| BlobId { origin: 0, writer: 1, sequence };
+    write_blob(&cluster, &mut client, file, blob(1));
+    let twin = client.create(&cluster, here, "b", NewNode::File, here.home);
+    write_blob(&cluster, &mut client, twin, blob(1));
+    client.rename(&cluster, (here, "a"), file, (there, "a")).unwrap();
+    write_blob(&cluster, &mut client, twin, blob(3));
+    std::thread::sleep(grace / 2 + interval / 2);
+    let returned = Instant::now();
+    client.rename(&cluster, (there, "a"), NodeRef { home: there.home, ..file }, (here, "a")).unwrap();
+    write_blob(&cluster, &mut client, file, blob(2));
+    wait_until("the blob is deleted", || !bucket.deleted.lock().is_empty());
+    assert!(returned.elapsed() >= grace, "deleted after {:?}", returned.elapsed());
 }

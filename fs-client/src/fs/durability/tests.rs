@@ -69,6 +69,22 @@ fn run_alone(test: impl Future<Output = ()>) {
 }
 
 #[test]
+fn fsync_of_a_clean_file_without_a_data_policy_needs_no_request_even_if_nothing_is_cached() {
+    run(async {
+        let pair = pair().await;
+        let fs = &pair.plain;
+        let (new, file) = make_file(fs, ROOT, "clean").await;
+        write(fs, &file, 0, b"text").await;
+        fs.sync_file(&file, ErrorRecipient::mount()).await.unwrap();
+        fs.volume.cache().forget(new.home, [metadata::footprint::key_inode(new.ino)]);
+        pair.cluster.trips();
+        assert!(!fs.needs_sync(&file));
+        fs.sync_file(&file, ErrorRecipient::mount()).await.unwrap();
+        assert_eq!(pair.cluster.trips(), [""; 0]);
+    });
+}
+
+#[test]
 fn a_new_tree_is_seen_at_once_and_committed_in_batches() {
     run(async {
         let pair = pair().await;
