@@ -78,6 +78,12 @@ fn own_file_may_be_seen_in_a_group_that_it_has_yet_to_reach() {
     assert_eq!(run(8_579_440_802_407_944, None, false).verdict, Verdict::Clean);
 }
 
+/// An update looks for a name in a directory that its group has yet to make. Later a client finds that name absent.
+#[test]
+fn name_may_be_absent_from_a_directory_that_was_asked_for_too_early() {
+    assert_eq!(run(6_727_999_461_205_187, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]

@@ -167,3 +167,16 @@ fn a_file_that_its_client_has_removed_does_not_exist() {
     let verdict = answers_that_a_file_exists(unlink, target, &[(5, Some(target)), (33, None)]);
     assert!(verdict.unwrap_err().contains("answered GetAttr"));
 }
+
+#[test]
+fn a_directory_that_was_asked_for_before_it_was_made_has_no_names() {
+    let (dir, file) = (node(7, FileKind::Directory, THERE), node(8, FileKind::File, THERE));
+    let question = ReadOp::Lookup { parent: dir.ino, name: "a".into() };
+    let mut ledger = Ledger::default();
+    ledger.versions.insert(query_key(THERE, &question), vec![(LogIndex(7), Err(OpError::Errno(Errno::StaleHandle)))]);
+    let true_until = |found| {
+        let spans = ledger.when_true(THERE, &question, &Ok(ReadAnswer::Lookup(found)), 41);
+        spans.last().map(|span| span.until)
+    };
+    assert_eq!((true_until(None), true_until(Some((file, None)))), (Some(41), None));
+}

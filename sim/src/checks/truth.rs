@@ -59,15 +59,18 @@ impl Ledger {
             return vec![Span { from: 0, until: u64::MAX }];
         }
         let end = |at: usize| versions.get(at).map_or(newest, |(next, _)| next.0 - 1);
-        // The initial state is not recorded: it has no names, but may have the inode.
-        let is_first = match told {
+        let has_no_names = match told {
             Ok(ReadAnswer::Entries { entries, .. }) => entries.is_empty(),
-            _ => matches!((op, told), (ReadOp::GetAttr { .. }, _) | (_, Ok(ReadAnswer::Lookup(None)))),
+            _ => matches!(told, Ok(ReadAnswer::Lookup(None))),
         };
+        // The initial state is not recorded: it has no names, but may have the inode.
+        let is_first = has_no_names || matches!(op, ReadOp::GetAttr { .. });
         let mut spans: Vec<Span> = Vec::new();
         spans.extend(is_first.then(|| Span { from: 0, until: end(0) }));
-        // The cache holds no errors, so it never shows a state in which the inode is yet to come, or has gone.
-        let fitting = versions.iter().enumerate().filter(|(_, (_, was))| was.is_ok() && fits(op, told, was));
+        // An error means that the inode is yet to come, or has gone, so no attributes and no names fit it. A directory
+        // may be made after it, empty, which adds no version to its names.
+        let is_shown = |was: &ReadResult| if was.is_ok() { fits(op, told, was) } else { has_no_names };
+        let fitting = versions.iter().enumerate().filter(|(_, (_, was))| is_shown(was));
         spans.extend(fitting.map(|(at, (since, _))| Span { from: since.0, until: end(at + 1).max(since.0) }));
         let later = spans.iter().position(|span| span.from > newest).unwrap_or(spans.len());
         spans.truncate(later + 1);
