@@ -288,9 +288,10 @@ impl World {
     fn end_removed(&mut self) {
         for (group, id) in std::mem::take(&mut self.operator.removed) {
             let Some((_, core)) = self.primary_of(group) else { continue };
-            // The replica may have been added again.
-            let members = core.order().membership().filter(|members| members.member(id).is_none()).cloned();
-            let is_gone = members.is_some() && core.membership().member(id).is_none();
+            // The replica may have been added again. An applied membership that is not the latest may be from before it
+            // was added, and then its removal can still be lost.
+            let members = core.order().membership().filter(|applied| applied.as_ref() == core.membership()).cloned();
+            let is_gone = members.as_ref().is_some_and(|members| members.member(id).is_none());
             let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up && is_gone) else { continue };
             node.replicas.remove(&group);
             node.disk.forget(group);

@@ -84,6 +84,12 @@ fn name_may_be_absent_from_a_directory_that_was_asked_for_too_early() {
     assert_eq!(run(6_727_999_461_205_187, None, false).verdict, Verdict::Clean);
 }
 
+/// A frozen primary has not applied a learner's addition, and logs its removal, which is lost.
+#[test]
+fn operator_deletes_no_replica_whose_removal_may_be_lost() {
+    assert_eq!(run(1_033_600_049_061_587, None, false).verdict, Verdict::Clean);
+}
+
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
 /// other may do more.
 #[test]
