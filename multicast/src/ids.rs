@@ -57,7 +57,7 @@ impl Level {
     /// The level of the first release.
     pub const FIRST: Level = Level(1);
     /// The highest level that this program knows.
-    pub const NEWEST: Level = Level(4);
+    pub const NEWEST: Level = Level(5);
 }
 
 impl Default for Level {
