@@ -192,6 +192,12 @@ impl Session {
         self.groups.get(&group).is_some_and(|group| group.is_registered() && !group.is_confirmed_since(since_ms))
     }
 
+    /// The positions for a [`metadata::protocol::Holding`]. Read them before listing the open inodes.
+    pub fn holding_positions(&self) -> Vec<(GroupId, LogIndex)> {
+        let registered = self.groups.iter().filter(|(_, group)| group.is_registered());
+        registered.filter_map(|(&id, _)| Some((id, self.progress.stream(id)?.1))).collect()
+    }
+
     /// Adds `dependencies` to the client's causal past.
     pub fn depend(&self, dependencies: &VectorClock) {
         let shown = self.progress.depend(dependencies);

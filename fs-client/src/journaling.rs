@@ -14,7 +14,7 @@ use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
 use metadata::types::{InodeId, NodeRef};
-use multicast::ids::{GroupId, Level, ReplicaId, SessionId};
+use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
@@ -241,6 +241,14 @@ impl Volume for Journaling {
 
     fn orphans(&self) -> &Arc<OrphanBox> {
         self.inner.orphans()
+    }
+
+    fn holding_positions(&self) -> Vec<(GroupId, LogIndex)> {
+        self.inner.holding_positions()
+    }
+
+    fn report_holding(&self, through: Vec<(GroupId, LogIndex)>, open: Vec<InodeId>) {
+        self.inner.report_holding(through, open);
     }
 
     fn open_session(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {

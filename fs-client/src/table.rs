@@ -1,6 +1,6 @@
 //! The inode table: the home, reference counts and open state of each inode that the kernel knows or that is open.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::BuildHasherDefault;
 use std::sync::Arc;
 
@@ -71,6 +71,8 @@ struct Entry {
 pub struct Table {
     shards: Box<[Mutex<Shard>]>,
     open_keys: Arc<OpenKeys>,
+    /// The open inodes other than files, so that listing all that is open needs no scan of the table.
+    open_others: Mutex<BTreeSet<InodeId>>,
 }
 
 /// The work that remains after the last close.
@@ -84,7 +86,11 @@ pub struct CloseOutcome {
 
 impl Default for Table {
     fn default() -> Self {
-        Table { shards: (0..SHARDS).map(|_| Mutex::default()).collect(), open_keys: Arc::default() }
+        Table {
+            shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
+            open_keys: Arc::default(),
+            open_others: Mutex::default(),
+        }
     }
 }
 
@@ -229,6 +235,8 @@ impl Table {
             file.kernel_view.note_size(entry.size);
             entry.file = Some(file.clone());
             self.open_keys.lock().insert(key_inode(ino), file);
+        } else if entry.file.is_none() {
+            self.open_others.lock().insert(ino);
         }
     }
 
@@ -257,6 +265,7 @@ impl Table {
         if entry.opens > 0 {
             return CloseOutcome::default();
         }
+        self.open_others.lock().remove(&ino);
         let orphan_of = std::mem::take(&mut entry.orphan).then_some(entry.home);
         let stood_for = entry.stands_for.take();
         if let Some(file) = entry.file.take() {
@@ -273,6 +282,14 @@ impl Table {
     #[must_use]
     pub fn is_open(&self, ino: InodeId) -> bool {
         self.shard(ino).get(&ino.0).is_some_and(|entry| entry.opens > 0)
+    }
+
+    /// All inodes with open handles.
+    #[must_use]
+    pub fn open_inodes(&self) -> Vec<InodeId> {
+        let mut open: Vec<InodeId> = self.open_keys.lock().values().map(|file| file.ino).collect();
+        open.extend(self.open_others.lock().iter());
+        open
     }
 
     /// The inode has lost its last name; true if it is open here, and will be released at the last close.

@@ -15,7 +15,7 @@ use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
 use metadata::types::InodeId;
-use multicast::ids::{GroupId, Level, ReplicaId, SessionId};
+use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -56,6 +56,14 @@ pub trait Volume: Send + Sync + 'static {
 
     /// The queue of orphans to release.
     fn orphans(&self) -> &Arc<OrphanBox>;
+
+    /// The positions of the streams of the groups in which the session is registered. Starts those that are missing.
+    fn holding_positions(&self) -> Vec<(GroupId, LogIndex)> {
+        Vec::new()
+    }
+
+    /// Promises that the session needs no inodes removed up to these positions but `open`. The report may be lost.
+    fn report_holding(&self, _through: Vec<(GroupId, LogIndex)>, _open: Vec<InodeId>) {}
 
     /// Registers the session in `group`, so that files held open there are kept for it. Returns at once when that was
     /// done before.

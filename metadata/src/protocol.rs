@@ -20,6 +20,11 @@ pub const CLIENT_CHANNEL_KIND: u8 = 1;
 
 /// From this dialect on a node knows [`Request::Open`].
 pub const DIALECT_OF_MIRRORS: u16 = 4;
+/// From this dialect on a node knows [`Request::Holding`].
+pub const DIALECT_OF_HOLDINGS: u16 = 5;
+
+/// A session with more open inodes sends no [`Holding`], and releases each removed inode by an update.
+pub const HOLDING_INODES_MAX: usize = 1 << 16;
 
 /// The text of [`Reply::Invalid`] for an update that its group considers done: the client has acknowledged it, or has
 /// reopened its session since first sending it.
@@ -95,6 +100,20 @@ pub enum Request {
     /// A mount without a session has these files open; its region's node keeps them for a while. Answered by
     /// [`Reply::Alive`]. Only where the connection's dialect is [`DIALECT_OF_MIRRORS`] or higher.
     Open(Vec<InodeId>),
+    /// Tells a voter which removed files the session may need. Answered by [`Reply::Alive`]. Only where the
+    /// connection's dialect is [`DIALECT_OF_HOLDINGS`] or higher.
+    Holding(Holding),
+}
+
+/// A session's promise that, of the inodes removed up to certain indexes, it needs none but those that it lists.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Holding {
+    /// The session.
+    pub session: SessionId,
+    /// The positions of its streams, read before `open`: it had dropped the names removed until then from its caches.
+    pub through: Vec<(GroupId, LogIndex)>,
+    /// Its open inodes in all groups, since it may not know that one has moved. At most [`HOLDING_INODES_MAX`].
+    pub open: Vec<InodeId>,
 }
 
 /// A message from a node to a client.

@@ -92,7 +92,7 @@ fn request_name(request: &Request) -> &'static str {
         Request::Read { .. } => "read",
         Request::Status => "status",
         Request::Members => "members",
-        Request::Open(_) => "open files",
+        Request::Open(_) | Request::Holding(_) => "open files",
         Request::Operate(_) => "operate",
     }
 }

@@ -1,13 +1,17 @@
-//! Session leases: the time of each session's last sign of life.
+//! What a node has heard from each session: its last sign of life, and which inodes it holds.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
+use metadata::protocol::{HOLDING_INODES_MAX, Holding};
 use multicast::Time;
 use multicast::ids::SessionId;
 
 /// Most sessions tracked. A client that invents more only evicts other entries, and evicted sessions get one more
 /// lease.
 const SESSIONS_MAX: usize = 200_000;
+/// Most inodes and positions in all holdings. A further session counts as one that sends none.
+const HELD_MAX: usize = 1 << 22;
 
 /// A node's session leases, used by those of its replicas that are primaries.
 #[derive(Debug, Default)]
@@ -15,21 +19,52 @@ pub struct Leases {
     heard: BTreeMap<SessionId, Time>,
     /// The time of the last eviction.
     pushed_out: Option<Time>,
+    holdings: BTreeMap<SessionId, Arc<Holding>>,
+    /// The sum of their [`weight`]s.
+    held: usize,
+}
+
+fn weight(holding: &Holding) -> usize {
+    holding.through.len() + holding.open.len()
 }
 
 impl Leases {
     /// Renews a session's lease.
     pub fn note(&mut self, session: SessionId, now: Time) {
         if self.heard.len() >= SESSIONS_MAX && !self.heard.contains_key(&session) {
-            self.heard.pop_first();
+            if let Some((evicted, _)) = self.heard.pop_first() {
+                self.forget_holding(evicted);
+            }
             self.pushed_out = Some(now);
         }
         self.heard.insert(session, now);
     }
 
+    /// Renews a session's lease and replaces its holding. Each holding is true by itself, so their order is irrelevant.
+    pub fn note_holding(&mut self, now: Time, holding: Holding) {
+        self.note(holding.session, now);
+        self.forget_holding(holding.session);
+        if holding.open.len() <= HOLDING_INODES_MAX && self.held + weight(&holding) <= HELD_MAX {
+            self.held += weight(&holding);
+            self.holdings.insert(holding.session, Arc::new(holding));
+        }
+    }
+
+    /// The session's latest holding.
+    #[must_use]
+    pub fn holding(&self, session: SessionId) -> Option<&Arc<Holding>> {
+        self.holdings.get(&session)
+    }
+
+    fn forget_holding(&mut self, session: SessionId) {
+        self.held -= self.holdings.remove(&session).map_or(0, |holding| weight(&holding));
+    }
+
     /// Forgets sessions silent for `silence_ms`, which must be long enough for all replicas to have noticed.
     pub fn forget_silent(&mut self, now: Time, silence_ms: u64) {
         self.heard.retain(|_, heard| now.ms_since(*heard) < silence_ms);
+        self.holdings.retain(|session, _| self.heard.contains_key(session));
+        self.held = self.holdings.values().map(|holding| weight(holding)).sum();
     }
 
     /// The `sessions` whose lease has expired. No lease is counted from earlier than `since`.

@@ -311,8 +311,12 @@ impl Replica {
                     live.view.serve(&live.store, read, &mut live.actions);
                 }
             }
-            Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Open(_) | Request::Operate(_) => {
-            }
+            Request::KeepAlive { .. }
+            | Request::Status
+            | Request::Members
+            | Request::Open(_)
+            | Request::Holding(_)
+            | Request::Operate(_) => {}
         }
     }
 

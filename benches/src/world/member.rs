@@ -306,6 +306,7 @@ impl Member {
             | Request::Status
             | Request::Members
             | Request::Open(_)
+            | Request::Holding(_)
             | Request::Operate(_)
             | Request::Subscribe { .. }
             | Request::Read { .. } => {}

@@ -104,7 +104,12 @@ impl World<'_> {
             | Request::Subscribe { group, .. }
             | Request::Update { group, .. }
             | Request::Read { group, .. } => *group,
-            Request::KeepAlive { .. } | Request::Status | Request::Members | Request::Open(_) | Request::Operate(_) => {
+            Request::KeepAlive { .. }
+            | Request::Status
+            | Request::Members
+            | Request::Open(_)
+            | Request::Holding(_)
+            | Request::Operate(_) => {
                 return;
             }
         };

@@ -1,4 +1,5 @@
-//! Releasing orphans. A group keeps an inode without a name until the sessions that may have it open release it.
+//! Orphans: a group keeps an inode without a name until each session has reported that it is not open, or has
+//! released it.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use metadata::op::FsOp;
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::Fs;
 use crate::error::Error;
@@ -16,6 +18,12 @@ use crate::error::Error;
 const ORPHAN_AGAIN: Duration = Duration::from_secs(1);
 /// Pause before a release, so that orphans are released in batches.
 const ORPHAN_PAUSE: Duration = Duration::from_millis(50);
+/// Interval between reports of the open inodes, while any group makes progress.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between equal reports, in case one was lost. Shorter than a primary waits for them.
+const REPORT_AGAIN: Duration = Duration::from_secs(5);
+/// The time that a program has to open a file that it looked up just before this mount heard of its removal.
+const OPEN_GRACE: Duration = Duration::from_millis(250);
 /// Bound of [`UnlinkedInodes`].
 const UNLINKED_MAX: usize = 8192;
 /// Orphans in one command.
@@ -77,8 +85,31 @@ impl Fs {
     }
 }
 
-/// Starts the task that releases queued orphans unless they are open here.
+/// Starts the task that reports the open inodes.
+fn spawn_reporter(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
+    let weak = Arc::downgrade(fs);
+    tokio::spawn(async move {
+        let (mut reported, mut reported_at) = (Vec::new(), Instant::now());
+        loop {
+            tokio::select! {
+                () = tokio::time::sleep(REPORT_INTERVAL) => {}
+                _ = ended.changed() => return,
+            }
+            let Some(through) = weak.upgrade().map(|fs| fs.volume.holding_positions()) else { return };
+            if through.is_empty() || (through == reported && reported_at.elapsed() < REPORT_AGAIN) {
+                continue;
+            }
+            tokio::time::sleep(OPEN_GRACE).await;
+            let Some(fs) = weak.upgrade() else { return };
+            fs.volume.report_holding(through.clone(), fs.table.open_inodes());
+            (reported, reported_at) = (through, Instant::now());
+        }
+    });
+}
+
+/// Starts the tasks that report what is open here, and release queued orphans that are not.
 pub(super) fn spawn_releaser(fs: &Arc<Fs>, mut ended: watch::Receiver<()>) {
+    spawn_reporter(fs, ended.clone());
     let weak = Arc::downgrade(fs);
     let orphans = fs.volume.orphans().clone();
     tokio::spawn(async move {

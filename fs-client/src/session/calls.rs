@@ -215,7 +215,7 @@ impl Engine {
         }
     }
 
-    fn follow(&self, group: GroupId, link: &Link) {
+    pub(super) fn follow(&self, group: GroupId, link: &Link) {
         if let Some(connection) = link.connection()
             && self.core().follow(group, connection)
         {

@@ -247,7 +247,9 @@ fn about(request: &Request) -> (&'static str, Option<u16>) {
         Request::Update { group, .. } => ("update", Some(group.0)),
         Request::Read { group, .. } => ("read", Some(group.0)),
         Request::Operate(_) => ("operate", None),
-        Request::KeepAlive { .. } | Request::Open(_) | Request::Status | Request::Members => ("ask", None),
+        Request::KeepAlive { .. } | Request::Open(_) | Request::Holding(_) | Request::Status | Request::Members => {
+            ("ask", None)
+        }
     }
 }
 

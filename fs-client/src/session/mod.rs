@@ -4,6 +4,7 @@
 mod calls;
 mod directory;
 mod dispatch;
+mod holding;
 mod keep_alive;
 mod link;
 mod probing;
@@ -28,7 +29,8 @@ use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::{Reply, Request};
 use metadata::read::{ReadOp, ReadResult};
-use multicast::ids::{GroupId, Level, ReplicaId, SessionId, VectorClock};
+use metadata::types::InodeId;
+use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use net::Endpoint;
 use tokio::sync::Semaphore;
 
@@ -235,6 +237,14 @@ impl Volume for Engine {
 
     fn orphans(&self) -> &Arc<OrphanBox> {
         &self.dispatcher.orphans
+    }
+
+    fn holding_positions(&self) -> Vec<(GroupId, LogIndex)> {
+        self.follow_registered_groups()
+    }
+
+    fn report_holding(&self, through: Vec<(GroupId, LogIndex)>, open: Vec<InodeId>) {
+        self.send_holding(through, open);
     }
 
     fn open_session(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {

@@ -122,7 +122,12 @@ fn ordinary(message: &ToNode) -> Option<Vec<ToClient>> {
         Request::OpenSession { .. } | Request::CloseSession { .. } | Request::Subscribe { .. } => Reply::Session(at(0)),
         Request::KeepAlive { .. } => Reply::Alive,
         Request::Members => Reply::Members(Directory::default()),
-        Request::Update { .. } | Request::Read { .. } | Request::Status | Request::Open(_) | Request::Operate(_) => {
+        Request::Update { .. }
+        | Request::Read { .. }
+        | Request::Status
+        | Request::Open(_)
+        | Request::Holding(_)
+        | Request::Operate(_) => {
             return None;
         }
     };

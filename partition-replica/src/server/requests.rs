@@ -121,6 +121,7 @@ fn reply_bytes(request: &Request) -> usize {
         | Request::Status
         | Request::Members
         | Request::Open(_)
+        | Request::Holding(_)
         | Request::Operate(_) => 0,
     }
 }
@@ -131,7 +132,7 @@ fn kind(request: &Request) -> (RequestClass, GroupId) {
         Request::Update { group, .. } | Request::OpenSession { group, .. } | Request::CloseSession { group, .. } => {
             (RequestClass::Update, *group)
         }
-        Request::KeepAlive { .. } | Request::Open(_) | Request::Status | Request::Members => {
+        Request::KeepAlive { .. } | Request::Open(_) | Request::Holding(_) | Request::Status | Request::Members => {
             (RequestClass::Other, GroupId::GLOBAL)
         }
         Request::Operate(operation) => (RequestClass::Update, operation.group()),
@@ -217,6 +218,10 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         }
         Request::Open(inodes) => {
             shared.mirrors.note_open(&inodes);
+            ticket.reply(Reply::Alive);
+        }
+        Request::Holding(holding) => {
+            shared.leases.lock().note_holding(shared.clock.now(), holding);
             ticket.reply(Reply::Alive);
         }
         Request::Members => ticket.reply(Reply::Members(operate::directory(shared))),
