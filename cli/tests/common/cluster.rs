@@ -1,8 +1,11 @@
-//! A real cluster for one test: `globalfs up` and its processes, found, killed and stopped by their ids.
+//! A real cluster for one test: `globalfs up` or [separate machines](machines), with processes that are found, killed
+//! and stopped by their ids.
 //!
 //! Whatever happens to the test, dropping the [`Cluster`] ends every process, unmounts every mount and removes the
 //! folder; `KEEP=1` leaves the folder with its logs. A watchdog ends the mounts when a test takes too long, so that a
 //! request that is never answered fails the test instead of hanging it.
+
+pub mod machines;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,19 +30,34 @@ pub struct Options {
     pub nodes_per_region: u32,
     /// The test fails when it has not ended by then.
     pub limit: Duration,
-    /// Further arguments of `globalfs up`.
+    /// Further arguments of `globalfs up`, or for separate machines of `globalfs init`.
     pub extra: Vec<String>,
+    pub regions: Vec<String>,
+    pub is_separate: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Options { wan: "lan3".into(), nodes_per_region: 1, limit: Duration::from_secs(300), extra: Vec::new() }
+        let (limit, regions) = (Duration::from_secs(300), REGIONS.map(str::to_owned).to_vec());
+        Options { wan: "lan3".into(), nodes_per_region: 1, limit, extra: Vec::new(), regions, is_separate: false }
     }
 }
 
 impl Options {
     pub fn wan(preset: &str) -> Self {
         Options { wan: preset.into(), ..Options::default() }
+    }
+
+    /// Every process sees only its own files: see [`machines`]. Commands run on the operator's machine,
+    /// [`Cluster::data`]. No supervisor starts a killed process again.
+    pub fn separate(mut self) -> Self {
+        self.is_separate = true;
+        self
+    }
+
+    pub fn regions(mut self, regions: &[&str]) -> Self {
+        self.regions = regions.iter().map(|region| (*region).to_owned()).collect();
+        self
     }
 
     pub fn nodes_per_region(mut self, nodes: u32) -> Self {
@@ -88,7 +106,7 @@ impl Process {
         Some(Process { pid, part: part_of(&argv), argv })
     }
 
-    fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let _gone_already = kill_process(Pid::from_raw(self.pid).unwrap(), signal);
     }
 
@@ -138,21 +156,18 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster and waits until every mount answers.
     pub fn up(options: Options) -> Cluster {
-        let folder = tempfile::Builder::new().prefix("gfs").tempdir().unwrap().keep();
-        Cluster::up_in(options, folder)
+        Cluster::up_in(options, new_folder())
     }
 
     /// As [`Cluster::up`], with other values for these keys of `cluster.toml`.
     pub fn with(options: Options, settings: &[(&str, &str)]) -> Cluster {
-        let mut cluster = Cluster::up(options);
-        cluster.stop();
-        let file = cluster.data().join("cluster.toml");
-        let mut text = fs::read_to_string(&file).unwrap();
-        for (key, value) in settings {
-            let line = text.lines().find(|line| line.starts_with(&format!("{key} = "))).unwrap().to_owned();
-            text = text.replace(&line, &format!("{key} = {value}"));
+        let is_separate = options.is_separate;
+        let mut cluster = Cluster::found(options, new_folder(), settings);
+        if is_separate {
+            return cluster;
         }
-        fs::write(&file, text).unwrap();
+        cluster.stop();
+        machines::set_keys(&cluster.data().join("cluster.toml"), settings);
         // Caches must not answer for what has left the buckets.
         fs::remove_dir_all(cluster.data().join("cache")).unwrap();
         cluster.start();
@@ -161,12 +176,20 @@ impl Cluster {
 
     /// As [`Cluster::up`], in a folder of the caller's choice, which is removed at the end all the same.
     pub fn up_in(options: Options, folder: PathBuf) -> Cluster {
+        Cluster::found(options, folder, &[])
+    }
+
+    /// Only separate machines can have `settings` from their first start.
+    fn found(options: Options, folder: PathBuf, settings: &[(&str, &str)]) -> Cluster {
         fs::create_dir_all(&folder).unwrap();
         // Some tests act as other users.
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
         let mut cluster = Cluster { options, folder, up: None, done: Arc::default(), effects: AtomicU64::new(0) };
         cluster.watch();
-        cluster.start();
+        match cluster.options.is_separate {
+            true => cluster.found_machines(settings),
+            false => cluster.start(),
+        }
         cluster
     }
 
@@ -176,9 +199,13 @@ impl Cluster {
         if is_reference() {
             return self.bind_local();
         }
+        if self.options.is_separate {
+            self.start_nodes(&[]);
+            return self.start_mounts();
+        }
         let mut command = Command::new(binary());
         command.arg("up").arg("--data").arg(self.data()).arg("--mount").arg(self.mounts());
-        command.args(["--regions", &REGIONS.join(","), "--wan", &self.options.wan]);
+        command.args(["--regions", &self.options.regions.join(","), "--wan", &self.options.wan]);
         command.args(["--nodes-per-region", &self.options.nodes_per_region.to_string()]);
         command.args(&self.options.extra);
         let log = fs::File::options().create(true).append(true).open(self.folder.join("up.stderr.log")).unwrap();
@@ -204,6 +231,9 @@ impl Cluster {
 
     /// Ends the cluster as Ctrl-C does; it has 10 s.
     pub fn stop(&mut self) {
+        if self.options.is_separate {
+            return self.stop_machines();
+        }
         let mut up = self.up.take().expect("the cluster is running");
         let asked = Instant::now();
         kill_process(Pid::from_child(&up), Signal::TERM).unwrap();
@@ -282,8 +312,8 @@ impl Cluster {
 
     /// Makes every mount learn what all of them know.
     pub fn sync_all(&self) {
-        for from in REGIONS {
-            for to in REGIONS {
+        for from in &self.options.regions {
+            for to in &self.options.regions {
                 self.sync(from, to);
             }
         }
@@ -293,12 +323,20 @@ impl Cluster {
     pub fn second_mount(&self, region: &str, options: &[&str]) -> PathBuf {
         let point = self.folder.join(format!("second-{region}"));
         fs::create_dir(&point).unwrap();
-        let config = self.data().join("cluster.toml");
+        let config = self.config_for(&format!("second-{region}"), &[&["--region", region], options].concat());
         let log = format!("log={}", self.folder.join(format!("second-{region}.log")).display());
         let fixed = ["mount", "--config", config.to_str().unwrap(), "--region", region, point.to_str().unwrap()];
         self.globalfs_ok(&[&fixed[..], &["-o", &log], options].concat());
         assert!(is_mounted(&point) && point.join("us").is_dir(), "{} is not mounted", point.display());
         point
+    }
+
+    /// The configuration file for a further process with these arguments.
+    fn config_for(&self, name: &str, arguments: &[&str]) -> PathBuf {
+        match self.options.is_separate {
+            true => self.machine_for(name, arguments).config(),
+            false => self.data().join("cluster.toml"),
+        }
     }
 
     /// Runs the `globalfs` command against this cluster.
@@ -388,7 +426,9 @@ impl Cluster {
 
     /// Kills these for good: whoever would start them again is stopped until [`Cluster::release_supervisor`].
     pub fn kill_for_good(&self, nodes: &[&str]) {
-        self.process(&Part::Up).signal(Signal::STOP);
+        if !self.options.is_separate {
+            self.process(&Part::Up).signal(Signal::STOP);
+        }
         for node in nodes {
             let process = self.process(&Part::Node((*node).into()));
             process.signal(Signal::KILL);
@@ -398,7 +438,10 @@ impl Cluster {
 
     /// What was killed is started again.
     pub fn release_supervisor(&self) {
-        self.process(&Part::Up).signal(Signal::CONT);
+        match self.options.is_separate {
+            true => self.start_nodes(&[]),
+            false => self.process(&Part::Up).signal(Signal::CONT),
+        }
     }
 
     /// Kills every process of the cluster at once, `up` first. Dead mounts stay: the next start must cope with them.
@@ -559,7 +602,7 @@ impl Service {
     /// Runs `globalfs` with these arguments until it says that it is ready; `name` is that of its log.
     pub fn start(cluster: &Cluster, name: &str, arguments: &[&str]) -> Service {
         let mut command = Command::new(binary());
-        command.arg("--config").arg(cluster.data().join("cluster.toml")).args(arguments);
+        command.arg("--config").arg(cluster.config_for(name, arguments)).args(arguments);
         Service::of(cluster, name, command)
     }
 
@@ -578,6 +621,10 @@ impl Drop for Service {
     fn drop(&mut self) {
         let _gone_already = self.0.kill().and_then(|()| self.0.wait());
     }
+}
+
+fn new_folder() -> PathBuf {
+    tempfile::Builder::new().prefix("gfs").tempdir().unwrap().keep()
 }
 
 /// What a command that must have succeeded has printed.

@@ -24,7 +24,7 @@ const BLOB: usize = 200_000;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn bucket(cluster: &Cluster, region: &str) -> PathBuf {
-    cluster.data().join("buckets").join(region)
+    cluster.bucket(region)
 }
 
 /// The paths of the blobs inside a region's bucket.
