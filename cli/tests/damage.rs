@@ -5,12 +5,14 @@
 mod common;
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use common::cluster::{Cluster, Options, eventually, objects_with};
 use common::disk;
 use common::files::{Random, create, text};
+use metadata::store::row_hash;
 
 /// All files below a folder.
 fn files(folder: &Path) -> Vec<PathBuf> {
@@ -195,4 +197,98 @@ fn damaged_node_that_is_needed_does_not_begin_anew() {
     eventually(Duration::from_secs(60), "an update", || create(&cluster.path("us", "us/after"), b"after").ok());
     assert_eq!(text(&cluster.path("us", "us/file-7")), "x");
     assert!(!node.join("damaged").exists());
+}
+
+/// Gives a directory of group `us` the largest cookie on these stopped nodes, so that the next name in it overflows.
+/// The digest is adjusted, as if a bug had written the row.
+fn exhaust_cookies(cluster: &Cluster, nodes: &[&str], ino: u64) {
+    let (us, key) = (1, [&[4], &ino.to_be_bytes()[..]].concat());
+    for node in nodes.iter().map(|node| cluster.data().join("nodes").join(node)) {
+        let value = |key: &[u8]| disk::rows(&node, us, key).remove(0).1;
+        let old = value(&key);
+        let [head @ .., 0..0x80, 0, 0, 0] = &old[..] else { panic!("not a small directory: {old:?}") };
+        let new = [head, &[0xff; 9], &[1, 0, 0, 0]].concat();
+        let digest = u128::from_be_bytes(value(&disk::DIGEST).try_into().unwrap());
+        let digest = digest.wrapping_sub(row_hash(&key, &old)).wrapping_add(row_hash(&key, &new));
+        disk::set_row(&node, us, &key, Some(&new));
+        disk::set_row(&node, us, &disk::DIGEST, Some(&digest.to_be_bytes()));
+    }
+}
+
+/// The learners of group `us` must be following before its voter halts, or they never get the entry.
+fn await_learners(cluster: &Cluster) {
+    eventually(Duration::from_secs(60), "the learners to follow", || {
+        let us = &cluster.status()["groups"][1];
+        (us["primary"].is_string() && us["lag"].as_object()?.is_empty()).then_some(())
+    });
+}
+
+/// Waits until so many replicas of group `us` are halted. Returns the entry's index, and what `status` prints.
+fn await_halt(cluster: &Cluster, count: usize) -> (String, String) {
+    let halted = eventually(Duration::from_secs(60), "replicas to halt", || {
+        cluster.status()["groups"][1]["halted"].as_array().filter(|halted| halted.len() == count).cloned()
+    });
+    assert_eq!(halted[0]["operation"], "Create");
+    let output = cluster.globalfs(&["status"]);
+    assert_eq!(output.status.code(), Some(5));
+    (halted[0]["index"].to_string(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Group `us` has one voter and two learners.
+#[test]
+fn halted_group_goes_on_by_a_skip_or_from_a_learner_that_has_executed_the_entry() {
+    let mut cluster = Cluster::up(Options::default());
+    let [everywhere, on_the_voter] = ["us/everywhere", "us/on-the-voter"].map(|name| {
+        fs::create_dir(cluster.path("us", name)).unwrap();
+        fs::metadata(cluster.path("us", name)).unwrap().ino()
+    });
+    create(&cluster.path("us", "us/before"), b"before").unwrap();
+    cluster.check_digests();
+    cluster.stop();
+    exhaust_cookies(&cluster, &["us-1", "eu-1", "ap-1"], everywhere);
+    cluster.start();
+    await_learners(&cluster);
+    let mkdir = |cluster: &Cluster, path: &str| {
+        let path = cluster.path("us", path);
+        std::thread::spawn(move || fs::create_dir(path))
+    };
+
+    let fatal = mkdir(&cluster, "us/everywhere/new");
+    let (entry, said) = await_halt(&cluster, 3);
+    assert!(said.contains(&format!("group us on us-1 is halted: it cannot execute entry {entry}, Create")), "{said}");
+    assert!(said.contains(&format!("group skip us --entry {entry}")), "{said}");
+    let metrics = String::from_utf8(cluster.globalfs(&["status", "--metrics"]).stdout).unwrap();
+    assert!(metrics.contains(&format!(r#"halted_index{{group="us",node="us-1",operation="Create"}} {entry}"#)));
+    create(&cluster.path("eu", "eu/meanwhile"), b"other groups go on").unwrap();
+    let skip = |cluster: &Cluster, more: &[&str]| {
+        cluster.globalfs(&[&["group", "skip", "us", "--entry"], more].concat()).status.code()
+    };
+    assert_eq!(skip(&cluster, &["1", "--yes"]), Some(9), "another entry");
+    assert_eq!(skip(&cluster, &[&entry]), Some(2), "not confirmed");
+    assert_eq!(skip(&cluster, &[&entry, "--yes"]), Some(0));
+    assert_eq!(skip(&cluster, &[&entry]), Some(0), "it is safe to repeat");
+    fatal.join().unwrap().unwrap_err();
+    fs::remove_dir(cluster.path("us", "us/everywhere")).unwrap();
+    cluster.check_digests();
+    cluster.globalfs_ok(&["fsck", "--online"]);
+
+    cluster.stop();
+    exhaust_cookies(&cluster, &["us-1"], on_the_voter);
+    cluster.start();
+    await_learners(&cluster);
+    let delayed = mkdir(&cluster, "us/on-the-voter/new");
+    let (entry, learner) = eventually(Duration::from_secs(60), "the advice to recover", || {
+        let (entry, said) = await_halt(&cluster, 1);
+        Some((entry, said.split_once("group recover us --from ")?.1.split_once('`')?.0.to_owned()))
+    });
+    assert_eq!(skip(&cluster, &[&entry, "--yes"]), Some(9), "a learner has executed it");
+    assert_eq!(text(&cluster.path("us", "us/before")), "before", "the mount reads elsewhere");
+    cluster.globalfs_ok(&["group", "recover", "us", "--from", &learner, "--yes"]);
+    // On a slow machine the call has timed out by now.
+    let _ = delayed.join().unwrap();
+    cluster.check_digests();
+    assert!(cluster.path("us", "us/on-the-voter/new").is_dir());
+    eventually(Duration::from_secs(60), "all to be well", || {
+        cluster.globalfs(&["status"]).status.success().then_some(())
+    });
 }

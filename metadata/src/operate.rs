@@ -93,6 +93,14 @@ pub enum Operation {
         /// The level.
         level: Level,
     },
+    /// The node's replica, a voter that is halted at this entry, tries to become primary and have the group skip the
+    /// entry: see [`multicast::Core::skip_entry`].
+    Skip {
+        /// The group.
+        group: GroupId,
+        /// The entry.
+        index: LogIndex,
+    },
 }
 
 impl Operation {
@@ -105,6 +113,7 @@ impl Operation {
             | Operation::Change { group, .. }
             | Operation::Force { group, .. }
             | Operation::Rebuild { group, .. }
+            | Operation::Skip { group, .. }
             | Operation::RaiseLevel { group, .. } => group,
         }
     }
@@ -124,6 +133,8 @@ pub enum Operated {
     Refused(Refusal),
     /// The replica has given its state up, and waits for a copy.
     Rebuilding,
+    /// The replica campaigns in order to skip the entry. It may fail to win.
+    Skipping,
 }
 
 /// Why nothing was done.

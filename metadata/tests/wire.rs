@@ -320,6 +320,7 @@ fn operations() -> Vec<Operation> {
     ];
     operations.extend(changes.map(|change| Operation::Change { group, change }));
     operations.push(Operation::RaiseLevel { group, level: Level(2) });
+    operations.push(Operation::Skip { group, index: LogIndex(300) });
     operations
 }
 
@@ -406,7 +407,8 @@ fn replies() -> Vec<Reply> {
     replies.push(Reply::Members(directory()));
     let operated =
         [Operated::Hosted(Incarnation(300)), Operated::Unhosted, Operated::Logged(LogIndex(300)), Operated::Rebuilding]
-            .into_iter();
+            .into_iter()
+            .chain([Operated::Skipping]);
     let refused = refusals().into_iter().map(Operated::Refused);
     replies.extend(operated.chain(refused).map(Reply::Operated));
     replies

@@ -137,7 +137,7 @@ impl Default for Limits {
             sessions_max: 65_536,
             log_bytes_max: 4 << 30,
             log_entries_max: 16 << 20,
-            skew_ms_max: 10_000,
+            skew_ms_max: crate::node_clocks::SKEW_MS_MAX,
             subscribers_max: 256,
         }
     }

@@ -22,6 +22,8 @@
 //! 11. `SendSnapshot`: see [`crate::snapshot`] for the duties of sender and receiver.
 //! 12. [`Event::UnknownGroup`]: find out who belongs to that group, and call [`Core::learn_members`]. Any node may
 //!     know; each may be asked by [`Message::AskMembers`], in the group's name.
+//! 13. If the machine fails on an entry: discard the core with its outputs, start another as in 8, and call
+//!     [`Core::halt_before`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -72,6 +74,20 @@ pub struct DeferrableInputs {
     pub persisted: bool,
     /// A [`Message::Appended`] up to this index may wait, because a quorum already has those entries.
     pub appended_through: LogIndex,
+}
+
+/// Why [`Core::skip_entry`] did nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SkipRefused {
+    /// This replica is not halted, or at another entry.
+    #[error("its replica is not halted at that entry")]
+    NotHalted,
+    /// Another replica is primary, and may be able to execute the entry.
+    #[error("its replica follows a primary")]
+    GroupLives,
+    /// This replica is no voter, or its log is unfit to lead with.
+    #[error("its replica cannot become primary")]
+    MayNotLead,
 }
 
 /// One replica of one group.
@@ -303,6 +319,65 @@ impl Core {
         self.follow_role();
     }
 
+    /// Applies nothing from the committed entry `index` on, until that is skipped or a snapshot is installed. The
+    /// replica still votes and follows, but does not lead. Call it right after [`Core::new`].
+    pub fn halt_before(&mut self, index: LogIndex) {
+        self.log.halt_before(index);
+    }
+
+    /// The entry before which this replica is halted.
+    #[must_use]
+    pub fn halted(&self) -> Option<LogIndex> {
+        self.log.halted()
+    }
+
+    /// Lets this halted voter campaign for a few election timeouts. If it wins, it logs a [`Record::Skip`] and raises
+    /// the group to [`crate::record::SKIP_LEVEL`]. The caller must ensure that every member's program knows that level.
+    ///
+    /// **Unsafe** if another replica has executed the entry: its effect is lost, even if it was acknowledged.
+    ///
+    /// # Errors
+    /// If nothing was begun.
+    pub fn skip_entry(&mut self, now: Time, index: LogIndex) -> Result<(), SkipRefused> {
+        self.see_time(now);
+        let requested = self.log.request_skip(self.now, index);
+        self.follow_role();
+        requested
+    }
+
+    /// True if the group skips the next entry. [`Core::apply_next`] must then be given a machine that changes nothing,
+    /// contributes nothing, and refuses every command.
+    #[must_use]
+    pub fn is_next_skipped(&self) -> bool {
+        self.log.is_skipped(self.order.applied().next())
+    }
+
+    /// An entry that this replica has executed and its group has skipped. The state is then not the group's.
+    #[must_use]
+    pub fn missed_skip(&self) -> Option<LogIndex> {
+        self.log.skipped().find(|index| *index <= self.order.applied() && !self.order.skipped().contains(index))
+    }
+
+    /// The record of the first entry that is not applied.
+    #[must_use]
+    pub fn next_record(&self) -> Option<&Record> {
+        self.log.next_record()
+    }
+
+    /// Sets the nanoseconds to add to the driver's time in new records; see [`crate::node_clocks`]. It is zero at
+    /// first. With `None` the only voter of a group does not begin to take commands.
+    pub fn correct_clock(&mut self, now: Time, correction_ns: Option<i64>) {
+        self.see_time(now);
+        self.log.correct_clock(correction_ns);
+        self.follow_role();
+    }
+
+    /// The configuration with which this replica was started.
+    #[must_use]
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
     /// The header to send before a copy of the current state; `None` before the first entry.
     #[must_use]
     pub fn snapshot(&self) -> Option<Snapshot> {
@@ -472,6 +547,9 @@ impl Core {
     pub fn apply_next(&mut self, now: Time, machine: &mut dyn Machine) -> Option<Applied> {
         self.see_time(now);
         let (index, record) = self.log.next_committed()?;
+        if self.log.is_skipped(index) {
+            self.order.note_skipped(index);
+        }
         let applied = self.order.apply(index, &record, machine);
         if let Change::Locked(command) = &applied.change
             && !machine.needs_contributions(command)

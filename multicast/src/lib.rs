@@ -18,6 +18,7 @@ mod log;
 pub mod machine;
 pub mod membership;
 pub mod message;
+pub mod node_clocks;
 pub mod order;
 pub mod output;
 #[cfg(feature = "explore")]

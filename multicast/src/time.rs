@@ -21,6 +21,13 @@ impl Time {
     pub fn ms_since(self, earlier: Time) -> u64 {
         self.0.saturating_sub(earlier.0) / 1_000_000
     }
+
+    /// By how many nanoseconds this time is later than `other`; negative if it is earlier.
+    #[must_use]
+    pub fn ns_ahead_of(self, other: Time) -> i64 {
+        let distance = i64::try_from(self.0.abs_diff(other.0)).unwrap_or(i64::MAX);
+        if self < other { -distance } else { distance }
+    }
 }
 
 impl Add<u64> for Time {

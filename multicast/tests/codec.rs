@@ -67,6 +67,7 @@ fn sample_records() -> Vec<Record> {
         Record::Tick { timestamp },
         Record::Config { membership: Arc::new(sample_members()) },
         Record::Level { level: Level(2) },
+        Record::Skip { index: LogIndex(300) },
     ]
 }
 

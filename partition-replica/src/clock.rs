@@ -16,8 +16,18 @@ pub struct Clock {
 impl Clock {
     /// Reads the wall clock.
     pub fn start() -> Clock {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Clock::start_at(SystemTime::now())
+    }
+
+    /// Starts from a given reading of the wall clock.
+    pub fn start_at(wall: SystemTime) -> Clock {
+        let since = wall.duration_since(UNIX_EPOCH).unwrap_or_default();
         Clock { start: since_boot(), start_ns: u64::try_from(since.as_nanos()).unwrap_or(u64::MAX) }
+    }
+
+    /// By how many nanoseconds this clock is ahead of the wall clock, which may have been set since the start.
+    pub fn ahead_of_wall_ns(&self) -> i64 {
+        self.now().ns_ahead_of(Clock::start().now())
     }
 
     /// The current time.

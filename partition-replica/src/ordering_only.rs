@@ -77,7 +77,8 @@ pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()>
         Endpoint::bind(endpoint_config(node, &me)?)?
     };
     let members = Members::open(config.node.data_dir.join(MEMBERS), &config.node.groups)?;
-    let router = Arc::new(Router::new(node.number, members));
+    let clock = Clock::start();
+    let router = Arc::new(Router::new(node.number, members, clock));
     router.open(group, mailbox.clone());
     for other in node.nodes.iter().filter(|other| other.number != me.number) {
         let _inside = runtime.enter();
@@ -86,7 +87,6 @@ pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()>
         runtime.spawn(router.clone().receive(other.number, receiver));
     }
     runtime.spawn(accept(endpoint, router.clone(), node.clone(), me.name));
-    let clock = Clock::start();
     let order = OrderState::without_rows(group);
     let core = core_config(node, group, Incarnation::GENESIS);
     let core =

@@ -7,7 +7,7 @@ use metadata::Overlay;
 use metadata::namespace::{genesis, volume};
 use multicast::core::{Core, Durable};
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
-use multicast::{Entry, OrderState};
+use multicast::{Entry, OrderState, Time};
 use replica::StateHeader;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -84,7 +84,6 @@ pub fn open_replica(
     clock: Clock,
 ) -> Result<Replica> {
     let state = db.group(info.id)?;
-    let applied = state.applied_index()?;
     match state.charter()? {
         Some(charter) => check_charter(config, info, &state, &charter)?,
         None => found_group(config, info, &state, wal)?,
@@ -93,19 +92,25 @@ pub fn open_replica(
     if found.group != info.id {
         return Err(state.damaged(format!("its rows are of group {}", found.group)));
     }
+    let core = open_core(core_config(config, info.id, incarnation), &state, wal, clock.now())?;
+    let mut header = StateHeader::of(core.order());
+    header.is_quarantined = !is_member(core.order(), info, (config.number, incarnation));
+    Ok(Replica { state, core, header })
+}
+
+/// Recovers a replica's ordering core from its stored rows and its durable log.
+pub fn open_core(config: multicast::Config, state: &GroupState, wal: &Wal, now: Time) -> Result<Core> {
+    let (group, applied) = (config.group, state.applied_index()?);
     let rows = state.order_rows()?;
-    let order = if rows.is_empty() { Ok(OrderState::new(info.id)) } else { OrderState::load(info.id, rows) };
+    let order = if rows.is_empty() { Ok(OrderState::new(group)) } else { OrderState::load(group, rows) };
     let order = order.map_err(|error| state.damaged(error.to_string()))?;
     if order.applied() != applied {
         return Err(state.damaged(format!("order at index {}, rows at {applied}", order.applied())));
     }
-    let mut header = StateHeader::of(&order);
-    header.is_quarantined = !is_member(&order, info, (config.number, incarnation));
-    let durable = durable(info.id, applied, wal)?;
-    let mut core = Core::new(clock.now(), core_config(config, info.id, incarnation), durable, order)
-        .map_err(|error| state.damaged(error.to_string()))?;
-    core.restore_committed(wal.state(info.id).committed);
-    Ok(Replica { state, core, header })
+    let durable = durable(group, applied, wal)?;
+    let mut core = Core::new(now, config, durable, order).map_err(|error| state.damaged(error.to_string()))?;
+    core.restore_committed(wal.state(group).committed);
+    Ok(core)
 }
 
 /// True if the replica is a member of its group as of `order`. A non-member's state may be empty and is not served.

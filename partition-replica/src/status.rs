@@ -58,6 +58,18 @@ pub struct NodeStatus {
     /// The sessions that were opened at this node and not closed.
     #[serde(default)]
     pub sessions: Vec<SessionStatus>,
+    /// How its clock compares with others.
+    #[serde(default)]
+    pub clock: ClockStatus,
+}
+
+/// By how many ms a node's clock is ahead of others; negative if it is behind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockStatus {
+    /// Of the median of all nodes' clocks.
+    pub ahead_of_cluster_ms: i64,
+    /// Of its machine's wall clock, which the node reads only at its start.
+    pub ahead_of_machine_ms: i64,
 }
 
 /// A session of a mount or a tool.
@@ -169,8 +181,8 @@ pub struct GroupStatus {
     pub group: u16,
     /// The group's name.
     pub name: String,
-    /// `primary`, `recovering` (primary, not up to date yet), `follower`, `candidate` or `quarantined`; or `late` if
-    /// the replica did not report in time, in which case only `group` and `name` are set.
+    /// `primary`, `recovering` (primary, not up to date yet), `follower`, `candidate`, `quarantined` or `halted`; or
+    /// `late` if the replica did not report in time, in which case only `group` and `name` are set.
     pub role: String,
     /// The node number of the last known primary.
     pub primary: Option<u32>,
@@ -219,6 +231,9 @@ pub struct GroupStatus {
     /// The group's time at the applied index, in ns since 1970.
     #[serde(default)]
     pub time_ns: u64,
+    /// By how many ms that time is ahead of the cluster's clocks. File times stand still for so long.
+    #[serde(default)]
+    pub time_ahead_ms: u64,
     /// State digest at the applied index, in hexadecimal.
     pub digest: String,
     /// Digests at recent indexes that are multiples of [`replica::DIGEST_INTERVAL`], for comparison between voters.
@@ -247,12 +262,55 @@ pub struct GroupStatus {
     /// Deleted inodes and closed sessions whose rows are still being removed in steps.
     #[serde(default)]
     pub removals_left: u64,
-    /// The reason for the replica's quarantine, if its state has diverged from its group's.
+    /// Why the replica serves nothing: its state has diverged from its group's, or it is halted.
     #[serde(default)]
     pub quarantine: Option<String>,
+    /// The entry that the replica cannot execute, if any.
+    #[serde(default)]
+    pub halt: Option<HaltStatus>,
+    /// The entries that operators have had the group skip.
+    #[serde(default)]
+    pub skipped: Vec<u64>,
     /// One entry for each region that gets copies of the group's blobs, or has got some.
     #[serde(default)]
     pub missing_copies: Vec<MissingCopies>,
+}
+
+impl GroupStatus {
+    /// True if this replica's state is its group's as of the entry `index` or later.
+    #[must_use]
+    pub fn has_executed(&self, index: u64) -> bool {
+        self.applied_index >= index && self.role != "quarantined"
+    }
+}
+
+/// A log entry that a replica cannot execute.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HaltStatus {
+    /// The entry's index.
+    pub index: u64,
+    /// The name of its operation, such as `Rename`, or else of its record, such as `Tick`.
+    pub operation: String,
+    /// The names and inodes that the operation refers to.
+    pub subjects: Vec<String>,
+    /// The id of its command, if it has one.
+    pub command: Option<String>,
+    /// The command's groups.
+    pub destinations: Vec<u16>,
+    /// The command's groups have decided on it, so the others execute their parts whatever happens here.
+    pub is_decided: bool,
+    /// The error, or the message of the panic.
+    pub problem: String,
+}
+
+impl std::fmt::Display for HaltStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "it cannot execute entry {}, {}", self.index, self.operation)?;
+        if !self.subjects.is_empty() {
+            write!(f, " ({})", self.subjects.join(", "))?;
+        }
+        write!(f, ": {}", self.problem)
+    }
 }
 
 /// The copies of a group's blobs that a region lacks.
@@ -411,6 +469,7 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
             .map(|&(group, since)| SilentGroup { group: group.0, elapsed_ms: now.ms_since(since) })
             .collect(),
         sessions: core.order().sessions().count(),
+        skipped: core.order().skipped().iter().map(|index| index.0).collect(),
         ..GroupStatus::default()
     }
 }

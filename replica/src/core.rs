@@ -1,5 +1,7 @@
 //! The replica's state machine, free of I/O.
 
+mod halt;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -31,7 +33,7 @@ const TICK_PAUSE_MS: u64 = 20;
 
 /// Housekeeping runs every second; a gap longer than this means that the process or machine was suspended.
 const ASLEEP_MS: u64 = 5_000;
-/// How often a quarantined replica asks for a copy of its group's state.
+/// How often a quarantined or halted replica asks for a copy of its group's state.
 const ASK_COPY_PAUSE_MS: u64 = 1000;
 
 /// A replica's settings beyond those of its ordering core.
@@ -126,8 +128,12 @@ pub struct ReplicaCore<T: Ticket> {
     digests: Digests,
     /// The reason for the replica's quarantine, if any.
     quarantine: Option<String>,
-    /// When a quarantined replica next requests a copy.
+    /// When a quarantined or halted replica next requests a copy.
     ask_copy_at: Time,
+    /// The entry that the namespace is executing, or has failed on.
+    executing: Option<LogIndex>,
+    /// Bytes of entries received since the replica halted.
+    backlog_bytes: usize,
     executed: u64,
     /// When to check for deferred deletes, and to log a tick if there are any.
     tick_at: Option<Time>,
@@ -152,6 +158,8 @@ impl<T: Ticket> ReplicaCore<T> {
             digests: Digests::default(),
             quarantine: None,
             ask_copy_at: Time::default(),
+            executing: None,
+            backlog_bytes: 0,
             executed: 0,
             tick_at: None,
             progress_at: None,
@@ -190,7 +198,7 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Handles a message from another replica. The driver has authenticated `from`.
     pub fn handle_message(&mut self, now: Time, from: (GroupId, ReplicaId), message: Message) {
         match message {
-            _ if self.quarantine.is_some() => {}
+            _ if self.quarantine.is_some() || self.exceeds_backlog(&message) => {}
             Message::Digest { index, digest } => self.handle_digest(now, from, index, digest),
             Message::AskCopy { incarnation, applied } => self.handle_ask_copy(now, from, incarnation, applied),
             message => self.ordering.handle_message(now, from, message),
@@ -273,6 +281,11 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.hand_over(now)
     }
 
+    /// Corrects the time of new records: see [`Core::correct_clock`].
+    pub fn correct_clock(&mut self, now: Time, correction_ns: Option<i64>) {
+        self.ordering.correct_clock(now, correction_ns);
+    }
+
     /// Records another group's membership: see [`Core::learn_members`].
     pub fn learn_members(&mut self, now: Time, group: GroupId, members: Membership) {
         self.ordering.learn_members(now, group, members);
@@ -300,15 +313,20 @@ impl<T: Ticket> ReplicaCore<T> {
 
     /// Queues a linearizable read, which must see everything executed before now.
     pub fn handle_linearize(&mut self, read: PendingRead<T>) {
-        match &self.quarantine {
-            Some(_) => self.waiting.reply(read.ticket, Reply::UnknownGroup { group: self.config.group }),
-            None => self.linearize.push(read),
+        match self.needs_copy() {
+            true => self.waiting.reply(read.ticket, Reply::UnknownGroup { group: self.config.group }),
+            false => self.linearize.push(read),
         }
     }
 
-    /// Returns the ticket, unless the replica is quarantined; then it sends the client elsewhere.
+    /// True if the replica is quarantined or halted.
+    fn needs_copy(&self) -> bool {
+        self.quarantine.is_some() || self.halted().is_some()
+    }
+
+    /// Returns the ticket, unless the replica is quarantined or halted; then it sends the client elsewhere.
     fn admit(&mut self, ticket: T) -> Option<T> {
-        if self.quarantine.is_none() {
+        if !self.needs_copy() {
             return Some(ticket);
         }
         self.waiting.reply(ticket, Reply::UnknownGroup { group: self.config.group });
@@ -320,8 +338,10 @@ impl<T: Ticket> ReplicaCore<T> {
     /// # Errors
     /// If the state cannot be read.
     pub fn handle_turn(&mut self, now: Time, store: &impl Store) -> Result<(), Error> {
-        if self.quarantine.is_some() {
+        if self.needs_copy() {
             self.ask_copy(now);
+        }
+        if self.quarantine.is_some() {
             return Ok(());
         }
         self.append_barrier(now);
@@ -387,7 +407,8 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.quarantine.is_some() {
             return Some(self.ask_copy_at);
         }
-        self.ordering.poll_timeout().into_iter().chain(self.tick_at).chain(self.progress_at).min()
+        let ask_copy_at = self.halted().map(|_| self.ask_copy_at);
+        self.ordering.poll_timeout().into_iter().chain(self.tick_at).chain(self.progress_at).chain(ask_copy_at).min()
     }
 
     /// The driver's next action.
@@ -426,20 +447,32 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Executes a batch of committed entries, if there are any.
     ///
     /// # Errors
-    /// If the state is unreadable or corrupt; the replica must stop.
+    /// If the state is unreadable or corrupt. After that, or a panic, the driver must stop the replica or, if there is
+    /// a [`ReplicaCore::failed_entry`], call [`ReplicaCore::halt`].
     pub fn execute<B: Store>(
         &mut self,
         now: Time,
         store: &B,
         apply: &mut impl Apply,
     ) -> Result<Option<AppliedBatch>, Error> {
-        if self.quarantine.is_some() || !self.ordering.can_apply() {
+        if self.quarantine.is_some() || self.has_missed_skip(now) || !self.ordering.can_apply() {
             return Ok(None);
         }
         let mut namespace = Namespace::open(self.config.group, Overlay::new(store)?)?;
         let mut batch = Batch::default();
         while batch.entries.len() < self.config.batch_entries_max {
-            let Some(applied) = apply.apply_next(&mut self.ordering, now, &mut namespace) else { break };
+            let applied = if self.ordering.is_next_skipped() {
+                self.ordering.apply_next(now, &mut halt::Refusing)
+            } else {
+                self.executing = Some(self.ordering.order().applied().next());
+                apply.apply_next(&mut self.ordering, now, &mut namespace)
+            };
+            if let Some(error) = namespace.failure() {
+                // Pass the error on unchanged: corrupt rows and a full disk need different handling.
+                return Err(error.clone());
+            }
+            self.executing = None;
+            let Some(applied) = applied else { break };
             if applied.index.0.is_multiple_of(self.config.digest_interval) {
                 self.broadcast_digest(applied.index, namespace.store().digest());
             }
@@ -447,10 +480,6 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         if batch.entries.is_empty() {
             return Ok(None);
-        }
-        if let Some(error) = namespace.failure() {
-            // Pass the error on unchanged: corrupt rows and a full disk need different handling.
-            return Err(error.clone());
         }
         if self.is_diverged(now) {
             return Ok(None);
@@ -656,6 +685,12 @@ impl<T: Ticket> ReplicaCore<T> {
         self.quarantine = Some(why.clone());
         // Step down, so that a copy from the next primary is not refused.
         self.ordering.step_down(now);
+        self.dismiss_clients();
+        self.outputs.push_back(Output::Quarantine(why));
+    }
+
+    /// Sends all waiting clients elsewhere.
+    fn dismiss_clients(&mut self) {
         let group = self.config.group;
         // Some of these updates are logged, and the next primary may still execute them.
         self.waiting.reject_all(|| Reply::NotPrimary { group, primary: None });
@@ -663,7 +698,6 @@ impl<T: Ticket> ReplicaCore<T> {
         for read in barriers.chain(self.linearize.drain(..)) {
             self.waiting.reply(read.ticket, Reply::UnknownGroup { group });
         }
-        self.outputs.push_back(Output::Quarantine(why));
     }
 
     /// Requests a copy from all members; only the primary responds.
@@ -680,7 +714,7 @@ impl<T: Ticket> ReplicaCore<T> {
         }
     }
 
-    /// Handles a quarantined member's request for a copy.
+    /// Handles a quarantined or halted member's request for a copy.
     fn handle_ask_copy(&mut self, now: Time, from: (GroupId, ReplicaId), incarnation: Incarnation, applied: LogIndex) {
         let is_member = from.0 == self.config.group && self.ordering.membership().has(from.1, incarnation);
         if !is_member || !self.ordering.is_ready() {

@@ -1,8 +1,10 @@
 //! `globalfs status`: collects every node's status and derives the health of the groups.
 
 mod alarms;
+mod clocks;
 mod copies;
 mod following;
+mod halts;
 mod lag;
 mod links;
 mod metrics;
@@ -33,8 +35,9 @@ use crate::units::{ByteSize, TimeSpan};
   globalfs status --json | jq '.groups[] | {name, primary, lag}'
   globalfs status --metrics >/var/lib/node_exporter/globalfs.prom
 
-Exit code 0 if all is well; 5 if a node is down, a group has no primary, a region's bucket or a copy fails, a region \
-lags by more than `timeouts.lag` or was given up, or nodes cannot reach each other; 4 if no node answers.")]
+Exit code 0 if all is well; 5 if a node is down, a group has no primary, a replica is halted or quarantined, a node's \
+clock is wrong, a region's bucket or a copy fails, a region lags by more than `timeouts.lag` or was given up, or nodes \
+cannot reach each other; 4 if no node answers.")]
 pub struct StatusArgs {
     /// Print one JSON object: `nodes` with each node's full status, `groups` as their primaries see them
     #[arg(long)]
@@ -212,7 +215,7 @@ fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
 fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> serde_json::Value {
     let (unreachable, alarms) = (links::as_json(&links::broken(nodes)), alarms::all(cluster, nodes, groups));
     let (regions, lags) = (following::as_json(cluster, groups), lag::as_json(&lag::all(cluster, nodes, groups)));
-    let nodes: Vec<_> = nodes
+    let reports: Vec<_> = nodes
         .iter()
         .map(|node| {
             let (status, problem) = match &node.answer {
@@ -237,12 +240,12 @@ fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
                 "lag": lag(cluster, view), "voters_up": view.voters_up, "digests_agree": view.digests_agree,
                 "unfinished": best.map(|best| &best.unfinished),
                 "held": best.map(|best| &best.held), "held_count": best.map(|best| best.held_count),
-                "silent_groups": best.map(|best| &best.silent_groups),
+                "silent_groups": best.map(|best| &best.silent_groups), "halted": halts::as_json(nodes, view.group.id.0),
             })
         })
         .collect();
     json!({
-        "schema": 1, "cluster": cluster.name, "regions": regions, "nodes": nodes, "groups": groups,
+        "schema": 1, "cluster": cluster.name, "regions": regions, "nodes": reports, "groups": groups,
         "unreachable": unreachable, "region_lag": lags, "alarms": alarms,
     })
 }
@@ -278,6 +281,15 @@ fn as_tables(
     text.push_str(&copies(cluster, nodes));
     text.push_str(&connectivity(nodes));
     text.push_str(&remarks(nodes));
+    for (what, action) in halts::findings(nodes) {
+        text.push_str(&format!("\n{}\n{action}\n", red(&what)));
+    }
+    for (what, action) in clocks::problems(nodes) {
+        text.push_str(&format!("\n{}\n{action}\n", red(&what)));
+    }
+    for (what, action) in clocks::warnings(nodes, groups) {
+        text.push_str(&format!("\n{}\n{action}\n", yellow(&what)));
+    }
     for view in groups.iter().filter(|view| !view.digests_agree) {
         text.push_str(&red(&format!("group {}: the voters' states differ\n", view.group.name)));
     }
@@ -304,7 +316,7 @@ fn silences(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
 
 /// The node's quarantined replicas, as group name and reason.
 fn quarantined<'a>(node: &'a NodeReport<'_>) -> Vec<(&'a str, &'a str)> {
-    let groups = node.answer.iter().flat_map(|status| &status.groups);
+    let groups = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.halt.is_none());
     groups.filter_map(|group| Some((group.name.as_str(), group.quarantine.as_deref()?))).collect()
 }
 

@@ -114,7 +114,7 @@ impl Engine {
     }
 
     /// The nodes to ask: near learners, lagging voters and one connected node. In doubt all connected nodes, and all
-    /// nodes if no voter of some group can be reached.
+    /// nodes if no voter of some group can be read: a far learner may be.
     fn informants(&self, in_doubt: bool) -> BTreeSet<ReplicaId> {
         let routes = || self.core().groups().values().map(|group| group.route());
         let mut asked: BTreeSet<ReplicaId> = routes().flat_map(|route| route.near_learners()).collect();
@@ -125,7 +125,8 @@ impl Engine {
             asked.extend(connected().next());
             return asked;
         }
-        let is_lost = routes().any(|route| route.voters().iter().all(|id| !self.may_be_up(*id)));
+        let is_lost =
+            routes().any(|route| route.voters().iter().all(|&id| !self.may_be_up(id) || route.is_lagging(id)));
         match is_lost {
             true => asked.extend(links.iter().map(|link| link.node.number)),
             false => asked.extend(connected()),

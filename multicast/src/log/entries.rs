@@ -15,6 +15,26 @@ pub(crate) struct Entries {
     /// The index before the first entry.
     before: LogIndex,
     len_bytes: usize,
+    /// The `Skip` records that were loaded or pushed, applied or not.
+    skips: Vec<Skip>,
+}
+
+/// A [`Record::Skip`] in the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Skip {
+    /// The record's own index.
+    pub(crate) record: LogIndex,
+    /// The entry that it skips.
+    pub(crate) target: LogIndex,
+}
+
+impl Skip {
+    fn of(at: LogIndex, record: &Record) -> Option<Skip> {
+        match *record {
+            Record::Skip { index } if index < at => Some(Skip { record: at, target: index }),
+            _ => None,
+        }
+    }
 }
 
 /// An entry together with its decoded record.
@@ -50,13 +70,16 @@ impl Entries {
         }
         let unapplied = entries.iter().filter(|entry| entry.index > applied);
         let records = unapplied.map(|entry| Record::decode(&entry.record)).collect::<Result<_, _>>()?;
-        Ok(Entries { entries: entries.into(), records, before: LogIndex(first.0 - 1), len_bytes })
+        let before = LogIndex(first.0 - 1);
+        let mut loaded = Entries { entries: entries.into(), records, before, len_bytes, skips: Vec::new() };
+        loaded.skips = loaded.unapplied().filter_map(|(index, record)| Skip::of(index, record)).collect();
+        Ok(loaded)
     }
 
     /// Restarts the log with `entry`, which is already applied.
     pub(crate) fn begin_at(entry: Entry) -> Self {
         let (before, len_bytes) = (LogIndex(entry.index.0 - 1), entry.len_bytes());
-        Entries { entries: VecDeque::from([entry]), records: VecDeque::new(), before, len_bytes }
+        Entries { entries: VecDeque::from([entry]), records: VecDeque::new(), before, len_bytes, skips: Vec::new() }
     }
 
     /// The end of the log.
@@ -75,6 +98,10 @@ impl Entries {
     /// The records that are not applied, with their indexes.
     pub(crate) fn unapplied(&self) -> impl Iterator<Item = (LogIndex, &Record)> {
         (self.applied().0 + 1..).map(LogIndex).zip(&self.records)
+    }
+
+    pub(crate) fn skips(&self) -> &[Skip] {
+        &self.skips
     }
 
     /// Takes the next record out, to be applied.
@@ -129,6 +156,7 @@ impl Entries {
     pub(crate) fn push(&mut self, slot: Slot) {
         assert_eq!(slot.entry.index, self.last().index.next(), "a log has no holes");
         self.len_bytes += slot.entry.len_bytes();
+        self.skips.extend(Skip::of(slot.entry.index, &slot.record));
         self.entries.push_back(slot.entry);
         self.records.push_back(slot.record);
     }
@@ -142,6 +170,7 @@ impl Entries {
             self.records.pop_back();
             self.len_bytes -= entry.len_bytes();
         }
+        self.skips.retain(|skip| skip.record < index);
         before_bytes - self.len_bytes
     }
 

@@ -39,6 +39,7 @@ impl Replicator {
             self.become_follower(Some(from));
         }
         self.primary_heard = Some(self.now);
+        self.withdraw_skip_request();
         self.expect_primary();
         self.send_clock(from);
         if !self.matches(previous) {

@@ -66,6 +66,7 @@ impl Replicator {
         self.applied = index;
         self.entries.skip_applied(index);
         self.too_far_behind = None;
+        self.halt = None;
         self.entries.trim(index, self.everywhere, self.limits.log_tail_bytes);
         self.memberships = Memberships::new(Arc::clone(membership.unwrap_or(&self.genesis)), index);
         self.find_memberships();

@@ -54,6 +54,7 @@ impl Replicator {
     pub(super) fn may_lead(&self) -> bool {
         self.expelled.is_none()
             && self.too_far_behind.is_none()
+            && !self.is_stuck()
             && self.membership().is_voter(self.me, self.incarnation)
             && !self.is_older_than_forced(self.promised)
     }

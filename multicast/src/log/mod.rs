@@ -10,6 +10,7 @@ mod disk;
 mod election;
 mod entries;
 mod follower;
+mod halt;
 mod install;
 mod members;
 mod primary;
@@ -37,6 +38,7 @@ use clocks::Clocks;
 use disk::Disk;
 use election::{Candidate, Probing};
 use entries::{Entries, Slot};
+use halt::Halt;
 use primary::Primary;
 use size::LogSize;
 
@@ -107,6 +109,7 @@ pub(crate) struct Replicator {
     too_far_behind: Option<LogIndex>,
     /// The ballot whose log contradicts what is committed here.
     contradicted: Option<Ballot>,
+    halt: Option<Halt>,
     outputs: VecDeque<Output>,
     #[cfg(feature = "explore")]
     planted: Option<Planted>,
@@ -195,6 +198,7 @@ impl Replicator {
             acknowledged: None,
             too_far_behind: None,
             contradicted: None,
+            halt: None,
             outputs: VecDeque::new(),
             #[cfg(feature = "explore")]
             planted: None,
@@ -331,15 +335,20 @@ impl Replicator {
     }
 
     pub(crate) fn can_apply(&self) -> bool {
-        self.applied < self.committed.min(self.disk.durable())
+        self.applied < self.committed.min(self.disk.durable()) && !self.is_held_back(self.applied.next())
+    }
+
+    /// The record of the first entry that is not applied.
+    pub(crate) fn next_record(&self) -> Option<&Record> {
+        self.entries.unapplied().next().map(|(_, record)| record)
     }
 
     /// The next entry to apply: committed, and on this disk, so that a state never outlives its log.
     pub(crate) fn next_committed(&mut self) -> Option<(LogIndex, Record)> {
-        let index = self.applied.next();
-        if index > self.committed.min(self.disk.durable()) {
+        if !self.can_apply() {
             return None;
         }
+        let index = self.applied.next();
         let record = self.entries.take_record().expect("what is not applied is in memory");
         self.applied = index;
         self.memberships.applied(index);
@@ -499,6 +508,11 @@ impl Replicator {
     /// The time for new records. None while too few voters' clocks are known.
     pub(crate) fn trusted_time(&self, now: Time) -> Option<Time> {
         self.clocks.trusted(now)
+    }
+
+    /// See [`crate::Core::correct_clock`].
+    pub(crate) fn correct_clock(&mut self, correction_ns: Option<i64>) {
+        self.clocks.correct(correction_ns);
     }
 
     /// The oldest entry still available, if the entries that this voter needs were dropped.

@@ -245,6 +245,7 @@ impl Replicator {
         self.follow_membership();
         self.outputs.push_back(Output::Event(Event::BecamePrimary { ballot }));
         self.append(first);
+        self.append_requested_skip();
     }
 
     pub(super) fn handle_appended(&mut self, from: (ReplicaId, Incarnation), ballot: Ballot, matched: LogIndex) {

@@ -7,7 +7,7 @@ mod reply_rows;
 pub mod rows;
 mod sessions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -49,6 +49,8 @@ pub struct OrderState {
     /// `None` while the founding membership holds.
     membership: Option<Arc<Membership>>,
     level: Level,
+    /// The entries that were applied without the machine; see [`Record::Skip`].
+    skipped: BTreeSet<LogIndex>,
     /// The snapshot from which this state was installed, if any.
     copied: Option<Arc<Snapshot>>,
     /// The rows changed since the last drain.
@@ -132,6 +134,7 @@ impl OrderState {
             locks: Locks::default(),
             membership: None,
             level: Level::FIRST,
+            skipped: BTreeSet::new(),
             copied: None,
             dirty: DirtyRows::default(),
             reply_rows: ReplyRows::default(),
@@ -154,7 +157,7 @@ impl OrderState {
         self.applied = index;
         self.dirty.insert(RowKey::Meta);
         let (change, reply) = match record {
-            Record::Noop => (Change::Nothing, None),
+            Record::Noop | Record::Skip { .. } => (Change::Nothing, None),
             Record::Single { command, timestamp } => self.apply_single(command, *timestamp, machine),
             Record::Prepare { command, timestamp } => self.apply_prepare(command, *timestamp),
             Record::Commit { id, timestamp } => self.apply_commit(*id, *timestamp, machine),
@@ -515,6 +518,17 @@ impl OrderState {
     #[must_use]
     pub fn level(&self) -> Level {
         self.level
+    }
+
+    /// The entries that were skipped at an operator's request.
+    #[must_use]
+    pub fn skipped(&self) -> &BTreeSet<LogIndex> {
+        &self.skipped
+    }
+
+    pub(crate) fn note_skipped(&mut self, index: LogIndex) {
+        self.skipped.insert(index);
+        self.dirty.insert(RowKey::Skipped);
     }
 
     /// The group.

@@ -24,6 +24,8 @@ pub(super) enum RowKey {
     Members,
     /// `e` session: it has ended.
     Ended(SessionId),
+    /// `k`: the skipped entries, if there are any.
+    Skipped,
     /// `m`: applied index, clock, dependencies.
     Meta,
     /// `o` id: settled, other destinations may ask.
@@ -113,7 +115,7 @@ impl RowKey {
             RowKey::Settled(id) | RowKey::Prepared(id) => &[id.session.0, id.sequence],
             RowKey::Replies(index) => &[index.0],
             RowKey::Ended(session) | RowKey::Session(session) => &[session.0],
-            RowKey::Copied | RowKey::Members | RowKey::Meta | RowKey::Level => &[],
+            RowKey::Copied | RowKey::Members | RowKey::Skipped | RowKey::Meta | RowKey::Level => &[],
         };
         let mut key = Vec::with_capacity(1 + 8 * words.len());
         key.push(self.tag());
@@ -126,6 +128,7 @@ impl RowKey {
             RowKey::Copied => b'b',
             RowKey::Members => b'c',
             RowKey::Ended(_) => b'e',
+            RowKey::Skipped => b'k',
             RowKey::Meta => b'm',
             RowKey::Settled(_) => b'o',
             RowKey::Prepared(_) => b'p',
@@ -148,6 +151,7 @@ impl RowKey {
             b'e' => expect_len(8).and_then(|()| word(0)).map(|session| RowKey::Ended(SessionId(session))),
             b'b' => expect_len(0).map(|()| RowKey::Copied),
             b'c' => expect_len(0).map(|()| RowKey::Members),
+            b'k' => expect_len(0).map(|()| RowKey::Skipped),
             b'm' => expect_len(0).map(|()| RowKey::Meta),
             b'o' => expect_len(16).and_then(|()| id()).map(RowKey::Settled),
             b'p' => expect_len(16).and_then(|()| id()).map(RowKey::Prepared),
@@ -181,6 +185,7 @@ impl OrderState {
                     }
                     state.membership = Some(Arc::new(membership));
                 }
+                RowKey::Skipped => state.skipped = decode_value(&value)?,
                 RowKey::Level => state.level = decode_value(&value)?,
                 RowKey::Session(session) => {
                     let (opened, floor) = decode_value(&value)?;
@@ -257,8 +262,9 @@ impl OrderState {
         let ended = self.ended.keys().map(|&session| RowKey::Ended(session));
         let members = self.membership.iter().map(|_| RowKey::Members);
         let level = (self.level > Level::FIRST).then_some(RowKey::Level);
-        let keys =
-            members.chain(level).chain([RowKey::Meta]).chain(ended).chain(sessions).chain(prepared).chain(settled);
+        let skipped = (!self.skipped.is_empty()).then_some(RowKey::Skipped);
+        let single = members.chain(level).chain(skipped).chain([RowKey::Meta]);
+        let keys = single.chain(ended).chain(sessions).chain(prepared).chain(settled);
         let rows = keys.flat_map(|key| [key.encode(), self.row(key).unwrap_or_default()]);
         rows.chain(replies).fold(0, |hash, bytes| xxh3_64_with_seed(&bytes, hash))
     }
@@ -268,6 +274,7 @@ impl OrderState {
             RowKey::Copied => self.copied.as_deref().map(encode_value),
             RowKey::Members => self.membership.as_deref().map(encode_value),
             RowKey::Level => (self.level > Level::FIRST).then(|| encode_value(&self.level)),
+            RowKey::Skipped => (!self.skipped.is_empty()).then(|| encode_value(&self.skipped)),
             RowKey::Meta => Some(encode_value(&Meta {
                 applied: self.applied,
                 clock: self.clock,

@@ -1,6 +1,8 @@
 //! The thread of one replica. It decides nothing: each turn it hands all inputs to the [`ReplicaCore`], persists and
 //! sends the core's outputs, applies committed entries to the store in batches, and notifies the clients.
 
+mod halt;
+
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -10,8 +12,9 @@ use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
 use multicast::{Entry, Event, InstallRefused, Time, Writes};
 use net::Endpoint;
 use parking_lot::Mutex;
-use replica::{Leases, LogEvent, Output, Plain, ReplicaCore};
+use replica::{Leases, LogEvent, Output, ReplicaCore};
 
+use self::halt::{Execution, Tokens};
 use super::mailbox::{Input, Mailbox};
 use super::view::{View, tell};
 use crate::clock::Clock;
@@ -24,7 +27,7 @@ use crate::recovery::is_member;
 use crate::request_log;
 use crate::server::client::Ticket;
 use crate::server::peers::{Outbox, Router};
-use crate::status::{GroupStatus, MissingCopies};
+use crate::status::{GroupStatus, HaltStatus, MissingCopies};
 use crate::storage::state::GroupState;
 use crate::storage::wal::{Wal, WalRecord};
 
@@ -90,11 +93,15 @@ pub struct Driver {
     history: History,
     /// When a primary was last heard from, or this replica was one.
     heard: Time,
+    /// The entry that this replica cannot execute.
+    halt: Option<HaltStatus>,
+    tokens: Tokens,
 }
 
 impl Driver {
     /// Wraps a recovered replica.
-    pub fn new(parts: DriverParts) -> Driver {
+    pub fn new(mut parts: DriverParts) -> Driver {
+        parts.core.correct_clock(parts.clock.now(), parts.router.clock_correction_ns());
         let is_outsider = parts.view.is_closed() && parts.core.quarantine().is_none();
         let outbox = Outbox::new(parts.group);
         let (mut history, heard) = (History::default(), parts.clock.now());
@@ -108,6 +115,8 @@ impl Driver {
             leaving: None,
             history,
             heard,
+            halt: None,
+            tokens: Tokens::default(),
             parts,
         }
     }
@@ -118,7 +127,11 @@ impl Driver {
         while !self.stop {
             let timeout = self.timeout();
             self.parts.mailbox.take(&mut inputs, timeout, self.parts.core.ordering().unhurried());
-            self.turn(&mut inputs)?;
+            match self.turn(&mut inputs) {
+                // The log has ended, and reports its own failure if it had one.
+                Err(Error::Stopping) => break,
+                turned => turned?,
+            }
         }
         Ok(())
     }
@@ -147,6 +160,7 @@ impl Driver {
         self.more = true;
         for _ in 0..ROUNDS_MAX {
             let said = self.do_outputs()?;
+            self.resume_if_due();
             let applied = self.apply()?;
             if !said && !applied {
                 self.more = false;
@@ -165,7 +179,11 @@ impl Driver {
                     self.heard = now;
                 }
             }
-            Input::Persisted(token) => core.handle_persisted(now, token),
+            Input::Persisted(number) => {
+                if let Some(token) = self.tokens.token(number) {
+                    core.handle_persisted(now, token);
+                }
+            }
             Input::Submit { command, ticket } => {
                 request_log::dequeued(self.parts.group, &ticket);
                 core.handle_update(now, command, ticket);
@@ -208,6 +226,11 @@ impl Driver {
                 let raised = self.unless_quarantined(|core| core.raise_level(now, level).map_err(Refusal::Change));
                 ticket.reply(Reply::Operated(raised.map_or_else(Operated::Refused, Operated::Logged)));
             }
+            Input::Skip { index, ticket } => {
+                let begun = core.skip_entry(now, index);
+                ticket.reply(Reply::Operated(begun.map_or_else(Operated::Refused, |()| Operated::Skipping)));
+            }
+            Input::ClockCorrected => core.correct_clock(now, self.parts.router.clock_correction_ns()),
             Input::Members { group, members } => core.learn_members(now, group, members),
             Input::Leave { members, reply } => {
                 core.hear_removal(now, &members);
@@ -300,16 +323,20 @@ impl Driver {
             self.parts.core.handle_persisted(self.parts.clock.now(), token);
             return true;
         }
-        let mailbox = self.parts.mailbox.clone();
-        self.parts.wal.submit(records, Box::new(move || mailbox.push(Input::Persisted(token))));
+        let (mailbox, number) = (self.parts.mailbox.clone(), self.tokens.number(token));
+        self.parts.wal.submit(records, Box::new(move || mailbox.push(Input::Persisted(number))));
         false
     }
 
     /// Applies a batch of committed entries; true if there was one. Reads are blocked while clients are notified and
     /// the state is written. Clients go first: they are waiting, and the entries are already safe in the log.
     fn apply(&mut self) -> Result<bool> {
+        let mut step = match self.execute()? {
+            Execution::Idle => return Ok(false),
+            Execution::Batch(step) => step,
+            Execution::Failed(index, problem) => return self.halt(index, problem).map(|()| true),
+        };
         let DriverParts { group, core, state, view, clock, .. } = &mut self.parts;
-        let Some(mut step) = core.execute(clock.now(), state, &mut Plain).map_err(damaged)? else { return Ok(false) };
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
         request_log::applied(*group, &step);
@@ -390,7 +417,8 @@ impl Driver {
         router.learn_members(*group, *group, members);
         // The state may lag behind a removal that peers have reported.
         let is_outsider = !is_member(order, info, *me) || core.ordering().is_expelled();
-        if is_outsider == std::mem::replace(&mut self.is_outsider, is_outsider) || core.quarantine().is_some() {
+        let stays_closed = core.quarantine().is_some() || core.halted().is_some();
+        if is_outsider == std::mem::replace(&mut self.is_outsider, is_outsider) || stays_closed {
             return;
         }
         if is_outsider {
@@ -489,6 +517,8 @@ impl Driver {
     }
 
     fn housekeep(&mut self, now: Time, is_log_scarce: bool) {
+        // The wait for other nodes' clocks may have ended.
+        self.parts.core.correct_clock(now, self.parts.router.clock_correction_ns());
         self.parts.core.handle_housekeeping(now, &self.parts.leases.lock());
         let keep = self.parts.core.log_needed_from(self.parts.state.flushed_index(), is_log_scarce);
         let trimmed = self.parts.wal.state(self.parts.group).trimmed.0;
@@ -521,7 +551,12 @@ impl Driver {
         status.quarantine = core.quarantine().map(str::to_owned);
         if core.quarantine().is_some() {
             status.role = "quarantined".into();
+        } else if let Some(halt) = &self.halt {
+            (status.role, status.quarantine, status.halt) =
+                ("halted".into(), Some(halt.to_string()), Some(halt.clone()));
         }
+        let corrected = now.0.saturating_add_signed(self.parts.router.clock_correction_ns().unwrap_or(0));
+        status.time_ahead_ms = Time(status.time_ns).ms_since(Time(corrected));
         status.removals_left = metadata::namespace::left_for_later(&self.parts.state).unwrap_or_default();
         status.missing_copies = MissingCopies::of(&self.parts.state).unwrap_or_default();
         status

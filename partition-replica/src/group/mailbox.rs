@@ -86,6 +86,10 @@ pub enum Input {
     },
     /// An operator raises the group's level; all members support the new one.
     RaiseLevel { level: Level, ticket: Ticket },
+    /// An operator has the group skip the entry at which this replica is halted.
+    Skip { index: LogIndex, ticket: Ticket },
+    /// The correction of the node's clock has changed.
+    ClockCorrected,
     /// Another replica on this node has learned a group's membership.
     Members { group: GroupId, members: Membership },
     /// Asks whether this replica may be deleted, which requires that it is not a member.
@@ -115,6 +119,7 @@ impl Input {
                 | Input::Force { .. }
                 | Input::Rebuild { .. }
                 | Input::RaiseLevel { .. }
+                | Input::Skip { .. }
         )
     }
 
@@ -137,6 +142,8 @@ impl Input {
             | Input::Force { .. }
             | Input::Rebuild { .. }
             | Input::RaiseLevel { .. }
+            | Input::Skip { .. }
+            | Input::ClockCorrected
             | Input::Members { .. }
             | Input::Leave { .. }
             | Input::Stop => false,
@@ -150,6 +157,7 @@ impl Input {
             | Input::Change { ticket, .. }
             | Input::Force { ticket, .. }
             | Input::Rebuild { ticket, .. }
+            | Input::Skip { ticket, .. }
             | Input::RaiseLevel { ticket, .. } => ticket,
             Input::Linearize(read) => read.ticket,
             _ => return,

@@ -75,6 +75,7 @@ impl NodeContext {
                 tracing::warn!(%error, "cannot record the new data format; check the disk, and do not downgrade");
             }
             self.wal.mark();
+            self.router.ask_for_clocks();
             self.mirrors.expire(self.config.timeouts.session_lease);
             self.leases.lock().forget_silent(self.clock.now(), 2 * lease_ms(&self.config));
             // An absent voter may retain one group's allowance of log. Beyond that it would endanger the running

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use metadata::operate::Refusal;
 use metadata::types::InodeId;
@@ -111,6 +111,12 @@ impl Node {
     /// Recovers what is on disk, starts the replicas and listens. Runs on threads of its own, so it may be called from
     /// anywhere. Returns once clients can connect.
     pub fn start(config: NodeConfig) -> Result<Node> {
+        Node::start_at(config, SystemTime::now())
+    }
+
+    /// As [`Node::start`], with the caller's reading of the wall clock.
+    pub fn start_at(config: NodeConfig, wall: SystemTime) -> Result<Node> {
+        let begun = Instant::now();
         config.check()?;
         let me = config.node()?.clone();
         let folder = DataFolder::open(&config.data_dir, &recovery::stamp(&config), config.first_start)?;
@@ -145,8 +151,10 @@ impl Node {
             );
         }
         let groups = config.groups.clone();
+        // Opening the data may have taken long, and the wait for other nodes' clocks begins only now.
+        let clock = Clock::start_at(wall + begun.elapsed());
         let shared = Arc::new(NodeContext {
-            router: Arc::new(Router::new(config.number, members)),
+            router: Arc::new(Router::new(config.number, members, clock)),
             nodes: copy_transport.nodes.clone(),
             clients: Clients::new(config.limits.clients_max),
             config,
@@ -160,7 +168,7 @@ impl Node {
             labels: SessionLabels::default(),
             wal,
             state,
-            clock: Clock::start(),
+            clock,
             listen: endpoint.local_addr(),
             stop_signal,
             collector: Mutex::default(),

@@ -9,7 +9,7 @@ use multicast::ids::{GroupId, ReplicaId};
 use super::NodeContext;
 use crate::config::NodeInfo;
 use crate::replicas::ReplicaHandle;
-use crate::status::{GroupStatus, NodeStatus, PeerStatus, StorageStatus, retention_reason};
+use crate::status::{ClockStatus, GroupStatus, NodeStatus, PeerStatus, StorageStatus, retention_reason};
 
 /// A replica that does not report its status within this time is shown as `late`.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,6 +56,10 @@ impl NodeContext {
             scrubs: self.scrubs.lock().clone(),
             requests: self.clients.readings(),
             sessions: self.labels.list(),
+            clock: ClockStatus {
+                ahead_of_cluster_ms: -(self.router.median_clock_ahead_ns() / 1_000_000),
+                ahead_of_machine_ms: self.clock.ahead_of_wall_ns() / 1_000_000,
+            },
             groups,
         }
     }

@@ -6,6 +6,7 @@ use metadata::operate::{Directory, GroupMembers, NodeAddress, Operated, Operatio
 use metadata::protocol::Reply;
 use multicast::Level;
 use multicast::ids::GroupId;
+use multicast::record::SKIP_LEVEL;
 
 use super::client::Ticket;
 use crate::group::mailbox::Input;
@@ -60,8 +61,19 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
                 replica.mailbox.push(Input::RaiseLevel { level, ticket });
             }
         },
+        (Operation::Skip { index, .. }, Some(replica)) => {
+            let is_raised = replica.view.header().level < SKIP_LEVEL;
+            match is_raised.then(|| level_blocker(shared, group, SKIP_LEVEL)).flatten() {
+                Some(problem) => refuse(ticket, Refusal::Failed(problem)),
+                None => {
+                    tracing::warn!(%group, index = index.0, "an operator has the group skip an entry");
+                    replica.mailbox.push(Input::Skip { index, ticket });
+                }
+            }
+        }
         (
             Operation::Change { .. }
+            | Operation::Skip { .. }
             | Operation::Force { .. }
             | Operation::Rebuild { .. }
             | Operation::RaiseLevel { .. },

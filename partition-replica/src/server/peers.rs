@@ -4,6 +4,8 @@
 //! A frame is a version byte followed, for each message, by the receiver's group (u16), the sender's group (u16), the
 //! length (u32), all little-endian, and the encoded message. The connection's certificate identifies the sending node.
 
+mod clocks;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,9 +14,11 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use multicast::Membership;
 use multicast::ids::{GroupId, ReplicaId};
 use multicast::message::Message;
+use multicast::node_clocks::NodeClocks;
 use net::{ChannelKind, LinkReceiver, PeerLink};
 use parking_lot::{Mutex, RwLock};
 
+use crate::clock::Clock;
 use crate::group::mailbox::{Burst, Input, Mailbox};
 use crate::members::Members;
 
@@ -79,6 +83,8 @@ pub struct Router {
     members: Members,
     /// Running lookups of unknown groups.
     asked: Mutex<BTreeMap<GroupId, MemberLookup>>,
+    clock: Clock,
+    clocks: Mutex<NodeClocks>,
 }
 
 /// A query to all nodes for an unknown group's members.
@@ -90,19 +96,22 @@ struct MemberLookup {
 
 impl Router {
     /// Creates a router without mailboxes or links.
-    pub fn new(own: ReplicaId, members: Members) -> Router {
+    pub fn new(own: ReplicaId, members: Members, clock: Clock) -> Router {
         let (mailboxes, links, asked) = (RwLock::default(), RwLock::default(), Mutex::default());
-        Router { own, mailboxes, links, members, asked }
+        let clocks = Mutex::new(NodeClocks::new(clock.now()));
+        Router { own, mailboxes, links, members, asked, clock, clocks }
     }
 
     /// Registers the link to a node.
     pub fn connect(&self, node: ReplicaId, link: PeerLink) {
         self.links.write().insert(node, Arc::new(link));
+        self.ask_for_clock(node);
     }
 
     /// Drops the link to a node that was removed from the cluster.
     pub fn disconnect(&self, node: ReplicaId) {
         self.links.write().remove(&node);
+        self.clocks.lock().forget(node);
     }
 
     /// Registers a local replica's mailbox.
@@ -253,6 +262,9 @@ impl Router {
                 return None;
             }
             let message = Message::decode(&frame.split_to(len)).ok()?;
+            if self.handle_clock(from, to, &message) {
+                continue;
+            }
             let mailboxes = self.mailboxes.read();
             match mailboxes.get(&to) {
                 // For a message from another group, the core checks that the group has a voter on that node.
@@ -288,7 +300,7 @@ mod tests {
         let mailbox = Arc::new(Mailbox::new(GroupId(1), 10, 1 << 20));
         let folder = tempfile::tempdir().unwrap();
         let members = Members::open(folder.path().join("members"), &[]).unwrap();
-        let router = Router::new(ReplicaId(1), members);
+        let router = Router::new(ReplicaId(1), members, Clock::start());
         router.open(GroupId(1), mailbox.clone());
         (router, mailbox)
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use metadata::namespace::Genesis;
 use metadata::types::TimeNs;
@@ -53,7 +53,7 @@ impl Cluster {
         cluster
     }
 
-    fn stopped(timeouts: Timeouts, limits: Limits, spares: u32) -> Cluster {
+    pub fn stopped(timeouts: Timeouts, limits: Limits, spares: u32) -> Cluster {
         let ca = ClusterCa::create("test").unwrap();
         // Ports are free as long as the sockets that found them are the only ones to use them.
         let sockets: Vec<UdpSocket> = (0..3 + spares).map(|_| UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
@@ -101,9 +101,14 @@ impl Cluster {
     }
 
     pub fn start_configured(&self, node: u32, config: NodeConfig) {
+        self.start_at(node, config, &SystemTime::now);
+    }
+
+    /// On a machine with that wall clock.
+    pub fn start_at(&self, node: u32, config: NodeConfig, wall: &dyn Fn() -> SystemTime) {
         let deadline = Instant::now() + SOON;
         let started = loop {
-            match Node::start(config.clone()) {
+            match Node::start_at(config.clone(), wall()) {
                 Ok(started) => break started,
                 // The socket of the one before lingers a moment.
                 Err(partition_replica::Error::Net(_)) if Instant::now() < deadline => {

@@ -105,16 +105,6 @@ fn new_disks_in_the_majority_form_no_quorum_and_show_nothing() {
 /// A row that makes no sense is met by a reader alone: no command asks for it. The node must not go on beside it.
 #[test]
 fn node_whose_reader_meets_a_bad_row_ends() {
-    meet_a_bad_row(false);
-}
-
-/// It would meet it again after each start: so it has to say that its state is damaged.
-#[test]
-fn node_whose_command_meets_a_bad_row_ends() {
-    meet_a_bad_row(true);
-}
-
-fn meet_a_bad_row(by_a_command: bool) {
     let cluster = Cluster::start();
     let mut client = Client::open(&cluster, 1);
     let dir = client.placed_directory(&cluster, 1);
@@ -124,19 +114,12 @@ fn meet_a_bad_row(by_a_command: bool) {
     cluster.check_digests();
     cluster.shut_down(node.0);
     let config = cluster.config(node.0);
-    let spoilt = spoil_rows(&config.data_dir.join("state"), file.ino);
+    let spoilt = change_rows(&config.data_dir.join("state"), file.ino, |_| b"?".into());
     assert!(spoilt > 0, "no row of {file:?}");
     cluster.start_configured(node.0, config);
     assert_eq!(cluster.node(node.0).failure(), None);
     let op = metadata::read::ReadOp::GetAttr { ino: file.ino };
-    if by_a_command {
-        let set = metadata::op::SetAttr { mode: Some(0o600), ..metadata::op::SetAttr::default() };
-        assert!(client.update(&cluster, &metadata::op::FsOp::SetAttr { node: file, set }).is_ok());
-    }
     wait_until("the node has ended", || {
-        if by_a_command {
-            return cluster.node(node.0).failure().is_some_and(|why| why.contains(partition_replica::STATE_IS_DAMAGED));
-        }
         let (group, session, clock) = (dir.home, client.session, client.clock.clone());
         let read = Request::Read { group, session, clock, linearizable: false, op: op.clone() };
         let reply = client.ask(&cluster, node, read);
@@ -150,17 +133,17 @@ fn meet_a_bad_row(by_a_command: bool) {
 }
 
 /// Writes something else into the rows of an inode, with right checksums. Returns into how many.
-fn spoil_rows(folder: &std::path::Path, ino: metadata::types::InodeId) -> usize {
+pub fn change_rows(folder: &std::path::Path, ino: metadata::types::InodeId, change: fn(&[u8]) -> Vec<u8>) -> usize {
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, folder).unwrap();
     let db = rocksdb::DB::open_cf(&options, folder, &families).unwrap();
     let mut spoilt = 0;
     for family in families.iter().filter_map(|name| db.cf_handle(name)) {
         let rows = db.iterator_cf(family, rocksdb::IteratorMode::Start).map(Result::unwrap);
-        let keys: Vec<_> = rows.map(|(key, _)| key).filter(|key| key[1..] == ino.0.to_be_bytes()).collect();
-        keys.iter().for_each(|key| db.put_cf(family, key, b"?").unwrap());
+        let rows: Vec<_> = rows.filter(|(key, _)| key[1..] == ino.0.to_be_bytes()).collect();
+        rows.iter().for_each(|(key, value)| db.put_cf(family, key, change(value)).unwrap());
         db.flush_cf(family).unwrap();
-        spoilt += keys.len();
+        spoilt += rows.len();
     }
     spoilt
 }

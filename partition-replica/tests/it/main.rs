@@ -3,12 +3,14 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod client;
+mod clocks;
 mod cluster;
 mod collector;
 mod crashes;
 mod disks;
 mod founding;
 mod groups;
+mod halts;
 mod hostile;
 mod measure;
 mod members;

@@ -4,6 +4,7 @@ mod founding;
 mod list;
 pub mod operator;
 pub mod recover;
+mod skip;
 
 use clap::{Args, Subcommand};
 use multicast::MemberRole;
@@ -29,6 +30,7 @@ const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
   globalfs group add-learner eu us-2         us-2 gets a replica of what is placed on eu
   globalfs group replace eu eu-2 eu-4        eu-4 votes in place of eu-2
   globalfs group recover eu --from ap-1      a quorum of eu's disks is lost for good
+  globalfs group skip eu --entry 5712        no replica of eu can execute that entry
 
 Members change one at a time while the group stays available. An interrupted command can be run again. Changes \
 require client.admin.key.")]
@@ -99,6 +101,9 @@ In a region with `follow = true`, the next `globalfs place apply`, `group create
     /// Make one replica the only voter of a group that has lost a quorum of its disks for good
     #[command(after_help = recover::HELP)]
     Recover(recover::RecoverArgs),
+    /// Pass over a log entry at which all replicas of a group are halted
+    #[command(after_help = skip::HELP)]
+    Skip(skip::SkipArgs),
 }
 
 #[derive(Debug, Args)]
@@ -157,6 +162,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
                 replace(&operator(Some(options)), &cluster, (group, old, new), options).await
             }
             Action::Recover(args) => recover::run(&operator(None), args).await,
+            Action::Skip(args) => skip::run(&operator(None), args).await,
         }
     };
     runtime.block_on(place::with_client(&cluster, &client_options, work))

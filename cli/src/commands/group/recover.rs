@@ -102,7 +102,7 @@ pub async fn force(
 }
 
 /// The statuses of all nodes that answer, once none reports its replica as late: a busy one may have the longest log.
-async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
+pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
     let until = Instant::now() + RETRY_TIMEOUT;
     loop {
         let statuses = operator.statuses().await;
@@ -212,7 +212,8 @@ pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
     (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
 }
 
-fn confirm(group: &Group, yes: bool) -> Result {
+/// Has the operator type the group's name, unless `yes` was given.
+pub fn confirm(group: &Group, yes: bool) -> Result {
     if yes {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{GroupView, NodeReport, broken_buckets, copies, lag, links, quarantined};
+use super::{GroupView, NodeReport, broken_buckets, clocks, copies, halts, lag, links, quarantined};
 use crate::commands::data::region_name;
 use crate::config::Cluster;
 
@@ -22,7 +22,8 @@ pub struct Alarm {
 pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
     let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
     let problems = problems(cluster, nodes, groups).into_iter().map(alarm(true));
-    problems.chain(warnings(nodes, groups).into_iter().map(alarm(false))).collect()
+    let halts = halts::findings(nodes).into_iter().map(|(what, action)| Alarm { is_problem: true, what, action });
+    halts.chain(problems).chain(warnings(nodes, groups).into_iter().map(alarm(false))).collect()
 }
 
 fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
@@ -47,14 +48,18 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
     for view in groups {
         let (name, up, voters) = (&view.group.name, view.voters_up, view.voters.len());
         if !view.has_primary {
-            let action = "Start its voters. If their disks are gone, see `globalfs group recover` or \
-                          `globalfs region failover`.";
+            let action = if halts::has_any(nodes, view.group.id.0) {
+                "Start any voter that is down, and see the alarms about its halted replicas."
+            } else {
+                "Start its voters. If their disks are gone, see `globalfs group recover` or `globalfs region failover`."
+            };
             found.push((format!("group {name} has no primary; {up} of {voters} voters answer"), action));
         }
         if !view.digests_agree {
             found.push((format!("the replicas of group {name} differ"), "Run `globalfs fsck --online`."));
         }
     }
+    found.extend(clocks::problems(nodes));
     let broken = links::describe(&links::broken(nodes), nodes);
     found.extend(broken.into_iter().map(|what| (what, "Open the nodes' UDP ports in both directions.")));
     for (region, problem) in broken_buckets(nodes) {
@@ -78,7 +83,7 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
 }
 
 fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
-    let mut found = Vec::new();
+    let mut found = clocks::warnings(nodes, groups);
     for status in nodes.iter().flat_map(|node| &node.answer) {
         let name = &status.name;
         if status.storage.state_stalled {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, MissingCopies, NodeStatus, ScrubStatus};
 
-use super::{GroupView, NodeReport, copies, lag};
+use super::{GroupView, NodeReport, clocks, copies, halts, lag};
 use crate::commands::data::region_name;
 use crate::config::Cluster;
 use crate::metrics::{Sample, labels, put, put_histogram};
@@ -53,7 +53,7 @@ pub fn of_node(status: &NodeStatus) -> String {
     };
     of_replicas("replica_is_primary", "1 if this node leads the group", |one| u8::from(one.role == "primary").into());
     of_replicas("replica_is_quarantined", "1 if its state has diverged", |one| {
-        u8::from(one.quarantine.is_some()).into()
+        u8::from(one.role == "quarantined").into()
     });
     of_replicas("replica_applied_entries_total", "Its position in the log", |one| one.applied_index as f64);
     text
@@ -72,6 +72,8 @@ pub fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<
     put(&mut text, "group_lag_entries", "Log entries that a member is behind, if any", lags);
     waiting(&mut text, cluster, groups);
     connectivity(&mut text, nodes);
+    halts::put_metrics(&mut text, nodes);
+    clocks::put_metrics(&mut text, nodes, groups);
     let lags = super::lag::all(cluster, nodes, groups).into_iter().map(|lag| Sample {
         labels: labels(&[("group", lag.group), ("region", lag.region)]),
         value: lag.time.as_secs_f64(),

@@ -1,0 +1,138 @@
+//! Confines a failure to execute an entry to its replica, and describes that entry for operators.
+
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc;
+
+use metadata::codec;
+use multicast::command::Command;
+use multicast::ids::LogIndex;
+use multicast::{Core, Record};
+use replica::{AppliedBatch, Plain};
+
+use super::{Driver, DriverParts, damaged};
+use crate::error::{Error, Result};
+use crate::recovery;
+use crate::status::HaltStatus;
+
+/// The result of executing committed entries.
+pub(super) enum Execution {
+    /// There were none.
+    Idle,
+    Batch(AppliedBatch),
+    /// The namespace has returned an error, or has panicked, on this entry.
+    Failed(LogIndex, String),
+}
+
+impl Driver {
+    /// Executes the next batch. Fails only if the fault is not one entry's, such as an unreadable disk.
+    pub(super) fn execute(&mut self) -> Result<Execution> {
+        let DriverParts { core, state, clock, .. } = &mut self.parts;
+        let executed = catch_unwind(AssertUnwindSafe(|| core.execute(clock.now(), state, &mut Plain)));
+        match (executed, core.failed_entry()) {
+            (Ok(Ok(batch)), _) => Ok(batch.map_or(Execution::Idle, Execution::Batch)),
+            (Ok(Err(error @ metadata::Error::StoreFailed(_))), _) | (Ok(Err(error)), None) => Err(damaged(error)),
+            (Ok(Err(error)), Some(index)) => Ok(Execution::Failed(index, error.to_string())),
+            (Err(panic), Some(index)) => Ok(Execution::Failed(index, format!("panic: {}", message(&*panic)))),
+            (Err(panic), None) => std::panic::resume_unwind(panic),
+        }
+    }
+
+    /// Restarts the replica from its stored state and log, halted before the entry that has failed.
+    pub(super) fn halt(&mut self, index: LogIndex, problem: String) -> Result<()> {
+        let DriverParts { group, core, state, view, wal, router, clock, .. } = &mut self.parts;
+        view.close();
+        // Recovery reads what is durable, and must find every record that was submitted.
+        let (done, is_durable) = mpsc::channel();
+        wal.submit(Vec::new(), Box::new(move || _ = done.send(())));
+        is_durable.recv().map_err(|_| Error::Stopping)?;
+        let recovered = recovery::open_core(core.ordering().config().clone(), state, wal, clock.now())?;
+        core.halt(clock.now(), recovered, index);
+        core.correct_clock(clock.now(), router.clock_correction_ns());
+        self.tokens.restart();
+        let group = *group;
+        self.halt = Some(HaltStatus { index: index.0, problem, ..HaltStatus::default() });
+        // The entries before it belong to the same batch, so they take one more.
+        self.apply()?;
+        if let Some(halt) = self.halt.as_mut().filter(|halt| halt.index == index.0) {
+            // The fault may lie in decoding the operation.
+            let _ = catch_unwind(AssertUnwindSafe(|| describe(self.parts.core.ordering(), halt)));
+            tracing::error!(
+                %group, index = index.0, operation = halt.operation, subjects = ?halt.subjects, problem = halt.problem,
+                "this replica cannot execute an entry and has halted; `globalfs status` says what to do"
+            );
+        }
+        Ok(())
+    }
+
+    /// Serves clients again once a halt has ended.
+    pub(super) fn resume_if_due(&mut self) {
+        let DriverParts { group, core, view, .. } = &self.parts;
+        let Some(halt) = self.halt.take_if(|_| core.halted().is_none()) else { return };
+        tracing::warn!(%group, index = halt.index, "this replica goes on past the entry at which it was halted");
+        let is_closed = self.is_outsider || core.quarantine().is_some();
+        view.advance(|header, _| header.is_quarantined = is_closed);
+    }
+}
+
+/// Numbers a replica's writes to the log across restarts of its core, each of which counts its tokens from one.
+#[derive(Default)]
+pub(super) struct Tokens {
+    /// The last number of the earlier cores.
+    base: u64,
+    last: u64,
+}
+
+impl Tokens {
+    pub(super) fn number(&mut self, token: u64) -> u64 {
+        self.last = self.base + token;
+        self.last
+    }
+
+    /// `None` for a write of an earlier core.
+    pub(super) fn token(&self, number: u64) -> Option<u64> {
+        (number > self.base).then(|| number - self.base)
+    }
+
+    fn restart(&mut self) {
+        self.base = self.last;
+    }
+}
+
+fn message(panic: &(dyn Any + Send)) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+}
+
+/// Adds what the core's next entry does.
+fn describe(core: &Core, halt: &mut HaltStatus) {
+    let Some(record) = core.next_record() else { return };
+    halt.operation = variant_name(record);
+    halt.is_decided = matches!(record, Record::Finish { .. });
+    let command = match record {
+        Record::Single { command, .. } => Some(command),
+        Record::Commit { id, .. } | Record::Finish { id, .. } => core.order().unfinished(*id),
+        _ => None,
+    };
+    if let Some(command) = command {
+        describe_command(command, halt);
+    }
+}
+
+fn describe_command(command: &Command, halt: &mut HaltStatus) {
+    halt.command = Some(command.id.to_string());
+    halt.destinations = command.groups().map(|group| group.0).collect();
+    let Ok(op) = codec::decode_op(&command.payload) else { return };
+    halt.operation = variant_name(&op);
+    let outline = op.outline();
+    let names = outline
+        .names
+        .iter()
+        .map(|entry| format!("{:?} in directory {}", String::from_utf8_lossy(entry.name), entry.parent.ino.0));
+    halt.subjects = names.chain(outline.nodes.iter().map(|node| format!("inode {}", node.ino.0))).collect();
+}
+
+/// The name without the fields, which may hold a file's contents.
+fn variant_name(value: &impl std::fmt::Debug) -> String {
+    format!("{value:?}").chars().take_while(char::is_ascii_alphanumeric).collect()
+}
