@@ -142,6 +142,13 @@ impl Attr {
         !self.is_device() && self.rdev & WAITS_FOR_COPIES != 0
     }
 
+    /// The cookie that a directory last gave to a new name. Each insertion takes one; the version is the sum of
+    /// insertions and removals, and the size is their difference.
+    #[must_use]
+    pub fn last_cookie(&self) -> u64 {
+        self.data_version.midpoint(self.size).saturating_add(crate::rows::COOKIE_RESERVED_MAX)
+    }
+
     /// Only for files and directories.
     pub(crate) fn set_waits_for_copies(&mut self, waits: bool) {
         self.rdev = if waits { self.rdev | WAITS_FOR_COPIES } else { self.rdev & !WAITS_FOR_COPIES };

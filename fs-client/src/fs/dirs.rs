@@ -1,11 +1,14 @@
 //! Directory listings.
+//!
+//! A new name gets a higher cookie than all earlier ones. A listing ends at the cookie that was the last when it began;
+//! otherwise a program that renames each entry that it reads would never reach the end.
 
 use std::sync::Arc;
 
 use client_core::cache::pages::Page;
 use client_core::walk::Demand;
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::types::{Attr, FileKind, InodeId, NodeRef, SYMLINK_BYTES_MAX};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 
@@ -26,6 +29,8 @@ const DOT_DOT: u64 = 2;
 pub struct Directory {
     ino: InodeId,
     page: Mutex<Option<Arc<Page>>>,
+    /// The listing omits higher cookies. Set by the first read after opendir(3) or rewinddir(3).
+    bound: Mutex<Option<u64>>,
 }
 
 /// One entry for the caller.
@@ -47,7 +52,7 @@ impl Directory {
     /// Opens a directory.
     #[must_use]
     pub fn new(ino: InodeId) -> Directory {
-        Directory { ino, page: Mutex::new(None) }
+        Directory { ino, page: Mutex::new(None), bound: Mutex::new(None) }
     }
 }
 
@@ -57,6 +62,7 @@ impl Fs {
     pub async fn read_dir(self: &Arc<Self>, dir: &Directory, offset: u64, plus: bool) -> FsResult<Vec<DirEntry>> {
         let node = self.table.directory(dir.ino);
         if offset == 0 {
+            *dir.bound.lock() = None;
             self.settle_drafts_in(dir.ino).await;
         }
         let mut listed = Vec::new();
@@ -72,9 +78,11 @@ impl Fs {
             }));
         }
         let (mut after, mut rewind) = (if offset <= DOT_DOT { 0 } else { offset }, offset == 0);
-        loop {
+        while dir.bound.lock().is_none_or(|bound| after < bound) {
             let page = self.page(dir, node, after, plus, rewind).await?;
+            let bound = self.listing_bound(dir, &page).await?;
             let rest = page.rest(after);
+            let rest = &rest[..rest.partition_point(|entry| entry.cookie <= bound)];
             for entry in rest {
                 if plus && listed.len() >= PLUS_ENTRIES_MAX {
                     break;
@@ -103,9 +111,24 @@ impl Fs {
             match rest.last() {
                 // All these entries are gone, and an empty result would mean the end of the directory.
                 Some(last) if listed.is_empty() && !page.end => (after, rewind) = (last.cookie, false),
-                _ => return Ok(listed),
+                _ => break,
             }
         }
+        Ok(listed)
+    }
+
+    /// The highest cookie that the listing shows. It is taken after the first page has arrived: an older one could hide
+    /// the new name of a rename whose old name the page already lacks.
+    async fn listing_bound(&self, dir: &Directory, page: &Page) -> FsResult<u64> {
+        if let Some(bound) = *dir.bound.lock() {
+            return Ok(bound);
+        }
+        let mut bound = page.entries.last().map_or(page.after, |entry| entry.cookie);
+        if !page.end {
+            bound = bound.max(self.attr(self.table.directory(dir.ino)).await?.last_cookie());
+        }
+        *dir.bound.lock() = Some(bound);
+        Ok(bound)
     }
 
     /// All entries of a directory.
@@ -195,9 +218,16 @@ impl Fs {
         match tokio::time::timeout(self.entry_patience(), self.attr(dirent)).await {
             Ok(Ok(attr)) => Some(attr),
             Ok(Err(Errno::ENOENT | Errno::ESTALE)) => None,
-            Ok(Err(_)) | Err(_) => Some(Arc::new(Attr::blank(dirent))),
+            Ok(Err(_)) | Err(_) => Some(Arc::new(unknown_attr(dirent))),
         }
     }
+}
+
+/// Stands for attributes that cannot be fetched. Linux before 6.14 cuts a symlink's cached target to the size that it
+/// was last told, so that size must not be too small.
+fn unknown_attr(node: NodeRef) -> Attr {
+    let size = if node.kind == FileKind::Symlink { SYMLINK_BYTES_MAX as u64 } else { 0 };
+    Attr { size, ..Attr::blank(node) }
 }
 
 impl DirEntry {
@@ -207,3 +237,6 @@ impl DirEntry {
         Attr::blank(NodeRef { ino: self.ino, kind: self.kind, home: self.ino.birth_group() })
     }
 }
+
+#[cfg(test)]
+mod tests;
