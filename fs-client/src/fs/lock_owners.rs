@@ -5,9 +5,11 @@
 //! Therefore the requests of one owner and inode are serialized, and a closed handle releases only ranges that no later
 //! handle has taken over.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use metadata::op::LockRange;
 use metadata::types::InodeId;
@@ -20,7 +22,7 @@ pub const WHOLE: LockRange = LockRange { start: 0, end: i64::MAX as u64 };
 /// Owners that hold something through this mount, or are about to.
 #[derive(Debug, Default)]
 pub struct LockOwners {
-    owners: Mutex<HashMap<(InodeId, u64), Owner>>,
+    owners: Mutex<BTreeMap<(InodeId, u64), Owner>>,
     /// Locks asked for so far.
     asked: AtomicU64,
     /// A lock of this mount was given back: waiters need not finish their pause.
@@ -35,6 +37,8 @@ struct Owner {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Number of live [`Call`]s.
     calls: usize,
+    /// When a descriptor was last closed of a handle through which the owner holds locks.
+    closed_at: Option<Instant>,
 }
 
 /// A range that was locked by one request.
@@ -96,20 +100,38 @@ impl LockOwners {
     pub fn owners(&self, ino: InodeId, handle: u64) -> Vec<u64> {
         let owners = self.owners.lock();
         let is_by = |owner: &Owner| owner.calls > 0 || owner.parts.iter().any(|part| part.handle == handle);
-        let mut found: Vec<u64> = owners
-            .iter()
-            .filter(|((held, _), owner)| *held == ino && is_by(owner))
-            .map(|((_, owner), _)| *owner)
-            .collect();
-        found.sort_unstable();
-        found
+        owners.range(keys_of(ino)).filter(|(_, owner)| is_by(owner)).map(|((_, owner), _)| *owner).collect()
     }
+
+    /// Records that a descriptor of this handle was closed.
+    pub fn note_close(&self, ino: InodeId, handle: u64) {
+        for (_, owner) in self.owners.lock().range_mut(keys_of(ino)) {
+            if owner.parts.iter().any(|part| part.handle == handle) {
+                owner.closed_at = Some(Instant::now());
+            }
+        }
+    }
+
+    /// The latest [`LockOwners::note_close`] among the other owners that hold some of the range.
+    pub fn last_close(&self, (ino, asker): (InodeId, u64), range: LockRange) -> Option<Instant> {
+        let owners = self.owners.lock();
+        let others = owners.range(keys_of(ino)).filter(|((_, id), owner)| *id != asker && overlap(&owner.parts, range));
+        others.filter_map(|(_, owner)| owner.closed_at).max()
+    }
+}
+
+fn keys_of(ino: InodeId) -> RangeInclusive<(InodeId, u64)> {
+    (ino, 0)..=(ino, u64::MAX)
+}
+
+fn overlap(parts: &[Part], range: LockRange) -> bool {
+    parts.iter().any(|part| part.range.start <= range.end && range.start <= part.range.end)
 }
 
 impl Call<'_> {
     /// True if some of the range may be held.
     pub fn holds(&self, range: LockRange) -> bool {
-        self.with(|parts| parts.iter().any(|part| part.range.start <= range.end && range.start <= part.range.end))
+        self.with(|parts| overlap(parts, range))
     }
 
     /// The ranges to release: the whole file if all of the owner's locks are selected.

@@ -26,7 +26,8 @@ const GIVE_BACK_PAUSE: Duration = Duration::from_millis(500);
 /// written under the lock, which may take longer.
 const RETURN_PATIENCE: Duration = Duration::from_secs(5);
 /// For this long, plus the latency of the farthest node, a conflict may be with the lock of a file that is already
-/// closed: close(2) does not wait for the release.
+/// closed: close(2) does not wait for the release. On this mount, the release of a handle is expected for this long
+/// after one of its descriptors was closed; the kernel does not say whether that was the last.
 const CLOSING_PATIENCE: Duration = Duration::from_millis(250);
 
 /// A request to take, change, test or release a lock.
@@ -148,6 +149,7 @@ impl Fs {
                 Err(LockError::Errno(errno)) => return Err(errno),
             };
             let elapsed = refused_since.get_or_insert_with(Instant::now).elapsed();
+            let may_be_closed = may_be_closed || self.expected_release(node.ino, request).is_some();
             if lock_releases.is_outdated() && elapsed < RETURN_PATIENCE {
                 let _ = tokio::time::timeout(POLL_MAX, lock_releases.settled()).await;
             } else if wait.is_none() && !(may_be_closed && elapsed < CLOSING_PATIENCE + self.volume.distance()) {
@@ -213,8 +215,42 @@ impl Fs {
         }
     }
 
-    /// F_GETLK.
+    /// F_GETLK. A lock of a file that was closed on this mount is not reported: the call waits for its release.
     pub async fn test_lock(&self, node: NodeRef, request: LockRequest) -> FsResult<Option<TestedLock>> {
+        let mut lock_releases = self.lock_releases.watch(node.ino);
+        lock_releases.look();
+        let found = self.find_lock(node, request).await?;
+        if found.is_none_or(|lock| lock.session != self.volume.session()) {
+            return Ok(found);
+        }
+        if let Some(until) = self.expected_release(node.ino, request) {
+            let _ = tokio::time::timeout_at(until.into(), self.await_expected_release(node.ino, request)).await;
+        }
+        if !lock_releases.is_outdated() {
+            return Ok(found);
+        }
+        let _ = tokio::time::timeout(RETURN_PATIENCE, lock_releases.settled()).await;
+        self.find_lock(node, request).await
+    }
+
+    /// Until when a lock of this mount in the request's range may turn out to be that of a closed file. Call this before
+    /// asking whether releases are outdated, or a release that ends in between is missed.
+    fn expected_release(&self, ino: InodeId, request: LockRequest) -> Option<Instant> {
+        let until = self.locks.last_close((ino, request.owner), request.range)? + CLOSING_PATIENCE;
+        (Instant::now() < until).then_some(until)
+    }
+
+    async fn await_expected_release(&self, ino: InodeId, request: LockRequest) {
+        loop {
+            let released = self.locks.released.notified();
+            if self.expected_release(ino, request).is_none() {
+                return;
+            }
+            released.await;
+        }
+    }
+
+    async fn find_lock(&self, node: NodeRef, request: LockRequest) -> FsResult<Option<TestedLock>> {
         let Some(kind) = request.kind else { return Ok(None) };
         let op = ReadOp::TestLock {
             ino: node.ino,
@@ -257,6 +293,11 @@ impl Fs {
     /// the handle, and sends no other request to end `F_OFD_SETLK` locks.
     pub fn lock_owners(&self, ino: InodeId, handle: u64) -> Vec<u64> {
         self.locks.owners(ino, handle)
+    }
+
+    /// Records that a descriptor of this handle was closed. If it was the last, the handle's release follows.
+    pub fn note_descriptor_closed(&self, ino: InodeId, handle: u64) {
+        self.locks.note_close(self.node(ino).ino, handle);
     }
 
     /// Marks locks of the file as being released, until the guard is dropped.
@@ -430,6 +471,44 @@ mod tests {
         assert_eq!(one.lock_owners(file.ino, 1), [OWNER]);
         one.unlock_closed(*file, OWNER, 1).await;
         assert!(fixture.is_free().await && one.lock_owners(file.ino, 1).is_empty());
+    }
+
+    /// The kernel's release arrives only after the next request has met the lock.
+    #[tokio::test]
+    async fn lock_of_a_closed_file_is_in_nobodys_way_although_its_release_comes_late() {
+        let fixture = Fixture::new().await;
+        let Fixture { one, file, cluster, .. } = &fixture;
+        let part = |owner, handle| LockRequest { range: LockRange { start: 5, end: 9 }, ..request(owner, handle) };
+        let release_after_request = async || {
+            while cluster.trips().is_empty() {
+                tokio::task::yield_now().await;
+            }
+            let _release = one.begin_lock_release(file.ino);
+            one.unlock_closed(*file, OWNER, 1).await;
+        };
+        let lock_and_close = async || {
+            one.lock(*file, part(OWNER, 1)).await.unwrap();
+            one.note_descriptor_closed(file.ino, 1);
+            cluster.trips();
+        };
+        lock_and_close().await;
+        let (found, ()) = tokio::join!(one.test_lock(*file, part(8, 2)), release_after_request());
+        assert!(found.unwrap().is_none());
+        lock_and_close().await;
+        let (taken, ()) = tokio::join!(one.lock_for(*file, part(8, 2), None), release_after_request());
+        assert_eq!(taken, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn lock_stays_in_the_way_if_the_closed_descriptor_was_not_the_last() {
+        let fixture = Fixture::new().await;
+        let Fixture { one, file, cluster, .. } = &fixture;
+        one.lock(*file, request(OWNER, 1)).await.unwrap();
+        one.note_descriptor_closed(file.ino, 1);
+        cluster.trips();
+        assert!(one.test_lock(*file, request(8, 2)).await.unwrap().is_some());
+        assert_eq!(cluster.trips(), ["TestLock 0"]);
+        assert_eq!(one.lock_for(*file, request(8, 2), None).await, Err(Errno::EAGAIN));
     }
 
     #[tokio::test]

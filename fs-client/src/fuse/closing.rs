@@ -24,11 +24,15 @@ impl FuseFilesystem {
         let (ino, recipient) = (InodeId(ino.0), self.recipient(fh));
         let file = self.fs.table.file(ino).filter(|file| file.needs_flush());
         let locks = self.fs.holds_locks(self.fs.node(ino).ino, lock_owner.0);
+        let fs = self.fs.clone();
+        let done = move |flushed| {
+            fs.note_descriptor_closed(ino, fh.0);
+            reply_empty(flushed, reply);
+        };
         if file.is_none() && !locks {
-            return reply.ok();
+            return done(Ok(()));
         }
         let (fs, last) = (self.fs.clone(), self.fs.last_lock());
-        let done = move |flushed| reply_empty(flushed, reply);
         let flush = async move |fs: &Arc<Fs>| match file {
             Some(file) if OpenHandle::may_write(fh) => fs.flush_for(&file, recipient).await,
             // A reader may pass on what it has read, so that must be committed. Only writers get the errors.
