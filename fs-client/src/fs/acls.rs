@@ -1,10 +1,12 @@
 //! POSIX access control lists. The kernel enforces them and the groups store them; the mount applies the umask where a
-//! directory has no default ACL.
+//! directory has no default ACL, and clears the set-group-id bit where chmod(2) would.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::acl;
-use metadata::op::{NewNode, UNMASKED};
-use metadata::types::NodeRef;
+use metadata::op::{NewNode, SetAttr, UNMASKED};
+use metadata::types::{Attr, NodeRef};
 use multicast::Level;
 
 use super::{Fs, FsResult, NewEntry};
@@ -12,12 +14,32 @@ use crate::errno::Errno;
 
 /// Groups below this level would store an ACL as an ordinary extended attribute, without effect.
 const ACL_LEVEL: Level = Level(2);
+const SET_GROUP_ID: u16 = 0o2000;
 
 impl Fs {
     /// Refuses an ACL if the group's level does not support it.
     pub(super) fn check_acl(&self, node: NodeRef, name: &[u8]) -> FsResult<()> {
         let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
         if is_acl && self.volume.level(node.home) < ACL_LEVEL { Err(Errno::EOPNOTSUPP) } else { Ok(()) }
+    }
+
+    /// To be called before an xattr is set. An access ACL changes the mode, so it clears the set-group-id bit unless the
+    /// caller `may_keep` it. The bit goes first, so that no mount sees it together with the new permissions.
+    pub async fn clear_set_group_id_for_acl(
+        self: &Arc<Self>,
+        node: NodeRef,
+        name: &[u8],
+        may_keep: impl FnOnce(&Attr) -> bool,
+    ) -> FsResult<()> {
+        if name != acl::ACCESS {
+            return Ok(());
+        }
+        self.check_acl(node, name)?;
+        let attr = self.show(&*self.attr(node).await?);
+        if attr.mode & SET_GROUP_ID != 0 && !may_keep(&attr) {
+            self.set_attr(node, SetAttr { mode: Some(attr.mode & !SET_GROUP_ID), ..SetAttr::default() }).await?;
+        }
+        Ok(())
     }
 
     /// The mode to request for a new inode: with the umask applied, unless the directory has a default ACL.

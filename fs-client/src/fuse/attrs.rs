@@ -4,12 +4,16 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, SystemTime};
 
-use fuser::{FileAttr, FileHandle, INodeNo, ReplyAttr, ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxAttr};
-use metadata::op::SetAttr;
+use bytes::Bytes;
+use fuser::{
+    FileAttr, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxAttr,
+};
+use metadata::op::{SetAttr, XattrCondition};
 use metadata::types::{FileKind, NAME_BYTES_MAX};
 
-use super::answers::{NO_TTL, attr_ttl, reply_xattr};
+use super::answers::{NO_TTL, attr_ttl, reply_empty, reply_xattr};
 use super::convert::{file_attr, name as to_name};
+use super::credentials::may_keep_set_group_id;
 use super::name_leases::DirectoryRequest;
 use super::opening::Caller;
 use super::{FuseFilesystem, SYNC_ATTRIBUTE, errno};
@@ -91,6 +95,26 @@ impl FuseFilesystem {
             Ok(attr) => reply.attr(&NO_TTL, &file_attr(&attr)),
             Err(error) => reply.error(errno(error)),
         });
+    }
+
+    pub(super) fn set_xattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        condition: XattrCondition,
+        reply: ReplyEmpty,
+    ) {
+        let (request, thread) = (self.begin_locked(ino), req.pid());
+        let (fs, ino, name, value) = (self.fs.clone(), self.ino(ino), to_name(name), Bytes::copy_from_slice(value));
+        let work = async move {
+            let _request = request;
+            let node = fs.settled_node(ino).await?;
+            fs.clear_set_group_id_for_acl(node, &name, |attr| may_keep_set_group_id(thread, attr)).await?;
+            fs.set_xattr(node, name, value, condition).await
+        };
+        self.answer_to(req, work, move |set| reply_empty(set, reply));
     }
 
     pub(super) fn get_xattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {

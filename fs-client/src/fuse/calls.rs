@@ -316,13 +316,7 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyEmpty,
     ) {
         let _span = self.begin(RequestKind::Xattr, req, ino);
-        let (condition, request) = (xattr_condition(flags), self.begin_locked(ino));
-        let (fs, ino, name, value) = (self.fs.clone(), self.ino(ino), to_name(name), Bytes::copy_from_slice(value));
-        let work = async move {
-            let _request = request;
-            fs.set_xattr(fs.settled_node(ino).await?, name, value, condition).await
-        };
-        self.answer_to(req, work, move |set| reply_empty(set, reply));
+        self.set_xattr(req, ino, name, value, xattr_condition(flags), reply);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {

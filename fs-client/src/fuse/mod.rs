@@ -10,6 +10,7 @@ mod calls;
 mod closing;
 mod convert;
 mod counts;
+mod credentials;
 mod device;
 mod directory_aliases;
 mod dirs;
