@@ -125,6 +125,7 @@ impl KernelMount {
                 }
                 Error::kernel("talking to the kernel")(error)
             })?;
+            fuse::raise_read_ahead(&path);
             Ok::<_, Error>((served, by_helper))
         });
         let (served, by_helper) = served.await.map_err(|_| Error::Closing)??;

@@ -25,6 +25,7 @@ mod newest;
 mod notify;
 mod opening;
 mod pages;
+mod read_ahead;
 mod reading;
 mod timing;
 mod unanswered;
@@ -59,6 +60,7 @@ pub use newest::SYNC_ATTRIBUTE;
 pub use notify::notify_of_changes;
 use opening::OpenHandle;
 use pages::Pages;
+pub use read_ahead::raise_read_ahead;
 pub use timing::Requests;
 
 /// Largest read or write in one request; the kernel's own limit unless raised by `fs.fuse.max_pages_limit`.
@@ -190,6 +192,9 @@ impl FuseFilesystem {
 }
 
 /// Negotiates capabilities. Returns those that the kernel lacks; the mount works without them.
+///
+/// `FUSE_ASYNC_DIO` must stay off. With it the kernel sends all pieces of one direct write at once, and nothing tells
+/// which piece of an append is the first.
 fn configure(config: &mut KernelConfig, has_locks: bool) -> InitFlags {
     let mut missing = InitFlags::empty();
     let wanted = [
@@ -198,7 +203,8 @@ fn configure(config: &mut KernelConfig, has_locks: bool) -> InitFlags {
         InitFlags::FUSE_PARALLEL_DIROPS,
         InitFlags::FUSE_DO_READDIRPLUS,
         InitFlags::FUSE_READDIRPLUS_AUTO,
-        InitFlags::FUSE_ASYNC_DIO,
+        // A symlink's target never changes.
+        InitFlags::FUSE_CACHE_SYMLINKS,
         // Handles for appending go past the page cache; programs may map their files nevertheless.
         InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
         // The kernel enforces ACLs, and leaves the umask to the mount, which knows a directory's default ACL.

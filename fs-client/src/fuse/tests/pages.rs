@@ -98,3 +98,33 @@ fn sendfile_follows_a_file_that_is_being_written() {
     drop(writer);
     fixture.unmount_all();
 }
+
+#[test]
+fn target_of_a_symlink_is_requested_once_and_a_replaced_one_is_followed() {
+    let Some(mut fixture) = Fixture::new(2, KernelCache::Attributes) else { return };
+    for target in ["the first target", "second"] {
+        symlink(target, fixture.path(1, "new")).unwrap();
+        fs::rename(fixture.path(1, "new"), fixture.path(1, "link")).unwrap();
+        let before = fixture.asked(0, RequestKind::Other);
+        for _ in 0..100 {
+            assert_eq!(fs::read_link(fixture.path(0, "link")).unwrap(), Path::new(target));
+        }
+        assert_eq!(fixture.asked(0, RequestKind::Other) - before, 1);
+    }
+    fixture.unmount_all();
+}
+
+#[test]
+fn sequential_reader_gets_large_requests_where_sysfs_is_writable() {
+    const MIB: u64 = 16;
+    let Some(mut fixture) = Fixture::new(2, KernelCache::Attributes) else { return };
+    File::create(fixture.path(1, "f")).unwrap().set_len(MIB << 20).unwrap();
+    let (mut file, mut buffer) = (File::open(fixture.path(0, "f")).unwrap(), vec![0; 64 << 10]);
+    while file.read(&mut buffer).unwrap() > 0 {}
+    drop(file);
+    let requests = fixture.asked(0, RequestKind::Read);
+    // The kernel's default window takes eight requests per MiB.
+    let is_raised = rustix::fs::access("/sys/class/bdi", rustix::fs::Access::WRITE_OK).is_ok();
+    assert_eq!(requests < 3 * MIB, is_raised, "{requests} requests for {MIB} MiB");
+    fixture.unmount_all();
+}
