@@ -354,6 +354,15 @@ impl Client {
         }
     }
 
+    /// The topology in one node's replica of `global`, however far behind that is. Fails with [`Error::Net`] if the
+    /// node cannot be reached, and with [`Error::Refused`] if it cannot tell.
+    pub async fn topology_at(&self, node: ReplicaId) -> Result<Option<Topology>> {
+        match self.engine.read_at(node, GroupId::GLOBAL, ReadOp::Topology { known: 0 }, TOPOLOGY_LEVEL).await? {
+            Ok(ReadAnswer::Topology(found)) => Ok(found),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
     /// A group's data policy and backlogs; `None` below the level of copies.
     pub async fn copies(&self, group: GroupId) -> Result<Option<CopyStatus>> {
         if !self.has_reached(group, COPIES_LEVEL).await? {

@@ -1,13 +1,18 @@
 //! Fetches, follows and changes the cluster's [`Topology`].
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use fs_client::Client;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use metadata::op::FsOp;
 use metadata::outcome::{Errno, OpError};
+use metadata::rows;
 use multicast::Level;
-use multicast::ids::GroupId;
+use multicast::ids::{GroupId, ReplicaId};
+use tokio::time::sleep;
 
 use super::client::{self, ClientOptions};
 use super::{place, service};
@@ -18,6 +23,12 @@ use crate::exit::{Exit, Failure, Result};
 
 /// A read of the topology gives up after this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same where nothing can be done without it.
+const REQUIRED_TIMEOUT: Duration = Duration::from_secs(10);
+/// After the first answer, other nodes have this long to give a newer one: three round trips between continents.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(600);
+/// The pause before an unreachable node is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How often a process checks its configuration file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The first level at which the cluster stores a topology.
@@ -29,28 +40,77 @@ pub fn find(globals: &crate::args::Globals) -> Result<(Cluster, Option<String>)>
     Ok((current(file), region))
 }
 
-/// Applies the current topology. If the cluster does not answer in time, uses the newest one saved by a local node.
+/// Applies the current topology. If no node tells it in time, uses the newest one that a node on this machine has
+/// saved, or else only the file.
 pub fn current(file: Cluster) -> Cluster {
-    let client_options = ClientOptions::read_only(&file, None, FETCH_TIMEOUT)
-        .map(|client_options| ClientOptions { emulated: false, ..client_options });
-    match client_options.and_then(|client_options| fetch_blocking(&file, &client_options)) {
+    match ask(&file, FETCH_TIMEOUT) {
         Ok(topology) => file.with_topology(&topology),
         Err(failure) => {
-            tracing::debug!(problem = failure.message(), "cannot fetch the topology; using the saved one");
+            tracing::debug!(problem = failure.message(), "cannot fetch the topology");
             file.with_saved_topology()
         }
     }
 }
 
-/// As [`fetch`], with a client and a runtime of its own.
+/// As [`current`], for work that would go wrong with an outdated topology: waits longer, and then fails.
+pub fn required(file: &Cluster) -> Result<Cluster> {
+    match ask(file, REQUIRED_TIMEOUT) {
+        Ok(topology) => Ok(file.clone().with_topology(&topology)),
+        Err(failure) => Err(Failure::new(failure.exit, format!("{}: {}", unknown(file), failure.message()))),
+    }
+}
+
+/// Says that the cluster could not be asked for its topology.
+pub fn unknown(cluster: &Cluster) -> String {
+    format!(
+        "the cluster's topology is unknown, and {} may lack later regions, nodes and groups",
+        cluster.file.display()
+    )
+}
+
+fn ask(file: &Cluster, timeout: Duration) -> Result<Topology> {
+    fetch_blocking(file, &ClientOptions { emulated: false, ..ClientOptions::read_only(file, None, timeout)? })
+}
+
+/// The [newest] topology, asked for with a client and a runtime of its own, within the deadline of `client_options`.
 pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
     let mut found = Topology::default();
     let asking = place::with_client(file, client_options, async |client| {
-        found = fetch(client).await?;
+        found = newest(client, file, client_options.deadline).await?;
         Ok(Exit::Done)
     });
     service::runtime()?.block_on(asking)?;
     Ok(found)
+}
+
+/// Asks all nodes of the file at once, because any replica of `global` may be the last one that runs. A failover's
+/// epoch outranks the version: the region that was given up may have gone on changing its own topology.
+pub async fn newest(client: &Client, file: &Cluster, timeout: Duration) -> Result<Topology> {
+    let answers: FuturesUnordered<_> = file.nodes.iter().map(|node| topology_at(client, node.id)).collect();
+    let mut answers = answers.filter_map(std::future::ready);
+    let silent = "no node with a replica of group global answers; `globalfs status` lists the nodes";
+    let mut best = tokio::select! {
+        Some(found) = answers.next() => found?,
+        // This read also finds replicas on nodes that the file lacks.
+        Ok(found) = client.topology(0) => parse(found)?.unwrap_or_default(),
+        () = sleep(timeout) => return Err(Failure::new(Exit::Unavailable, silent)),
+    };
+    let mut others = pin!(answers.take_until(sleep(STRAGGLER_TIMEOUT)));
+    while let Some(found) = others.next().await {
+        best = std::cmp::max_by_key(best, found?, |topology| (topology.epoch, topology.version));
+    }
+    Ok(best)
+}
+
+/// Waits until the node answers. `None` if it has no replica to answer from.
+async fn topology_at(client: &Client, node: ReplicaId) -> Option<Result<Topology>> {
+    loop {
+        match client.topology_at(node).await {
+            Ok(found) => return Some(parse(found).map(Option::unwrap_or_default)),
+            Err(fs_client::Error::Net(_)) => sleep(RETRY_PAUSE).await,
+            Err(_) => return None,
+        }
+    }
 }
 
 /// Reads the topology within [`FETCH_TIMEOUT`].
@@ -61,7 +121,10 @@ pub async fn fetch(client: &Client) -> Result<Topology> {
 
 /// Reads the topology if its version is newer than `known`.
 async fn latest(client: &Client, known: u64) -> Result<Option<Topology>> {
-    let found = client.topology(known).await.map_err(client::client_failure)?;
+    parse(client.topology(known).await.map_err(client::client_failure)?)
+}
+
+fn parse(found: Option<rows::Topology>) -> Result<Option<Topology>> {
     let parsed = found.map(|found| Topology::parse(&found)).transpose();
     parsed.map_err(|problem| Failure::new(Exit::Config, problem))
 }
@@ -88,7 +151,7 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
         if is_new {
             changed(&live);
         }
-        tokio::time::sleep(RELOAD_INTERVAL).await;
+        sleep(RELOAD_INTERVAL).await;
     }
 }
 

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use client_core::call::NoReply;
 use client_core::group::Group;
 use client_core::session::Expect;
 use metadata::operate::{Directory, GroupMembers, NodeAddress};
 use metadata::protocol::{Reply, Request};
-use metadata::read::ReadOp;
-use multicast::ids::{GroupId, ReplicaId, VectorClock};
+use metadata::read::{ReadOp, ReadResult};
+use multicast::ids::{GroupId, Level, ReplicaId, VectorClock};
 use net::Endpoint;
 use parking_lot::RwLock;
 
@@ -155,12 +156,32 @@ impl Engine {
         }
     }
 
+    /// Reads one node's replica outside the session's causal order. `since` is the level that introduced the read: an
+    /// older node would close the connection.
+    pub async fn read_at(&self, node: ReplicaId, group: GroupId, op: ReadOp, since: Level) -> Result<ReadResult> {
+        let link = self.link(node)?;
+        let refused = |why: String| Error::Refused { node: link.node.name.clone(), why };
+        link.connected(Instant::now() + PATIENCE).await.map_err(unanswered)?;
+        if link.dialect().is_some_and(|dialect| dialect < since.0) {
+            return Err(refused("its program is too old for this read".into()));
+        }
+        let (session, clock) = (self.core().id(), VectorClock::new());
+        match self.ask_node(node, Request::Read { group, session, clock, linearizable: false, op }).await? {
+            Reply::Read { result, .. } => Ok(result),
+            _ => Err(refused(format!("it has no readable replica of group {group}"))),
+        }
+    }
+
     /// A question to one node that it answers by itself.
     pub(super) async fn ask_node(&self, node: ReplicaId, request: Request) -> Result<Reply> {
         let until = Instant::now() + self.config.timeouts.attempt;
         let answer = self.link(node)?.call(request, Expect::Other, until).await;
-        answer.map_err(|error| Error::Net(Arc::new(net::Error::Lost(error.to_string()))))
+        answer.map_err(unanswered)
     }
+}
+
+fn unanswered(why: NoReply) -> Error {
+    Error::Net(Arc::new(net::Error::Lost(why.to_string())))
 }
 
 /// One round of questions. False if the engine is gone.

@@ -168,10 +168,10 @@ in place; delete it when you no longer need it.")]
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
-    let cluster = topology::current(file.clone());
     if let Action::List { json } = args.action {
-        return Ok(list(&cluster, json));
+        return Ok(list(&topology::current(file), json));
     }
+    let cluster = topology::required(&file)?;
     let options =
         if matches!(args.action, Action::Risk { .. }) { ClientOptions::read_only } else { ClientOptions::tool };
     let mut client_options = ClientOptions { emulated: false, ..options(&cluster, None, ANSWER_TIMEOUT)? };
