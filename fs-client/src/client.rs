@@ -100,6 +100,11 @@ impl Client {
 
     /// An inode by its absolute path; symlinks are not followed.
     pub async fn stat(&self, path: &str) -> Result<Attr> {
+        self.stat_bytes(path.as_bytes()).await
+    }
+
+    /// As [`Client::stat`], for a path that need not be UTF-8.
+    pub async fn stat_bytes(&self, path: &[u8]) -> Result<Attr> {
         Ok(self.walk(path).await?.1)
     }
 
@@ -257,7 +262,7 @@ impl Client {
         };
         let mut parent = self.fs.attr(root()).await?;
         let mut found = Some(parent.clone());
-        let mut names = names_of(path)?.into_iter().peekable();
+        let mut names = names_of(path.as_bytes())?.into_iter().peekable();
         let mut name = Bytes::new();
         while let Some(next) = names.next() {
             parent = found.take().ok_or(Error::Posix(Errno::ENOENT))?;
@@ -398,7 +403,17 @@ impl Client {
     /// Sets the own data policy of a file, or of a directory and all below it. Returns the number of inodes; `report`
     /// gets those done and found so far. After a failure, another call sets the rest.
     pub async fn set_policy(&self, path: &str, policy: &InodePolicy, report: impl FnMut(u64, u64)) -> Result<u64> {
-        Ok(policies::set_below(&self.fs, self.walk(path).await?.0, policy, report).await?)
+        self.change_policy(path, |_| policy.clone(), report).await
+    }
+
+    /// As [`Client::set_policy`], with a policy for each inode that `change` derives from its present one.
+    pub async fn change_policy(
+        &self,
+        path: &str,
+        change: impl Fn(&InodePolicy) -> InodePolicy + Sync,
+        report: impl FnMut(u64, u64),
+    ) -> Result<u64> {
+        Ok(policies::set_below(&self.fs, self.walk(path).await?.0, &change, report).await?)
     }
 
     /// The directories whose own data policy is not their parent's, at most `depth` levels below the root.
@@ -453,9 +468,9 @@ impl Client {
         self.engine.past()
     }
 
-    async fn walk(&self, path: &str) -> Result<(NodeRef, Attr)> {
+    async fn walk(&self, path: impl AsRef<[u8]>) -> Result<(NodeRef, Attr)> {
         let mut attr = self.fs.attr(root()).await?;
-        for name in names_of(path)? {
+        for name in names_of(path.as_ref())? {
             if attr.kind != FileKind::Directory {
                 return Err(Errno::ENOTDIR.into());
             }
@@ -483,11 +498,11 @@ fn node_of(attr: &Attr) -> Dirent {
 }
 
 /// The names of an absolute path.
-fn names_of(path: &str) -> Result<Vec<Bytes>> {
-    let rest = path.strip_prefix('/').ok_or(Error::Posix(Errno::EINVAL))?;
-    let names = rest.split('/').filter(|name| !name.is_empty() && *name != ".");
-    if names.clone().any(|name| name == "..") {
+fn names_of(path: &[u8]) -> Result<Vec<Bytes>> {
+    let rest = path.strip_prefix(b"/").ok_or(Error::Posix(Errno::EINVAL))?;
+    let names = rest.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".");
+    if names.clone().any(|name| name == b"..") {
         return Err(Errno::EINVAL.into());
     }
-    Ok(names.map(|name| Bytes::copy_from_slice(name.as_bytes())).collect())
+    Ok(names.map(Bytes::copy_from_slice).collect())
 }

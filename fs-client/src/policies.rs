@@ -21,25 +21,29 @@ fn unless_gone<T: Default>(result: FsResult<T>) -> FsResult<T> {
     }
 }
 
-/// Sets the policy of `top` and of all below it, and returns the number of inodes. `report` gets the inodes done and
+/// Gives an inode's new policy, from its present one.
+pub(crate) type Change<'a> = &'a (dyn Fn(&InodePolicy) -> InodePolicy + Sync);
+
+/// Changes the policy of `top` and of all below it, and returns the number of inodes. `report` gets the inodes done and
 /// found so far.
 pub(crate) async fn set_below(
     fs: &Arc<Fs>,
     top: NodeRef,
-    policy: &InodePolicy,
+    change: Change<'_>,
     mut report: impl FnMut(u64, u64),
 ) -> FsResult<u64> {
-    if *policy != InodePolicy::default() || top.kind != FileKind::Directory {
-        return set_trees(fs, vec![top], policy, 0, &mut report).await;
+    let policy = change(&fs.inode_policy(top).await?);
+    if policy != InodePolicy::default() || top.kind != FileKind::Directory {
+        return set_trees(fs, vec![top], change, 0, &mut report).await;
     }
     // The top is cleared last: after an interruption its policy shows that some below it are left.
     let first = children(fs, top).await?;
     let known: BTreeSet<InodeId> = first.iter().map(|node| node.ino).collect();
-    let done = set_trees(fs, first, policy, 0, &mut report).await?;
-    fs.set_inode_policy(top, policy).await?;
+    let done = set_trees(fs, first, change, 0, &mut report).await?;
+    fs.set_inode_policy(top, &policy).await?;
     let mut new = children(fs, top).await?;
     new.retain(|node| !known.contains(&node.ino));
-    set_trees(fs, new, policy, done + 1, &mut report).await
+    set_trees(fs, new, change, done + 1, &mut report).await
 }
 
 /// The entries that can have a policy.
@@ -52,7 +56,7 @@ async fn children(fs: &Arc<Fs>, dir: NodeRef) -> FsResult<Vec<NodeRef>> {
 async fn set_trees(
     fs: &Arc<Fs>,
     mut waiting: Vec<NodeRef>,
-    policy: &InodePolicy,
+    change: Change<'_>,
     mut done: u64,
     report: &mut impl FnMut(u64, u64),
 ) -> FsResult<u64> {
@@ -61,7 +65,7 @@ async fn set_trees(
         let batch = waiting.split_off(waiting.len().saturating_sub(8 * AT_ONCE));
         let found = done + (waiting.len() + batch.len()) as u64;
         let visit = |node: NodeRef| async move {
-            fs.set_inode_policy(node, policy).await?;
+            fs.set_inode_policy(node, &change(&fs.inode_policy(node).await?)).await?;
             if node.kind == FileKind::Directory { children(fs, node).await } else { Ok(Vec::new()) }
         };
         let mut visits = futures::stream::iter(batch).map(visit).buffer_unordered(AT_ONCE);
