@@ -83,6 +83,13 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         say!("before anything is mounted, give each region a bucket there that every machine can reach, such as");
         say!("  bucket = {}", template::EXAMPLE_S3);
     }
+    let single = cluster.groups.iter().filter(|group| group.voters.len() == 1).map(|group| group.name.as_str());
+    let single = single.collect::<Vec<_>>().join(", ");
+    if !single.is_empty() {
+        say!(
+            "these groups have a single voter, and stop with its node: {single}; --nodes-per-region 3 gives them three"
+        );
+    }
     let name = &cluster.nodes[0].name;
     say!(
         "next, the first time on each machine: globalfs node --config {} --name {name} --found",
@@ -348,6 +355,13 @@ mod tests {
             assert_eq!(init(&folder.path().join("c"), wrong).unwrap_err().exit, Exit::Usage);
             assert!(!folder.path().join("c").exists());
         }
+    }
+
+    #[test]
+    fn sole_region_with_three_nodes_gives_global_three_voters() {
+        let plan = plan_of_one_machine(&["west".into()], 3).unwrap();
+        let cluster = Cluster::parse(Path::new("/c/cluster.toml"), &template::render(&plan)).unwrap();
+        assert_eq!(cluster.groups[0].voters, ["west-1", "west-2", "west-3"]);
     }
 
     #[test]

@@ -57,8 +57,11 @@ impl Plan {
 }
 
 /// The global group's voters: one per region, at most [`VOTERS_MAX`]. To make an even number odd, the first region gets
-/// two if it has the nodes; otherwise the last region gets none.
+/// two if it has the nodes; otherwise the last region gets none. A sole region has the voters of its own group.
 fn global_voters(plan: &Plan) -> Vec<String> {
+    if let [(region, nodes)] = &plan.regions[..] {
+        return region_voters(region, nodes.len());
+    }
     let mut voters: Vec<String> =
         plan.regions.iter().take(VOTERS_MAX).map(|(region, _)| node_name(region, 1)).collect();
     if voters.len().is_multiple_of(2) {
