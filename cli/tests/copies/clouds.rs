@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
 use crate::common::cluster::{Cluster, Options, eventually};
-use crate::common::files::{Random, create, exists, text};
+use crate::common::files::{Random, create, exists};
 use crate::{BLOB, PATIENCE, await_copies, blobs_in, json, total};
 
 /// An S3 server with one bucket.
@@ -73,10 +73,7 @@ impl Cloud {
 
 #[test]
 fn each_client_writes_to_its_own_cloud_and_reads_the_other_at_once() {
-    let cluster = Cluster::up(Options::default());
-    let file = cluster.data().join("cluster.toml");
-    // An emulated network has only the regions that it began with.
-    fs::write(&file, text(&file).replace("[wan]\nfile = \"net.wan\"\n", "")).unwrap();
+    let cluster = Cluster::up(Options::wan("none").separate());
     let [(east, in_east), (west, in_west)] = ["east", "west"].map(|name| {
         let cloud = Cloud::start(&cluster, name);
         cluster.globalfs_ok(&["region", "add", name, "--bucket", &cloud.table, "--no-follow"]);

@@ -14,7 +14,7 @@ use crate::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, write, w
 
 #[test]
 fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     fs::create_dir(cluster.path("us", "us/kept")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/us/kept", "--regions", "eu"]);
     cluster.sync_all();
@@ -58,7 +58,7 @@ fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
 
 #[test]
 fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_meanwhile() {
-    let cluster = Cluster::with(Options::default(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
     let shared = write(&cluster, "us/shared", BLOB);
     await_copies(&cluster);
@@ -108,7 +108,8 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
 
 #[test]
 fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_collection() {
-    let cluster = Cluster::with(Options::default().no_follow(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    let cluster =
+        Cluster::with(Options::default().separate().no_follow(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
     cluster.globalfs_ok(&["region", "follow", "ap"]);
     fs::write(cluster.path("eu", "eu/moved"), vec![1; BLOB]).unwrap();
     cluster.sync_all();

@@ -1,6 +1,7 @@
 //! File contents in several regions: policies, mirrors, scrubs, clouds, caches, and the loss of a region.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod backup;
 mod caches;
 mod clouds;
 #[path = "../common/mod.rs"]

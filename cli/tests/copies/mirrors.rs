@@ -32,7 +32,7 @@ fn lag_of_ap(status: &Value) -> f64 {
 
 #[test]
 fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
-    let cluster = Cluster::with(Options::wan("geo3-fast"), &[("lag", "\"2s\"")]);
+    let cluster = Cluster::with(Options::wan("geo3-fast").separate(), &[("lag", "\"2s\"")]);
     make_mirror(&cluster);
     let content = write(&cluster, "us/file", BLOB);
     await_copies(&cluster);
@@ -76,7 +76,7 @@ fn a_mirror_changes_nothing_and_reads_on_while_its_source_is_cut_off() {
 
 #[test]
 fn a_file_that_is_open_on_a_mirror_stays_whole_when_the_source_removes_it() {
-    let cluster = Cluster::with(Options::default(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
     make_mirror(&cluster);
     let content = write(&cluster, "us/open", BLOB);
     write(&cluster, "us/closed", BLOB);

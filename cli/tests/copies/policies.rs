@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::common::cluster::{Cluster, Options, Service, eventually};
 use crate::common::files::{Random, create};
@@ -12,10 +12,10 @@ use crate::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, total, w
 
 #[test]
 fn old_and_new_contents_are_copied_and_outlive_their_bucket() {
-    let cluster = Cluster::up(Options::wan("geo3-fast"));
+    let cluster = Cluster::up(Options::wan("geo3-fast").separate());
     let old = write(&cluster, "us/old", 9 << 20);
     write(&cluster, "eu/elsewhere", BLOB);
-    cluster.globalfs_ok(&["data", "set", cluster.path("us", "us").to_str().unwrap(), "--regions", "ap,us"]);
+    cluster.globalfs_ok(&["data", "set", "/us", "--regions", "ap,us"]);
     let new = write(&cluster, "us/new", BLOB);
     let arrived = write(&cluster, "eu/arrived", BLOB);
     fs::rename(cluster.path("us", "eu/arrived"), cluster.path("us", "us/arrived")).unwrap();
@@ -36,7 +36,7 @@ fn old_and_new_contents_are_copied_and_outlive_their_bucket() {
 
 #[test]
 fn a_copy_that_fails_is_named_holds_up_no_other_and_is_made_later() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     write(&cluster, "us/damaged", BLOB);
     let damaged = blobs(&cluster, "us").pop_first().unwrap();
     let (original, content) =
@@ -71,7 +71,7 @@ fn a_copy_that_fails_is_named_holds_up_no_other_and_is_made_later() {
 
 #[test]
 fn a_region_that_is_cut_off_holds_up_nobody_and_one_without_nodes_is_served_by_others() {
-    let cluster = Cluster::up(Options::wan("geo3-fast"));
+    let cluster = Cluster::up(Options::wan("geo3-fast").separate());
     let folder = bucket(&cluster, "sa");
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket", folder.to_str().unwrap()]);
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu,ap"]);
@@ -96,8 +96,10 @@ fn a_region_that_is_cut_off_holds_up_nobody_and_one_without_nodes_is_served_by_o
 #[test]
 fn processes_and_mounts_replicate_at_their_rate_and_a_killed_one_loses_nothing() {
     // Until the session of the killed replicator has ended, unlinked files are kept for it.
-    let cluster =
-        Cluster::with(Options::default(), &[("replicate", "\"0\""), ("collect", "\"12s\""), ("session", "\"10s\"")]);
+    let cluster = Cluster::with(
+        Options::default().separate(),
+        &[("replicate", "\"0\""), ("collect", "\"12s\""), ("session", "\"10s\"")],
+    );
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "ap"]);
     (0..20).for_each(|number| _ = write(&cluster, &format!("us/{number}"), BLOB));
     assert_eq!(total(&json(&cluster, "data status").1, "missing"), 20);
@@ -119,7 +121,7 @@ fn processes_and_mounts_replicate_at_their_rate_and_a_killed_one_loses_nothing()
 
 #[test]
 fn a_policy_that_cannot_be_kept_is_refused() {
-    let cluster = Cluster::up(Options::default().no_follow());
+    let cluster = Cluster::up(Options::default().separate().no_follow());
     std::os::unix::fs::symlink("nowhere", cluster.path("us", "us/link")).unwrap();
     for (command, told) in [
         ("/us --regions eu,mars", "mars"),
@@ -135,8 +137,39 @@ fn a_policy_that_cannot_be_kept_is_refused() {
 }
 
 #[test]
+fn regions_are_added_and_removed_singly_and_a_replacement_says_what_it_drops() {
+    let cluster = Cluster::up(Options::default().separate());
+    let set = |arguments: &str| json(&cluster, &format!("data set {arguments}")).1;
+    let of_groups = || {
+        let listed = json(&cluster, "data list").1;
+        listed["groups"].as_array().unwrap().iter().map(|group| group["regions"].clone()).collect::<Value>()
+    };
+    set("/ --regions us");
+    set("/eu --regions eu");
+    assert_eq!(set("/ --add ap")["dropped"], json!([]));
+    assert_eq!(of_groups(), json!([["us", "ap"], ["us", "ap"], ["eu", "ap"], ["us", "ap"]]));
+    assert_eq!(set("/ --remove us")["dropped"], json!(["us"]));
+    assert_eq!(of_groups(), json!([["ap"], ["ap"], ["eu", "ap"], ["ap"]]));
+    let said = cluster.globalfs_ok(&["data", "set", "/", "--regions", "us"]);
+    assert!(said.contains("dropped from the policy: eu, ap.") && said.contains("--add eu,ap"), "{said}");
+
+    // Each directory keeps what is its own.
+    fs::create_dir_all(cluster.path("us", "us/top/orders")).unwrap();
+    set("/us/top/orders --regions us,eu --sync 1");
+    assert_eq!(set("/us/top --add ap")["regions"], json!(["ap"]));
+    let orders = json!({ "path": "/us/top/orders", "regions": ["us", "eu", "ap"], "sync": 1 });
+    assert_eq!(json(&cluster, "data list --depth 3").1["directories"][1], orders);
+    assert_eq!(refusal(&cluster, "data set /us/top/orders --remove us,eu,ap").0, 2, "--sync needs a region");
+    assert_eq!(refusal(&cluster, "data set /us/top --add eu --remove eu").0, 2);
+    let said = cluster.globalfs_ok(&["data", "set", "/us/top", "--remove", "us"]);
+    assert!(said.contains("the policy of group us still copies them to us"), "{said}");
+    let replaced = set("/us/top --regions ap");
+    assert_eq!((&replaced["dropped"], &replaced["dropped_sync"]), (&json!(["eu"]), &json!(1)), "{replaced}");
+}
+
+#[test]
 fn a_directory_passes_its_policy_on_and_files_keep_it_when_they_move() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     fs::create_dir_all(cluster.path("us", "us/part/deep")).unwrap();
     write(&cluster, "us/beside", BLOB);
     let beside = blobs(&cluster, "us");
@@ -164,7 +197,8 @@ fn a_directory_passes_its_policy_on_and_files_keep_it_when_they_move() {
 
 #[test]
 fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
-    let cluster = Cluster::with(Options::wan("geo3-fast"), &[("replicate", "\"0\""), ("deadline", "\"3s\"")]);
+    let cluster =
+        Cluster::with(Options::wan("geo3-fast").separate(), &[("replicate", "\"0\""), ("deadline", "\"3s\"")]);
     fs::create_dir(cluster.path("us", "us/orders")).unwrap();
     cluster.globalfs_ok(&["data", "set", "/us/orders", "--regions", "us,eu", "--sync", "1"]);
     let (content, local) = (Random::fresh().bytes(BLOB), cluster.folder().join("local"));
@@ -203,7 +237,7 @@ fn with_sync_a_file_is_in_a_second_region_when_close_returns_or_close_fails() {
 
 #[test]
 fn new_contents_go_to_another_region_of_the_policy_while_the_near_bucket_refuses() {
-    let cluster = Cluster::with(Options::default(), &[("deadline", "\"3s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("deadline", "\"3s\"")]);
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "us,eu"]);
     let (writer, folder) = (cluster.mount("us"), bucket(&cluster, "us").join("blobs"));
     let _ = fs::remove_dir_all(&folder);
@@ -230,7 +264,7 @@ fn a_region_joins_a_cluster_on_one_machine_and_cannot_be_removed_while_a_directo
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket", far.to_str().unwrap(), "--no-follow"]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     fs::create_dir_all(cluster.path("us", "us/top/below")).unwrap();
-    cluster.globalfs_ok(&["data", "set", "/us/top", "--regions", "sa"]);
+    cluster.globalfs_ok(&["data", "set", cluster.path("us", "us/top").to_str().unwrap(), "--regions", "sa"]);
     let (code, said) = refusal(&cluster, "region remove sa");
     assert!(code == 9 && said.contains("policy of 1 files and directories, such as /us/top:"), "{said}");
     assert_eq!(json(&cluster, "data set /us/top --none").1["inodes"], 2);

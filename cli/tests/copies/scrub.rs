@@ -22,7 +22,7 @@ fn put(cluster: &Cluster, region: &str, blob: &Path, content: &[u8], age: Durati
 
 #[test]
 fn lost_and_damaged_blobs_are_named_and_restored_and_unknown_ones_only_named() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
     let [lost, short, flipped, original] =
         ["lost", "short", "flipped", "original"].map(|name| write_blob(&cluster, &format!("us/{name}")));
@@ -56,7 +56,7 @@ fn lost_and_damaged_blobs_are_named_and_restored_and_unknown_ones_only_named() {
 
 #[test]
 fn a_listing_that_fails_leads_to_no_conclusion_and_the_scrub_goes_on_from_there() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     let (_, blob) = write_blob(&cluster, "us/file");
     let (shard, aside) = (bucket(&cluster, "us").join(blob.parent().unwrap()), cluster.folder().join("aside"));
     fs::rename(&shard, &aside).unwrap();
@@ -73,7 +73,7 @@ fn a_listing_that_fails_leads_to_no_conclusion_and_the_scrub_goes_on_from_there(
 
 #[test]
 fn seeds_are_kept_as_they_are_and_a_trim_spares_the_last_copy() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     let [(content, seeded), (_, last)] = ["us/seeded", "us/last"].map(|path| write_blob(&cluster, path));
     put(&cluster, "ap", &seeded, &content, Duration::from_secs(3600));
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "ap"]);
@@ -90,19 +90,19 @@ fn seeds_are_kept_as_they_are_and_a_trim_spares_the_last_copy() {
 
 #[test]
 fn a_bucket_does_not_vouch_for_itself_under_another_spelling() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     cluster.globalfs_ok(&["region", "add", "sa", "--bucket-of", "us", "--no-follow"]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     fs::write(cluster.second_mount("sa", &[]).join("us/file"), vec![1; BLOB]).unwrap();
     let (file, spelled) = (cluster.data().join("cluster.toml"), format!("file://{}", bucket(&cluster, "us").display()));
-    fs::write(&file, fs::read_to_string(&file).unwrap().replace("buckets/us", &spelled)).unwrap();
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace(&spelled["file://".len()..], &spelled)).unwrap();
     let found = &json(&cluster, "data trim us").1["buckets"][0]["found"];
     assert!(found["unwanted"] == 1 && found["trimmed"] == 0 && blobs(&cluster, "us").len() == 1, "{found}");
 }
 
 #[test]
 fn a_blob_without_any_copy_stays_lost_and_is_no_other_regions_risk() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     let (_, blob) = write_blob(&cluster, "us/file");
     fs::remove_file(bucket(&cluster, "us").join(blob)).unwrap();
     for _ in 0..2 {
@@ -115,7 +115,7 @@ fn a_blob_without_any_copy_stays_lost_and_is_no_other_regions_risk() {
 
 #[test]
 fn nodes_scrub_by_themselves() {
-    let cluster = Cluster::with(Options::default(), &[("scrub", "\"2s\"")]);
+    let cluster = Cluster::with(Options::default().separate(), &[("scrub", "\"2s\"")]);
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
     write(&cluster, "us/file", BLOB);
     await_copies(&cluster);
