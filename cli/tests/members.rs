@@ -20,7 +20,7 @@ use common::files::{create, exists, names, text};
 
 /// Every region's second node hosts nothing at first: a region's group has one voter, `global` one in each region.
 fn cluster(wan: &str) -> Cluster {
-    Cluster::up(Options::wan(wan).nodes_per_region(2).no_follow().limit(120))
+    Cluster::up(Options::wan(wan).separate().nodes_per_region(2).no_follow().limit(120))
 }
 
 /// A writer makes so many at least.
@@ -197,7 +197,7 @@ fn followed(cluster: &Cluster) -> [Vec<&'static str>; 3] {
 
 #[test]
 fn regions_of_a_new_cluster_follow_every_group_while_nodes_come_and_go() {
-    let cluster = Cluster::up(Options::wan("geo3-fast").nodes_per_region(2).limit(180));
+    let cluster = Cluster::up(Options::wan("geo3-fast").separate().nodes_per_region(2).limit(180));
     let everything = [["eu", "ap"], ["us", "ap"], ["us", "eu"]];
     assert_eq!(followed(&cluster), everything);
     let explained: Value = serde_json::from_str(&cluster.globalfs_ok(&["explain", "/us", "--json"])).unwrap();
@@ -313,7 +313,7 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     let in_eu: Vec<PathBuf> = made.iter().map(|path| mount_as(&cluster, "eu", path)).collect();
     check(&in_eu);
     cluster.kill_for_good(&["us-1", "us-2"]);
-    fs::remove_dir_all(cluster.data().join("nodes/us-1")).unwrap();
+    fs::remove_dir_all(cluster.node_data("us-1")).unwrap();
     std::thread::sleep(Duration::from_secs(3));
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-2"]);
     assert!(code == 2 && why.contains("What may be lost") && why.contains("--yes"), "{code} {why}");
@@ -335,7 +335,7 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
 
 /// Alters the first batch of a node's log; others follow.
 fn damage_log(cluster: &Cluster, node: &str) {
-    let log = cluster.data().join("nodes").join(node).join("log");
+    let log = cluster.node_data(node).join("log");
     let segments = fs::read_dir(log).unwrap().map(|entry| entry.unwrap().path());
     let segment = segments.min().unwrap();
     let mut bytes = fs::read(&segment).unwrap();
@@ -347,7 +347,7 @@ fn damage_log(cluster: &Cluster, node: &str) {
 fn is_voter_anew(cluster: &Cluster, node: &str, group: &str) -> Option<()> {
     let replica = replica(cluster, node, group)?;
     let is_it = |member: &&Value| member["incarnation"] == replica["incarnation"] && member["role"] == "voter";
-    let log = text(&cluster.data().join(format!("log/{node}.log")));
+    let log = text(&cluster.log(node));
     let is_known = replica["members"].as_array()?.iter().any(|member| is_it(&member));
     (is_known && log.contains("it begins anew, as on a new disk")).then_some(())
 }
@@ -378,9 +378,10 @@ fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says()
     cluster.globalfs_ok(&["group", "replace", "eu", "eu-1", "ap-2"]);
     cluster.stop();
     damage_log(&cluster, "ap-2");
-    let (code, why) = refused(&cluster, &["node", "--name", "ap-2"]);
-    assert!(code == 5 && why.contains("it is the only voter of group eu"), "{code} {why}");
-    assert!(cluster.data().join("nodes/ap-2/stamp").exists() && cluster.data().join("nodes/ap-2/log").exists());
+    let ended = cluster.machine("ap-2", &[]).globalfs(&["node", "--name", "ap-2"]);
+    let why = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.code() == Some(5) && why.contains("it is the only voter of group eu"), "{ended:?}");
+    assert!(cluster.node_data("ap-2").join("stamp").exists() && cluster.node_data("ap-2").join("log").exists());
 }
 
 fn start_node(cluster: &Cluster, name: &str) -> Service {
@@ -390,7 +391,7 @@ fn start_node(cluster: &Cluster, name: &str) -> Service {
 /// The node's disk is replaced by an empty one.
 fn start_on_new_disk(cluster: &Cluster, name: &str) -> Service {
     cluster.kill_for_good(&[name]);
-    fs::remove_dir_all(cluster.data().join("nodes").join(name)).unwrap();
+    fs::remove_dir_all(cluster.node_data(name)).unwrap();
     start_node(cluster, name)
 }
 
@@ -422,7 +423,7 @@ fn node_on_a_new_disk_gets_back_what_operators_had_given_it_and_nothing_else() {
         (replica["name"] == "global" && replica["members"].as_array()?.iter().any(is_it)).then_some(())
     });
     for node in ["eu-1", "eu-2"] {
-        let is_on_its_way = cluster.data().join("nodes").join(node).join("anew");
+        let is_on_its_way = cluster.node_data(node).join("anew");
         eventually(Duration::from_secs(20), "all groups to have spoken", || (!is_on_its_way.exists()).then_some(()));
     }
     let made = writer.end();
@@ -474,7 +475,7 @@ fn node_is_added_to_a_running_cluster_drained_and_removed() {
 
 #[test]
 fn voter_is_replaced_in_a_group_that_cannot_have_more() {
-    let cluster = Cluster::up(Options::default().nodes_per_region(3).no_follow().limit(240));
+    let cluster = Cluster::up(Options::default().separate().nodes_per_region(3).no_follow().limit(240));
     let writer = Writer::start(cluster.path("us", "us/full"));
     for node in ["eu-1", "eu-2", "ap-1", "ap-2"] {
         cluster.globalfs_ok(&["group", "add-voter", "us", node]);
@@ -537,12 +538,9 @@ fn region_is_added_while_the_mounts_of_the_others_go_on() {
 
 #[test]
 fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
-    let cluster = Cluster::up(Options::wan("lan3").limit(300));
+    let cluster = Cluster::up(Options::wan("none").separate().limit(300));
     let writers = ["us", "eu", "ap"].map(|region| Writer::start(cluster.mount(region).join(region).join("work")));
-    let file = cluster.data().join("cluster.toml");
-    // An emulated network has only the regions that it began with.
-    fs::write(&file, text(&file).replace("[wan]\nfile = \"net.wan\"\n", "")).unwrap();
-    cluster.globalfs_ok(&["region", "add", "sa", "--bucket", "buckets/sa"]);
+    cluster.globalfs_ok(&["region", "add", "sa", "--bucket", cluster.bucket("sa").to_str().unwrap()]);
     cluster.globalfs_ok(&["identity", "issue", "sa"]);
     let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     cluster.globalfs_ok(&["node", "add", "sa-1", "--region", "sa", "--address", &address]);
@@ -566,8 +564,9 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
         assert!(fs::read(seen).unwrap() == long, "{region} reads it");
     }
     // Nodes that start anew know of the group, though their file does not.
-    assert!(!text(&file).contains("[[group]]\nname = \"sa\""));
-    cluster.kill(&cluster.process(&Part::Node("us-1".into())));
+    assert!(!text(&cluster.machine("us-1", &[]).config()).contains("name = \"sa\""));
+    cluster.kill_for_good(&["us-1"]);
+    cluster.start_node("us-1");
     eventually(Duration::from_secs(30), "us-1 to vote again", || replica(&cluster, "us-1", "sa"));
 
     let (code, why) = refused(&cluster, &["group", "delete", "sa"]);
@@ -603,7 +602,7 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     assert!(cluster.globalfs_ok(&["region", "list"]).contains("sa (being removed)"));
     cluster.globalfs_ok(&["region", "remove", "sa"]);
     assert!(!exists(&new), "its mounts have ended");
-    fs::remove_dir_all(cluster.data().join("buckets/sa")).unwrap();
+    fs::remove_dir_all(cluster.bucket("sa")).unwrap();
     for region in ["us", "eu", "ap"] {
         assert!(fs::read(cluster.path(region, "sa/long")).unwrap() == long, "{region} still reads it");
     }
