@@ -35,3 +35,19 @@ groups:
         expr: globalfs_replica_is_quarantined == 1
         annotations:
           summary: "Group {{ $labels.group }} has diverged on {{ $labels.instance }}. Check that machine's disk and memory."
+      - alert: GlobalfsReplicaHalted
+        expr: globalfs_replica_halted_index > 0
+        annotations:
+          summary: >-
+            {{ $labels.node }} cannot execute entry {{ $value | printf "%.0f" }} ({{ $labels.operation }}) of group
+            {{ $labels.group }}. `globalfs status` says what to do.
+      - alert: GlobalfsClockWrong
+        expr: abs(globalfs_node_clock_skew_seconds) > 10
+        for: 1m
+        annotations:
+          summary: "The clock of {{ $labels.node }} is off by {{ $value | humanizeDuration }}. Correct it, then restart the node."
+      - alert: GlobalfsGroupTimeAhead
+        expr: globalfs_group_time_ahead_seconds > 30
+        for: 1m
+        annotations:
+          summary: "File times in group {{ $labels.group }} stand still for {{ $value | humanizeDuration }}. Check the nodes' clocks."
