@@ -227,6 +227,7 @@ impl State {
             let (namespace, index) = self.groups.get_mut(&group).unwrap();
             *index += 1;
             let bytes = namespace.execute(TimeNs(self.now), &command, &contributions);
+            namespace.decide_without_holdings();
             assert_eq!(namespace.failure(), None);
             let changes = namespace.take_changes();
             let at = LogIndex(*index);
@@ -235,7 +236,8 @@ impl State {
                     cache.invalidate_all(group, streams[&group], at);
                 }
                 cache.invalidate(group, streams[&group], &changes.keys, (at, LogIndex::ZERO));
-                orphans.put(group, &changes.orphans);
+                let held = changes.orphans.iter().filter(|(holder, _)| holder == session);
+                orphans.put(group, &held.map(|(_, ino)| *ino).collect::<Vec<_>>());
             }
             answer.get_or_insert((group, at, codec::decode_outcome(&bytes).unwrap()));
         }

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
+use crate::holders::Decision;
 use crate::op::FsOp;
 use crate::outcome::Outcome;
 use crate::protocol::{ToClient, ToNode};
@@ -44,6 +45,17 @@ pub fn encode_op(op: &FsOp) -> Bytes {
 /// Decodes an operation from a command's payload.
 pub fn decode_op(bytes: &[u8]) -> Result<FsOp, Error> {
     decode_versioned(bytes, OP_BYTES_MAX)
+}
+
+/// Encodes a decision as a primary's instruction.
+#[must_use]
+pub fn encode_decision(decision: &Decision) -> Bytes {
+    encode_versioned(decision)
+}
+
+/// Decodes a primary's instruction.
+pub fn decode_decision(bytes: &[u8]) -> Result<Decision, Error> {
+    decode_versioned(bytes, MESSAGE_BYTES_MAX)
 }
 
 /// Encodes a command's outcome.

@@ -38,6 +38,7 @@
 //! | 21 | copies | origin, writer, sequence | [`BlobCopies`](crate::copies::BlobCopies) |
 //! | 22 | pending copy | target, origin, queue, due, number | [`PendingCopy`](crate::copies::PendingCopy) |
 //! | 23 | backlog | target, origin | [`Backlog`](crate::copies::Backlog) |
+//! | 24 | undecided orphan | ino | [`Undecided`](crate::rows::Undecided) |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -83,6 +84,7 @@ pub(crate) const LEASES: u8 = 0x1e;
 pub(crate) const COPIES: u8 = 0x21;
 pub(crate) const PENDING: u8 = 0x22;
 pub(crate) const BACKLOG: u8 = 0x23;
+pub(crate) const UNDECIDED: u8 = 0x24;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]

@@ -11,6 +11,7 @@ pub mod codec;
 pub mod copies;
 pub mod error;
 pub mod footprint;
+pub mod holders;
 pub mod journal;
 pub mod keys;
 pub mod leased_copy;

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 pub use crate::answer::read;
 use crate::error::Error;
 use crate::footprint::key_inode;
+use crate::holders::{self, Decision, HOLDERS_LEVEL};
 use crate::journal::JOURNAL_LEVEL;
 use crate::op::FsOp;
 use crate::outcome::{Done, Errno, Fact, OpError, Outcome};
@@ -31,16 +32,19 @@ pub struct Changes {
     pub keys: Vec<Key>,
     /// Keys of inodes that are no longer as the command's outcome shows them. They count as changed after it.
     pub outdated: Vec<Key>,
-    /// Inodes that lost their last name and wait for their holders to let go.
-    pub orphans: Vec<InodeId>,
+    /// Sessions that have become holders of inodes without a name, and must release them.
+    pub orphans: Vec<(SessionId, InodeId)>,
+    /// Inodes that await a [`Decision`] from this entry on.
+    pub undecided: Vec<InodeId>,
+    /// Files that got a name after their contents had been deleted, which operators must hear of.
+    pub emptied: Vec<InodeId>,
     /// Sessions that have lost the leases of a journal without knowing it. Their copies must stop answering.
     pub revoked: Vec<SessionId>,
 }
 
-/// The place of an executing command in its group's log.
+/// The unfinished commands beside an executing one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Surroundings<'a> {
-    pub(crate) index: LogIndex,
     /// An unfinished command is about to change something that this one changes.
     is_contended: bool,
     /// All that unfinished commands are about to change.
@@ -71,6 +75,8 @@ pub struct Namespace<S> {
     pub(crate) level: Level,
     /// The time of the log entry that is being applied.
     pub(crate) now: TimeNs,
+    /// Its index.
+    pub(crate) index: LogIndex,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -81,8 +87,8 @@ impl<S: StoreMut> Namespace<S> {
             return Err(Error::OtherGroup { found: volume.group, expected: group });
         }
         let (changes, step_rows, level) = (Changes::default(), STEP_ROWS_MAX, Level::NEWEST);
-        let (failure, undo, now) = (None, None, TimeNs(0));
-        Ok(Namespace { group, volume, store, changes, failure, undo, step_rows, updates: 1, level, now })
+        let (failure, undo, now, index) = (None, None, TimeNs(0), LogIndex::ZERO);
+        Ok(Namespace { group, volume, store, changes, failure, undo, step_rows, updates: 1, level, now, index })
     }
 
     /// Overrides the level, which defaults to the newest. When driven by a log, every entry sets it.
@@ -134,7 +140,7 @@ impl<S: StoreMut> Namespace<S> {
         self.now = now;
         let outcome = self.run(now, around, command, contributions);
         let own = self.changes.keys.len();
-        let drained = self.drain();
+        let drained = self.drain(around.locked);
         self.record_failure(drained);
         let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
             // All destinations must return the same outcome.
@@ -161,7 +167,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(outcome)
     }
 
-    /// Deferred deletes take no locks, so they may have changed `allocated` since this group's contribution.
+    /// Below [`HOLDERS_LEVEL`] deferred deletes ignore locks, so they may have changed `allocated` since this group's contribution.
     fn note_outdated(&mut self, outcome: &Outcome) -> Result<(), Error> {
         for attr in outcome.iter().flat_map(Done::inodes).filter(|attr| attr.kind == FileKind::File) {
             if attr.home == self.group && self.inode(attr.ino)?.is_some_and(|row| row.attr.allocated != attr.allocated)
@@ -174,24 +180,48 @@ impl<S: StoreMut> Namespace<S> {
 
     /// A session was registered in this group.
     pub fn session_opened(&mut self, session: SessionId) {
-        let done = self.finish_closing(session);
-        self.record_failure(done);
-        let done = self.put(keys::session(session), Vec::new());
+        self.open_beside(LockedKeys::default(), session);
+    }
+
+    fn open_beside(&mut self, locked: LockedKeys<'_>, session: SessionId) {
+        let done = self.finish_closing(locked, session).and_then(|()| self.put(keys::session(session), Vec::new()));
         self.record_failure(done);
     }
 
     /// A session ended: it holds nothing any more.
     pub fn session_closed(&mut self, session: SessionId) {
-        let done = self.forget_session(session);
+        self.close_beside(LockedKeys::default(), session);
+    }
+
+    fn close_beside(&mut self, locked: LockedKeys<'_>, session: SessionId) {
+        let done = self.forget_session(session).and_then(|()| self.drain(locked));
         self.record_failure(done);
-        let drained = self.drain();
-        self.record_failure(drained);
     }
 
     /// Continues deferred work.
     pub fn tick(&mut self) {
-        let drained = self.drain().and_then(|()| self.scan_for_copies());
+        self.tick_beside(LockedKeys::default());
+    }
+
+    fn tick_beside(&mut self, locked: LockedKeys<'_>) {
+        let drained = self.drain(locked).and_then(|()| self.scan_for_copies());
         self.record_failure(drained);
+    }
+
+    /// Makes every session a holder of every undecided inode, as a primary does that gets no holdings. For drivers
+    /// without a log.
+    pub fn decide_without_holdings(&mut self) {
+        let done = holders::undecided(&self.store).and_then(|undecided| {
+            let inodes = undecided.into_iter().map(|(_, ino)| (ino, Vec::new())).collect();
+            let decision = Decision { through: self.index, silent: self.sessions(usize::MAX)?, inodes };
+            self.apply_decision(LockedKeys::default(), &decision)
+        });
+        self.record_failure(done);
+    }
+
+    /// True if work without a footprint must leave the inode alone: a prepared command has based its verdict on it.
+    pub(crate) fn is_locked(&self, locked: LockedKeys<'_>, ino: InodeId) -> bool {
+        self.level >= HOLDERS_LEVEL && locked.contains(key_inode(ino))
     }
 
     /// Takes the changes made since the last call.
@@ -443,14 +473,17 @@ pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
     Ok(rows::read(store, &keys::unfinished())?.map_or(0, |unfinished: rows::Unfinished| unfinished.count))
 }
 
-/// True while a tick has work to do.
-pub fn needs_ticks(store: &(impl Store + ?Sized)) -> Result<bool, Error> {
-    Ok(left_for_later(store)? > 0 || copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some()))
+/// True while a tick has work to do. The deferred deletes of inodes that `is_locked` are none: they may have to wait for
+/// as long as a region is cut off.
+pub fn needs_ticks(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
+    let is_scanning = copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some());
+    Ok(is_scanning || crate::ops::can_drain(store, is_locked)?)
 }
 
 impl<S> Namespace<S> {
     fn enter(&mut self, context: &Context) {
         self.level = context.level;
+        self.index = context.index;
         self.now = TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX));
     }
 }
@@ -463,23 +496,31 @@ impl<S: StoreMut> Machine for Namespace<S> {
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
         self.enter(context);
-        let Context { index, is_contended, locked, .. } = *context;
-        self.execute_beside(self.now, Surroundings { index, is_contended, locked }, command, contributions)
+        let Context { is_contended, locked, .. } = *context;
+        self.execute_beside(self.now, Surroundings { is_contended, locked }, command, contributions)
     }
 
     fn session_opened(&mut self, context: &Context, session: SessionId) {
         self.enter(context);
-        Namespace::session_opened(self, session);
+        self.open_beside(context.locked, session);
     }
 
     fn session_closed(&mut self, context: &Context, session: SessionId) {
         self.enter(context);
-        Namespace::session_closed(self, session);
+        self.close_beside(context.locked, session);
     }
 
     fn tick(&mut self, context: &Context) {
         self.enter(context);
-        Namespace::tick(self);
+        self.tick_beside(context.locked);
+    }
+
+    fn instruct(&mut self, context: &Context, instruction: &Bytes) {
+        self.enter(context);
+        if let Ok(decision) = codec::decode_decision(instruction) {
+            let done = self.apply_decision(context.locked, &decision);
+            self.record_failure(done);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use multicast::ids::{GroupId, SessionId};
+use multicast::ids::{GroupId, LogIndex, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -170,6 +170,16 @@ pub enum DeferredDelete {
     Entries,
     /// The stale-copy rows of a directory transfer that has ended.
     StaleCopies,
+}
+
+/// An inode without a name that awaits a [`Decision`](crate::holders::Decision).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Undecided {
+    /// The index of the entry that wrote this row.
+    pub since: LogIndex,
+    /// The session that removed the last name, and has said itself whether it holds the inode. `None` if all holders
+    /// are gone, and only a prepared command has kept the inode.
+    pub remover: Option<SessionId>,
 }
 
 /// The amount of deferred work.

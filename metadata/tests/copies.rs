@@ -137,7 +137,7 @@ impl World {
     }
 
     fn finish_scan(&mut self, group: GroupId) {
-        while needs_ticks(&self.cluster.stores[&group]).unwrap() {
+        while needs_ticks(&self.cluster.stores[&group], |_| false).unwrap() {
             self.tick(group);
         }
     }

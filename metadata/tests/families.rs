@@ -447,7 +447,7 @@ mod links {
         let file = cluster.mkfile(S, dir, "f");
         cluster.write(S, file, vec![put_blob(0, 100, 1)]).unwrap();
         cluster.submit(S, &unlink(dir, "f", file, true)).unwrap();
-        assert_eq!(cluster.changes[&GroupId(1)].orphans, vec![file.ino]);
+        assert_eq!(cluster.changes[&GroupId(1)].orphans, [(S, file.ino), (OTHER, file.ino)]);
         assert_eq!(cluster.attr(file).nlink, 0);
         cluster.write(S, file, vec![inline(0, 5, 1)]).unwrap();
         let release = FsOp::ReleaseOrphans { home: GroupId(1), inodes: vec![file.ino, InodeId(99)] };

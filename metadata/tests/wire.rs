@@ -383,6 +383,8 @@ fn requests() -> Vec<Request> {
     requests.push(Request::Members);
     requests.extend(operations().into_iter().map(Request::Operate));
     requests.push(Request::Open(vec![InodeId(300)]));
+    let through = vec![(group, LogIndex(9))];
+    requests.push(Request::Holding(metadata::protocol::Holding { session, through, open: vec![InodeId(300)] }));
     requests
 }
 
@@ -528,6 +530,8 @@ fn golden() -> String {
     }
     line("rows", &rows_digest().to_be_bytes());
     line("rows-of-steps", &step_rows_digest().to_be_bytes());
+    let (through, silent, inodes) = (LogIndex(9), vec![SessionId(7)], vec![(InodeId(300), vec![SessionId(8)])]);
+    line("decision", &metadata::codec::encode_decision(&metadata::holders::Decision { through, silent, inodes }));
     text
 }
 

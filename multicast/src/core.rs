@@ -498,6 +498,15 @@ impl Core {
         self.with_sequencer(|sequencer, cx| sequencer.handle_tick(cx));
     }
 
+    /// Logs an instruction for [`crate::Machine::instruct`], which needs level 5. Does nothing on a replica that does not
+    /// take commands.
+    pub fn handle_instruction(&mut self, now: Time, instruction: bytes::Bytes) {
+        self.see_time(now);
+        if self.is_ready() {
+            self.log.append(Record::Instruction { instruction });
+        }
+    }
+
     /// The driver's next action.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front().or_else(|| self.log.poll_output()).or_else(|| self.report_progress())

@@ -81,6 +81,9 @@ pub trait Machine {
 
     /// A `Tick` entry was applied: a chance to continue work that is spread over many entries.
     fn tick(&mut self, _context: &Context) {}
+
+    /// An instruction of the primary was applied. It has no footprint, so it must respect [`Context::locked`].
+    fn instruct(&mut self, _context: &Context, _instruction: &Bytes) {}
 }
 
 /// Executes nothing and keeps nothing: for measuring and testing the order alone.

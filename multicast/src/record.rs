@@ -189,6 +189,12 @@ pub enum Record {
         /// The entry to skip.
         index: LogIndex,
     },
+    /// Passes something that the primary has found out to the machine: see [`crate::Machine::instruct`]. From level 5
+    /// on.
+    Instruction {
+        /// Opaque to this crate.
+        instruction: Bytes,
+    },
 }
 
 impl Record {

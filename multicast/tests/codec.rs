@@ -68,6 +68,7 @@ fn sample_records() -> Vec<Record> {
         Record::Config { membership: Arc::new(sample_members()) },
         Record::Level { level: Level(2) },
         Record::Skip { index: LogIndex(300) },
+        Record::Instruction { instruction: Bytes::from_static(b"do") },
     ]
 }
 

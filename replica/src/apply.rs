@@ -43,6 +43,12 @@ impl AppliedBatch {
     pub fn entries(&self) -> impl Iterator<Item = &Applied> {
         self.batch.entries.iter().map(|(applied, _)| applied)
     }
+
+    /// See [`metadata::Changes::emptied`].
+    #[must_use]
+    pub fn emptied(&self) -> &[InodeId] {
+        &self.batch.emptied
+    }
 }
 
 /// The entries of one batch, each with the end offset of its keys in `changed`.
@@ -50,13 +56,17 @@ impl AppliedBatch {
 pub(crate) struct Batch {
     pub entries: Vec<(Applied, usize)>,
     pub changed: BatchKeys,
-    pub orphans: Vec<InodeId>,
+    pub orphans: Vec<(SessionId, InodeId)>,
+    pub undecided: Vec<(LogIndex, InodeId)>,
     pub revoked: Vec<SessionId>,
+    pub emptied: Vec<InodeId>,
 }
 
 impl Batch {
     pub fn push(&mut self, applied: Applied, changes: metadata::Changes) {
         self.orphans.extend(changes.orphans);
+        self.undecided.extend(changes.undecided.into_iter().map(|ino| (applied.index, ino)));
+        self.emptied.extend(changes.emptied);
         self.revoked.extend(changes.revoked);
         self.entries.push((applied, self.changed.push(changes.keys)));
         self.changed.push(changes.outdated);

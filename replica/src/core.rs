@@ -5,8 +5,10 @@ mod halt;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use metadata::footprint::key_inode;
 use metadata::operate::Refusal;
 use metadata::protocol::Reply;
+use metadata::types::InodeId;
 use metadata::{Error, Namespace, Overlay, Store};
 use multicast::command::{Command, Key};
 use multicast::core::{Core, SessionChange};
@@ -21,6 +23,7 @@ use crate::cacheable;
 use crate::client::{ClientMessage, Ticket};
 use crate::digests::{Digests, Divergence};
 use crate::leases::Leases;
+use crate::orphans::Undecided;
 use crate::reads::{PendingRead, StateHeader, locked_keys};
 use crate::replies::{BatchEnd, PendingRequests};
 use crate::subscriptions::{PROGRESS_PAUSE_MS, Subscriptions};
@@ -139,6 +142,10 @@ pub struct ReplicaCore<T: Ticket> {
     tick_at: Option<Time>,
     /// When idle subscribers are next sent the applied index.
     progress_at: Option<Time>,
+    /// When that would be after the round that is under way.
+    progress_next: Time,
+    /// Loaded when the replica has become primary.
+    undecided: Option<Undecided>,
 }
 
 impl<T: Ticket> ReplicaCore<T> {
@@ -163,6 +170,8 @@ impl<T: Ticket> ReplicaCore<T> {
             executed: 0,
             tick_at: None,
             progress_at: None,
+            progress_next: Time::default(),
+            undecided: None,
         }
     }
 
@@ -350,19 +359,34 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         if self.tick_at.is_some_and(|due| due <= now) {
             self.tick_at = None;
-            // Deferred work must advance in an idle group too.
-            if metadata::namespace::needs_ticks(store)? && self.ordering.is_ready() {
-                self.ordering.handle_tick(now);
+            if self.ordering.is_ready() {
+                self.continue_deferred(now, store)?;
             }
         }
         if self.progress_at.is_some_and(|due| due <= now) {
-            self.progress_at = None;
+            (self.progress_at, self.progress_next) = (None, now.after_ms(PROGRESS_PAUSE_MS));
             self.outputs.push_back(Output::Progress);
         }
         Ok(())
     }
 
-    /// Expires old requests and silent sessions. Called about once a second.
+    /// Appends the entries that deferred deletes and undecided orphans need, also in an idle group.
+    fn continue_deferred(&mut self, now: Time, store: &impl Store) -> Result<(), Error> {
+        let undecided = match &mut self.undecided {
+            Some(undecided) => undecided,
+            None => self.undecided.insert(Undecided::new(metadata::holders::undecided(store)?)),
+        };
+        if let Some(decision) = undecided.poll_decision() {
+            self.ordering.handle_instruction(now, metadata::codec::encode_decision(&decision));
+            self.tick_soon(now);
+        }
+        if needs_ticks(store, self.ordering.order())? {
+            self.ordering.handle_tick(now);
+        }
+        Ok(())
+    }
+
+    /// Expires old requests and silent sessions, and decides who holds removed inodes. Called about once a second.
     pub fn handle_housekeeping(&mut self, now: Time, leases: &Leases) {
         if self.quarantine.is_some() {
             return;
@@ -381,6 +405,14 @@ impl<T: Ticket> ReplicaCore<T> {
         for session in leases.expired(sessions, now, since, self.config.session_lease_ms) {
             self.outputs.push_back(Output::LogEvent(LogEvent::SessionExpired(session)));
             self.ordering.handle_session(now, SessionChange::Close(session));
+        }
+        let order = self.ordering.order();
+        if let Some(undecided) = &mut self.undecided {
+            let sessions = order.sessions().map(|session| (session, leases.holding(session)));
+            undecided.decide((now, self.config.group, order.applied()), sessions, |ino| is_locked(order, ino));
+        }
+        if self.undecided.as_ref().is_none_or(Undecided::has_decisions) {
+            self.tick_soon(now);
         }
     }
 
@@ -484,7 +516,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.is_diverged(now) {
             return Ok(None);
         }
-        if metadata::namespace::needs_ticks(namespace.store())? {
+        if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
         let order_rows = self.ordering.order_mut().drain_changes();
@@ -501,7 +533,10 @@ impl<T: Ticket> ReplicaCore<T> {
         header: &mut StateHeader,
         subscriptions: &mut Subscriptions<T::Client>,
     ) -> Vec<Key> {
-        let Batch { entries, changed, orphans, revoked } = step.batch;
+        let Batch { entries, changed, orphans, undecided, revoked, .. } = step.batch;
+        if let Some(waiting) = &mut self.undecided {
+            waiting.extend(undecided);
+        }
         let order = self.ordering.order();
         header.applied = step.applied;
         header.dependencies.clone_from(order.depends_on());
@@ -558,7 +593,9 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Sends idle subscribers the applied index. Readers must be locked out, as for [`ReplicaCore::publish`].
     pub fn tell_progress(&mut self, header: &StateHeader, subscriptions: &mut Subscriptions<T::Client>) {
         let waiting = &mut self.waiting;
-        subscriptions.tell_progress(header, &mut |client, event| waiting.tell(client, event));
+        if subscriptions.tell_progress(header, &mut |client, event| waiting.tell(client, event)) {
+            self.progress_at.get_or_insert(self.progress_next);
+        }
     }
 
     fn settle(&mut self, applied: Applied, mut end: BatchEnd<'_, T>) {
@@ -590,10 +627,12 @@ impl<T: Ticket> ReplicaCore<T> {
     fn handle_event(&mut self, now: Time, event: Event) {
         match event {
             Event::BecameReady { .. } => {
+                self.undecided = None;
                 self.ready_since = Some(now);
                 self.tick_soon(now);
             }
             Event::BecameFollower { primary } => {
+                self.undecided = None;
                 self.ready_since = None;
                 let group = self.config.group;
                 self.waiting.reject_all(|| Reply::NotPrimary { group, primary });
@@ -755,6 +794,17 @@ impl<T: Ticket> ReplicaCore<T> {
             self.tick_at = Some(now.after_ms(TICK_PAUSE_MS));
         }
     }
+}
+
+/// True if a prepared command will change the inode.
+fn is_locked(order: &OrderState, ino: InodeId) -> bool {
+    order.blocked(key_inode(ino), LogIndex(u64::MAX)).is_some()
+}
+
+fn needs_ticks(store: &impl Store, order: &OrderState) -> Result<bool, Error> {
+    metadata::namespace::needs_ticks(store, |ino| {
+        order.level() >= metadata::holders::HOLDERS_LEVEL && is_locked(order, ino)
+    })
 }
 
 /// The command `id`, if this entry executed it.

@@ -15,6 +15,7 @@ mod client;
 mod core;
 mod digests;
 mod leases;
+mod orphans;
 mod parked;
 mod reads;
 mod replies;
@@ -24,6 +25,7 @@ pub use crate::core::{DIGEST_INTERVAL, LogEvent, Output, ReplicaConfig, ReplicaC
 pub use apply::{AppliedBatch, Apply, Plain};
 pub use client::{ClientMessage, Connection, Ticket};
 pub use leases::Leases;
+pub use orphans::HOLDING_PATIENCE_MS;
 pub use parked::{ParkedReads, Watch};
 pub use reads::{LockedKeys, PendingRead, StateHeader, Verdict};
 pub use subscriptions::Subscriptions;

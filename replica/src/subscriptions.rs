@@ -1,7 +1,7 @@
 //! Cache invalidation: a session that has read a key is sent an event when the key changes.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 
 use metadata::protocol::{Event, Executed};
@@ -21,6 +21,12 @@ use crate::reads::StateHeader;
 pub struct Subscriptions<C> {
     group: GroupId,
     subscribers: BTreeMap<SessionId, Subscriber<C>>,
+    /// The subscribers that have made a request since the last progress round. They get an event for every batch.
+    active: BTreeSet<SessionId>,
+    /// Those that need the next batch's event even if it is empty.
+    awaiting: BTreeSet<SessionId>,
+    /// The number of published batches.
+    batches: u64,
     readers: Readers,
     keys_max: usize,
 }
@@ -70,14 +76,20 @@ struct Subscriber<C> {
     client: C,
     /// The session's keys: the inverse of [`Subscriptions::readers`].
     keys: HashSet<Key, Hash>,
-    /// The session has made a request since the last progress broadcast.
-    is_active: bool,
-    /// The session needs the next batch's event even if it is empty.
-    awaits: bool,
-    /// The session has not been sent the current applied index.
-    is_behind: bool,
+    /// The value of [`Subscriptions::batches`] when the session was last sent the applied index.
+    told: u64,
+    /// Progress rounds since its last request.
+    idle_rounds: u64,
     /// Orphans not sent yet; their release is not urgent.
     orphans: Vec<InodeId>,
+}
+
+impl<C> Subscriber<C> {
+    /// Sends an event that brings the session up to date with `batches`.
+    fn catch_up(&mut self, batches: u64, event: Event, tell: &mut impl FnMut(&C, Event)) {
+        self.told = batches;
+        tell(&self.client, Event { orphans: std::mem::take(&mut self.orphans), ..event });
+    }
 }
 
 /// The local outcome of a session's update. It holds at the batch's end, so the session may cache it.
@@ -98,11 +110,24 @@ const SUBSCRIPTIONS_MAX: usize = 16;
 /// every batch would cost more than the batch.
 pub const PROGRESS_PAUSE_MS: u64 = 20;
 
+/// After this many progress rounds without a request, a subscriber is left out of all but one in as many. Otherwise
+/// hundreds of idle mounts would take more packets than a busy one. Its next request brings it up to date.
+const DORMANT_ROUNDS: u64 = 50;
+
 impl<C: Connection> Subscriptions<C> {
     /// Creates an empty table for at most `keys_max` keys over all sessions.
     #[must_use]
     pub fn new(group: GroupId, keys_max: usize) -> Subscriptions<C> {
-        Subscriptions { group, subscribers: BTreeMap::new(), readers: Readers::default(), keys_max }
+        let (active, awaiting) = (BTreeSet::new(), BTreeSet::new());
+        Subscriptions {
+            group,
+            subscribers: BTreeMap::new(),
+            active,
+            awaiting,
+            batches: 0,
+            readers: Readers::default(),
+            keys_max,
+        }
     }
 
     /// The number of subscribed sessions.
@@ -127,8 +152,8 @@ impl<C: Connection> Subscriptions<C> {
         }
         self.forget(session);
         let (keys, orphans) = (HashSet::default(), Vec::new());
-        self.subscribers
-            .insert(session, Subscriber { client, keys, is_active: true, awaits: false, is_behind: false, orphans });
+        self.subscribers.insert(session, Subscriber { client, keys, told: self.batches, idle_rounds: 0, orphans });
+        self.active.insert(session);
         true
     }
 
@@ -167,10 +192,9 @@ impl<C: Connection> Subscriptions<C> {
         }
         self.announce(session, keys, applied, tell);
         let Some(subscriber) = self.subscribers.get_mut(&session) else { return false };
-        if std::mem::take(&mut subscriber.is_behind) {
+        if subscriber.told < self.batches {
             // Otherwise the client could not use its cache together with this newer answer.
-            let orphans = std::mem::take(&mut subscriber.orphans);
-            tell(&subscriber.client, Event { orphans, ..Event::quiet(self.group, applied) });
+            subscriber.catch_up(self.batches, Event::quiet(self.group, applied), tell);
         }
         true
     }
@@ -182,7 +206,7 @@ impl<C: Connection> Subscriptions<C> {
             self.shed(applied, tell);
         }
         let Some(subscriber) = self.subscribers.get_mut(&session) else { return };
-        subscriber.is_active = true;
+        self.active.insert(session);
         for &key in keys {
             if self.readers.insert(key, session) {
                 subscriber.keys.insert(key);
@@ -193,8 +217,8 @@ impl<C: Connection> Subscriptions<C> {
     /// Marks a session as active because its multi-group update was prepared here. Another group may reply, and the
     /// client can use this group's part of the reply only once this stream has caught up.
     pub fn expect(&mut self, session: SessionId) {
-        if let Some(subscriber) = self.subscribers.get_mut(&session) {
-            subscriber.is_active = true;
+        if self.has_stream(session) {
+            self.active.insert(session);
         }
     }
 
@@ -202,8 +226,8 @@ impl<C: Connection> Subscriptions<C> {
     /// Whichever replica replies, the client uses its own and the kernel's caches only once this stream has reached the
     /// reply's index.
     pub fn tell_next(&mut self, session: SessionId) {
-        if let Some(subscriber) = self.subscribers.get_mut(&session) {
-            subscriber.awaits = true;
+        if self.has_stream(session) {
+            self.awaiting.insert(session);
         }
     }
 
@@ -214,12 +238,12 @@ impl<C: Connection> Subscriptions<C> {
     }
 
     /// Sends subscribers the applied index, their invalidated keys and, if there is room for the keys, the outcomes of
-    /// their own updates. Idle subscribers without changes are skipped.
+    /// their own updates. Idle subscribers without changes cost nothing. Each of the `orphans` goes to its holder.
     pub fn publish(
         &mut self,
         header: &StateHeader,
         changed: &[Key],
-        orphans: &[InodeId],
+        orphans: &[(SessionId, InodeId)],
         learned: Vec<CacheableOutcome>,
         tell: &mut impl FnMut(&C, Event),
     ) {
@@ -236,7 +260,16 @@ impl<C: Connection> Subscriptions<C> {
         for learned in learned {
             own.entry(learned.session).or_default().push(learned);
         }
-        for (session, subscriber) in &mut self.subscribers {
+        for (session, ino) in orphans {
+            if let Some(subscriber) = self.subscribers.get_mut(session) {
+                subscriber.orphans.push(*ino);
+            }
+        }
+        self.batches += 1;
+        let mut concerned = std::mem::take(&mut self.awaiting);
+        concerned.extend(self.active.iter().chain(invalidated.keys()).chain(own.keys()));
+        for session in &concerned {
+            let Some(subscriber) = self.subscribers.get_mut(session) else { continue };
             let invalidated = invalidated.remove(session).unwrap_or_default();
             for key in &invalidated {
                 subscriber.keys.remove(key);
@@ -252,30 +285,31 @@ impl<C: Connection> Subscriptions<C> {
                 }
                 event.dependencies.clone_from(&header.dependencies);
                 event.executed.push(executed);
-                subscriber.is_active = true;
+                self.active.insert(*session);
             }
-            subscriber.orphans.extend_from_slice(orphans);
-            let is_quiet = event.invalidated.is_empty() && event.executed.is_empty();
-            let awaits = std::mem::take(&mut subscriber.awaits);
-            subscriber.is_behind = is_quiet && !subscriber.is_active && !awaits;
-            if !subscriber.is_behind {
-                event.orphans = std::mem::take(&mut subscriber.orphans);
-                tell(&subscriber.client, event);
-            }
+            subscriber.catch_up(self.batches, event, tell);
         }
     }
 
-    /// Sends the applied index to the subscribers that [`Subscriptions::publish`] skipped, and marks all as idle until
-    /// their next request. Called [`PROGRESS_PAUSE_MS`] after publishing.
-    pub fn tell_progress(&mut self, header: &StateHeader, tell: &mut impl FnMut(&C, Event)) {
-        for subscriber in self.subscribers.values_mut() {
-            subscriber.is_active = false;
-            if std::mem::take(&mut subscriber.is_behind) {
-                let (orphans, settled) = (std::mem::take(&mut subscriber.orphans), header.settled);
-                let event = Event { orphans, settled, ..Event::quiet(self.group, header.applied) };
-                tell(&subscriber.client, event);
+    /// A progress round: sends the applied index to the subscribers that [`Subscriptions::publish`] skipped, and marks
+    /// all as idle until their next request. Called [`PROGRESS_PAUSE_MS`] after publishing, and again for as long as it
+    /// returns true: then dormant subscribers are still behind.
+    pub fn tell_progress(&mut self, header: &StateHeader, tell: &mut impl FnMut(&C, Event)) -> bool {
+        let active = std::mem::take(&mut self.active);
+        let mut is_any_behind = false;
+        for (session, subscriber) in &mut self.subscribers {
+            subscriber.idle_rounds = if active.contains(session) { 0 } else { subscriber.idle_rounds + 1 };
+            if subscriber.told == self.batches {
+                continue;
+            }
+            if subscriber.idle_rounds < DORMANT_ROUNDS || subscriber.idle_rounds.is_multiple_of(DORMANT_ROUNDS) {
+                let event = Event { settled: header.settled, ..Event::quiet(self.group, header.applied) };
+                subscriber.catch_up(self.batches, event, tell);
+            } else {
+                is_any_behind = true;
             }
         }
+        is_any_behind
     }
 
     /// Ends all streams and invalidates all their keys.
@@ -380,6 +414,23 @@ mod tests {
     }
 
     #[test]
+    fn dormant_subscriber_gets_few_events_but_always_the_last_index_and_its_invalidations() {
+        let mut subscriptions = Subscriptions::new(GROUP, 100);
+        subscriptions.subscribe(SessionId(1), ONE);
+        note(&mut subscriptions, 1, ONE, &[Key(7)]);
+        let header = |index| StateHeader { applied: LogIndex(index), ..StateHeader::default() };
+        let mut told = Told::new();
+        for index in 1..=1010 {
+            told.extend(publish(&mut subscriptions, index, &[]));
+            subscriptions.tell_progress(&header(index), &mut teller(&mut told));
+        }
+        while subscriptions.tell_progress(&header(1010), &mut teller(&mut told)) {}
+        assert_eq!(told.len() as u64, DORMANT_ROUNDS + 1000 / DORMANT_ROUNDS + 1);
+        assert_eq!(told.last(), Some(&(1, 1010, vec![], false)));
+        assert_eq!(publish(&mut subscriptions, 1011, &[Key(7)]), [(1, 1011, vec![Key(7)], false)]);
+    }
+
+    #[test]
     fn session_whose_update_has_executed_is_told_of_that_step_alone() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
@@ -399,12 +450,18 @@ mod tests {
         let mut tell = |_: &Peer, event: Event| told.push((event.index.0, event.orphans));
         subscriptions.tell_progress(&header(1), &mut tell);
         for (index, orphan) in [(2, 8), (3, 9)] {
-            subscriptions.publish(&header(index), &[], &[InodeId(orphan)], Vec::new(), &mut tell);
+            subscriptions.publish(
+                &header(index),
+                &[],
+                &[(SessionId(1), InodeId(orphan)), (SessionId(2), InodeId(1))],
+                Vec::new(),
+                &mut tell,
+            );
         }
         subscriptions.tell_progress(&header(3), &mut tell);
-        subscriptions.publish(&header(4), &[], &[InodeId(10)], Vec::new(), &mut tell);
+        subscriptions.publish(&header(4), &[], &[(SessionId(1), InodeId(10))], Vec::new(), &mut tell);
         subscriptions.note(SessionId(1), &ONE, &[], LogIndex(4), &mut tell);
-        subscriptions.publish(&header(5), &[], &[InodeId(11)], Vec::new(), &mut tell);
+        subscriptions.publish(&header(5), &[], &[(SessionId(1), InodeId(11))], Vec::new(), &mut tell);
         subscriptions.tell_progress(&header(5), &mut tell);
         assert_eq!(told, [(3, vec![InodeId(8), InodeId(9)]), (4, vec![InodeId(10)]), (5, vec![InodeId(11)])]);
     }

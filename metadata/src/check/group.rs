@@ -220,6 +220,7 @@ struct Window<'c> {
     targets: BTreeMap<InodeId, bytes::Bytes>,
     xattrs: BTreeMap<InodeId, (u32, u32)>,
     orphans: BTreeMap<InodeId, Vec<SessionId>>,
+    undecided: BTreeMap<InodeId, rows::Undecided>,
     locks: BTreeMap<(InodeId, bool), Vec<LockRow>>,
     deferred: BTreeMap<InodeId, DeferredDelete>,
     departing: BTreeMap<InodeId, Departing>,
@@ -240,6 +241,7 @@ impl<'c> Window<'c> {
             targets: BTreeMap::new(),
             xattrs: BTreeMap::new(),
             orphans: BTreeMap::new(),
+            undecided: BTreeMap::new(),
             locks: BTreeMap::new(),
             deferred: BTreeMap::new(),
             departing: BTreeMap::new(),
@@ -264,6 +266,7 @@ impl<'c> Window<'c> {
                 *bytes += u32::try_from(key.len() - 9 + value.len()).map_err(|_| corrupt())?;
             }
             keys::ORPHAN => drop(self.orphans.insert(ino, rows::decode(key, value)?)),
+            keys::UNDECIDED => drop(self.undecided.insert(ino, rows::decode(key, value)?)),
             keys::LOCKS => drop(self.locks.insert((ino, key.last() == Some(&1)), rows::decode(key, value)?)),
             keys::FORWARD => drop(self.forwards.insert(ino, rows::decode(key, value)?)),
             keys::DEFERRED_DELETE => drop(self.deferred.insert(ino, rows::decode(key, value)?)),
@@ -357,7 +360,7 @@ impl<'c> Window<'c> {
         if target != (attr.kind == FileKind::Symlink).then_some(attr.size) {
             note(format!("inode {ino} of kind {:?} and size {} has a target of {target:?}", attr.kind, attr.size));
         }
-        if self.orphans.contains_key(&ino) != (attr.nlink == 0) {
+        if (self.orphans.contains_key(&ino) || self.undecided.contains_key(&ino)) != (attr.nlink == 0) {
             note(format!(
                 "inode {ino} has {} links and is{} an orphan",
                 attr.nlink,
@@ -451,7 +454,8 @@ impl<'c> Window<'c> {
     fn check_strays(&self, note: &mut impl FnMut(Subject, String)) {
         let is_deleted = |ino: &&InodeId| matches!(self.deferred.get(ino), Some(DeferredDelete::Inode(_)));
         let of_files = self.extents.keys().filter(|ino| !is_deleted(ino));
-        let of_any = self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys());
+        let of_any =
+            self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys()).chain(self.undecided.keys());
         let locks = self.locks.keys().map(|(ino, _)| ino);
         for ino in of_files.chain(of_any).chain(locks).filter(|ino| !self.inodes.contains_key(ino)) {
             note(Subject::Inode(*ino), format!("rows of inode {ino}, which is not here"));

@@ -7,7 +7,7 @@ use crate::keys;
 use crate::store::{Row, Store, row_hash};
 
 /// The kinds whose keys continue with an inode's number.
-pub(super) const OF_INODES: [u8; 13] = [
+pub(super) const OF_INODES: [u8; 14] = [
     keys::INODE,
     keys::DIRENT,
     keys::LISTING,
@@ -21,6 +21,7 @@ pub(super) const OF_INODES: [u8; 13] = [
     keys::DEPARTING,
     keys::STALE_COPY,
     keys::ARRIVING,
+    keys::UNDECIDED,
 ];
 
 /// Reads rows of one kind in order, each once.

@@ -29,7 +29,7 @@ impl<S: StoreMut> Namespace<S> {
         batch: &Batch,
         around: Surroundings<'_>,
     ) -> Result<BatchOutcome, Error> {
-        let mut outcome = BatchOutcome { index: around.index, time: now, ..BatchOutcome::default() };
+        let mut outcome = BatchOutcome { index: self.index, time: now, ..BatchOutcome::default() };
         let Some(mut journal) = self.continue_journal(session, batch)? else {
             return Ok(BatchOutcome { end: Some(JournalEnd::Revoked), ..outcome });
         };

@@ -4,16 +4,19 @@
 //! Every command drains some more rows at its end, and so do ticks, which a primary logs while something is left. Until
 //! they are drained, the rows are invisible: rows of an inode count only while it is here, content only up to where it
 //! was truncated, and sessions only while they are open.
+//!
+//! This work has no footprint, so it passes over the inodes that prepared commands have locked.
 
+use multicast::LockedKeys;
 use multicast::ids::SessionId;
 
 use super::content::FileEdit;
 use crate::error::Error;
 use crate::footprint::{key_inode, key_locks};
 use crate::keys;
-use crate::namespace::Namespace;
+use crate::namespace::{Namespace, left_for_later};
 use crate::rows::{self, DeferredDelete, InodeRow, Unfinished};
-use crate::store::StoreMut;
+use crate::store::{Store, StoreMut};
 use crate::types::InodeId;
 use crate::verdict::{EarlyExit, OpResult};
 
@@ -48,6 +51,11 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
+    /// Completes an inode's deferred delete at once, if it has one.
+    pub(super) fn finish_deferred(&mut self, ino: InodeId) -> Result<(), Error> {
+        self.deferred(ino)?.map_or(Ok(()), |deferred| self.drain_deferred(ino, deferred, usize::MAX).map(drop))
+    }
+
     /// Truncated content must be deleted before the file grows into that range again.
     pub(super) fn check_cut(&self, row: &InodeRow, end: u64) -> OpResult<()> {
         match self.deferred(row.attr.ino)? {
@@ -64,15 +72,14 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Does one bounded step of the deferred work.
-    pub(crate) fn drain(&mut self) -> Result<(), Error> {
+    pub(crate) fn drain(&mut self, locked: LockedKeys<'_>) -> Result<(), Error> {
         if self.store.get(&keys::unfinished())?.is_none() {
             return Ok(());
         }
         let mut left = self.step_rows;
         while left > 0 {
-            let Some((key, value)) = self.store.scan(&[keys::DEFERRED_DELETE], &[], 1)?.pop() else { break };
-            let ino = keys::number_at(&key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
-            let removed = self.drain_deferred(ino, rows::decode(&key, &value)?, left)?;
+            let Some((ino, deferred)) = next_deferred(&self.store, |ino| self.is_locked(locked, ino))? else { break };
+            let removed = self.drain_deferred(ino, deferred, left)?;
             left = left.saturating_sub(removed + 1);
         }
         while left > 0 {
@@ -80,7 +87,7 @@ impl<S: StoreMut> Namespace<S> {
             let session =
                 keys::number_at(&key, 1).map(SessionId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
             let from: InodeId = rows::decode(&key, &value)?;
-            let released = self.drain_session(session, from, left)?;
+            let released = self.drain_session(locked, session, from, left)?;
             left = left.saturating_sub(released + 1);
         }
         Ok(())
@@ -154,23 +161,29 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Completes the deferred release at once, for a session that is being reopened.
-    pub(crate) fn finish_closing(&mut self, session: SessionId) -> Result<(), Error> {
+    pub(crate) fn finish_closing(&mut self, locked: LockedKeys<'_>, session: SessionId) -> Result<(), Error> {
         while let Some(from) = self.read::<InodeId>(&keys::closing(session))? {
-            self.drain_session(session, from, usize::MAX)?;
+            self.drain_session(locked, session, from, usize::MAX)?;
         }
         Ok(())
     }
 
     /// Releases some locks and orphans of a closed session, and returns the number of rows visited.
-    fn drain_session(&mut self, session: SessionId, from: InodeId, limit: usize) -> Result<usize, Error> {
+    fn drain_session(
+        &mut self,
+        locked: LockedKeys<'_>,
+        session: SessionId,
+        from: InodeId,
+        limit: usize,
+    ) -> Result<usize, Error> {
         let prefix = keys::locked_by(session);
-        let locked = self.store.scan(&prefix, &prefix, limit)?;
-        for (key, _) in &locked {
+        let locks = self.store.scan(&prefix, &prefix, limit)?;
+        for (key, _) in &locks {
             let ino = keys::number_at(key, 9).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
             self.remove_session_locks(session, ino, key.last() == Some(&1))?;
             self.changes.keys.push(key_locks(ino));
         }
-        let limit_left = limit - locked.len();
+        let limit_left = limit - locks.len();
         if limit_left == 0 {
             return Ok(limit);
         }
@@ -178,7 +191,7 @@ impl<S: StoreMut> Namespace<S> {
         let mut next = from;
         for (key, _) in &orphans {
             let ino = keys::number_at(key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
-            self.release_orphan(session, ino, AT_ONCE)?;
+            self.release_orphan(locked, session, ino, AT_ONCE)?;
             next = InodeId(ino.0.saturating_add(1));
         }
         if orphans.len() < limit_left {
@@ -187,6 +200,28 @@ impl<S: StoreMut> Namespace<S> {
         } else {
             self.put(keys::closing(session), rows::encode(&next))?;
         }
-        Ok(locked.len() + orphans.len())
+        Ok(locks.len() + orphans.len())
     }
+}
+
+/// True if a step would make progress.
+pub(crate) fn can_drain(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
+    Ok(left_for_later(store)? > 0
+        && (next_deferred(store, is_locked)?.is_some() || !store.scan(&[keys::CLOSING], &[], 1)?.is_empty()))
+}
+
+/// The first deferred delete of an inode that is not locked.
+fn next_deferred(
+    store: &(impl Store + ?Sized),
+    is_locked: impl Fn(InodeId) -> bool,
+) -> Result<Option<(InodeId, DeferredDelete)>, Error> {
+    let mut from = Vec::new();
+    while let Some((key, value)) = store.scan(&[keys::DEFERRED_DELETE], &from, 1)?.pop() {
+        let ino = keys::number_at(&key, 1).map(InodeId).ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
+        if !is_locked(ino) {
+            return Ok(Some((ino, rows::decode(&key, &value)?)));
+        }
+        from = [key.as_slice(), &[0]].concat();
+    }
+    Ok(None)
 }

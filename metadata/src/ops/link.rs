@@ -3,10 +3,11 @@
 use multicast::ids::SessionId;
 
 use crate::error::Error;
+use crate::footprint::key_inode;
 use crate::keys;
 use crate::namespace::{Namespace, touch_changed};
 use crate::outcome::{Done, Errno};
-use crate::rows::COOKIE_RESERVED_MAX;
+use crate::rows::{COOKIE_RESERVED_MAX, InodeRow};
 use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, LINKS_MAX, NodeRef, TimeNs};
 use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, Rank, note};
@@ -54,13 +55,17 @@ impl<S: StoreMut> Namespace<S> {
         let Some(mut attr) = agreement.facts.node(node.ino).cloned() else { return Ok(None) };
         attr.nlink += 1;
         touch_changed(&mut attr, agreement.time);
-        if node.home == self.group {
+        if node.home == self.group && attr.nlink == 1 && self.inode(node.ino)?.is_none() {
+            self.restore_empty(&attr)?;
+        } else if node.home == self.group {
             let mut row = self.owned_inode(node.ino)?;
             row.attr = keep_allocated(&row.attr, &attr);
             if row.is_nameless() {
                 // The file has a name now, and is no longer an orphan.
                 row.cookie_last = COOKIE_RESERVED_MAX;
-                self.remove(&keys::of_inode(keys::ORPHAN, node.ino))?;
+                for kind in [keys::ORPHAN, keys::UNDECIDED] {
+                    self.remove(&keys::of_inode(kind, node.ino))?;
+                }
             }
             self.put_inode(&row)?;
         }
@@ -68,6 +73,20 @@ impl<S: StoreMut> Namespace<S> {
             self.insert_entry(parent.ino, name, node, 0, agreement.time)?;
         }
         Ok(Some(Done::node(attr)))
+    }
+
+    /// Below [`crate::holders::HOLDERS_LEVEL`], the end of its session deletes a nameless file even under a prepared
+    /// link. The other group creates the name regardless, so the inode must exist. Its contents are gone: it comes back
+    /// empty and without permissions, so that programs notice.
+    fn restore_empty(&mut self, linked: &Attr) -> Result<(), Error> {
+        let ino = linked.ino;
+        self.finish_deferred(ino)?;
+        let data_version = linked.data_version.wrapping_add(1);
+        let attr = Attr { mode: 0, size: 0, allocated: 0, xattrs: 0, data_version, ..linked.clone() };
+        self.put_inode(&InodeRow::new(attr))?;
+        self.changes.outdated.push(key_inode(ino));
+        self.changes.emptied.push(ino);
+        self.account(1, 0)
     }
 
     pub(crate) fn check_unlink(

@@ -25,4 +25,5 @@ mod xattr;
 
 pub(crate) use collect::moves;
 pub(crate) use content::{Piece, pieces_from, pieces_of};
+pub(crate) use deferred::can_drain;
 pub(crate) use lock::{conflict, open_locks};

@@ -1,41 +1,93 @@
 //! Orphans (inodes without a name that a session may hold open), session cleanup, and inode deletion.
 
+use multicast::LockedKeys;
 use multicast::ids::SessionId;
 
 use super::content::FileEdit;
 use crate::error::Error;
 use crate::footprint::{key_home, key_inode, key_locks};
+use crate::holders::{Decision, HOLDERS_LEVEL};
 use crate::namespace::Namespace;
 use crate::outcome::Done;
-use crate::rows::{DeferredDelete, InodeRow, LockRow};
+use crate::rows::{DeferredDelete, InodeRow, LockRow, Undecided};
 use crate::store::StoreMut;
 use crate::types::{FileKind, InodeId};
 use crate::verdict::OpResult;
 use crate::{keys, rows};
 
 impl<S: StoreMut> Namespace<S> {
-    /// Orphans an inode that has lost its last name. Every session counts as a holder, except that the unlinking one
-    /// does only if it says so.
+    /// Orphans an inode that has lost its last name. The removing session holds it only if it says so; see
+    /// [`crate::holders`] for the others.
     pub(super) fn orphan(&mut self, row: InodeRow, session: SessionId, holder: Option<SessionId>) -> Result<(), Error> {
-        let mut holders = self.sessions()?;
+        let ino = row.attr.ino;
+        let is_undecided = self.level >= HOLDERS_LEVEL && self.sessions(2)?.iter().any(|known| *known != session);
+        let mut holders = if is_undecided { self.open_of(holder)? } else { self.sessions(usize::MAX)? };
         holders.retain(|known| *known != session || holder == Some(session));
-        if holders.is_empty() {
+        if is_undecided {
+            self.leave_undecided(ino, Some(session))?;
+        } else if holders.is_empty() {
             return self.delete_inode(row, self.step_rows / self.updates);
         }
         self.put_inode(&row)?;
-        self.changes.orphans.push(row.attr.ino);
-        self.put(keys::of_inode(keys::ORPHAN, row.attr.ino), rows::encode(&holders))
+        self.add_holders(ino, Vec::new(), holders)
+    }
+
+    fn leave_undecided(&mut self, ino: InodeId, remover: Option<SessionId>) -> Result<(), Error> {
+        self.changes.undecided.push(ino);
+        self.put(keys::of_inode(keys::UNDECIDED, ino), rows::encode(&Undecided { since: self.index, remover }))
+    }
+
+    fn add_holders(&mut self, ino: InodeId, mut holders: Vec<SessionId>, new: Vec<SessionId>) -> Result<(), Error> {
+        if new.is_empty() {
+            return Ok(());
+        }
+        self.changes.orphans.extend(new.iter().map(|session| (*session, ino)));
+        holders.extend(new);
+        holders.sort_unstable();
+        holders.dedup();
+        self.put(keys::of_inode(keys::ORPHAN, ino), rows::encode(&holders))
+    }
+
+    pub(crate) fn apply_decision(&mut self, locked: LockedKeys<'_>, decision: &Decision) -> Result<(), Error> {
+        let at_once = self.step_rows / decision.inodes.len().max(1);
+        let silent = self.open_of(decision.silent.iter().copied())?;
+        for (ino, open) in &decision.inodes {
+            let (ino, key) = (*ino, keys::of_inode(keys::UNDECIDED, *ino));
+            // Since the primary looked, the inode may have got a name, and may have lost it again.
+            let Some(row) = self.read::<Undecided>(&key)?.filter(|row| row.since <= decision.through) else { continue };
+            self.remove(&key)?;
+            let mut new = Vec::new();
+            if let Some(remover) = row.remover {
+                new = self.open_of(open.iter().copied())?;
+                new.extend(&silent);
+                new.retain(|session| *session != remover);
+            }
+            let holders: Vec<SessionId> = self.read(&keys::of_inode(keys::ORPHAN, ino))?.unwrap_or_default();
+            if holders.is_empty() && new.is_empty() {
+                self.delete_orphan(locked, ino, at_once)?;
+            } else {
+                self.add_holders(ino, holders, new)?;
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn release_orphans(&mut self, session: SessionId, inodes: &[InodeId]) -> OpResult<Done> {
         let at_once = self.step_rows / inodes.len().max(1);
         for &ino in inodes {
-            self.release_orphan(session, ino, at_once)?;
+            // The inodes are in the footprint, so no prepared command has them.
+            self.release_orphan(LockedKeys::default(), session, ino, at_once)?;
         }
         Ok(Done::Nothing)
     }
 
-    pub(super) fn release_orphan(&mut self, session: SessionId, ino: InodeId, at_once: usize) -> Result<(), Error> {
+    pub(super) fn release_orphan(
+        &mut self,
+        locked: LockedKeys<'_>,
+        session: SessionId,
+        ino: InodeId,
+        at_once: usize,
+    ) -> Result<(), Error> {
         let key = keys::of_inode(keys::ORPHAN, ino);
         let Some(mut holders) = self.read::<Vec<SessionId>>(&key)? else { return Ok(()) };
         let Ok(at) = holders.binary_search(&session) else { return Ok(()) };
@@ -44,6 +96,17 @@ impl<S: StoreMut> Namespace<S> {
             return self.put(key, rows::encode(&holders));
         }
         self.remove(&key)?;
+        if self.store.get(&keys::of_inode(keys::UNDECIDED, ino))?.is_some() {
+            return Ok(());
+        }
+        self.delete_orphan(locked, ino, at_once)
+    }
+
+    /// Deletes an orphan that nobody holds, unless a prepared command may be about to give it a name.
+    fn delete_orphan(&mut self, locked: LockedKeys<'_>, ino: InodeId, at_once: usize) -> Result<(), Error> {
+        if self.is_locked(locked, ino) {
+            return self.leave_undecided(ino, None);
+        }
         let row = self.owned_inode(ino)?;
         self.delete_inode(row, at_once)?;
         self.changes.keys.extend([key_inode(ino), key_home(ino), key_locks(ino)]);
@@ -92,8 +155,17 @@ impl<S: StoreMut> Namespace<S> {
         self.remove(&key)
     }
 
-    fn sessions(&self) -> Result<Vec<SessionId>, Error> {
-        let rows = self.store.scan(&[keys::SESSION], &[], usize::MAX)?;
+    /// Those of `sessions` that are open. Others would never release anything.
+    fn open_of(&self, sessions: impl IntoIterator<Item = SessionId>) -> Result<Vec<SessionId>, Error> {
+        let mut open = Vec::new();
+        for session in sessions {
+            open.extend(self.store.get(&keys::session(session))?.map(|_| session));
+        }
+        Ok(open)
+    }
+
+    pub(crate) fn sessions(&self, limit: usize) -> Result<Vec<SessionId>, Error> {
+        let rows = self.store.scan(&[keys::SESSION], &[], limit)?;
         let session = |key: Vec<u8>| keys::number_at(&key, 1).map(SessionId).ok_or(Error::CorruptRow { key });
         rows.into_iter().map(|(key, _)| session(key)).collect()
     }

@@ -61,6 +61,7 @@ impl Cluster {
         let mut namespace = Namespace::open(group, Overlay::new(store).unwrap()).unwrap();
         namespace.set_step_rows(self.step_rows);
         let result = run(&mut namespace);
+        namespace.decide_without_holdings();
         assert_eq!(namespace.failure(), None);
         self.changes.insert(group, namespace.take_changes());
         let writes = namespace.into_store().into_writes();

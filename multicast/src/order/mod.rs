@@ -172,6 +172,10 @@ impl OrderState {
                 machine.tick(&self.context(*timestamp));
                 (Change::Nothing, None)
             }
+            Record::Instruction { instruction } => {
+                machine.instruct(&self.context(self.clock), instruction);
+                (Change::Nothing, None)
+            }
             Record::Config { membership } => {
                 self.membership = Some(Arc::clone(membership));
                 self.dirty.insert(RowKey::Members);

@@ -340,6 +340,14 @@ impl Driver {
         let (writes, order_rows) = (std::mem::take(&mut step.writes), std::mem::take(&mut step.order_rows));
         let applied = step.applied;
         request_log::applied(*group, &step);
+        for ino in step.emptied() {
+            tracing::error!(
+                %group,
+                "a file lost its contents before its link finished, and is empty; locate it with `find MOUNT -inum {}` \
+                 and write it again",
+                ino.0
+            );
+        }
         self.history.note(clock.now(), applied);
         view.advance(|header, subscriptions| {
             let changed = core.publish(step, header, subscriptions);

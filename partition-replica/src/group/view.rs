@@ -541,6 +541,7 @@ pub(super) mod tests {
         namespace.session_opened(SessionId(1));
         namespace.session_opened(SessionId(2));
         let outcome = namespace.execute(TimeNs(2), &command, &Contributions::new());
+        namespace.decide_without_holdings();
         let writes = namespace.into_store().into_writes();
         view.state.write(writes, &[], view.header().applied).unwrap();
         metadata::codec::decode_outcome(&outcome).unwrap().unwrap()
