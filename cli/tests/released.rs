@@ -1,21 +1,34 @@
 //! What released versions have stored, and what was written for them, works on. `released/` has it, as those versions
-//! left it.
+//! left it: volumes by release, and the options, fields and metrics of all releases in one list each.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod common;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::{TcpListener, UdpSocket};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use common::cluster::{Cluster, Options, REGIONS};
+use common::cluster::{Cluster, Options, REGIONS, Service, run_ok};
 use serde_json::Value;
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released");
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A release, and how its `globalfs up` made a cluster.
+struct Release {
+    commit: &'static str,
+    level: u64,
+    /// The members of a region's group: its voter, and the other regions' learners if they follow.
+    members: usize,
+}
+
+const FIRST: Release = Release { commit: "9ab002d", level: 1, members: 1 };
+const SECOND: Release = Release { commit: "6f1e936", level: 4, members: 3 };
 
 /// One line for each file below a folder: name, mode, owner, group, time; for all but directories links and length;
 /// then what is in it. Sorted, as names are any bytes.
@@ -79,7 +92,8 @@ fn line(root: &Path, path: &Path, sums: &BTreeMap<Vec<u8>, String>) -> Vec<u8> {
 }
 
 /// The volume opens whole on every mount, takes something new, can be upgraded, and is the same after another start.
-fn volume_opens(archive: &str) {
+fn volume_opens(release: &Release, state: &str) {
+    let archive = format!("{}-{state}.tar.xz", release.commit);
     let folder = tempfile::Builder::new().prefix("gfs").tempdir().unwrap().keep();
     let unpacked =
         Command::new("tar").arg("-C").arg(&folder).arg("-xJf").arg(Path::new(RELEASED).join(archive)).status();
@@ -96,8 +110,12 @@ fn volume_opens(archive: &str) {
     let mut cluster = Cluster::up_in(Options::default(), folder);
     check(&cluster, "opened");
     let level = |cluster: &Cluster| cluster.status()["nodes"][0]["status"]["groups"][0]["level"].as_u64().unwrap();
-    assert_eq!(level(&cluster), 1, "the program alone changes nothing: the old one could still go on");
-    assert_eq!(cluster.status()["groups"][1]["members"].as_array().unwrap().len(), 1, "nor does it add learners");
+    assert_eq!(level(&cluster), release.level, "the program alone changes nothing: the old one could still go on");
+    assert_eq!(
+        cluster.status()["groups"][1]["members"].as_array().unwrap().len(),
+        release.members,
+        "nor does it add learners"
+    );
     let changed = cluster.path("us", "us");
     fs::write(changed.join("new"), "new").unwrap();
     assert_eq!(fs::read_to_string(cluster.seen("ap", &changed.join("new"))).unwrap(), "new");
@@ -108,7 +126,7 @@ fn volume_opens(archive: &str) {
     let told: Value = serde_json::from_str(&cluster.globalfs_ok(&["upgrade", "status", "--json"])).unwrap();
     assert_eq!((&told["finished"], &told["can_finish"]), (&Value::Bool(false), &Value::Bool(true)), "{told}");
     cluster.globalfs_ok(&["upgrade", "finish"]);
-    assert!(level(&cluster) > 1);
+    assert!(level(&cluster) > release.level);
     cluster.globalfs_ok(&["upgrade", "finish"]);
     for region in REGIONS {
         // What came and went has left its trace in the folder's time.
@@ -124,12 +142,22 @@ fn volume_opens(archive: &str) {
 
 #[test]
 fn volume_that_was_stopped_opens_whole_and_can_be_upgraded() {
-    volume_opens("9ab002d-stopped.tar.xz");
+    volume_opens(&FIRST, "stopped");
 }
 
 #[test]
 fn volume_whose_processes_were_killed_opens_whole_and_can_be_upgraded() {
-    volume_opens("9ab002d-killed.tar.xz");
+    volume_opens(&FIRST, "killed");
+}
+
+#[test]
+fn stopped_volume_of_the_second_release_opens_whole_and_can_be_upgraded() {
+    volume_opens(&SECOND, "stopped");
+}
+
+#[test]
+fn killed_volume_of_the_second_release_opens_whole_and_can_be_upgraded() {
+    volume_opens(&SECOND, "killed");
 }
 
 fn kind(value: &Value) -> &'static str {
@@ -158,48 +186,185 @@ fn at<'a>(value: &'a Value, path: &str) -> Vec<&'a Value> {
     })
 }
 
+/// The lines of `output.txt` that have not been checked yet. By command, they are the paths of its JSON fields with
+/// their types, or the names of its metrics with their labels.
+struct Recorded(BTreeMap<&'static str, Vec<(&'static str, &'static str)>>);
+
+impl Recorded {
+    fn load() -> Recorded {
+        let mut commands: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for line in include_str!("released/output.txt").lines() {
+            let [command, name, kinds] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
+            commands.entry(command).or_default().push((name, kinds));
+        }
+        Recorded(commands)
+    }
+
+    /// Checks the output of a command that runs once.
+    fn check(&mut self, command: &str, output: &str) {
+        let differences = self.differences(command, output);
+        assert!(differences.is_empty(), "`globalfs {command}`: {differences:#?}\n{output}");
+        self.0.remove(command);
+    }
+
+    /// Checks a report, parts of which appear only after the first round of some background work.
+    fn check_report(&mut self, command: &str, report: impl Fn() -> String) {
+        let (started, mut output) = (Instant::now(), report());
+        while !self.differences(command, &output).is_empty() && started.elapsed() < PATIENCE {
+            std::thread::sleep(Duration::from_millis(200));
+            output = report();
+        }
+        self.check(command, &output);
+    }
+
+    /// Runs and checks a command with `--json`; `@` in its arguments is the cluster's folder.
+    fn run(&mut self, cluster: &Cluster, command: &str, arguments: &str) {
+        let line = format!("{command} {arguments} --json").replace('@', cluster.folder().to_str().unwrap());
+        self.check(command, &cluster.globalfs_ok(&line.split_whitespace().collect::<Vec<_>>()));
+    }
+
+    fn differences(&self, command: &str, output: &str) -> Vec<String> {
+        let recorded = self.0[command].iter();
+        if command.ends_with("--metrics") {
+            return recorded.filter_map(|(name, labels)| metric_difference(output, name, labels)).collect();
+        }
+        let document = serde_json::from_str(output).unwrap_or_else(|error| panic!("{command}: {error}: {output}"));
+        recorded.filter_map(|(path, kinds)| field_difference(&document, path, kinds)).collect()
+    }
+}
+
+fn field_difference(document: &Value, path: &str, kinds: &str) -> Option<String> {
+    let found = at(document, path);
+    if found.is_empty() {
+        return Some(format!("{path} is missing"));
+    }
+    // What was null may have been anything.
+    let is_same = |found: &&Value| kinds.contains("null") || found.is_null() || kinds.contains(kind(found));
+    (!found.iter().all(is_same)).then(|| format!("{path} was {kinds}, and is {found:?}"))
+}
+
+fn metric_difference(metrics: &str, name: &str, labels: &str) -> Option<String> {
+    if !metrics.contains(&format!("# TYPE {name} ")) {
+        return Some(format!("{name} is missing"));
+    }
+    let series = [format!("{name}{{"), format!("{name}_count{{")];
+    let samples: Vec<_> = metrics.lines().filter(|line| series.iter().any(|start| line.starts_with(start))).collect();
+    let is_labelled = |sample: &&str| labels.split(',').all(|label| sample.contains(&format!("{label}=\"")));
+    let is_same = labels.is_empty() || (!samples.is_empty() && samples.iter().all(is_labelled));
+    (!is_same).then(|| format!("{name} had the labels {labels}, and has the samples {samples:?}"))
+}
+
+fn free_tcp_address() -> String {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+}
+
+fn free_udp_address() -> String {
+    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+}
+
+fn scrape(address: &str) -> String {
+    let mut curl = Command::new("curl");
+    curl.args(["--silent", "--noproxy", "*", &format!("http://{address}/metrics")]);
+    run_ok(curl, PATIENCE)
+}
+
 /// Scripts read these.
 #[test]
 fn released_fields_and_metrics_are_still_told() {
-    let mut cluster = Cluster::up(Options::default().no_follow());
-    fs::write(cluster.path("us", "us/file"), vec![7; 100_000]).unwrap();
-    let (us, bench) = (cluster.path("us", "us"), ["--time", "0.2s", "--count", "20", "--size", "1MiB", "--quiet"]);
-    let us = us.to_str().unwrap();
-    let mut said: BTreeMap<String, Value> = BTreeMap::new();
-    let mut ask = |cluster: &Cluster, name: &str, arguments: &[&str]| {
-        let output = cluster.globalfs_ok(&[&name.split(' ').collect::<Vec<_>>(), arguments, &["--json"]].concat());
-        said.insert(name.to_owned(), serde_json::from_str(&output).unwrap());
-    };
-    for command in ["status", "group list", "place list", "version", "wan show", "fsck --online"] {
-        ask(&cluster, command, &[]);
-    }
-    ask(&cluster, "explain", &[us]);
-    ask(&cluster, "bench fs", &[&[us], &bench[..]].concat());
-    ask(&cluster, "place set", &["/us", "--group", "us"]);
-    ask(&cluster, "group add-learner", &["eu", "us-1"]);
-    let new = cluster.folder().join("new");
-    ask(&cluster, "init", &[new.to_str().unwrap(), "--regions", "us,eu"]);
-    let metrics = cluster.globalfs_ok(&["status", "--metrics"]);
+    let mut options = Options::default().no_follow().limit(600);
+    options.extra.push("--json".into());
+    let (mut cluster, mut recorded) = (Cluster::up(options), Recorded::load());
+    recorded.check("up", &fs::read_to_string(cluster.folder().join("up.stdout.log")).unwrap());
+    check_commands_on_files(&cluster, &mut recorded);
+    check_administration(&cluster, &mut recorded);
     cluster.stop();
-    ask(&cluster, "fsck", &[]);
-    ask(&cluster, "node add", &["us-9", "--region", "us", "--address", "127.0.0.1:29999"]);
+    recorded.run(&cluster, "fsck", "");
+    assert!(recorded.0.is_empty(), "recorded, but never run: {:?}", recorded.0.keys());
+}
 
-    for line in fs::read_to_string(Path::new(RELEASED).join("output.txt")).unwrap().lines() {
-        let [command, name, kinds] = line.split('\t').collect::<Vec<_>>()[..] else { panic!("{line:?}") };
-        if command == "status --metrics" {
-            assert!(metrics.contains(&format!("# TYPE {name} ")), "{name} is not told any more");
-            let samples = metrics.lines().filter(|line| line.starts_with(&format!("{name}{{")));
-            let labelled = |sample: &str| kinds.split(',').all(|label| sample.contains(&format!("{label}=\"")));
-            assert!(
-                samples.clone().all(labelled) && (kinds.is_empty() || samples.count() > 0),
-                "{name} has other labels"
-            );
-            continue;
-        }
-        let found = at(&said[command], name);
-        assert!(!found.is_empty(), "`globalfs {command} --json` has no {name} any more");
-        // What was null may have been anything.
-        let is_same = |found: &&Value| kinds.contains("null") || found.is_null() || kinds.contains(kind(found));
-        assert!(found.iter().all(is_same), "`globalfs {command} --json`: {name} was {kinds}, is {found:?}");
+fn check_commands_on_files(cluster: &Cluster, recorded: &mut Recorded) {
+    let (metrics, folder) = (free_tcp_address(), cluster.folder().display());
+    let options = format!("metrics={metrics},access_log={folder}/accesses,cache_dir={folder}/cache,cache_size=16MiB");
+    let mount = cluster.second_mount("us", &["-o", &options]);
+    fs::write(mount.join("us/file"), vec![7; 100_000]).unwrap();
+    fs::read(mount.join("us/file")).unwrap();
+    for (command, arguments) in [
+        ("explain", "@/mnt/us/us"),
+        ("bench fs", "@/mnt/us/us --time 0.2s --count 20 --size 1MiB --quiet"),
+        ("bench multicast", "--groups 2 --destinations 2 --time 0.2s --warm-up 0.1s --runs 1 --dir @"),
+        ("info", "@/second-us/us/file"),
+        ("warmup", "@/second-us/us/file"),
+        ("profile", "--log @/accesses"),
+        ("top", "--count 1 --interval 1s"),
+        ("debug", "--output @/report.tar.gz"),
+        ("place set", "/us --group us"),
+        ("place list", ""),
+        ("group add-learner", "eu us-1"),
+    ] {
+        recorded.run(cluster, command, arguments);
+    }
+    let risk = cluster.globalfs(&["region", "risk", "us", "--json"]);
+    assert_eq!(risk.status.code(), Some(5), "the file has no copy yet");
+    recorded.check("region risk", &String::from_utf8_lossy(&risk.stdout));
+    for (command, arguments) in [
+        ("region follow", "ap"),
+        ("data set", "/us --regions us,eu"),
+        ("data status", "--wait"),
+        ("data list", ""),
+        ("data scrub", "eu"),
+        ("data trim", "ap"),
+        ("fsck --online", ""),
+    ] {
+        recorded.run(cluster, command, arguments);
+    }
+    recorded.check_report("status", || cluster.status().to_string());
+    recorded.check_report("status --metrics", || cluster.globalfs_ok(&["status", "--metrics"]));
+    recorded.check_report("mount --metrics", || scrape(&metrics));
+    cluster.globalfs_ok(&["umount", mount.to_str().unwrap()]);
+}
+
+fn check_administration(cluster: &Cluster, recorded: &mut Recorded) {
+    for (command, arguments) in [
+        ("version", ""),
+        ("wan show", ""),
+        ("group list", ""),
+        ("upgrade status", ""),
+        ("upgrade finish", ""),
+        ("init", "@/new --regions us,eu"),
+        ("identity issue", "laptop"),
+        ("identity renew", "client.laptop"),
+        ("identity revoke", "client.laptop --replaced"),
+        ("identity list", ""),
+        ("region list", ""),
+        ("region add", "sa --bucket-of us"),
+        ("region set", "sa --access write"),
+        ("region failover", "sa --yes --list @/lost.json"),
+        ("region return", "sa --yes"),
+    ] {
+        recorded.run(cluster, command, arguments);
+    }
+
+    recorded.run(cluster, "cache add", &format!("us-c1 --region us --address {}", free_udp_address()));
+    let cache = Service::start(cluster, "us-c1", &["cache", "--name", "us-c1"]);
+    recorded.run(cluster, "cache list", "");
+    recorded.run(cluster, "cache remove", "us-c1");
+    drop(cache);
+
+    recorded.run(cluster, "node add", &format!("us-9 --region us --address {}", free_udp_address()));
+    let metrics = free_tcp_address();
+    let _node = Service::start(cluster, "us-9", &["node", "--name", "us-9", "--initialise", "--metrics", &metrics]);
+    recorded.run(cluster, "group create", "extra --on us-9");
+    recorded.check_report("node --metrics", || scrape(&metrics));
+    for (command, arguments) in [
+        ("group add-voter", "extra us-1"),
+        ("group replace", "extra us-1 eu-1"),
+        ("group remove-voter", "extra eu-1"),
+        ("group promote", "eu us-1"),
+        ("group remove-learner", "us ap-1"),
+        ("node drain", "us-9 --to us-1"),
+        ("node remove", "us-9"),
+        ("group delete", "extra"),
+    ] {
+        recorded.run(cluster, command, arguments);
     }
 }
