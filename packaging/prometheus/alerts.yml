@@ -8,7 +8,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer. Start the node or mount there, and read its log."
       - alert: GlobalfsNoPrimary
-        expr: max by (group) (globalfs_replica_is_primary) == 0
+        # A node's series vanish with it, so the replicas that a silent node last had count as 0.
+        expr: >-
+          max by (group) (
+            globalfs_replica_is_primary
+            or (0 * last_over_time(globalfs_replica_is_primary[1d]) and on (instance) up{job="globalfs"} == 0)
+          ) == 0
         for: 1m
         annotations:
           summary: "Group {{ $labels.group }} takes no updates. Start the voters that `globalfs status` shows as down."
@@ -18,10 +23,21 @@ groups:
         annotations:
           summary: "{{ $value }} nodes do not reach {{ $labels.peer }}. If it runs, check that UDP passes both ways."
       - alert: GlobalfsBucketFails
-        expr: min by (region) (globalfs_bucket_up) == 0
+        # Only a region's first node probes its bucket. While that node is silent, its last result counts.
+        expr: >-
+          min by (region) (
+            globalfs_bucket_up
+            or (last_over_time(globalfs_bucket_up[1d]) and on (instance) up{job="globalfs"} == 0)
+          ) == 0
         for: 1m
         annotations:
           summary: "The bucket of {{ $labels.region }} fails. `globalfs status` gives the reason."
+      - alert: GlobalfsMountBucketFails
+        # The metric returns to 1 whenever the mount tries again.
+        expr: min by (instance, region) (min_over_time(globalfs_mount_bucket_up[2m])) == 0
+        for: 3m
+        annotations:
+          summary: "The mount {{ $labels.instance }} cannot use the bucket of {{ $labels.region }}. Its log gives the reason."
       - alert: GlobalfsRegionLags
         expr: max by (region) (globalfs_region_lag_seconds) > 60
         annotations:

@@ -1,0 +1,48 @@
+# `promtool test rules` runs these; so does `./x test`.
+rule_files: [alerts.yml]
+tests:
+  - name: all replicas of a group are down, and another group was deleted
+    interval: 1m
+    input_series:
+      - { series: 'up{job="globalfs", instance="eu-1"}', values: 1x4 0x200 }
+      - { series: 'globalfs_replica_is_primary{instance="eu-1", group="eu"}', values: 1x4 stale }
+      - { series: 'globalfs_replica_is_primary{instance="eu-1", group="global"}', values: 1x4 stale }
+      - { series: 'up{job="globalfs", instance="us-1"}', values: 1x200 }
+      - { series: 'globalfs_replica_is_primary{instance="us-1", group="global"}', values: 0x4 1x200 }
+      - { series: 'globalfs_replica_is_primary{instance="us-1", group="deleted"}', values: 1x4 stale }
+    alert_rule_test:
+      - { alertname: GlobalfsNoPrimary, eval_time: 4m }
+      - alertname: GlobalfsNoPrimary
+        eval_time: 3h
+        exp_alerts:
+          - exp_labels: { group: eu }
+            exp_annotations:
+              summary: "Group eu takes no updates. Start the voters that `globalfs status` shows as down."
+
+  - name: the node that probes a failing bucket goes down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="globalfs", instance="eu-1"}', values: 1x4 0x20 }
+      - { series: 'globalfs_bucket_up{instance="eu-1", region="eu"}', values: 1x2 0x1 stale }
+      - { series: 'up{job="globalfs", instance="us-1"}', values: 1x4 0x20 }
+      - { series: 'globalfs_bucket_up{instance="us-1", region="us"}', values: 1x4 stale }
+    alert_rule_test:
+      - alertname: GlobalfsBucketFails
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { region: eu }
+            exp_annotations:
+              summary: "The bucket of eu fails. `globalfs status` gives the reason."
+
+  - name: only a mount sees that a bucket fails, and another bucket fails once
+    interval: 1m
+    input_series:
+      - { series: 'globalfs_mount_bucket_up{instance="laptop", region="eu"}', values: 1 0 0 1 0 0 1 0 0 }
+      - { series: 'globalfs_mount_bucket_up{instance="laptop", region="us"}', values: 1 1 1 1 1 1 1 0 1 }
+    alert_rule_test:
+      - alertname: GlobalfsMountBucketFails
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { instance: laptop, region: eu }
+            exp_annotations:
+              summary: "The mount laptop cannot use the bucket of eu. Its log gives the reason."
