@@ -13,6 +13,7 @@ nextest_version=0.9.143
 pjdfstest_version=0.2.2
 fsx_version=0.3.2
 csi_sanity_version=5.4.0
+go_version=1.24.7
 
 say() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
 
@@ -33,6 +34,8 @@ usage() {
 TXT
 }
 
+as_root() { if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo "$@"; fi; }
+
 have_package() { dpkg-query -W -f='${Status}' "$1" 2>/dev/null | grep -q 'ok installed'; }
 
 packages() {
@@ -41,10 +44,8 @@ packages() {
   for package in "$@"; do have_package "$package" || missing+=("$package"); done
   [ ${#missing[@]} -eq 0 ] && return 0
   say "installing ${missing[*]}"
-  local as_root=()
-  [ "$(id -u)" -eq 0 ] || as_root=(sudo)
-  "${as_root[@]}" apt-get update -qq
-  DEBIAN_FRONTEND=noninteractive "${as_root[@]}" apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+  as_root apt-get update -qq
+  as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
 setup_build() {
@@ -62,25 +63,60 @@ cargo_tool() { # name, version, root
   echo "$2" >"$tools/$1.version"
 }
 
+# Prints the path of a Go that can build csi-sanity. From 1.21 on, Go fetches the version that a module needs; Debian 12 has 1.19.
+recent_go() {
+  command -v go >/dev/null || packages golang-go
+  if dpkg --compare-versions "$(go env GOVERSION | tr -d go)" lt 1.21 2>/dev/null; then
+    local toolchain root=$tools/go-$go_version
+    toolchain=golang.org/toolchain@v0.0.1-go$go_version.linux-$(go env GOARCH)
+    if [ ! -x "$root/bin/go" ]; then
+      go mod download "$toolchain" >&2
+      cp -rT --no-preserve=mode "$(go env GOMODCACHE)/$toolchain" "$root"
+      chmod -R +x "$root/pkg/tool" "$root/bin"
+    fi
+    echo "$root/bin/go"
+  else
+    command -v go
+  fi
+}
+
+# Unpacked instead of installed, because the package would start a Prometheus server.
+setup_promtool() {
+  command -v promtool >/dev/null && return 0
+  say "installing promtool (once)"
+  local folder
+  folder=$(mktemp -d)
+  apt-cache show prometheus >/dev/null 2>&1 || as_root apt-get update -qq
+  (cd "$folder" && apt-get download -qq -o APT::Sandbox::User=root prometheus && dpkg-deb -x prometheus_*.deb .)
+  install -D "$folder/usr/bin/promtool" "$tools/bin/promtool"
+  rm -r "$folder"
+}
+
 setup_tests() {
   setup_build
-  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2 curl dpkg-dev mmdebstrap
+  export PATH=$tools/bin:$PATH
+  packages procps git sqlite3 attr acl libacl1-dev passwd make gcc xz-utils python3 iproute2 curl ca-certificates dpkg-dev \
+    mmdebstrap fuse3
   # The reports of the lab are looked at in a browser.
   command -v chromium >/dev/null || packages chromium
   cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version
   cargo_tool pjdfstest $pjdfstest_version
   cargo_tool fsx $fsx_version
-  if command -v go >/dev/null; then
-    export GLOBALFS_CSI_SANITY=$tools/csi-sanity-$csi_sanity_version/csi-sanity
-    [ -x "$GLOBALFS_CSI_SANITY" ] || GOBIN=${GLOBALFS_CSI_SANITY%/*} go install github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v$csi_sanity_version
-  else
-    say "Go is missing, so the official suite for the Kubernetes driver is skipped"
+  setup_promtool
+  export GLOBALFS_CSI_SANITY=$tools/csi-sanity-$csi_sanity_version/csi-sanity
+  if [ ! -x "$GLOBALFS_CSI_SANITY" ]; then
+    say "installing csi-sanity $csi_sanity_version (once)"
+    local go
+    go=$(recent_go)
+    GOBIN=${GLOBALFS_CSI_SANITY%/*} "$go" install github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity@v$csi_sanity_version
   fi
+  # With these, tests return early or accept whatever they find.
+  if [ "${CI:-}" = true ]; then unset GLOBALFS_TEST_REFERENCE UPDATE_GOLDEN; fi
   # pjdfstest acts as two unprivileged users; Debian has the first.
-  id tests >/dev/null 2>&1 || useradd --system --user-group --no-create-home --shell /usr/sbin/nologin tests
+  id tests >/dev/null 2>&1 || as_root useradd --system --user-group --no-create-home --shell /usr/sbin/nologin tests
   # One more than there are processors: most tests that start clusters wait for them half of the time.
   export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 1))}
-  export PATH=$tools/bin:$PATH GLOBALFS_PJDFSTEST=$tools/bin/pjdfstest GLOBALFS_FSX=$tools/bin/fsx
+  export GLOBALFS_PJDFSTEST=$tools/bin/pjdfstest GLOBALFS_FSX=$tools/bin/fsx
 }
 
 build() { cargo build --release --locked --bin globalfs; }
@@ -134,7 +170,13 @@ case $command in
   conformance) setup_tests; build; cargo nextest run --release --locked -p globalfs --test conformance "$@" ;;
   test)
     setup_tests
-    if [ $# -eq 0 ]; then say "formatting and lints"; lint; fi
+    if [ $# -eq 0 ]; then
+      say "formatting and lints"
+      lint
+      say "alerting rules, and the examples in documentation comments, which nextest leaves out"
+      promtool test rules packaging/prometheus/alerts_test.yml
+      cargo test --release --locked --workspace --doc
+    fi
     say "tests"
     cargo nextest run --release --locked --workspace "$@"
     ;;

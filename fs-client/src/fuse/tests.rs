@@ -1,5 +1,5 @@
-//! Real mounts of a cluster in memory: what POSIX programs see. Needs root and `/dev/fuse`; without them nothing is
-//! tested.
+//! Real mounts of a cluster in memory: what POSIX programs see. Without root and `/dev/fuse` these tests are skipped,
+//! except in CI, where they fail.
 
 #![allow(clippy::unwrap_used)]
 
@@ -54,10 +54,15 @@ impl From<KernelCache> for Variant {
     }
 }
 
+fn skip(why: &str) {
+    assert!(std::env::var_os("CI").is_none_or(|value| value != "true"), "CI must run this test, but {why}");
+    eprintln!("skipped: {why}");
+}
+
 impl Fixture {
     fn new(mounts: usize, mode: impl Into<Variant>) -> Option<Fixture> {
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
-            eprintln!("skipped: needs root and /dev/fuse");
+            skip("it needs root and /dev/fuse");
             return None;
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -294,7 +299,7 @@ fn mount_set_id_bits_go_when_an_unprivileged_process_writes(mode: Variant) {
         except PermissionError: print('refused')
     ";
     let script: String = script.lines().map(|line| line.trim_start().to_owned() + "\n").collect();
-    let Ok(output) = Command::new("python3").args(["-c", &script]).current_dir(&folder).output() else { return };
+    let output = Command::new("python3").args(["-c", &script]).current_dir(&folder).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "refused\nrefused\n", "{output:?}");
     assert_eq!(fs::metadata(folder.join("f")).unwrap().mode() & 0o7777, 0o777);
     assert_eq!(fs::metadata(folder.join("open/mine")).unwrap().uid(), 1000);
@@ -446,7 +451,7 @@ fn mount_locks_conflict_wait_and_are_interrupted(mode: Variant) {
         .arg(fixture.path(0, ""))
         .arg(fixture.path(1, ""))
         .output();
-    let Ok(output) = run else { return };
+    let output = run.unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert_eq!(said, "busy\nbeside\ninterrupted\ngot it\n", "{output:?}");
     sh("flock f true && (flock f sleep 1 & sleep 0.3; ! flock -n f true; flock f true)", &fixture.path(1, ""));
@@ -475,7 +480,7 @@ fn mount_mapped_files(mode: Variant) {
         .arg(fixture.path(0, ""))
         .arg(fixture.path(1, ""))
         .output();
-    let Ok(output) = run else { return };
+    let output = run.unwrap();
     assert!(output.status.success(), "{output:?}");
     fixture.unmount_all();
 }

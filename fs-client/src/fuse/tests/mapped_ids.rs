@@ -38,8 +38,7 @@ fn tree_is_seen_and_changed_with_mapped_ids() {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let version: Vec<u32> = release.split(['.', '-']).take(2).filter_map(|part| part.parse().ok()).collect();
     if version < vec![6, 12] {
-        eprintln!("skipped: Linux {release} cannot do that with FUSE");
-        return;
+        return skip(&format!("it needs Linux 6.12, and this is {release}"));
     }
     let Some(mut fixture) = Fixture::new(1, KernelCache::Attributes) else { return };
     let (here, mapped) = (fixture.path(0, ""), fixture.folder.path().join("mapped"));
@@ -48,7 +47,7 @@ fn tree_is_seen_and_changed_with_mapped_ids() {
     sh("touch ours && chmod 777 .", &here);
     let run = Command::new("timeout").args(["20", "python3", "-c", SCRIPT]).arg(&here).arg(&mapped).output();
     let _not_there = rustix::mount::unmount(&mapped, rustix::mount::UnmountFlags::DETACH);
-    let Ok(output) = run else { return };
+    let output = run.unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "100000\n100007 7\n", "{output:?}");
     fixture.unmount_all();
 }
