@@ -19,7 +19,7 @@ use rustls_pki_types::CertificateDer;
 use tokio::sync::{mpsc, watch};
 
 use crate::{
-    ChannelKind, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, Result, Role,
+    ChannelKind, Denylist, Error, Fingerprint, FrameReceiver, FrameSender, Identity, PeerName, Result, Role,
     channel::ChannelLimits,
     handshake_limiter::{HandshakeLimiter, HandshakePermit, TokenBucket},
     hello::{self, HELLO_LEN},
@@ -33,7 +33,7 @@ use crate::{
 
 /// Close codes, for the peer's log.
 const CLOSED: VarInt = VarInt::from_u32(0);
-const REFUSED: VarInt = VarInt::from_u32(1);
+pub(crate) const REFUSED: VarInt = VarInt::from_u32(1);
 const BROKEN: VarInt = VarInt::from_u32(2);
 const BUSY: VarInt = VarInt::from_u32(3);
 
@@ -178,6 +178,7 @@ struct TlsState {
 struct EndpointInner {
     quic: quinn::Endpoint,
     tls_state: RwLock<TlsState>,
+    denylist: Denylist,
     /// Connections with a live handle, to be closed when their peer is no longer trusted.
     open: Mutex<Vec<Weak<quinn::Connection>>>,
     /// At least one attempt to connect has been answered.
@@ -222,6 +223,7 @@ impl Endpoint {
             local: quic.local_addr().map_err(failed)?,
             quic,
             tls_state: RwLock::new(TlsState { client, trust: identity.trust.clone() }),
+            denylist: identity.denylist.clone(),
             open: Mutex::default(),
             has_heard: AtomicBool::new(false),
             own: identity.peer_name().clone(),
@@ -258,6 +260,7 @@ impl Endpoint {
         let shared = &self.shared;
         let expected = PeerName::node(node);
         let failed = |problem: String| Error::Connect { node: node.into(), address, problem };
+        shared.denylist.check_name(&expected).map_err(failed)?;
         let connecting = shared
             .quic
             .connect_with(shared.tls_state.read().client.clone(), address, &expected.to_string())
@@ -334,6 +337,7 @@ impl EndpointInner {
         let first = chain.first().ok_or("the peer showed no certificate")?;
         let (peer, cluster) = pki::verified_name(first)?;
         self.tls_state.read().trust.check(first).map_err(|problem| format!("{peer}: {problem}"))?;
+        self.denylist.check(&chain)?;
         if cluster != self.cluster {
             return Err(format!("{peer} belongs to cluster {cluster:?}"));
         }
@@ -349,6 +353,7 @@ impl EndpointInner {
         open.retain(|known| known.strong_count() > 0);
         open.push(Arc::downgrade(&quic));
         drop(open);
+        self.denylist.watch(&quic);
         // Check again: a revocation since the first check did not find this connection in `open`.
         if let Err(problem) = self.verified_peer(&quic) {
             quic.close(REFUSED, problem.as_bytes());
@@ -589,7 +594,7 @@ async fn accept_channels(connection: &Connection, accepted: &mpsc::Sender<Incomi
     }
 }
 
-fn peer_chain(quic: &quinn::Connection) -> std::result::Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn peer_chain(quic: &quinn::Connection) -> std::result::Result<Vec<CertificateDer<'static>>, String> {
     let identity = quic.peer_identity().ok_or("the peer showed no certificate")?;
     let chain = identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| "not a certificate")?;
     Ok(*chain)

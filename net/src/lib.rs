@@ -18,6 +18,7 @@ pub mod pki;
 pub mod wan;
 
 mod channel;
+mod denylist;
 mod endpoint;
 mod error;
 mod frame;
@@ -31,6 +32,7 @@ mod tls;
 mod trust;
 
 pub use channel::{FrameReceiver, FrameSender, TrySendError};
+pub use denylist::{Denied, Denylist};
 pub use endpoint::{Connection, Endpoint, EndpointConfig, Incoming, Limits, Tuning};
 pub use error::{Error, ErrorClass, Result};
 pub use hello::{ChannelKind, WIRE_VERSION};

@@ -21,7 +21,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use webpki::EndEntityCert;
 
 use crate::{
-    Error, Result,
+    Denylist, Error, Result,
     trust::{CertificateInfo, CertificateStatus, Trust},
 };
 
@@ -215,6 +215,7 @@ impl ClusterCa {
             chain: vec![certificate.der().clone()],
             key: PrivateKeyDer::Pkcs8(key.serialize_der().into()),
             trust: self.trust.clone(),
+            denylist: Denylist::default(),
             certificate_pem: certificate.pem(),
             key_pem: key.serialize_pem(),
         })
@@ -242,6 +243,7 @@ pub struct Identity {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: PrivateKeyDer<'static>,
     pub(crate) trust: Trust,
+    pub(crate) denylist: Denylist,
     certificate_pem: String,
     key_pem: String,
 }
@@ -267,11 +269,18 @@ impl Identity {
             key: PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).map_err(|error| bad(key, error.to_string()))?,
             chain,
             trust,
+            denylist: Denylist::default(),
             certificate_pem,
             key_pem,
         };
         crate::tls::check_identity(&identity).map_err(|error| bad(certificate, error.to_string()))?;
         Ok(identity)
+    }
+
+    /// Has the endpoints that are bound with this identity also refuse the peers on `denylist`.
+    #[must_use]
+    pub fn with_denylist(self, denylist: Denylist) -> Self {
+        Identity { denylist, ..self }
     }
 
     /// Writes certificate and key; the key with mode 0600, through a rename, replacing what was there.
@@ -309,6 +318,7 @@ impl Clone for Identity {
             chain: self.chain.clone(),
             key: self.key.clone_key(),
             trust: self.trust.clone(),
+            denylist: self.denylist.clone(),
             certificate_pem: self.certificate_pem.clone(),
             key_pem: self.key_pem.clone(),
         }

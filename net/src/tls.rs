@@ -60,7 +60,9 @@ pub async fn accept_https(
 ) -> Result<impl AsyncRead + AsyncWrite + Unpin + use<>> {
     let acceptor = TlsAcceptor::from(Arc::new(server_config(identity, vec![b"http/1.1".to_vec()])?));
     let secured = acceptor.accept(stream).await.map_err(|error| Error::Lost(error.to_string()))?;
-    match standing(&identity.trust, secured.get_ref().1.peer_certificates().unwrap_or_default())? {
+    let chain = secured.get_ref().1.peer_certificates().unwrap_or_default();
+    identity.denylist.check(chain).map_err(Error::Refused)?;
+    match standing(&identity.trust, chain)? {
         CertificateStatus::Valid => Ok(secured),
         _ => Err(Error::Invalid("the browser's certificate is revoked".into())),
     }

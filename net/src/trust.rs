@@ -25,8 +25,7 @@ use crate::{
 const CLUSTER_LINE: &str = "globalfs-cluster ";
 /// The file beside `ca.crt` that lists revoked certificates.
 const REVOKED: &str = "revoked";
-const REVOKED_HEAD: &str =
-    "# Certificates that count no more: serial number, whose. Copy this file to every machine.\n";
+const REVOKED_HEAD: &str = "# Revoked certificates: serial number, holder.\n";
 
 /// A certificate's serial number, as `openssl x509 -serial` shows it, too.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -207,6 +206,11 @@ impl Trust {
     /// Revokes a certificate. False if it was already revoked.
     pub fn revoke(&mut self, serial: Serial, whose: &str) -> bool {
         self.revoked.insert(serial, whose.replace('\n', " ")).is_none()
+    }
+
+    /// The revoked serial numbers.
+    pub fn revoked(&self) -> impl Iterator<Item = &Serial> {
+        self.revoked.keys()
     }
 
     /// Whether a certificate has been revoked.

@@ -222,3 +222,34 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
     kept.renew(&net::Identity::load(&file("phone.crt"), &file("phone.key"), &file("ca.crt")).unwrap()).unwrap();
     kept.connect(node.local_addr(), "us-1").await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denylist_ends_connections_in_both_directions_until_an_entry_is_lifted() {
+    let (cluster, denylist) = (Cluster::new(), net::Denylist::default());
+    let bind = |identity: net::Identity| Endpoint::bind(EndpointConfig::node(LOCAL, identity)).unwrap();
+    let other = cluster.identity(Role::Node, "us-2");
+    let serial = other.facts().unwrap().serial;
+    let (node, other) = (bind(cluster.identity(Role::Node, "us-1").with_denylist(denylist.clone())), bind(other));
+    serve_echo(node.clone());
+    serve_echo(other.clone());
+    let echo = async |from: &Endpoint, to: &Endpoint| {
+        let connection = from.connect(to.local_addr(), &to.peer_name().name).await?;
+        let (sender, mut receiver) = connection.open(ECHO).await?;
+        sender.send(frame("hello")).await?;
+        receiver.recv().await.map(|_| connection)
+    };
+    let by_name = net::Denied { nodes: ["us-2".to_owned()].into(), ..net::Denied::default() };
+    let by_serial = net::Denied { serials: [serial].into(), ..net::Denied::default() };
+    for (denied, reason) in [(by_name, "removed"), (by_serial, "revoked")] {
+        denylist.set(net::Denied::default());
+        let connections = [echo(&node, &other).await.unwrap(), echo(&other, &node).await.unwrap()];
+        let namesake = echo(&cluster.client("us-2"), &node).await.unwrap();
+        denylist.set(denied);
+        for connection in connections {
+            tokio::time::timeout(SOON, connection.closed()).await.unwrap();
+        }
+        assert!(echo(&node, &other).await.unwrap_err().to_string().contains(reason));
+        assert!(echo(&other, &node).await.is_err());
+        assert!(!namesake.is_closed(), "a client is not the node of the same name");
+    }
+}

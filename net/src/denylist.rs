@@ -1,0 +1,73 @@
+//! Peers that a running process has learnt to refuse, in addition to those in the file `revoked`.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, RwLock};
+use rustls_pki_types::CertificateDer;
+
+use crate::endpoint::{REFUSED, peer_chain};
+use crate::pki::{self, PeerName, Role};
+use crate::trust::{CertificateInfo, Serial};
+
+/// The entries of a [`Denylist`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Denied {
+    /// Revoked certificates.
+    pub serials: BTreeSet<Serial>,
+    /// Removed nodes: every node certificate with one of these names is refused.
+    pub nodes: BTreeSet<String>,
+}
+
+/// A list that holds for all endpoints whose identities [carry it](crate::Identity::with_denylist). Clones are handles.
+#[derive(Clone, Debug, Default)]
+pub struct Denylist(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    denied: RwLock<Denied>,
+    /// The connections of those endpoints.
+    open: Mutex<Vec<Weak<quinn::Connection>>>,
+}
+
+impl Denylist {
+    /// Replaces the entries, and closes the connections to the peers that they refuse.
+    pub fn set(&self, denied: Denied) {
+        *self.0.denied.write() = denied;
+        let open: Vec<_> = self.0.open.lock().iter().filter_map(Weak::upgrade).collect();
+        for quic in open.iter().filter(|quic| quic.close_reason().is_none()) {
+            if let Err(problem) = peer_chain(quic).and_then(|chain| self.check(&chain)) {
+                tracing::warn!(address = %quic.remote_address(), problem, "connection ended: the peer is refused");
+                quic.close(REFUSED, problem.as_bytes());
+            }
+        }
+    }
+
+    /// Has later changes apply to a connection. The caller checks it afterwards, so that no change is missed.
+    pub(crate) fn watch(&self, quic: &Arc<quinn::Connection>) {
+        let mut open = self.0.open.lock();
+        open.retain(|known| known.strong_count() > 0);
+        open.push(Arc::downgrade(quic));
+    }
+
+    /// Refuses a removed node.
+    pub(crate) fn check_name(&self, peer: &PeerName) -> Result<(), String> {
+        if peer.role == Role::Node && self.0.denied.read().nodes.contains(&peer.name) {
+            return Err(format!("node {} was removed from the cluster; stop its process", peer.name));
+        }
+        Ok(())
+    }
+
+    /// Refuses a verified certificate chain that was revoked, or belongs to a removed node.
+    pub(crate) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        let first = chain.first().ok_or("the peer showed no certificate")?;
+        let (peer, _) = pki::verified_name(first)?;
+        // The name comes first: a name is admitted again in the same change that revokes its old certificates.
+        self.check_name(&peer)?;
+        let CertificateInfo { serial, .. } = CertificateInfo::of(first)?;
+        if self.0.denied.read().serials.contains(&serial) {
+            return Err(format!("{peer}: the certificate {serial} was revoked"));
+        }
+        Ok(())
+    }
+}
