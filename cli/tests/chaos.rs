@@ -1,7 +1,8 @@
 //! Everything at once, for minutes or, by option, for hours: nodes and mounts are killed, nodes are paused, stopped and
 //! started, regions are cut off from each other, a disk is lost, groups' members change, and all the while three mounts
 //! are worked on. At the end nothing acknowledged is missing, all mounts show the same tree, the replicas agree, and
-//! `globalfs fsck` finds nothing.
+//! `globalfs fsck` finds nothing. Two further mounts have `durability=fsync`, and must keep what they have synced and a
+//! prefix of the rest.
 //!
 //! `GLOBALFS_CHAOS_SECONDS` says for how long (120), `GLOBALFS_TEST_SEED` repeats a run's choices.
 #![allow(clippy::unwrap_used, missing_docs)]
@@ -21,14 +22,20 @@ use std::time::{Duration, Instant};
 
 use common::cluster::{Cluster, Options, Part, REGIONS, binary, eventually};
 use common::files::Random;
-use common::journal::{Expected, Worker, check_all, check_locks, work_while, workers_that_expect};
+use common::journal::{
+    Expected, HOMES, OF_DEAD_MOUNTS, Worker, check_all, check_locks, in_home, work_while, workers_that_expect,
+};
+use common::journaled::{JournalWorker, journal_while};
 use common::tree;
+use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 /// What may become of calls while their group is cut off or has no quorum for longer than they wait.
 const IN_VAIN: &[i32] = &[libc::ETIMEDOUT, libc::EHOSTUNREACH];
 const NODES_PER_REGION: u64 = 3;
+/// The regions that also have a mount with `durability=fsync`.
+const JOURNALED: [&str; 2] = ["us", "eu"];
 /// Faults go on for so long, then everything is healed and compared.
 const ROUND: Duration = Duration::from_secs(40);
 /// One in so many rounds loses a disk, the first one too. Another one only when all groups are whole again.
@@ -79,6 +86,8 @@ struct Fate<'a> {
     random: Random,
     /// By mount, as [`Expected`] has it.
     deaths: BTreeMap<&'static str, Arc<AtomicU64>>,
+    /// The process of each mount with `durability=fsync`, by region.
+    journaled: BTreeMap<&'static str, i32>,
     began: Instant,
 }
 
@@ -101,7 +110,7 @@ impl Fate<'_> {
 
     /// One misfortune, and its end.
     fn strikes(&mut self) {
-        match self.random.below(12) {
+        match self.random.below(13) {
             0..=2 => self.kills_a_node(),
             3 => self.kills_a_region(),
             4..=6 => {
@@ -109,6 +118,7 @@ impl Fate<'_> {
                 self.pauses_a_node(time);
             }
             7 => self.kills_a_mount(),
+            12 => self.kills_a_journaled_mount(),
             8 => {
                 let node = self.node();
                 self.says(&format!("stop {node} in order"));
@@ -158,6 +168,36 @@ impl Fate<'_> {
         deaths.fetch_add(1, Ordering::SeqCst);
         self.cluster.kill_for(&Part::Mount(region.into()), down);
         deaths.fetch_add(1, Ordering::SeqCst);
+    }
+
+    fn kills_a_journaled_mount(&mut self) {
+        let region = JOURNALED[self.random.below(2) as usize];
+        self.says(&format!("kill the journaled mount of {region}"));
+        self.ends_journaled_mount(region, Signal::KILL);
+        self.starts_journaled_mount(region);
+    }
+
+    fn ends_journaled_mount(&mut self, region: &str, how: Signal) {
+        let pid = self.journaled.remove(region).unwrap();
+        signal(pid, how);
+        eventually(Duration::from_secs(60), "a journaled mount to end", || (!is_running(pid)).then_some(()));
+        let _unmounted_already = unmount(journaled_point(self.cluster, region), UnmountFlags::DETACH);
+    }
+
+    fn starts_journaled_mount(&mut self, region: &'static str) {
+        let point = journaled_point(self.cluster, region);
+        // Without `--region`, the cluster does not take it for the mount that its supervisor runs.
+        let options = format!("region={region},durability=fsync,cache_size=0");
+        let mount = format!("$GLOBALFS --config $CONFIG mount --foreground -o {options} {}", point.display());
+        // In a subshell, so that the shell's `wait` leaves it out.
+        let start = format!("({mount} </dev/null >>{}.log 2>&1 & echo $!)", point.display());
+        // It gives up if the groups are without a quorum for too long.
+        eventually(Duration::from_secs(120), "a journaled mount to answer", || {
+            if !self.journaled.get(region).is_some_and(|pid| is_running(*pid)) {
+                self.journaled.insert(region, self.shell.line_of(&start).parse().unwrap());
+            }
+            point.join(in_home("", "")).is_dir().then_some(())
+        });
     }
 
     fn cuts(&mut self) {
@@ -244,6 +284,19 @@ impl Fate<'_> {
     }
 }
 
+fn journaled_point(cluster: &Cluster, region: &str) -> PathBuf {
+    cluster.folder().join(format!("journaled-{region}"))
+}
+
+/// It makes its directories among the other workers' files, so that they recall its leases.
+fn journal_worker(cluster: &Cluster, region: &str, random: Random) -> JournalWorker {
+    let point = journaled_point(cluster, region);
+    fs::create_dir(&point).unwrap();
+    let parents = HOMES.map(|home| in_home(home, "").trim_end_matches('/').to_owned()).into();
+    // The errors of dead mounts include EIO, which also reports a lost journal.
+    JournalWorker::new(&format!("journaled-{region}"), &point, parents, random, [IN_VAIN, OF_DEAD_MOUNTS].concat())
+}
+
 /// Node → role of a group's members.
 fn members(cluster: &Cluster, group: &str) -> Option<BTreeMap<String, String>> {
     let output = cluster.globalfs(&["group", "list", group, "--json"]);
@@ -264,6 +317,10 @@ fn out_of_place(members: &BTreeMap<String, String>, founders: &[String; 3]) -> O
     }
     let (node, role) = members.iter().find(|(node, _)| !founders.contains(node))?;
     Some((if role == "voter" { "remove-voter" } else { "remove-learner" }, node.clone()))
+}
+
+fn is_running(pid: i32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 fn signal(pid: i32, signal: Signal) {
@@ -309,26 +366,36 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
         Expected { always: IN_VAIN, deaths }
     });
     let shell = Shell::new(&cluster);
-    let mut fate = Fate { cluster: &cluster, shell, random, deaths: deaths.into_inner(), began: Instant::now() };
+    let mut journal_workers = JOURNALED.map(|region| journal_worker(&cluster, region, random.branch()));
+    let (deaths, journaled) = (deaths.into_inner(), BTreeMap::new());
+    let mut fate = Fate { cluster: &cluster, shell, random, deaths, journaled, began: Instant::now() };
+    JOURNALED.into_iter().for_each(|region| fate.starts_journaled_mount(region));
     let (mut left, mut rounds) = (Duration::from_secs(seconds), 0);
     while !left.is_zero() {
         let round = Instant::now();
         let time = ROUND.min(left);
         work_while(&mut workers, |one_has_failed| {
-            fate.changes_members();
-            if rounds % ROUNDS_PER_LOST_DISK == 0 {
-                fate.strikes();
-                fate.wipes_a_disk();
-            }
-            while round.elapsed() < time && !one_has_failed() {
-                fate.strikes();
-            }
+            journal_while(&mut journal_workers, || {
+                fate.changes_members();
+                if rounds % ROUNDS_PER_LOST_DISK == 0 {
+                    fate.strikes();
+                    fate.wipes_a_disk();
+                    fate.kills_a_journaled_mount();
+                }
+                while round.elapsed() < time && !one_has_failed() {
+                    fate.strikes();
+                }
+            });
         });
         left = left.saturating_sub(round.elapsed());
         rounds += 1;
         fate.restores_members();
         heal_and_check(&cluster, &mut workers);
+        cluster.globalfs_ok(&["sync", cluster.mount("ap").to_str().unwrap()]);
+        journal_workers.iter_mut().for_each(|worker| worker.check(&cluster.mount("ap")));
     }
+    JOURNALED.into_iter().for_each(|region| fate.ends_journaled_mount(region, Signal::TERM));
+    assert!(journal_workers.iter().all(|worker| worker.synced > 5), "a journaled mount has hardly worked");
     check_trees(&cluster);
     check_with_fsck(&cluster, &["--online"]);
     check_locks(&cluster, &workers, LOCKS_LAST);

@@ -1,5 +1,7 @@
-//! How long applications wait when a group's primary is killed, or stops in order; how long a voter needs to come back.
-//! Figures for docs/benchmarks.md, no tests:
+//! A group's primary is killed, or stops in order: in both modes of durability no call fails, and nothing is lost.
+//!
+//! The ignored tests measure how long applications wait, and how long a voter needs to come back, for
+//! docs/benchmarks.md:
 //!
 //! `cargo test --release -p globalfs --test failover -- --ignored --nocapture --test-threads 1`. `GLOBALFS_RUNS` says
 //! how often (20), `GLOBALFS_FAILOVER_JSON` names a file to which each measurement is added as a line of JSON.
@@ -16,7 +18,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use common::cluster::{Cluster, Options, Part, Process, binary, eventually};
-use common::files::StopAtEnd;
+use common::files::{Random, StopAtEnd, names};
+use common::journaled::{JournalWorker, journal_while};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -77,7 +80,11 @@ fn create_many(cluster: &Cluster, count: u64) {
 /// The longest that a create took, from shortly before until a while after the primary was sent this. None may fail.
 fn pause(cluster: &Cluster, signal: Signal) -> Duration {
     let leader = eventually(PATIENCE, "a primary", || primary(cluster));
-    let process = cluster.nodes()[&leader].clone();
+    pause_without(cluster, &leader, signal)
+}
+
+fn pause_without(cluster: &Cluster, leader: &str, signal: Signal) -> Duration {
+    let process = cluster.nodes()[leader].clone();
     let up = cluster.process(&Part::Up);
     let (stop, slowest) = (AtomicBool::new(false), Mutex::new(Duration::ZERO));
     thread::scope(|scope| {
@@ -195,6 +202,30 @@ fn measure(what: &str, mut one: impl FnMut() -> Duration) {
         let mut file = File::options().create(true).append(true).open(path).unwrap();
         writeln!(file, "{line}").unwrap();
     }
+}
+
+#[test]
+fn no_call_fails_and_nothing_is_lost_in_either_durability_when_a_primary_ends() {
+    let (cluster, mut random) = (up(), Random::fresh());
+    let mut workers = ["us", "eu"].map(|region| {
+        // A parent of its own: a mount may lose its journal if another one asks for a lease during the election.
+        let parent = format!("us/journaled-{region}");
+        let mount = cluster.second_mount(region, &["-o", "durability=fsync"]);
+        fs::create_dir(mount.join(&parent)).unwrap();
+        JournalWorker::new(region, &mount, vec![parent], random.branch(), Vec::new())
+    });
+    for signal in [Signal::KILL, Signal::TERM] {
+        let leader = eventually(PATIENCE, "a primary", || primary(&cluster));
+        journal_while(&mut workers, || _ = pause_without(&cluster, &leader, signal));
+    }
+    let third = cluster.mount("ap");
+    cluster.globalfs_ok(&["sync", third.to_str().unwrap()]);
+    assert_eq!(names(&third.join("us/files")).len() as u64, NUMBER.load(Ordering::Relaxed));
+    for worker in &mut workers {
+        assert!(worker.synced > 0);
+        worker.check(&third);
+    }
+    cluster.check_digests();
 }
 
 #[test]

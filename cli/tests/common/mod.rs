@@ -6,4 +6,5 @@ pub mod counters;
 pub mod disk;
 pub mod files;
 pub mod journal;
+pub mod journaled;
 pub mod tree;
