@@ -378,6 +378,9 @@ impl<'c> Window<'c> {
         if attr.size != names().count() as u64 {
             note(format!("directory {ino} says it has {} entries, but has {}", attr.size, names().count()));
         }
+        if row.cookie_last != attr.last_cookie() {
+            note(format!("directory {ino} has a version and size that do not match its last cookie"));
+        }
         if attr.nlink != 0 && attr.nlink as usize != 2 + subdirectories {
             note(format!("directory {ino} has {} links and {subdirectories} subdirectories", attr.nlink));
         }
