@@ -296,6 +296,12 @@ impl Membership {
         Membership { version, members: std::iter::once(survivor).chain(rejoin).collect() }
     }
 
+    /// True if this membership or an earlier one was forced: the group may have lost committed entries.
+    #[must_use]
+    pub fn follows_force(&self) -> bool {
+        self.version >= FORCED_VERSIONS
+    }
+
     /// The number of voters and joining members.
     fn voters_to_be(&self) -> usize {
         self.members.iter().filter(|member| member.role != MemberRole::Learner).count()

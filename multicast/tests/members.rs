@@ -469,6 +469,60 @@ fn voters_that_were_only_cut_off_never_lead_again_after_a_forced_membership() {
     }
 }
 
+/// The learner gets only the `Prepare`, or also the `Commit`, of a command that both groups then finish and forget.
+#[test]
+fn forced_group_unlocks_a_command_that_the_other_group_has_forgotten() {
+    for entries in 1..=2 {
+        let mut sim = cluster(&[1, 1], 1, |_| {});
+        let (voter, learner) = (replica(&sim, 0), replica(&sim, 1));
+        add_learner(&mut sim, learner);
+        let until = sim.core(learner).status().last.0 + entries;
+        // The facts for the next entry are then a round trip away, so the cut keeps them out.
+        let coordinator = if entries == 1 { voter } else { sim.primary(B).unwrap() };
+        sim.submit(coordinator, &write(1, &[A, B]));
+        while sim.core(voter).status().last.0 < until {
+            sim.step();
+        }
+        sim.cut_groups(A, B);
+        sim.run_for_ms(300);
+        assert_eq!(sim.core(learner).status().last.0, until);
+        sim.heal();
+        sim.cut(voter, learner);
+        sim.run_for_ms(10_000);
+        assert!(sim.core(sim.primary(B).unwrap()).unfinished().is_empty(), "{}", sim.describe());
+        sim.crash(voter);
+        sim.is_forced = true;
+        sim.forget_records();
+        let named = (learner.1, incarnation(&sim, learner));
+        force(&mut sim, learner, named, &[]).unwrap();
+        sim.run_for_ms(20_000);
+        assert!(executes(&mut sim, A, &write(2, &[A]), 500), "{entries} entries: {}", sim.describe());
+    }
+}
+
+#[test]
+fn command_is_unlocked_when_a_forced_group_has_lost_its_prepare() {
+    let mut sim = cluster(&[1, 1], 1, |_| {});
+    let (voter, learner, other) = (replica(&sim, 0), replica(&sim, 1), sim.primary(B).unwrap());
+    add_learner(&mut sim, learner);
+    sim.cut(voter, learner);
+    let (before, command) = (sim.core(voter).order().applied(), write(1, &[A, B]));
+    sim.submit(other, &command);
+    // The voter sends its timestamp when it applies the `Prepare`, and stops before it has a contribution.
+    while sim.core(voter).order().applied() == before {
+        sim.step();
+    }
+    sim.crash(voter);
+    sim.run_for_ms(5_000);
+    assert_eq!(sim.core(other).unfinished()[0].waits_for, [multicast::core::Wait::Contribution(A)]);
+    sim.is_forced = true;
+    sim.forget_records();
+    let named = (learner.1, incarnation(&sim, learner));
+    force(&mut sim, learner, named, &[]).unwrap();
+    sim.run_for_ms(20_000);
+    assert!(executes(&mut sim, B, &write(2, &[B]), 500), "{}", sim.describe());
+}
+
 fn force(
     sim: &mut Sim,
     address: Address,

@@ -3,15 +3,21 @@
 //! A primary sends each fact to the other destinations once, when it is committed. After that, a primary that lacks a
 //! fact asks for it, with back-off, and gets all of the other group's facts about the command. So no acknowledgements
 //! are needed, lost messages only cost time, and a new primary needs nothing but its log.
+//!
+//! A forced membership can undo a `Prepare`, or a `Finish` after which the others have forgotten the command. A group
+//! would then wait for facts that nobody has, with its keys locked. It is refused instead, even after its `Commit`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::multi::Stage;
+use super::peers::Peer;
 use super::proof::{INDEX_MAX, ProgressReport};
 use super::{CallContext, PendingClose, Sequencer, TIMESTAMP_MAX, is_well_formed, len_bytes};
 use crate::command::Command;
-use crate::ids::{CommandId, GroupId, ReplicaId, Timestamp};
+use crate::ids::{CommandId, GroupId, LogIndex, ReplicaId, Timestamp};
 use crate::machine::CONTRIBUTION_BYTES_MAX;
 use crate::message::{Facts, Message};
 use crate::order::{CommandStatus, OrderState, Verdict};
@@ -135,9 +141,20 @@ impl Sequencer {
                 answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
             CommandStatus::Rejected(rejection) => answer_rejected(cx, from, id, binding, rejection),
+            CommandStatus::Executed(_) if self.may_have_lost(cx, from.0) => self.refuse_lost(cx, from, id, binding),
             CommandStatus::Executed(_) => cx.send(from, Message::Facts(closed(id, binding))),
             CommandStatus::Prepared | CommandStatus::Settled => self.answer(cx, from, id, binding),
         }
+    }
+
+    /// True if this group or the other one may have lost committed entries.
+    fn may_have_lost(&self, cx: &CallContext<'_>, other: GroupId) -> bool {
+        cx.log.membership().follows_force() || self.peers.get(&other).is_some_and(Peer::was_forced)
+    }
+
+    /// Tells a group that the facts for which it waits are lost.
+    fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
+        answer_rejected(cx, to, id, binding, Rejection { by: self.group, reason: Refusal::StaleSequence });
     }
 
     fn takes_foreign(&self, command: &Command) -> bool {
@@ -165,6 +182,7 @@ impl Sequencer {
         if facts.contribution.as_ref().is_some_and(|contribution| !is_reasonable(contribution)) {
             return ignore(cx, from, "contribution that is too large, or has an index out of range");
         }
+        let is_lost = facts.refused.is_some() && self.may_have_lost(cx, from.0);
         let Some(multi) = self.multis.get_mut(id).filter(|multi| multi.binding == binding) else {
             return self.handle_facts_of_unknown(cx, from, &facts);
         };
@@ -175,6 +193,12 @@ impl Sequencer {
         let wants_contribution = matches!(multi.stage, Stage::Preparing | Stage::Ordered | Stage::Committing);
         if facts.contribution.is_some() && remote.contribution.is_none() && wants_contribution {
             remote.contribution = facts.contribution;
+            self.awake.push_back(id);
+        }
+        if is_lost && multi.stage == Stage::Committing && remote.contribution.is_none() {
+            // It is too late to abort, but a machine reads an empty contribution as a "no".
+            let nothing = Contribution { value: Bytes::new(), index: LogIndex::ZERO, depends_on: Arc::default() };
+            remote.contribution = Some(nothing);
             self.awake.push_back(id);
         }
         if let Some(timestamp) = facts.timestamp {
@@ -209,6 +233,10 @@ impl Sequencer {
                 answer_rejected(cx, from, id, binding, Rejection { by: self.group, reason });
             }
             CommandStatus::Settled if facts.ask => self.answer(cx, from, id, binding),
+            // The asker has committed, so this group had prepared the command.
+            _ if facts.ask && facts.contribution.is_some() && self.may_have_lost(cx, from.0) => {
+                self.answer_when_confirmed(cx, from, (id, binding), true);
+            }
             CommandStatus::New => self.keep_early(from.0, facts),
             _ => {}
         }
@@ -228,9 +256,19 @@ impl Sequencer {
         }
         // Either the command is long forgotten, or a newer primary, unknown to this one, has prepared it and needs the
         // facts that the other group would forget. Committing an entry in this ballot rules out the latter.
+        self.answer_when_confirmed(cx, from, (id, binding), false);
+    }
+
+    fn answer_when_confirmed(
+        &mut self,
+        cx: &mut CallContext<'_>,
+        to: (GroupId, ReplicaId),
+        (id, binding): (CommandId, u64),
+        is_refusal: bool,
+    ) {
         if self.closing.len() < CLOSING_MAX {
             self.handle_tick(cx);
-            self.closing.push_back(PendingClose { after: cx.log.last().index, to: from, id, binding });
+            self.closing.push_back(PendingClose { after: cx.log.last().index, to, id, binding, is_refusal });
         }
     }
 
@@ -240,10 +278,13 @@ impl Sequencer {
             if closing.after > cx.order.applied() {
                 break;
             }
-            if let Some(PendingClose { to, id, binding, .. }) = self.closing.pop_front()
+            if let Some(PendingClose { to, id, binding, is_refusal, .. }) = self.closing.pop_front()
                 && !self.multis.contains(id)
             {
-                cx.send(to, Message::Facts(closed(id, binding)));
+                match is_refusal {
+                    true => self.refuse_lost(cx, to, id, binding),
+                    false => cx.send(to, Message::Facts(closed(id, binding))),
+                }
             }
         }
     }

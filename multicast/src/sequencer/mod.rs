@@ -96,6 +96,8 @@ struct PendingClose {
     to: (GroupId, ReplicaId),
     id: CommandId,
     binding: u64,
+    /// The asker has not finished the command, and waits for a contribution that this group does not have.
+    is_refusal: bool,
 }
 
 /// Commands taken and not executed.

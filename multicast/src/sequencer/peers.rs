@@ -57,6 +57,10 @@ impl Peer {
         }
     }
 
+    pub(super) fn was_forced(&self) -> bool {
+        self.members.follows_force()
+    }
+
     pub(super) fn target(&self) -> ReplicaId {
         self.target
     }
