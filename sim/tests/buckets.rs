@@ -14,14 +14,15 @@ fn fresh_seeds_keep_the_promises_of_copies() {
         all += run(seed, None)
             .unwrap_or_else(|what| panic!("cargo run --release -p sim -- --buckets --seed {seed}  # {what}"));
     }
-    let Coverage { copied, failed, unreported, repairs, collected, moves } = all;
-    assert!([copied, failed, unreported, repairs, collected, moves].iter().all(|count| *count > 0), "{all:?}");
+    let Coverage { copied, failed, unreported, repairs, collected, moves, failovers, fenced } = all;
+    let counts = [copied, failed, unreported, repairs, collected, moves, failovers, fenced];
+    assert!(counts.iter().all(|count| *count > 0), "{all:?}");
 }
 
 /// Between two looks of the collector a file comes with a blob that was garbage, and goes.
 #[test]
 fn a_blob_that_becomes_garbage_again_gets_a_new_grace_period() {
-    run(1_798_271_880_070, None).unwrap();
+    assert_eq!(run(1_798_271_880_070, None).unwrap().failovers, 0, "a failover would make it another run");
 }
 
 #[test]

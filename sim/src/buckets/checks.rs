@@ -1,5 +1,6 @@
 //! The promises about copies.
 
+use metadata::MemStore;
 use metadata::copies::Places;
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
@@ -22,12 +23,15 @@ impl World {
                 self.check_places(group, blob.id, &places)?;
             }
         }
-        for store in &self.mirror.0 {
-            if let Some((ino, blob, _)) = held(store)?.iter().find(|(_, blob, _)| !self.is_stored(blob.id)) {
-                return Err(format!("the mirror's file {ino} refers to {}, which no bucket has", blob.id));
-            }
+        self.mirror.stores.iter().try_for_each(|store| self.check_stored(store, "the mirror"))?;
+        self.check_given_up()
+    }
+
+    pub(super) fn check_stored(&self, store: &MemStore, whose: &str) -> Checked {
+        match held(store)?.iter().find(|(_, blob, _)| !self.is_stored(blob.id)) {
+            Some((ino, blob, _)) => Err(format!("file {ino} of {whose} refers to {}, which no bucket has", blob.id)),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     fn check_places(&self, group: GroupId, blob: BlobId, places: &Places) -> Checked {

@@ -18,6 +18,7 @@ use super::{Checked, GROUPS};
 
 const SESSION: SessionId = SessionId(1);
 
+#[derive(Clone)]
 pub struct Groups {
     pub stores: Vec<MemStore>,
     pub now: u64,

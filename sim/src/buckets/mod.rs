@@ -1,10 +1,11 @@
 //! Copies of blobs in virtual time: the shipped namespaces, with a bucket per region, under changing policies, moves,
-//! replicators that die or come late, buckets that are away or lose objects, and a mirror that lags.
+//! replicators that die or come late, buckets that are away or lose objects, a mirror that lags, and failovers to it.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
 //! grace periods, which take minutes to show.
 
 mod checks;
+mod failover;
 mod groups;
 mod services;
 mod workload;
@@ -19,6 +20,7 @@ use multicast::ids::GroupId;
 use sim_engine::{EventQueue, MS};
 
 use crate::rng::Rnd;
+use failover::{Failover, Step};
 use groups::Groups;
 
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
@@ -48,6 +50,14 @@ pub enum BucketBug {
     SkipOriginals,
     /// The list of files at risk counts pending copies as made.
     RiskCountsPending,
+    /// A failover forces the groups before it fences the buckets.
+    ForceBeforeFence,
+    /// A second failover writes the epoch of the first.
+    ReuseEpoch,
+    /// The collector reads the epoch of one bucket only.
+    ReadOneEpoch,
+    /// The collector does not pause while a region is lost.
+    CollectWhileLost,
 }
 
 /// What runs have covered.
@@ -65,6 +75,10 @@ pub struct Coverage {
     pub collected: u64,
     /// Files that have moved to the other group.
     pub moves: u64,
+    /// Failovers.
+    pub failovers: u64,
+    /// Deletions that an epoch has prevented.
+    pub fenced: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -75,6 +89,8 @@ impl std::ops::AddAssign for Coverage {
         self.repairs += other.repairs;
         self.collected += other.collected;
         self.moves += other.moves;
+        self.failovers += other.failovers;
+        self.fenced += other.fenced;
     }
 }
 
@@ -94,8 +110,24 @@ enum Event {
     Report(Work, bool),
     Scrub(u16),
     Missing(GroupId, u16, Vec<StoredBlob>),
+    Failover(Step),
+    /// The region that was given up takes a turn.
+    GivenUp,
 }
 
+/// Each blob's garbage number, and since when the collector has seen it.
+type Garbage = BTreeMap<(GroupId, BlobId), (u64, u64)>;
+
+/// The groups and their files as a mirror has them.
+#[derive(Default)]
+struct Mirror {
+    stores: Vec<MemStore>,
+    files: Vec<File>,
+    /// The time at which they were so.
+    as_of: u64,
+}
+
+#[derive(Clone)]
 struct File {
     node: NodeRef,
     /// The regions of its own policy.
@@ -115,11 +147,10 @@ struct World {
     away_until: [u64; REGIONS.len()],
     /// Objects that a bucket has lost, with each group that cannot know it yet.
     unnoticed: BTreeSet<(GroupId, u16, BlobId)>,
-    /// The groups as a mirror has them, and the time at which they were so.
-    mirror: (Vec<MemStore>, u64),
+    mirror: Mirror,
     mirror_cut_until: u64,
-    /// Each blob's garbage number, and since when the collector has seen it.
-    garbage: BTreeMap<(GroupId, BlobId), (u64, u64)>,
+    garbage: Garbage,
+    failover: Failover,
     coverage: Coverage,
 }
 
@@ -138,14 +169,17 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
         objects: BTreeSet::new(),
         away_until: Default::default(),
         unnoticed: BTreeSet::new(),
-        mirror: (Vec::new(), 0),
+        mirror: Mirror::default(),
+        failover: Failover::default(),
         mirror_cut_until: 0,
         garbage: BTreeMap::new(),
         coverage: Coverage::default(),
     };
     world.create_files()?;
-    for event in [Event::Update, Event::Fault, Event::Round].into_iter().chain(REGIONS.map(Event::Scrub)) {
-        world.within(5 * SECOND, event);
+    world.start_services();
+    let failovers = &mut Rnd::new(seed, 1);
+    if failovers.chance(300) {
+        world.queue.push(failovers.range(10, 60) * SECOND, Event::Failover(Step::Cut));
     }
     while let Some((at, event)) = world.queue.pop_until(QUIET_NS) {
         (world.now, world.groups.now) = (at, at.max(world.groups.now));
@@ -169,16 +203,27 @@ impl World {
         self.queue.push(self.now + delay, event);
     }
 
+    fn start_services(&mut self) {
+        for event in [Event::Update, Event::Fault, Event::Round].into_iter().chain(REGIONS.map(Event::Scrub)) {
+            self.within(5 * SECOND, event);
+        }
+    }
+
     fn handle(&mut self, event: Event) -> Checked {
         match event {
             Event::Update | Event::Fault if !self.is_busy() => return Ok(()),
-            Event::Update => self.update()?,
+            Event::Update => {
+                self.within(2 * SECOND, Event::Update);
+                self.update()?;
+            }
             Event::Fault => self.fault()?,
             Event::Round => self.round()?,
             Event::Copy(work) => self.copy(work)?,
             Event::Report(work, is_copied) => self.report(work, is_copied)?,
             Event::Scrub(region) => self.scrub(region)?,
             Event::Missing(group, region, blobs) => self.report_missing(group, region, blobs)?,
+            Event::Failover(step) => self.fail_over(step)?,
+            Event::GivenUp => self.run_given_up()?,
         }
         self.check()
     }

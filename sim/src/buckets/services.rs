@@ -10,7 +10,7 @@ use multicast::ids::GroupId;
 
 use super::groups::held;
 use super::workload::BLOB_BYTES;
-use super::{BucketBug, Checked, Event, GROUPS, MS, REGIONS, SECOND, Work, World};
+use super::{BucketBug, Checked, Event, GROUPS, MS, Mirror, REGIONS, SECOND, Work, World};
 
 const CLAIM_MS: u32 = 5000;
 const GRACE_NS: u64 = 10 * SECOND;
@@ -18,13 +18,16 @@ const GRACE_NS: u64 = 10 * SECOND;
 impl World {
     pub(super) fn round(&mut self) -> Checked {
         self.within(if self.is_busy() { 2 * SECOND } else { 8 * SECOND }, Event::Round);
-        if self.now >= self.mirror_cut_until {
-            self.mirror = (self.groups.stores.clone(), self.now);
+        if self.now >= self.mirror_cut_until && !self.failover.is_cut {
+            self.mirror = Mirror { stores: self.groups.stores.clone(), files: self.files.clone(), as_of: self.now };
         }
+        let lag = if self.has(BucketBug::CollectBehindMirror) { 0 } else { self.now - self.mirror.as_of };
         for home in GROUPS {
             self.groups.on(home, |namespace| namespace.tick())?;
             self.claim(home)?;
-            self.collect(home)?;
+            if let Some(epoch) = self.collector_epoch() {
+                self.collect(home, lag, epoch)?;
+            }
         }
         Ok(())
     }
@@ -53,7 +56,7 @@ impl World {
         self.within(most, event);
     }
 
-    fn is_there(&self, region: u16) -> bool {
+    pub(super) fn is_there(&self, region: u16) -> bool {
         self.now >= self.away_until[usize::from(region)]
     }
 
@@ -130,10 +133,10 @@ impl World {
         REGIONS.iter().any(|region| self.objects.contains(&(*region, blob)))
     }
 
-    fn collect(&mut self, home: GroupId) -> Checked {
+    /// Deletes what has been garbage for the grace period and `lag`, unless a bucket has a later epoch.
+    pub(super) fn collect(&mut self, home: GroupId, lag: u64, epoch: u64) -> Checked {
         let ((_, garbage), (used_there, garbage_there)) = (self.usage(home)?, self.usage(GroupId(1 - home.0))?);
         self.garbage.retain(|(group, blob), _| *group != home || garbage.contains(blob));
-        let lag = if self.has(BucketBug::CollectBehindMirror) { 0 } else { self.now - self.mirror.1 };
         let mut blobs = garbage;
         for doubtful in [false, true] {
             let listed = numbered_garbage(self.groups.store(home), doubtful, 0, usize::MAX);
@@ -152,6 +155,10 @@ impl World {
         // The lower group deletes what is garbage in both.
         blobs.retain(|blob| free.contains(blob) || (home == GROUPS[1] && garbage_there.contains(blob)));
         if blobs.is_empty() || !REGIONS.iter().all(|region| self.is_there(*region)) {
+            return Ok(());
+        }
+        if self.is_fenced(epoch) {
+            self.coverage.fenced += 1;
             return Ok(());
         }
         self.objects.retain(|(_, blob)| !free.contains(blob));

@@ -26,7 +26,6 @@ impl World {
 
     /// Groups may refuse these, for example while a truncation goes on.
     pub(super) fn update(&mut self) -> Checked {
-        self.within(2 * SECOND, Event::Update);
         let number = self.rnd.index(FILES);
         let (node, offset, len) = (self.files[number].node, self.rnd.below(200), self.rnd.range(1, BLOB_BYTES.into()));
         let regions: Vec<u16> = REGIONS.into_iter().filter(|_| self.rnd.chance(600)).collect();
