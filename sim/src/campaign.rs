@@ -1,5 +1,6 @@
 //! Many seeds: a few threads, each playing whole runs; results in any order, a summary at the end.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -8,6 +9,7 @@ use serde::Serialize;
 
 use crate::planted::Bug;
 use crate::run::{Outcome, Verdict, run};
+use crate::workload::OpKind;
 
 /// The settings of a campaign.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +54,12 @@ pub struct Summary {
     pub events: u64,
     /// Commands executed.
     pub executed: u64,
+    /// Successful executions of each kind of operation.
+    pub succeeded: BTreeMap<OpKind, u64>,
+    /// Orphans that were kept for a session that had them open.
+    pub orphans_kept: u64,
+    /// Locks that were refused because of another one.
+    pub lock_conflicts: u64,
     /// Reads answered.
     pub reads: u64,
     /// Replicas quarantined.
@@ -62,6 +70,10 @@ pub struct Summary {
     pub disks: u64,
     /// Copies of states put in place.
     pub copies: u64,
+    /// Runs in which an operator has forced a group.
+    pub forced: u64,
+    /// Those in which that has lost applied entries. Their histories are not searched.
+    pub forced_with_loss: u64,
     /// Histories of clients that the black-box search has decided as a whole.
     pub histories_searched: u64,
     /// Pieces of larger histories that the search decided.
@@ -92,11 +104,16 @@ impl Summary {
         self.runs += 1;
         self.events += outcome.events;
         self.executed += outcome.executed;
+        outcome.succeeded.iter().for_each(|(&kind, count)| *self.succeeded.entry(kind).or_default() += count);
+        self.orphans_kept += outcome.orphans_kept;
+        self.lock_conflicts += outcome.lock_conflicts;
         self.reads += outcome.reads;
         self.quarantined += outcome.quarantined;
         self.changes += outcome.changes;
         self.disks += outcome.disks;
         self.copies += outcome.copies;
+        self.forced += u64::from(outcome.forced > 0);
+        self.forced_with_loss += u64::from(outcome.has_lost_entries);
         self.histories_searched += outcome.searched.whole;
         self.pieces_searched += outcome.searched.pieces;
         self.pieces_too_big += outcome.searched.too_big;

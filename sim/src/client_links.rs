@@ -3,12 +3,13 @@
 use client_core::route::Member;
 use client_core::session::{ConnectionId, Expect};
 use metadata::codec;
-use metadata::protocol::{Request, ToClient, ToNode};
+use metadata::protocol::{Holding, Request, ToClient, ToNode};
 use multicast::ids::{GroupId, ReplicaId};
 
 use crate::client::{Connection, InFlight};
 use crate::network::End;
 use crate::options::MS;
+use crate::planted::Bug;
 use crate::task_queue::AskId;
 use crate::world::{Event, World};
 
@@ -120,6 +121,7 @@ impl World {
         match message {
             ToClient::Event(mut event) => {
                 client.bugs.alter_dependencies(&mut event.dependencies);
+                client.application.hear_orphans(event.group, &event.orphans);
                 if client.session.handle_event(connection, &event) {
                     self.subscribe(number, connection, event.group);
                 }
@@ -157,6 +159,28 @@ impl World {
             self.post(number, connection, &ToNode { request: 0, body: Request::KeepAlive { session } });
         }
         self.after(self.options.session_lease_ms / 5 * MS, Event::KeepAlive { client: number });
+    }
+
+    /// The client tells the nodes which files it has open. Like a mount, it follows every group that has its session.
+    pub(crate) fn report_holding(&mut self, number: usize) {
+        let client = &self.clients[number];
+        let (session, through) = (client.session.id(), client.session.holding_positions());
+        let open = if self.bug == Some(Bug::HideOpenFiles) { Vec::new() } else { client.application.open_inodes() };
+        let groups = client.session.groups().iter();
+        let unfollowed = groups.filter(|(_, group)| group.is_registered() && !group.has_stream());
+        let sources: Vec<_> = unfollowed.filter_map(|(&id, group)| Some((id, group.route().primary()?))).collect();
+        for (group, node) in sources {
+            let connection = self.connection(number, node);
+            if self.clients[number].session.follow(group, connection) {
+                self.subscribe(number, connection, group);
+            }
+        }
+        let message = ToNode { request: 0, body: Request::Holding(Holding { session, through, open }) };
+        for node in self.clients[number].connections.keys().copied().collect::<Vec<_>>() {
+            let connection = self.connection(number, node);
+            self.post(number, connection, &message);
+        }
+        self.after(self.options.holding_every_ms * MS, Event::Report { client: number });
     }
 
     /// Gives the client what the nodes would answer if it asked for a group's members.

@@ -46,7 +46,7 @@ impl World {
         let client = &mut self.clients[number];
         if client.busy() == 0 {
             let application = client.application.clone();
-            client.begin(application.collect(group, false));
+            client.begin(application.collect(group));
             self.pump(number);
         }
         let delay = self.rnd.range(1, self.options.collect_every_ms * 2) * MS;
@@ -89,6 +89,10 @@ impl World {
                 self.ledger.seen.push(Observation::Listing { client: number, listed: listed.clone() });
                 return self.answer(number, id, Answer::Deleted);
             }
+            Ask::SetOpen(ino, is_open) => {
+                self.ledger.set_open((*ino, self.clients[number].session.id()), *is_open);
+                return self.answer(number, id, Answer::Deleted);
+            }
             Ask::Read { group, op, linearizable } => {
                 self.ledger.seen.push(Observation::Asked { client: number, ask: id });
                 if let Some(answer) = self.cached(number, id, &ask) {
@@ -98,6 +102,7 @@ impl World {
             }
             Ask::Update(op) => {
                 let update = Update::new(FsOp::clone(op));
+                self.maybe_expire_during(self.clients[number].session.id(), &update.groups());
                 let coordinator = self.clients[number].session.coordinator(&update.destinations);
                 Call::update(coordinator.unwrap_or(GroupId::GLOBAL), update)
             }

@@ -64,6 +64,7 @@ impl Replica {
         let StateCopy { snapshot, store, mut order } = copy;
         let snapshot = Snapshot::decode(&snapshot).map_err(|error| error.to_string())?;
         live.ordering().check_snapshot(snapshot.entry.index).map_err(|refused| refused.to_string())?;
+        let is_abandoned = ledger.is_abandoned(group, snapshot.entry.index, Some(snapshot.entry.ballot));
         if self.bug == Some(Bug::CopyWithoutOrder) {
             order.retain(|key, _| !matches!(key.first(), Some(b'p' | b'r')));
         }
@@ -76,7 +77,7 @@ impl Replica {
             };
         }
         let digest = stored_digest(&store).map_err(|error| error.to_string())?;
-        if self.bug != Some(Bug::Diverge) {
+        if self.bug != Some(Bug::Diverge) && !is_abandoned {
             ledger.installed(group, loaded.applied(), digest, loaded.digest());
         }
         let mut row_store = RowStore::default();

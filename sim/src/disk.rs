@@ -120,6 +120,12 @@ impl Disk {
         self.end_flush(None);
     }
 
+    /// True if all that was written is durable.
+    #[must_use]
+    pub fn is_flushed(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     /// Corrupts the durable entry at position `place`, modulo their number.
     pub fn flip(&mut self, place: u64) -> Option<(GroupId, LogIndex)> {
         let entries = || {

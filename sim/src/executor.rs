@@ -2,10 +2,11 @@
 
 use ::replica::Apply;
 use bytes::Bytes;
+use metadata::op::{FsOp, LockKind};
 use metadata::{Namespace, Overlay, Store, StoreMut, codec};
 use multicast::command::Command;
-use multicast::ids::{GroupId, SessionId};
-use multicast::{Applied, Context, Contributions, Core, Machine, Time};
+use multicast::ids::{CommandId, GroupId, SessionId};
+use multicast::{Applied, Context, Contributions, Core, LockedKeys, Machine, Time};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::checks::ledger::{Entry, Ledger};
@@ -41,13 +42,18 @@ impl Apply for RecordingApplier<'_> {
         namespace: &mut Namespace<Overlay<'_, B>>,
     ) -> Option<Applied> {
         namespace.set_step_rows(STEP_ROWS);
-        let mut executor = Executor { namespace, own_time: now, bug: self.bug, odd: self.odd };
+        let sessions = core.order().sessions().filter(|_| self.bug == Some(Bug::ReleaseForAll)).collect();
+        let mut executor = Executor { namespace, own_time: now, bug: self.bug, odd: self.odd, sessions };
         let applied = core.apply_next(now, &mut executor)?;
         // The result of reading a corrupted row is neither stored nor sent.
         if self.odd || namespace.failure().is_some() {
             return Some(applied);
         }
         let (group, index) = (self.group, applied.index);
+        if self.ledger.is_abandoned(group, index, self.disk.ballot(group, index)) {
+            self.ledger.has_lost_entries = true;
+            return Some(applied);
+        }
         let entry = Entry {
             group,
             index,
@@ -56,7 +62,9 @@ impl Apply for RecordingApplier<'_> {
             order_digest: index.0.is_multiple_of(ORDER_DIGEST_INTERVAL).then(|| core.order().digest()),
             applied: &applied,
         };
-        self.ledger.applied(&entry, namespace.store());
+        if self.ledger.applied(&entry, namespace.store()) {
+            self.ledger.check_held(core.order(), namespace.store());
+        }
         Some(applied)
     }
 }
@@ -67,6 +75,8 @@ struct Executor<'a, S> {
     own_time: Time,
     bug: Option<Bug>,
     odd: bool,
+    /// The planted bug: the sessions for which every release counts.
+    sessions: Vec<SessionId>,
 }
 
 impl<S: StoreMut> Executor<'_, S> {
@@ -79,6 +89,30 @@ impl<S: StoreMut> Executor<'_, S> {
         }
         command
     }
+
+    /// Plants the bugs of locks and releases.
+    fn misapply_holds(&mut self, context: &Context, command: &mut Command) {
+        let Ok(mut op) = codec::decode_op(&command.payload) else { return };
+        match &mut op {
+            FsOp::Lock { kind: Some(kind), .. } if self.bug == Some(Bug::ShareLocks) => {
+                *kind = LockKind::Read;
+                command.payload = codec::encode_op(&op);
+            }
+            FsOp::ReleaseOrphans { .. } => {
+                for &session in &self.sessions {
+                    let other = Command { id: CommandId { session, ..command.id }, ..command.clone() };
+                    Machine::execute(self.namespace, context, &other, &Contributions::new());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The context for work that has no footprint.
+    fn background<'c>(&self, context: &Context<'c>) -> Context<'c> {
+        let locked = if self.bug == Some(Bug::ExpireUnderLock) { LockedKeys::default() } else { context.locked };
+        Context { locked, ..*context }
+    }
 }
 
 impl<S: StoreMut> Machine for Executor<'_, S> {
@@ -87,7 +121,10 @@ impl<S: StoreMut> Machine for Executor<'_, S> {
     }
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
-        let command = &self.restored(command);
+        let command = &mut self.restored(command);
+        if matches!(self.bug, Some(Bug::ShareLocks | Bug::ReleaseForAll)) {
+            self.misapply_holds(context, command);
+        }
         let mut context = *context;
         if self.bug == Some(Bug::OwnTime) {
             context.time_ns = self.own_time.0;
@@ -104,11 +141,17 @@ impl<S: StoreMut> Machine for Executor<'_, S> {
     }
 
     fn session_closed(&mut self, context: &Context, session: SessionId) {
-        Machine::session_closed(self.namespace, context, session);
+        if self.bug != Some(Bug::OutliveSession) {
+            Machine::session_closed(self.namespace, &self.background(context), session);
+        }
+    }
+
+    fn instruct(&mut self, context: &Context, instruction: &Bytes) {
+        Machine::instruct(self.namespace, &self.background(context), instruction);
     }
 
     fn tick(&mut self, context: &Context) {
-        Machine::tick(self.namespace, context);
+        Machine::tick(self.namespace, &self.background(context));
     }
 }
 
@@ -118,9 +161,9 @@ mod tests {
 
     use metadata::MemStore;
     use metadata::namespace::{Genesis, genesis};
-    use metadata::op::{FsOp, NewNode};
+    use metadata::op::NewNode;
     use metadata::types::TimeNs;
-    use multicast::ids::{CommandId, Level, LogIndex, Timestamp, VectorClock};
+    use multicast::ids::{Level, LogIndex, Timestamp, VectorClock};
 
     use super::*;
     use crate::workload::ROOT;
@@ -149,7 +192,8 @@ mod tests {
             let (index, timestamp, level) = (LogIndex(1), Timestamp(1), Level::NEWEST);
             let context =
                 Context { group, index, timestamp, time_ns: 1, level, is_contended, locked: Default::default() };
-            let mut executor = Executor { namespace: &mut namespace, own_time: Time(1), bug: None, odd: false };
+            let mut executor =
+                Executor { namespace: &mut namespace, own_time: Time(1), bug: None, odd: false, sessions: Vec::new() };
             executor.contribute(&context, &command)
         };
         assert!(contribute(true).len() < contribute(false).len(), "it says nothing of the directory");

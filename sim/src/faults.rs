@@ -20,6 +20,7 @@ impl World {
             FaultKind::SlowLink => faults.slow_link,
             FaultKind::ClockJump => faults.clock_jump,
             FaultKind::Disconnect => faults.disconnect,
+            FaultKind::Expire => faults.expire,
             FaultKind::Wipe => faults.wipe,
             FaultKind::FlipLog => faults.flip_log,
             FaultKind::FlipRow => faults.flip_row,
@@ -35,6 +36,7 @@ impl World {
             FaultKind::SlowLink => self.slow_one(),
             FaultKind::ClockJump => self.jump_one(),
             FaultKind::Disconnect => self.disconnect_one(),
+            FaultKind::Expire => self.expire_one(),
             FaultKind::Wipe => self.wipe_one(),
             FaultKind::FlipLog => self.flip_log(),
             FaultKind::FlipRow => self.flip_row(),
@@ -151,6 +153,7 @@ impl World {
     pub(crate) fn end_faults(&mut self) {
         self.faulty = false;
         self.network.heal_all();
+        self.network.isolate(Default::default());
         self.trace.line(self.now, || "faults are over".to_owned());
         for id in self.node_ids() {
             let delay = self.rnd.below(500 * MS);

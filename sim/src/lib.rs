@@ -16,8 +16,10 @@ mod copies;
 mod corrupted_replies;
 mod damage;
 mod directory;
+mod disaster;
 mod disk;
 mod executor;
+mod expiry;
 mod faults;
 pub mod journals;
 mod network;
@@ -35,3 +37,4 @@ mod workload;
 mod world;
 
 use sim_engine::rng;
+pub use workload::OpKind;

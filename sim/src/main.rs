@@ -190,6 +190,10 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             summary.changes, summary.disks, summary.copies, summary.quarantined
         );
         println!(
+            "{} runs with forced memberships, {} of them with lost entries",
+            summary.forced, summary.forced_with_loss
+        );
+        println!(
             "searched for linearizability: {} histories as a whole, {} pieces of others; {} pieces too big",
             summary.histories_searched, summary.pieces_searched, summary.pieces_too_big
         );

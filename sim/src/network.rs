@@ -32,13 +32,26 @@ pub struct Network {
     cuts: BTreeSet<(End, End)>,
     slow: BTreeMap<(End, End), u64>,
     ordered: FifoLinks<End>,
+    /// These ends reach only each other, whatever else is healed.
+    isolated: BTreeSet<End>,
 }
 
 impl Network {
     /// True if nothing gets through.
     #[must_use]
     pub fn is_cut(&self, from: End, to: End) -> bool {
-        self.cuts.contains(&(from, to))
+        self.cuts.contains(&(from, to)) || self.is_isolated(from) != self.is_isolated(to)
+    }
+
+    /// Separates these ends from all others, in place of those that were.
+    pub fn isolate(&mut self, ends: BTreeSet<End>) {
+        self.isolated = ends;
+    }
+
+    /// See [`Network::isolate`].
+    #[must_use]
+    pub fn is_isolated(&self, end: End) -> bool {
+        self.isolated.contains(&end)
     }
 
     /// Cuts a link in one direction.

@@ -26,7 +26,10 @@ impl World {
     pub(crate) fn start(&mut self, id: ReplicaId) {
         let now = self.now;
         let ignores_checksums = self.bug == Some(Bug::IgnoreLogChecksum);
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.up && !node.is_broken) else { return };
+        let has_power = !self.lacks_power(id);
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| has_power && !node.up && !node.is_broken) else {
+            return;
+        };
         (node.up, node.life) = (true, node.life + 1);
         let life = node.life;
         let time = node.clock.time(now);
@@ -329,7 +332,7 @@ impl World {
     pub(crate) fn send(&mut self, from: Address, to: Address, message: &Message) {
         let (a, b) = (End::Node(from.1), End::Node(to.1));
         let arrivals = self.network.datagram(&mut self.rnd, &self.options, (self.now, self.faulty), a, b);
-        if arrivals.is_empty() {
+        if arrivals.is_empty() || self.hides_force(from, to) {
             self.trace
                 .line(self.now, || format!("{}/{} -> {}/{} lost: {}", from.0, from.1, to.0, to.1, brief(message)));
             return;
@@ -413,12 +416,16 @@ impl World {
                 node.replicas.values_mut().for_each(|replica| replica.keep_alive(*session, time));
                 return;
             }
+            Request::Holding(holding) => {
+                node.replicas.values_mut().for_each(|replica| replica.note_holding(holding.clone(), time));
+                return;
+            }
             Request::OpenSession { group, .. }
             | Request::CloseSession { group, .. }
             | Request::Subscribe { group, .. }
             | Request::Update { group, .. }
             | Request::Read { group, .. } => *group,
-            Request::Status | Request::Members | Request::Open(_) | Request::Holding(_) | Request::Operate(_) => return,
+            Request::Status | Request::Members | Request::Open(_) | Request::Operate(_) => return,
         };
         match node.replicas.get_mut(&group) {
             Some(replica) => replica.handle_request(time, ticket, request.body),

@@ -31,6 +31,8 @@ pub struct Operator {
     pub newcomers: BTreeSet<(GroupId, ReplicaId)>,
     /// Replicas that are to end once they are no members any more.
     pub removed: Vec<(GroupId, ReplicaId)>,
+    /// Members whose removal was ever logged. They may not know of it.
+    pub dismissed: BTreeSet<(GroupId, ReplicaId)>,
     /// Changes of memberships that were logged.
     pub changes: u64,
     /// Disks replaced by empty ones.
@@ -112,6 +114,9 @@ impl World {
 
     /// Makes a random membership change or handover in a random group.
     pub(crate) fn operate(&mut self) {
+        if self.options.faults.disaster.as_ref().is_some_and(|disaster| self.now >= disaster.at_ms * MS) {
+            return;
+        }
         let groups: Vec<GroupId> = self.options.groups.keys().copied().collect();
         let group = *self.rnd.pick(&groups);
         let Some((primary, core)) = self.primary_of(group) else { return };
@@ -184,8 +189,9 @@ impl World {
         if changed.is_ok() {
             self.operator.changes += 1;
             self.operator.newcomers.insert((group, change.replica()));
-            if matches!(change, MemberChange::Remove { .. }) && self.rnd.chance(500) {
-                self.operator.removed.push((group, change.replica()));
+            if let MemberChange::Remove { replica } = change {
+                self.operator.dismissed.insert((group, replica));
+                self.operator.removed.extend(self.rnd.chance(500).then_some((group, replica)));
             }
         }
         self.wake((group, primary));

@@ -1,6 +1,6 @@
 //! The parameters of a run, all drawn from its seed. Each run enables a subset of the faults, some at excessive rates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
 use multicast::{Level, Limits, Timing};
@@ -49,6 +49,8 @@ pub struct Options {
     pub store_flush_ms: u64,
     /// How often blobs are collected; zero: never.
     pub collect_every_ms: u64,
+    /// How often clients report their open files; zero: never, like mounts of older releases.
+    pub holding_every_ms: u64,
     /// Run only the linearizability check at the end, to test that checker by itself.
     pub only_black_box: bool,
 }
@@ -74,6 +76,10 @@ pub struct Mix {
     pub think_ms: u64,
     /// Lookups per thousand reads; the rest read inodes, listings and contents.
     pub lookups: u64,
+    /// Opens, closes, locks and releases per thousand updates.
+    pub open_files: u64,
+    /// Of a thousand other updates, so many are drawn evenly from all operations, however rare they are in practice.
+    pub any_kind: u64,
 }
 
 /// Operator actions during the fault phase.
@@ -146,14 +152,63 @@ pub struct Faults {
     pub lost_copies: u64,
     /// Connections of clients break.
     pub disconnect: EveryMs,
+    /// Sessions expire.
+    pub expire: EveryMs,
+    /// Sessions expire during a command of several groups, of a thousand such commands.
+    pub expire_in_command: u64,
     /// A voter whose state diverges at this index, in a way that only its digest shows.
     pub rot: Option<(GroupId, ReplicaId, LogIndex)>,
+    /// More nodes are lost than their groups survive.
+    pub disaster: Option<Disaster>,
+}
+
+/// The loss of several nodes, until the faults end.
+#[derive(Clone, Debug)]
+pub struct Disaster {
+    /// When it happens.
+    pub at_ms: u64,
+    /// The nodes.
+    pub nodes: BTreeSet<ReplicaId>,
+    /// They stop; otherwise they are only cut off, and go on among themselves.
+    pub is_power_lost: bool,
 }
 
 impl Options {
     /// Draws everything.
     #[must_use]
     pub fn draw(seed: u64) -> Options {
+        let (mut options, rnd) = (Options::basic(seed), &mut Rnd::new(seed, 4));
+        options.mix.open_files = *rnd.pick(&[0, 150, 500]);
+        options.mix.any_kind = *rnd.pick(&[0, 200, 700]);
+        options.faults.expire = *rnd.pick(&[0, 0, 300, 2_000]);
+        options.faults.expire_in_command = *rnd.pick(&[0, 0, 50, 300]);
+        if rnd.chance(200) {
+            options.add_disaster(rnd);
+        }
+        options.holding_every_ms = *rnd.pick(&[0, 200, 200, 1_000]);
+        options
+    }
+
+    /// Takes a majority of some group's voters away, or the region of its first one.
+    fn add_disaster(&mut self, rnd: &mut Rnd) {
+        let Some(voters) = rnd.choose(self.groups.values().filter(|voters| voters.len() > 1)) else { return };
+        let mut nodes = voters.clone();
+        rnd.shuffle(&mut nodes);
+        nodes.truncate(voters.len() / 2 + 1);
+        if self.delays_us.len() > 1 && rnd.chance(300) {
+            nodes = self.nodes.keys().copied().filter(|id| self.nodes[id] == self.nodes[&voters[0]]).collect();
+        }
+        let (at_ms, faults) = (rnd.range(1_500, self.faults_until_ms), &mut self.faults);
+        faults.disaster = Some(Disaster { at_ms, nodes: nodes.into_iter().collect(), is_power_lost: rnd.chance(500) });
+        // A survivor may have the only copy.
+        (faults.wipe, faults.flip_log, faults.flip_row, faults.rot) = (0, 0, 0, None);
+        self.faults_until_ms = self.faults_until_ms.max(at_ms + rnd.range(2_000, 6_000));
+    }
+
+    /// Draws a run with only the everyday operations, in which sessions end only by their leases. Tests of single seeds
+    /// use these, so that an addition to [`Options::draw`] leaves their runs as they are.
+    #[must_use]
+    pub fn basic(seed: u64) -> Options {
         let rnd = &mut Rnd::new(seed, 1);
         let regions = *rnd.pick(&[1, 1, 2, 2, 3, 3, 4, 5, 7, 9]);
         let delays_us = draw_delays(rnd, regions);
@@ -192,6 +247,7 @@ impl Options {
             parked_read_ms: *rnd.pick(&[50, 500, 2_000]),
             store_flush_ms: *rnd.pick(&[200, 1_000, 5_000]),
             collect_every_ms: *rnd.pick(&[0, 500, 2_000]),
+            holding_every_ms: 0,
             only_black_box: false,
         }
     }
@@ -199,7 +255,7 @@ impl Options {
     /// Nothing goes wrong, in a small cluster.
     #[must_use]
     pub fn calm(seed: u64) -> Options {
-        let mut options = Options::draw(seed);
+        let mut options = Options::basic(seed);
         options.faults = Faults { jitter_percent: 10, ..Faults::default() };
         options.operators = Operators::default();
         options
@@ -301,6 +357,8 @@ impl Mix {
             placed: *rnd.pick(&[200, 500, 900]),
             think_ms: *rnd.pick(&[5, 50, 300]),
             lookups: *rnd.pick(&[200, 500]),
+            open_files: 0,
+            any_kind: 0,
         }
     }
 }
@@ -338,7 +396,10 @@ impl Faults {
             slow_disk: some(&[2_000]),
             lost_copies: 10 + some(&[300]),
             disconnect: some(&[500, 3_000]),
+            expire: 0,
+            expire_in_command: 0,
             rot: None,
+            disaster: None,
         }
     }
 }

@@ -72,6 +72,20 @@ pub enum Bug {
     ServeBadRows,
     /// The collector deletes blobs that are still referred to.
     CollectReferenced,
+    /// The end of a session, and ticks, delete inodes that a prepared command has locked.
+    ExpireUnderLock,
+    /// The namespace does not hear that a session has ended: its locks and orphans stay.
+    OutliveSession,
+    /// One session's release of an orphan counts for all.
+    ReleaseForAll,
+    /// A client reports that it has no file open.
+    HideOpenFiles,
+    /// Exclusive locks are taken as shared ones.
+    ShareLocks,
+    /// A group is forced to go on from the replica with the shortest log.
+    ForceShortestLog,
+    /// Voters that were given up never hear of the forced membership.
+    HideForce,
 }
 
 impl Bug {

@@ -7,7 +7,7 @@ use ::replica::{ClientMessage, Leases, LogEvent, Output, PendingRead, ReplicaCon
 use bytes::Bytes;
 use metadata::keys;
 use metadata::namespace::{Genesis, genesis};
-use metadata::protocol::{Position, Reply, Request, ToClient};
+use metadata::protocol::{Holding, Position, Reply, Request, ToClient};
 use metadata::store::stored_digest;
 use metadata::types::TimeNs;
 use metadata::{Namespace, Overlay, WriteSet, codec};
@@ -327,6 +327,13 @@ impl Replica {
         }
     }
 
+    /// Notes which files a session has open.
+    pub fn note_holding(&mut self, holding: Holding, time: Time) {
+        if let Some(live) = &mut self.live {
+            live.leases.note_holding(time, holding);
+        }
+    }
+
     /// A step of what remains to be done: outputs, else one batch of committed entries. `None` if nothing was left.
     pub fn step(&mut self, time: Time, disk: &Disk, ledger: &mut Ledger) -> Option<Vec<Action>> {
         let (bug, group, has_diverged) = (self.bug, self.group(), self.has_diverged());
@@ -338,7 +345,7 @@ impl Replica {
             live.fail(format!("the state of {group} cannot be read: {error}"));
         }
         if let Some(why) = live.do_outputs(group, time, bug) {
-            if has_diverged {
+            if has_diverged || ledger.forks.get(&group).is_some_and(|fork| fork.abandons_any(disk, group)) {
                 live.view.close(&mut live.actions);
                 live.actions.push(Action::Quarantined(why.clone()));
                 self.saved.quarantine = Some(why);
@@ -458,9 +465,6 @@ impl VolatileState {
             LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
                 self.actions.push(Action::Violation(format!("{group} ignored a message from {from:?}: {reason}")));
             }
-            LogEvent::Ordering(Event::Contradicted { index }) => {
-                self.actions.push(Action::Violation(format!("{group} has something else committed at {index}")));
-            }
             LogEvent::Ordering(Event::FollowerNeedsSnapshot { replica, from }) => {
                 self.actions.push(Action::BeyondHelp(*replica, *from));
             }
@@ -468,6 +472,7 @@ impl VolatileState {
                 Event::BecamePrimary { .. }
                 | Event::BecameReady { .. }
                 | Event::BecameFollower { .. }
+                | Event::Contradicted { .. }
                 | Event::PeerMembers { .. }
                 | Event::UnknownGroup { .. }
                 | Event::DiskReplaced { .. }

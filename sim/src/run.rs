@@ -1,15 +1,18 @@
 //! One run: a safety phase with faults, then a liveness phase in which everything must finish, then the checks of all
 //! that was written down.
 
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use multicast::MemberRole;
 use multicast::ids::{GroupId, ReplicaId};
 
+use crate::checks::held::is_idle;
 use crate::checks::linear::SearchStats;
 use crate::options::{MS, Options};
 use crate::planted::Bug;
 use crate::replica::Replica;
+use crate::workload::OpKind;
 use crate::world::{Failure, World};
 
 /// How long, after faults have ended, until everything must be done.
@@ -43,6 +46,12 @@ pub struct Outcome {
     pub simulated_ms: u64,
     /// Commands executed, over all groups.
     pub executed: u64,
+    /// Successful executions of each kind of operation.
+    pub succeeded: BTreeMap<OpKind, u64>,
+    /// Orphans that were kept for a session that had them open.
+    pub orphans_kept: u64,
+    /// Locks that were refused because of another one.
+    pub lock_conflicts: u64,
     /// Reads answered.
     pub reads: u64,
     /// Replicas quarantined for a diverged state.
@@ -53,6 +62,10 @@ pub struct Outcome {
     pub disks: u64,
     /// Copies of states that were put in place.
     pub copies: u64,
+    /// Groups that an operator has forced.
+    pub forced: u64,
+    /// True if that has lost applied entries.
+    pub has_lost_entries: bool,
     /// The coverage of the linearizability search.
     pub searched: SearchStats,
     /// The trace, if it was asked for.
@@ -87,10 +100,15 @@ pub fn run_with(seed: u64, options: Options, bug: Option<Bug>, readable: bool) -
         simulated_ms: world.now / MS,
         executed: world.ledger.executed.values().map(|executed| executed.len() as u64).sum(),
         reads: world.ledger.reads(),
+        orphans_kept: world.ledger.held.values().map(|held| held.kept_open.len() as u64).sum(),
+        lock_conflicts: world.ledger.held.values().map(|held| held.conflicts).sum(),
+        succeeded: world.ledger.succeeded,
         quarantined: world.operator.quarantined,
         changes: world.operator.changes,
         disks: world.operator.wipes,
         copies: world.operator.copies_installed,
+        forced: world.ledger.forks.len() as u64,
+        has_lost_entries: world.ledger.has_lost_entries,
         searched,
         lines: world.trace.into_lines(),
     }
@@ -103,34 +121,54 @@ fn words(panic: &(dyn std::any::Any + Send)) -> String {
 
 fn play(world: &mut World) -> Result<SearchStats, Failure> {
     world.run_until(world.options.faults_until_ms * MS)?;
+    settle(world, |world| world.ledger.has_lost_entries)?;
+    if world.ledger.has_lost_entries {
+        // Clients that have seen what is lost wait for it for ever. New ones must work once the groups have settled.
+        for is_working in [false, true] {
+            world.remount(is_working);
+            settle(world, |_| false)?;
+        }
+    }
+    if world.options.only_black_box { crate::checks::black_box(world) } else { crate::checks::finish(world) }
+}
+
+/// Runs until all is quiet, or `is_futile`.
+fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), Failure> {
     let limit = world.now + LIVENESS_MS * MS;
-    while !world.is_quiet() {
+    while !world.is_quiet() && !is_futile(world) {
         if world.now >= limit {
             return Err(Failure::Liveness(world.describe()));
         }
+        if world.are_clients_done() {
+            world.expire_all();
+        }
+        world.outgrow_lost_entries();
         world.run_until(world.now + 500 * MS)?;
     }
-    if world.options.only_black_box { crate::checks::black_box(world) } else { crate::checks::finish(world) }
+    Ok(())
 }
 
 impl World {
     /// Everyone is done, everything is applied everywhere, nothing is left over.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
-        !self.faulty
-            && self.clients.iter().all(crate::client::Client::is_done)
-            && self.options.groups.keys().all(|&group| self.is_settled(group))
+        self.are_clients_done() && self.options.groups.keys().all(|&group| self.is_settled(group))
     }
 
-    /// True if no command is unfinished, each member has its registered disk, and all members and readable replicas
-    /// have applied the whole log.
+    fn are_clients_done(&self) -> bool {
+        !self.faulty && self.clients.iter().all(crate::client::Client::is_done)
+    }
+
+    /// True if no session, command or deferred work is left, each member has its registered disk, and all members and
+    /// readable replicas have applied the whole log.
     fn is_settled(&self, group: GroupId) -> bool {
         let Some((_, primary)) = self.primary_of(group) else { return false };
         let (last, members) = (primary.status().last, primary.membership());
         let of = |id: &ReplicaId| self.nodes.get(id)?.replicas.get(&group);
         let has_all = |replica: &Replica| {
             let live = replica.live.as_ref();
-            live.is_some_and(|live| live.ordering().order().applied() == last) && !replica.is_quarantined()
+            live.is_some_and(|live| live.ordering().order().applied() == last && is_idle(&live.store.rows))
+                && !replica.is_quarantined()
         };
         let is_in_place = |member: &multicast::Member| {
             member.role != MemberRole::Joining
@@ -142,6 +180,7 @@ impl World {
             header.is_some_and(|header| !header.is_quarantined)
         };
         primary.unfinished().is_empty()
+            && primary.order().sessions().next().is_none()
             && primary.order().changing_locks().next().is_none()
             && members.members.iter().all(is_in_place)
             && self.hosts(group).iter().filter_map(of).filter(is_readable).all(has_all)

@@ -35,6 +35,8 @@ pub enum Ask {
     Delete(Vec<BlobId>),
     /// Records a paged listing for the checkers.
     Listing(Listing),
+    /// Records for the checkers that a file is open (true) or closed.
+    SetOpen(InodeId, bool),
 }
 
 /// A complete paged listing of a directory, read from one group.
@@ -123,6 +125,11 @@ impl TaskContext {
     /// Records a paged listing for the checkers.
     pub async fn listed(&self, listed: Listing) {
         self.ask(Ask::Listing(listed)).await;
+    }
+
+    /// Records for the checkers that a file is open or closed.
+    pub async fn set_open(&self, ino: InodeId, is_open: bool) {
+        self.ask(Ask::SetOpen(ino, is_open)).await;
     }
 
     /// Submits an update; `None` if its outcome is unknown.

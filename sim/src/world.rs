@@ -75,6 +75,10 @@ pub enum Event {
     Fault(FaultKind),
     /// A link works again.
     Heal { from: End, to: End },
+    /// Several nodes are lost at once.
+    Disaster,
+    /// An operator forces the groups that have lost their quorum.
+    Recover,
     /// Faults are over.
     EndFaults,
     /// A client begins an operation.
@@ -85,6 +89,10 @@ pub enum Event {
     Retry { client: usize, ask: AskId, attempt: u64 },
     /// A client says that it is alive.
     KeepAlive { client: usize },
+    /// A client reports its open files.
+    Report { client: usize },
+    /// A session expires.
+    Expire { group: GroupId, session: SessionId },
     /// Blobs are collected.
     Collect { group: GroupId },
 }
@@ -104,6 +112,8 @@ pub enum FaultKind {
     ClockJump,
     /// A client loses its connections.
     Disconnect,
+    /// A session expires.
+    Expire,
     /// A disk is lost.
     Wipe,
     /// A bit of a log flips.
@@ -215,6 +225,10 @@ impl World {
         for client in 0..self.clients.len() {
             self.after(200 * MS, Event::Begin { client });
             self.after(0, Event::KeepAlive { client });
+            // The fifth one is of an older release.
+            if self.options.holding_every_ms > 0 && client != 4 {
+                self.after(self.options.holding_every_ms * MS, Event::Report { client });
+            }
         }
         let faults = self.options.faults.clone();
         for (kind, every) in [
@@ -224,6 +238,7 @@ impl World {
             (FaultKind::SlowLink, faults.slow_link),
             (FaultKind::ClockJump, faults.clock_jump),
             (FaultKind::Disconnect, faults.disconnect),
+            (FaultKind::Expire, faults.expire),
             (FaultKind::Wipe, faults.wipe),
             (FaultKind::FlipLog, faults.flip_log),
             (FaultKind::FlipRow, faults.flip_row),
@@ -241,6 +256,9 @@ impl World {
             for group in groups {
                 self.after(self.options.collect_every_ms * MS, Event::Collect { group });
             }
+        }
+        if let Some(disaster) = faults.disaster {
+            self.after(disaster.at_ms * MS, Event::Disaster);
         }
         self.after(0, Event::Maintain);
         self.after(self.options.faults_until_ms * MS, Event::EndFaults);
@@ -293,11 +311,15 @@ impl World {
             | Event::Maintain
             | Event::Fault(_)
             | Event::Heal { .. }
+            | Event::Disaster
+            | Event::Recover
             | Event::EndFaults
             | Event::Begin { .. }
             | Event::TimedOut { .. }
             | Event::Retry { .. }
             | Event::KeepAlive { .. }
+            | Event::Report { .. }
+            | Event::Expire { .. }
             | Event::Collect { .. } => return None,
         };
         self.nodes.get(&node).map(|node| node.paused_until).filter(|&until| until > self.now)
@@ -327,11 +349,15 @@ impl World {
                 self.trace.line(self.now, || format!("{from} -> {to} works again"));
                 self.network.heal(from, to);
             }
+            Event::Disaster => self.strike(),
+            Event::Recover => self.recover(),
             Event::EndFaults => self.end_faults(),
             Event::Begin { client } => self.begin(client),
             Event::TimedOut { client, ask, attempt } => self.timed_out(client, ask, attempt),
             Event::Retry { client, ask, attempt } => self.retry(client, ask, attempt),
             Event::KeepAlive { client } => self.keep_alive(client),
+            Event::Report { client } => self.report_holding(client),
+            Event::Expire { group, session } => self.expire(group, session),
             Event::Collect { group } => self.collect(group),
         }
     }
@@ -377,17 +403,25 @@ fn nodes(rnd: &mut Rnd, options: &Options, bug: Option<Bug>) -> BTreeMap<Replica
 }
 
 fn clients(seed: u64, options: &Options, bug: Option<Bug>) -> Vec<Client> {
-    let all: Vec<GroupId> = options.groups.keys().copied().collect();
-    let groups = options.groups.len() as u16;
-    let (count, level) = (options.clients.len() + 1, options.founding_level);
+    let count = options.clients.len() + 1;
     let client = |number: usize| {
         let mut rnd = Rnd::new(seed, 100 + number as u64);
-        let session = SessionId(rnd.next());
         let operations = if number + 1 == count { 0 } else { options.operations };
-        let mix = options.mix.clone();
-        Client::new(number, session, rnd, operations, (&all, bug), |context| {
-            Application::new(context, mix.clone(), groups, level)
-        })
+        new_client(options, number, (SessionId(rnd.next()), rnd), operations, bug)
     };
     (0..count).map(client).collect()
+}
+
+/// A client that has seen nothing.
+pub(crate) fn new_client(
+    options: &Options,
+    number: usize,
+    (session, rnd): (SessionId, Rnd),
+    operations: u64,
+    bug: Option<Bug>,
+) -> Client {
+    let all: Vec<GroupId> = options.groups.keys().copied().collect();
+    Client::new(number, session, rnd, operations, (&all, bug), |context| {
+        Application::new(context, options.mix.clone(), all.len() as u16, options.founding_level)
+    })
 }

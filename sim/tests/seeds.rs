@@ -5,6 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use multicast::Level;
+use sim::OpKind;
 use sim::campaign::{Plan, Summary, play};
 use sim::options::Options;
 use sim::planted::Bug;
@@ -21,6 +22,11 @@ fn assert_clean(summary: &Summary) {
     }
     assert!(summary.failed.is_empty(), "{} of {} runs failed", summary.failed.len(), summary.runs);
     assert!(summary.executed > 0 && summary.reads > 0);
+}
+
+/// Plays a seed with the options under which it once failed.
+fn assert_clean_again(seed: u64) {
+    assert_eq!(run_with(seed, Options::basic(seed), None, false).verdict, Verdict::Clean, "seed {seed}");
 }
 
 /// Of earlier versions: the mistakes that they have shown have tests by hand, too.
@@ -47,47 +53,44 @@ const REGRESSIONS: [u64; 18] = [
 
 #[test]
 fn seeds_that_once_failed_are_clean() {
-    for seed in REGRESSIONS {
-        let outcome = run(seed, None, false);
-        assert_eq!(outcome.verdict, Verdict::Clean, "seed {seed}");
-    }
+    REGRESSIONS.into_iter().for_each(assert_clean_again);
 }
 
 /// Each campaign would begin the fetch anew, and time out before its end.
 #[test]
 fn a_group_gets_a_primary_although_the_best_log_takes_long_to_fetch() {
-    assert_eq!(run(5_507_813_622_286_441, None, false).verdict, Verdict::Clean);
+    assert_clean_again(5_507_813_622_286_441);
 }
 
 /// It would let the other group forget a command for which the new primary waits.
 #[test]
 fn woken_primary_does_not_close_what_it_has_not_heard_of() {
-    assert_eq!(run(50_246, None, false).verdict, Verdict::Clean);
+    assert_clean_again(50_246);
 }
 
 /// A client sees the directory that it has made, still to be executed by the parent's group, before one that a stranger
 /// makes beside it and that the group puts first: no state of the group was ever so, and the client has missed nothing.
 #[test]
 fn own_update_may_be_seen_before_a_strangers_that_its_group_puts_first() {
-    assert_eq!(run(701_632, None, false).verdict, Verdict::Clean);
+    assert_clean_again(701_632);
 }
 
 /// A client sees the file that it has moved into a group, where a stranger's update looks for it before it arrives.
 #[test]
 fn own_file_may_be_seen_in_a_group_that_it_has_yet_to_reach() {
-    assert_eq!(run(8_579_440_802_407_944, None, false).verdict, Verdict::Clean);
+    assert_clean_again(8_579_440_802_407_944);
 }
 
 /// An update looks for a name in a directory that its group has yet to make. Later a client finds that name absent.
 #[test]
 fn name_may_be_absent_from_a_directory_that_was_asked_for_too_early() {
-    assert_eq!(run(6_727_999_461_205_187, None, false).verdict, Verdict::Clean);
+    assert_clean_again(6_727_999_461_205_187);
 }
 
 /// A frozen primary has not applied a learner's addition, and logs its removal, which is lost.
 #[test]
 fn operator_deletes_no_replica_whose_removal_may_be_lost() {
-    assert_eq!(run(1_033_600_049_061_587, None, false).verdict, Verdict::Clean);
+    assert_clean_again(1_033_600_049_061_587);
 }
 
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
@@ -123,8 +126,15 @@ fn fresh_seeds_are_clean() {
     assert_clean(&summary);
     assert!(summary.quarantined > 0, "some states rotted, and no group has noticed");
     assert!(summary.changes > 0 && summary.disks > 0 && summary.copies > 0, "operators did nothing");
+    let unused: Vec<_> = OpKind::all().iter().filter(|kind| !summary.succeeded.contains_key(kind)).collect();
+    assert!(unused.is_empty(), "these operations never succeeded: {unused:?}");
+    assert!(summary.orphans_kept > 0 && summary.lock_conflicts > 0, "no open file lost its name, or no locks met");
+    assert!(summary.forced > summary.forced_with_loss && summary.forced_with_loss > 0, "too few groups were forced");
     println!("{} histories searched, {} pieces too big", summary.histories_searched, summary.pieces_too_big);
-    assert!(summary.histories_searched * 10 > summary.runs * 9, "most histories are small enough");
+    assert!(
+        summary.histories_searched * 10 > (summary.runs - summary.forced_with_loss) * 9,
+        "most histories are small enough"
+    );
 }
 
 /// Within so many seeds from 1 each planted bug must be found.

@@ -84,6 +84,9 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
             }
             Observation::Replied { at, client, id, group, outcome } => {
                 let Some(&number) = history.numbers.get(id) else { continue };
+                if history.first(number).is_some_and(is_release) {
+                    continue;
+                }
                 let directories = outcome.as_ref().map_or(&[][..], Done::directories).iter();
                 let elsewhere = directories.filter(|attr| attr.home != *group);
                 let told = elsewhere.map(|attr| AnnouncedAttr { attr: attr.clone(), number });
@@ -180,10 +183,10 @@ impl<'a> Causes<'a> {
     fn new(ledger: &Ledger, history: &'a History<'a>) -> Causes<'a> {
         let mut saw = vec![Vec::new(); history.ids.len()];
         let mut changes = Changes::new();
-        for (&group, executed) in &ledger.executed {
+        for &group in ledger.executed.keys() {
             // Since the last command that depended on the key: earlier ones are causes of that one.
             let mut news: HashMap<Key, Vec<usize>> = HashMap::new();
-            for execution in executed {
+            for execution in ledger.decided(group) {
                 let number = history.numbers[&execution.command.id];
                 for (key, mode) in footprint(execution) {
                     let before = news.entry(key).or_default();
@@ -292,7 +295,12 @@ impl<'a> Causes<'a> {
     }
 }
 
-/// False for a refused command and for a rename between two names of one inode.
+/// No program sees the release of an orphan, so it is neither a cause nor an effect.
+fn is_release(execution: &Execution) -> bool {
+    matches!(*execution.op, FsOp::ReleaseOrphans { .. })
+}
+
+/// False for a refused command, for a release, and for a rename between two names of one inode.
 fn has_changed(execution: &Execution) -> bool {
     let idle = match &*execution.op {
         FsOp::Rename { source, target: Some(target), mode, .. } => {
@@ -300,5 +308,5 @@ fn has_changed(execution: &Execution) -> bool {
         }
         _ => false,
     };
-    execution.outcome.is_ok() && !idle
+    execution.outcome.is_ok() && !idle && !is_release(execution)
 }

@@ -8,6 +8,8 @@ use metadata::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
+use super::ledger::batch_entry;
+
 /// A part of the namespace that holds a single value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Register {
@@ -17,6 +19,8 @@ pub enum Register {
     Entries(InodeId),
     /// How many names a file has.
     Links(InodeId),
+    /// One while a file that was created without a name has not had any.
+    Nameless(InodeId),
     /// A file's length.
     Size(InodeId),
     /// A directory's parent.
@@ -145,6 +149,7 @@ pub fn initial_value(register: &Register, known: &BTreeSet<u64>) -> Value {
     let (Register::Name(ino, _)
     | Register::Entries(ino)
     | Register::Links(ino)
+    | Register::Nameless(ino)
     | Register::Size(ino)
     | Register::Parent(ino)
     | Register::Placement(ino)) = register;
@@ -168,6 +173,8 @@ pub fn operation(op: &FsOp, outcome: Option<&Outcome>, (begun, ended): (usize, O
         after: Vec::new(),
         words: format!("{op:?} that gave {outcome:?}"),
     };
+    let entry = batch_entry(op, outcome);
+    let op = entry.as_ref().unwrap_or(op);
     match outcome {
         Some(Err(error)) => operation.refused(op, error),
         Some(Ok(done)) => operation.done(op, Some(done)),
@@ -199,9 +206,25 @@ impl Operation {
                 self.name_appears(*parent, name, told.map_or(Value::Something, |attr| Value::Is(attr.ino.0)));
                 told.into_iter().for_each(|attr| self.create(*parent, attr, u64::from(home.0)));
             }
+            FsOp::CreateWritten { parent, name, ino, .. } => {
+                let home = u64::from(parent.home.0);
+                self.needs(Register::Placement(parent.ino), Test::Is(Value::Is(home)));
+                self.name_appears(*parent, name, Value::Is(ino.0));
+                told.into_iter().for_each(|attr| self.create(*parent, attr, home));
+            }
+            FsOp::CreateNameless { parent, .. } => {
+                self.needs(Register::Entries(parent.ino), Test::AtLeast(0));
+                if let Some(attr) = told {
+                    self.create(*parent, attr, u64::from(parent.home.0));
+                    self.does(Register::Links(attr.ino), Effect::Set(Value::Is(0)));
+                    self.does(Register::Nameless(attr.ino), Effect::Set(Value::Is(1)));
+                }
+            }
             FsOp::Link { node, parent, name } => {
                 self.name_appears(*parent, name, Value::Is(node.ino.0));
-                self.needs(Register::Links(node.ino), Test::AtLeast(1));
+                let either = [Register::Links(node.ino), Register::Nameless(node.ino)];
+                self.before.push(either.map(|register| Condition { register, test: Test::AtLeast(1) }).into());
+                self.does(Register::Nameless(node.ino), Effect::Set(Value::Nothing));
                 self.does(Register::Links(node.ino), Effect::Add(1));
                 told.into_iter().for_each(|attr| self.leaves(Register::Links(node.ino), u64::from(attr.nlink)));
             }
@@ -221,6 +244,7 @@ impl Operation {
                 };
                 self.write(*node, *at, (changes, *size_min), appended_at, told);
             }
+            FsOp::WriteAndSet { node, at, changes, .. } => self.write(*node, *at, (changes, 0), None, told),
             FsOp::SetAttr { node, set } if node.kind == FileKind::File => {
                 if let Some(size) = set.size {
                     self.does(Register::Size(node.ino), Effect::Set(Value::Is(size)));
@@ -332,7 +356,9 @@ impl Operation {
         match error {
             OpError::Exists(dirent) => {
                 let free = match op {
-                    FsOp::Create { parent, name, .. } | FsOp::Link { parent, name, .. } => Some((parent.ino, name)),
+                    FsOp::Create { parent, name, .. }
+                    | FsOp::CreateWritten { parent, name, .. }
+                    | FsOp::Link { parent, name, .. } => Some((parent.ino, name)),
                     FsOp::Rename { to_parent, to_name, .. } => Some((to_parent.ino, to_name)),
                     _ => None,
                 };

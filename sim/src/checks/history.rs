@@ -108,8 +108,8 @@ impl<'a> History<'a> {
     /// If there is none.
     pub fn order(&self, ledger: &Ledger) -> Result<Vec<usize>, String> {
         let mut graph = Graph::new(self.ids.len());
-        for executed in ledger.executed.values() {
-            self.add_conflicts(&mut graph, executed);
+        for &group in ledger.executed.keys() {
+            self.add_conflicts(&mut graph, &ledger.decided(group));
         }
         self.add_time(&mut graph, ledger);
         graph.sort(self.ids.len()).map_err(|left| {
@@ -118,7 +118,7 @@ impl<'a> History<'a> {
         })
     }
 
-    fn add_conflicts(&self, graph: &mut Graph, executed: &[Execution]) {
+    fn add_conflicts(&self, graph: &mut Graph, executed: &[&Execution]) {
         let mut touched: BTreeMap<Key, KeyAccesses> = BTreeMap::new();
         for execution in executed {
             let number = self.numbers[&execution.command.id];
@@ -192,7 +192,11 @@ pub fn footprint(execution: &Execution) -> Footprint {
 /// every command that finds the inode comes later.
 fn born(execution: &Execution) -> Option<Key> {
     match (&*execution.op, &execution.outcome) {
-        (FsOp::Create { .. }, Ok(Done::Node { attr, .. })) if attr.home == execution.group => Some(key_inode(attr.ino)),
+        (FsOp::Create { .. } | FsOp::CreateNameless { .. }, Ok(Done::Node { attr, .. }))
+            if attr.home == execution.group =>
+        {
+            Some(key_inode(attr.ino))
+        }
         _ => None,
     }
 }

@@ -7,15 +7,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metadata::Store;
 use metadata::codec;
+use metadata::journal::Batch;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, Outcome};
 use metadata::read::{ReadOp, ReadResult};
 use metadata::types::{BlobId, InodeId};
 use multicast::command::Command;
-use multicast::ids::{CommandId, GroupId, LogIndex};
-use multicast::{Applied, Change};
+use multicast::ids::{Ballot, CommandId, GroupId, LogIndex, SessionId};
+use multicast::record::Position;
+use multicast::{Applied, Change, OrderState};
 
+use super::fork::Fork;
+use super::held::{Handles, Held};
 use crate::task_queue::Listing;
+use crate::workload::OpKind;
 
 /// One entry as a replica applied it.
 #[derive(Debug)]
@@ -43,7 +48,7 @@ pub struct Execution {
     pub index: LogIndex,
     /// The command as the group received it; a planted bug may have altered its footprint.
     pub command: Arc<Command>,
-    /// The operation.
+    /// The operation; of a batch that has executed its entry, that entry.
     pub op: Arc<FsOp>,
     /// The outcome.
     pub outcome: Outcome,
@@ -147,6 +152,17 @@ pub struct Ledger {
     pub seen: Vec<Observation>,
     /// Uploaded blobs, and whether each is still in the bucket.
     pub blobs: BTreeMap<BlobId, bool>,
+    /// The files that clients have open.
+    handles: Handles,
+    /// Each group's orphans and locks.
+    pub held: BTreeMap<GroupId, Held>,
+    /// How often a group has executed each kind of operation with success.
+    pub succeeded: BTreeMap<OpKind, u64>,
+    /// The groups that an operator has forced.
+    pub forks: BTreeMap<GroupId, Fork>,
+    /// A forced group has gone on without an entry that some replica has applied. No single history explains what
+    /// clients have seen then.
+    pub has_lost_entries: bool,
     /// Violations found while the run was in progress.
     pub violations: Vec<String>,
 }
@@ -156,7 +172,7 @@ pub struct Ledger {
 pub fn query_key(group: GroupId, op: &ReadOp) -> QueryKey {
     let question = metadata::protocol::Request::Read {
         group,
-        session: multicast::ids::SessionId(0),
+        session: SessionId(0),
         clock: multicast::ids::VectorClock::new(),
         linearizable: false,
         op: op.clone(),
@@ -166,8 +182,8 @@ pub fn query_key(group: GroupId, op: &ReadOp) -> QueryKey {
 }
 
 impl Ledger {
-    /// A replica has applied an entry.
-    pub fn applied<S: Store>(&mut self, entry: &Entry<'_>, state: &S) {
+    /// A replica has applied an entry. True if it is the first to do so.
+    pub fn applied<S: Store>(&mut self, entry: &Entry<'_>, state: &S) -> bool {
         let at = (entry.group, entry.index);
         if let Some(record) = entry.record {
             let known = *self.records.entry(at).or_insert(record);
@@ -183,7 +199,7 @@ impl Ledger {
         }
         let last = self.last.entry(entry.group).or_default();
         if entry.index <= *last {
-            return;
+            return false;
         }
         *last = entry.index;
         match &entry.applied.change {
@@ -191,6 +207,70 @@ impl Ledger {
             Change::Committed(id) => _ = self.contributed.insert((entry.group, *id), entry.index),
             _ => {}
         }
+        true
+    }
+
+    /// A session opens or closes a file. An open that comes after the file's removal, from an outdated read, has lost
+    /// the race and is owed nothing.
+    pub fn set_open(&mut self, handle: (InodeId, SessionId), is_open: bool) {
+        if !is_open {
+            self.handles.remove(&handle);
+        } else if !self.held.values().any(|held| held.is_removed(handle.0)) {
+            self.handles.insert(handle);
+        }
+    }
+
+    /// Checks orphans and locks in the state that a group's newest entry has left.
+    pub fn check_held(&mut self, order: &OrderState, state: &impl Store) {
+        if self.has_lost_entries {
+            return;
+        }
+        let (group, index) = (order.group(), order.applied());
+        let execution = self.executed.get(&group).and_then(|all| all.last()).filter(|last| last.index == index);
+        let has_contributed = |id| self.contributed.contains_key(&(group, id));
+        if let Err(what) =
+            self.held.entry(group).or_default().follow(execution, (order, state), &self.handles, has_contributed)
+        {
+            self.violations.push(format!("{what}, at {index} of {group}"));
+        }
+    }
+
+    /// A group's executions in the order in which they were decided. A command of several groups that is refused is so
+    /// at its contribution: a batch, which waits for no lock, may change the same keys before that command ends.
+    #[must_use]
+    pub fn decided(&self, group: GroupId) -> Vec<&Execution> {
+        let mut executed: Vec<&Execution> = self.executed.get(&group).into_iter().flatten().collect();
+        executed.sort_by_key(|execution| {
+            let contributed = self.contributed.get(&(group, execution.command.id));
+            contributed.filter(|_| execution.outcome.is_err()).copied().unwrap_or(execution.index)
+        });
+        executed
+    }
+
+    /// A group was forced: forgets the entries that its survivor lacks.
+    pub fn fork(&mut self, group: GroupId, fork: Fork) {
+        let is_lost = |&index: &LogIndex| self.record(group, index).is_some_and(|record| !fork.keeps(index, record));
+        if let Some(lost) = (1..=self.last(group).0).map(LogIndex).find(is_lost) {
+            let is_kept = |at: &(GroupId, LogIndex)| at.0 != group || at.1 < lost;
+            self.records.retain(|at, _| is_kept(at));
+            self.digests.retain(|at, _| is_kept(at));
+            self.order_digests.retain(|at, _| is_kept(at));
+            self.last.insert(group, LogIndex(lost.0 - 1));
+            self.has_lost_entries = true;
+        }
+        self.forks.insert(group, fork);
+    }
+
+    /// True if the group was forced to go on without the entry of this index and ballot.
+    #[must_use]
+    pub fn is_abandoned(&self, group: GroupId, index: LogIndex, ballot: Option<Ballot>) -> bool {
+        self.forks.get(&group).zip(ballot).is_some_and(|(fork, ballot)| fork.abandons(Position { index, ballot }))
+    }
+
+    /// The digest of a group's newest state.
+    #[must_use]
+    pub fn digest(&self, group: GroupId) -> Option<u128> {
+        self.digests.get(&(group, self.last(group))).copied()
     }
 
     /// The hash of what a group has applied there.
@@ -216,6 +296,11 @@ impl Ledger {
         let (Some(outcome), Ok(op)) = (outcome, op) else {
             return self.violations.push(format!("{} executed without an outcome", command.id));
         };
+        let entry_op = batch_entry(&op, Some(&outcome));
+        if outcome.is_ok() && (entry_op.is_some() || OpKind::of(&op) != OpKind::Batch) {
+            *self.succeeded.entry(OpKind::of(&op)).or_default() += 1;
+        }
+        let op = entry_op.unwrap_or(op);
         for question in touched(&op, &outcome) {
             if let Ok(answer) = metadata::answer::read(state, entry.group, &question) {
                 let versions = self.versions.entry(query_key(entry.group, &question)).or_default();
@@ -259,6 +344,14 @@ impl Ledger {
     }
 }
 
+/// The only entry of a batch, unless the outcome says that it did not execute.
+#[must_use]
+pub fn batch_entry(op: &FsOp, outcome: Option<&Outcome>) -> Option<FsOp> {
+    let FsOp::Batch(Batch { entries, .. }) = op else { return None };
+    let may_have_executed = outcome.is_none_or(|outcome| matches!(outcome, Ok(Done::Batch(done)) if done.executed > 0));
+    codec::decode_op(&entries.first().filter(|_| may_have_executed)?.op).ok()
+}
+
 /// The question for all names of a directory.
 #[must_use]
 pub fn all_names(dir: InodeId) -> ReadOp {
@@ -270,7 +363,9 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
     let mut inodes: Vec<InodeId> = Vec::new();
     let mut names: Vec<(InodeId, Bytes)> = Vec::new();
     match op {
-        FsOp::Create { parent, name, .. } => names.push((parent.ino, name.clone())),
+        FsOp::Create { parent, name, .. } | FsOp::CreateWritten { parent, name, .. } => {
+            names.push((parent.ino, name.clone()))
+        }
         FsOp::Link { node, parent, name } => {
             inodes.push(node.ino);
             names.push((parent.ino, name.clone()));
@@ -291,12 +386,24 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         }
         FsOp::SetAttr { node, .. }
         | FsOp::Write { node, .. }
+        | FsOp::WriteAndSet { node, .. }
+        | FsOp::SetInodeData { node, .. }
         | FsOp::SetXattr { node, .. }
         | FsOp::RemoveXattr { node, .. }
         | FsOp::SetPlacement { dir: node, .. } => inodes.push(node.ino),
         FsOp::ReleaseOrphans { inodes: released, .. } => inodes.extend(released),
         FsOp::Accessed { files, .. } => inodes.extend(files.iter().map(|(ino, _)| *ino)),
-        _ => {}
+        FsOp::CreateNameless { .. }
+        | FsOp::Lock { .. }
+        | FsOp::Collected { .. }
+        | FsOp::StageMove { .. }
+        | FsOp::CancelMove { .. }
+        | FsOp::ReserveNumbers { .. }
+        | FsOp::SetTopology { .. }
+        | FsOp::Batch(_)
+        | FsOp::SetData { .. }
+        | FsOp::Replicate { .. }
+        | FsOp::Missing { .. } => {}
     }
     if let Ok(Done::Node { attr, .. }) = outcome {
         inodes.push(attr.ino);

@@ -2,6 +2,8 @@
 
 mod causal;
 mod footprint;
+pub mod fork;
+pub mod held;
 mod history;
 pub mod ledger;
 pub mod linear;
@@ -30,6 +32,9 @@ pub fn finish(world: &World) -> Result<SearchStats, Failure> {
 fn check_all(world: &World) -> Result<SearchStats, String> {
     let ledger = &world.ledger;
     quorum::check(world)?;
+    if ledger.has_lost_entries {
+        return fork::check(world).map(|()| SearchStats::default());
+    }
     let history = History::new(ledger)?;
     history.check_once(ledger)?;
     let order = history.order(ledger)?;

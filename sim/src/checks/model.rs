@@ -22,6 +22,8 @@ pub struct Node {
     pub home: GroupId,
     placement: GroupId,
     parent: Option<InodeId>,
+    /// It was created without a name and has not had one yet, so it may be linked.
+    is_nameless: bool,
 }
 
 /// The whole tree.
@@ -31,6 +33,8 @@ pub struct Model {
     pub nodes: BTreeMap<InodeId, Node>,
     /// Directory entries, by parent and name.
     pub entries: BTreeMap<(InodeId, Bytes), InodeId>,
+    /// The version of the topology document.
+    topology: u64,
 }
 
 impl Default for Model {
@@ -42,8 +46,9 @@ impl Default for Model {
             home: GroupId::GLOBAL,
             placement: GroupId::GLOBAL,
             parent: Some(InodeId::ROOT),
+            is_nameless: false,
         };
-        Model { nodes: BTreeMap::from([(InodeId::ROOT, root)]), entries: BTreeMap::new() }
+        Model { nodes: BTreeMap::from([(InodeId::ROOT, root)]), entries: BTreeMap::new(), topology: 0 }
     }
 }
 
@@ -110,19 +115,34 @@ impl Model {
             (FsOp::Create { parent, name, node, home, .. }, Done::Node { attr, .. }) => {
                 self.create(*parent, name, node, *home, attr)
             }
+            (FsOp::CreateWritten { parent, name, ino, changes, .. }, Done::Node { attr, .. }) => {
+                expect(attr.ino == *ino, "a file got another number than the reserved one")?;
+                self.create(*parent, name, &NewNode::File, parent.home, &Attr { size: 0, ..Attr::clone(attr) })?;
+                self.write(*ino, WriteAt::Offsets, changes, 0, attr, None)
+            }
+            (FsOp::CreateNameless { parent, .. }, Done::Node { attr, .. }) => {
+                expect(self.is_alive(parent.ino), "something was created in a directory that is gone")?;
+                let (kind, home) = (FileKind::File, parent.home);
+                let new = Node { kind, names: 0, size: 0, home, placement: home, parent: None, is_nameless: true };
+                expect(self.nodes.insert(attr.ino, new).is_none(), "an inode number was given out twice")
+            }
             (FsOp::Link { node, parent, name }, Done::Node { attr, .. }) => {
                 expect(self.is_alive(parent.ino), "a link was made in a directory that is gone")?;
                 expect(self.name(parent.ino, name).is_none(), "a link was made under a name that was taken")?;
-                expect(self.is_alive(node.ino), "a link was made to what has no name")?;
+                let is_first = self.nodes.get_mut(&node.ino).is_some_and(|node| std::mem::take(&mut node.is_nameless));
+                expect(is_first || self.is_alive(node.ino), "a link was made to what has lost its last name")?;
                 self.entries.insert((parent.ino, name.clone()), node.ino);
                 self.change_names(node.ino, 1);
                 expect(attr.nlink == self.links(node.ino), "a link tells a wrong number of links")
             }
-            (FsOp::Unlink { parent, name, target, .. }, Done::Removed { attr, .. }) => {
+            (FsOp::Unlink { parent, name, target, .. }, Done::Removed { .. } | Done::Batch(_)) => {
                 expect(self.name(parent.ino, name) == Some(target.ino), "a name was removed that was not there")?;
                 self.entries.remove(&(parent.ino, name.clone()));
                 self.change_names(target.ino, -1);
-                expect(attr.nlink == self.links(target.ino), "a removal tells a wrong number of links")
+                expect(
+                    done.inodes().all(|attr| attr.nlink == self.links(target.ino)),
+                    "a removal tells a wrong number of links",
+                )
             }
             (FsOp::Rmdir { parent, name, target, .. }, Done::Removed { .. }) => {
                 expect(self.name(parent.ino, name) == Some(target.ino), "a directory was removed that was not there")?;
@@ -133,12 +153,17 @@ impl Model {
             }
             (FsOp::Rename { .. }, Done::Renamed { attr, target, .. }) => self.rename(op, attr, target.as_deref()),
             (FsOp::Write { node, at, changes, size_min, .. }, Done::Node { attr, appended_at, .. }) => {
-                self.write(*node, *at, changes, *size_min, attr, *appended_at)
+                self.write(node.ino, *at, changes, *size_min, attr, *appended_at)
             }
-            (FsOp::SetAttr { node, set }, Done::Node { attr, .. }) => {
+            (FsOp::WriteAndSet { node, at, changes, set }, Done::Node { attr, .. }) => {
+                expect(set.mode.is_none_or(|mode| attr.mode == mode), "a mode was not set")?;
+                self.write(node.ino, *at, changes, 0, attr, None)
+            }
+            (FsOp::SetAttr { node, set }, Done::Node { .. } | Done::Batch(_)) => {
                 if let (Some(size), Some(node)) = (set.size, self.nodes.get_mut(&node.ino)) {
                     node.size = size;
                 }
+                let Some(attr) = done.inodes().next() else { return Ok(()) };
                 expect(set.mode.is_none_or(|mode| attr.mode == mode), "a mode was not set")?;
                 expect(self.nodes.get(&node.ino).is_some_and(|node| same_size(node, attr)), "a size is wrong")
             }
@@ -154,6 +179,10 @@ impl Model {
                 expect(attr.home == *to, "an inode moved elsewhere")?;
                 self.settle(attr);
                 Ok(())
+            }
+            (FsOp::SetTopology { after, .. }, Done::Nothing) => {
+                self.topology += 1;
+                expect(self.topology == after + 1, "a topology has replaced another one than its client knew")
             }
             _ => Ok(()),
         }
@@ -185,7 +214,8 @@ impl Model {
         let directory = attr.kind == FileKind::Directory;
         self.entries.insert((parent.ino, name.clone()), attr.ino);
         let parent = directory.then_some(parent.ino);
-        let new = Node { kind: attr.kind, names: 1, size: attr.size, home, placement: home, parent };
+        let new =
+            Node { kind: attr.kind, names: 1, size: attr.size, home, placement: home, parent, is_nameless: false };
         self.nodes.insert(attr.ino, new);
         expect(attr.nlink == self.links(attr.ino), "a new inode tells a wrong number of links")
     }
@@ -236,14 +266,14 @@ impl Model {
 
     fn write(
         &mut self,
-        node: NodeRef,
+        ino: InodeId,
         at: WriteAt,
         changes: &[Change],
         size_min: u64,
         attr: &Attr,
         appended_at: Option<u64>,
     ) -> CheckResult {
-        let Some(file) = self.nodes.get_mut(&node.ino) else { return Err("what is gone was written to".to_owned()) };
+        let Some(file) = self.nodes.get_mut(&ino) else { return Err("what is gone was written to".to_owned()) };
         let base = if at == WriteAt::End { file.size } else { 0 };
         expect(appended_at == (at == WriteAt::End).then_some(base), "an append went elsewhere than to the end")?;
         for change in changes {
@@ -271,7 +301,9 @@ impl Model {
             }
             OpError::Errno(Errno::NotEmpty) => nodes.iter().any(|node| !self.is_empty(node.ino)),
             OpError::Errno(Errno::StaleHandle) => refs().any(|node| is_wrong(&node) || !self.is_alive(node.ino)),
-            OpError::Errno(Errno::Invalid) => self.would_loop(op),
+            // Reserved numbers end with their session.
+            OpError::Errno(Errno::Invalid) => self.would_loop(op) || matches!(op, FsOp::CreateWritten { .. }),
+            OpError::Errno(Errno::Exists) => matches!(op, FsOp::SetTopology { after, .. } if *after != self.topology),
             OpError::Errno(Errno::Malformed) => false,
             OpError::Errno(_) => true,
         };
@@ -317,7 +349,7 @@ impl Operands {
     fn of(op: &FsOp) -> Operands {
         let mut named = Operands::default();
         match op {
-            FsOp::Create { parent, name, .. } => {
+            FsOp::Create { parent, name, .. } | FsOp::CreateWritten { parent, name, .. } => {
                 named.dirs.push(*parent);
                 named.free.push((parent.ino, name.clone()));
             }
@@ -353,8 +385,21 @@ impl Operands {
             | FsOp::SetXattr { node, .. }
             | FsOp::RemoveXattr { node, .. }
             | FsOp::Lock { node, .. }
+            | FsOp::WriteAndSet { node, .. }
+            | FsOp::SetInodeData { node, .. }
+            | FsOp::CreateNameless { parent: node, .. }
+            | FsOp::StageMove { dir: node, .. }
             | FsOp::SetPlacement { dir: node, .. } => named.nodes.push(*node),
-            _ => {}
+            FsOp::ReleaseOrphans { .. }
+            | FsOp::Collected { .. }
+            | FsOp::CancelMove { .. }
+            | FsOp::ReserveNumbers { .. }
+            | FsOp::Accessed { .. }
+            | FsOp::SetTopology { .. }
+            | FsOp::Batch(_)
+            | FsOp::SetData { .. }
+            | FsOp::Replicate { .. }
+            | FsOp::Missing { .. } => {}
         }
         named
     }

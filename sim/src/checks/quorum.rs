@@ -26,6 +26,10 @@ impl World {
         }
         let (status, checked) = (core.status(), live.checked);
         let (ballot, committed) = (status.promised, status.committed);
+        if self.ledger.forks.get(&group).is_some_and(|fork| ballot < fork.ballot) {
+            // The survivors may have replaced what they had acknowledged to this primary.
+            return;
+        }
         if checked.ballot < ballot && !self.majority(group, &status.membership, |image| image.promised >= ballot) {
             return self.violate(format!("{id} leads {group} in {ballot:?}, which most voters have not promised"));
         }
@@ -80,7 +84,8 @@ pub fn check(world: &World) -> Result<(), String> {
         let Some(live) = &replica.live else { continue };
         let applied = live.ordering().order().applied();
         for (index, record) in node.disk.records(group, applied) {
-            if world.ledger.record(group, index).is_some_and(|known| known != record) {
+            let is_abandoned = world.ledger.is_abandoned(group, index, node.disk.ballot(group, index));
+            if !is_abandoned && world.ledger.record(group, index).is_some_and(|known| known != record) {
                 return Err(format!("the log of {group} at {} has something else at {index}", node.id));
             }
         }

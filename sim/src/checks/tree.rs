@@ -21,6 +21,7 @@ pub fn check(world: &World, model: &Model) -> Result<(), String> {
         return Err(format!("{violation} (and {} more)", found.len() - 1));
     }
     compare(&stores, model)?;
+    check_orphans(&stores, model)?;
     check_blobs(world, &stores, model)
 }
 
@@ -72,6 +73,13 @@ fn compare_directory(
     let agrees = entries.len() == expected
         && entries.iter().all(|entry| model.entries.get(&(dir, entry.name.clone())) == Some(&entry.dirent.ino));
     if agrees { Ok(()) } else { Err(format!("directory {dir} ends with {entries:?}, not with {expected} entries")) }
+}
+
+/// All sessions have ended, so every inode without a name is gone.
+fn check_orphans(stores: &BTreeMap<GroupId, MemStore>, model: &Model) -> Result<(), String> {
+    let mut nameless = model.nodes.iter().filter(|(_, node)| node.names == 0);
+    let left = nameless.find(|&(&ino, node)| read(stores, node.home, &ReadOp::GetAttr { ino }).is_ok());
+    left.map_or(Ok(()), |(ino, _)| Err(format!("inode {ino} has no name, and outlives all sessions")))
 }
 
 /// Every blob that a file refers to is in the bucket.

@@ -1,20 +1,27 @@
 //! A client's workload: random POSIX-like operations on the inodes that it knows. Each looks up, acts, and retries with
 //! the facts from a refusal, as a mount does.
 
-use std::cell::RefCell;
+mod combined;
+mod kinds;
+mod open_files;
+mod services;
+
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use metadata::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr, SetTime, WriteAt, XattrCondition};
-use metadata::outcome::{Done, Fact, OpError};
+use metadata::outcome::{Done, Fact, OpError, Outcome};
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, BlobRange, Dirent, FileKind, InodeId, NodeRef, TimeNs};
+use metadata::types::{Attr, BlobId, BlobRange, Dirent, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::Level;
 use multicast::ids::GroupId;
 
 use crate::options::Mix;
 use crate::task_queue::{Listing, TaskContext};
+pub use kinds::OpKind;
+use open_files::OpenFiles;
 
 /// Attempts of one operation while the namespace changes under it.
 const TRIES_MAX: usize = 8;
@@ -24,6 +31,8 @@ const KNOWN_MAX: usize = 24;
 const NAMES_ASKED: u32 = 1001;
 /// Blobs of this length.
 const BLOB_BYTES: u32 = 1000;
+/// The only extended attribute.
+const XATTR: Bytes = Bytes::from_static(b"user.x");
 
 /// The root.
 pub const ROOT: NodeRef = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL };
@@ -79,6 +88,9 @@ impl KnownInodes {
 pub struct Application {
     context: TaskContext,
     memory: Rc<RefCell<KnownInodes>>,
+    files: Rc<RefCell<OpenFiles>>,
+    /// The id of the latest journal.
+    journals: Rc<Cell<u64>>,
     mix: Mix,
     groups: u16,
     /// The groups' founding level; these clients never learn of a raise.
@@ -89,13 +101,27 @@ impl Application {
     /// An application that knows only the root.
     #[must_use]
     pub fn new(context: TaskContext, mix: Mix, groups: u16, level: Level) -> Application {
-        Application { context, memory: Rc::default(), mix, groups, level }
+        Application {
+            context,
+            memory: Rc::default(),
+            files: Rc::default(),
+            journals: Rc::default(),
+            mix,
+            groups,
+            level,
+        }
     }
 
     /// Runs one random operation and ignores its outcome.
     pub async fn operate(self) {
         if self.chance(self.mix.reads) {
             return self.look().await;
+        }
+        if self.mix.open_files > 0 && self.chance(self.mix.open_files) {
+            return self.use_open_files().await;
+        }
+        if self.mix.any_kind > 0 && self.chance(self.mix.any_kind) {
+            return self.perform(self.context.draw(|rnd| *rnd.pick(OpKind::all()))).await;
         }
         let dice = self.below(1000);
         if dice < self.mix.structure {
@@ -121,19 +147,6 @@ impl Application {
                 4..=6 => self.remove().await,
                 _ => self.link().await,
             }
-        }
-    }
-
-    /// Deletes garbage of a group, as a primary's collector does.
-    pub async fn collect(self, group: GroupId, wrongly: bool) {
-        let read = self.context.read(group, ReadOp::Garbage { limit: 16 }, false).await;
-        let Ok(ReadAnswer::Garbage(blobs)) = read else { return };
-        if blobs.is_empty() {
-            return;
-        }
-        self.context.delete(blobs.clone()).await;
-        if !wrongly {
-            self.context.update(FsOp::Collected { home: group, blobs }).await;
         }
     }
 
@@ -165,10 +178,14 @@ impl Application {
         GroupId(self.below(u64::from(self.groups)) as u16)
     }
 
+    fn at_home(&self, node: NodeRef) -> NodeRef {
+        self.memory.borrow().at_home(node)
+    }
+
     /// Reads, wherever the inode lives now.
     async fn read(&self, node: NodeRef, op: ReadOp) -> ReadResult {
         let linearizable = self.chance(self.mix.linearizable);
-        let mut home = self.memory.borrow().at_home(node).home;
+        let mut home = self.at_home(node).home;
         for _ in 0..TRIES_MAX {
             let result = self.context.read(home, op.clone(), linearizable).await;
             let Err(OpError::Moved { ino, home: elsewhere }) = result else { return result };
@@ -225,7 +242,7 @@ impl Application {
     /// Lists a directory from its beginning to its end, a few names at a time.
     async fn list(&self, dir: NodeRef) {
         let (limit, plus) = (1 + self.below(3) as u32, self.chance(300));
-        let (mut home, mut after) = (self.memory.borrow().at_home(dir).home, 0);
+        let (mut home, mut after) = (self.at_home(dir).home, 0);
         let mut pieces = Vec::new();
         for _ in 0..4 * TRIES_MAX {
             let op = ReadOp::ReadDir { dir: dir.ino, after, limit, plus };
@@ -259,9 +276,25 @@ impl Application {
         }
     }
 
+    /// `None` if the outcome is unknown, or the groups may not know the operation yet.
+    async fn submit(&self, op: FsOp) -> Option<Outcome> {
+        if op.level() <= self.level { self.context.update(op).await } else { None }
+    }
+
+    /// Updates an inode, wherever it lives now. `None` unless that succeeded.
+    async fn update_inode(&self, node: NodeRef, op: impl Fn(NodeRef) -> FsOp) -> Option<Done> {
+        let mut hints = RetryHints::default();
+        for _ in 0..TRIES_MAX {
+            if let Attempt::Over(done) = self.update(&mut hints, op(self.at_home(node))).await {
+                return done;
+            }
+        }
+        None
+    }
+
     /// Submits one attempt. After a retryable refusal, `hints` has the facts for the next.
     async fn update(&self, hints: &mut RetryHints, op: FsOp) -> Attempt {
-        let Some(outcome) = self.context.update(op).await else { return Attempt::Over };
+        let Some(outcome) = self.submit(op).await else { return Attempt::Over(None) };
         match outcome {
             Ok(done) => {
                 if let Done::Node { attr, .. } | Done::Renamed { attr, .. } = &done {
@@ -270,7 +303,7 @@ impl Application {
                 if let Done::Removed { attr, .. } = &done {
                     self.memory.borrow_mut().forget(attr.ino);
                 }
-                Attempt::Over
+                Attempt::Over(Some(done))
             }
             Err(OpError::Stale(facts)) => {
                 hints.learn(facts, &mut self.memory.borrow_mut());
@@ -283,9 +316,9 @@ impl Application {
             }
             Err(OpError::Exists(dirent)) => {
                 self.memory.borrow_mut().remember(dirent);
-                Attempt::Over
+                Attempt::Over(None)
             }
-            Err(OpError::Errno(_) | OpError::LockHeld { .. }) => Attempt::Over,
+            Err(OpError::Errno(_) | OpError::LockHeld { .. }) => Attempt::Over(None),
         }
     }
 
@@ -317,7 +350,7 @@ impl Application {
                 _ => inherited,
             };
             let op = FsOp::Create { parent, name: name.clone(), node: node.clone(), mode: 0o755, uid: 1, gid: 1, home };
-            if let Attempt::Over = self.update(&mut hints, op).await {
+            if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;
             }
         }
@@ -325,6 +358,10 @@ impl Application {
 
     async fn link(&self) {
         let Some(node) = self.some_node(true) else { return };
+        self.link_to(node).await;
+    }
+
+    async fn link_to(&self, node: NodeRef) {
         let (dir, name) = (self.some_dir(), self.name());
         let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
@@ -333,7 +370,7 @@ impl Application {
                 (memory.at_home(node), memory.at_home(dir))
             };
             let op = FsOp::Link { node, parent, name: name.clone() };
-            if let Attempt::Over = self.update(&mut hints, op).await {
+            if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;
             }
         }
@@ -349,13 +386,13 @@ impl Application {
                 let memory = self.memory.borrow();
                 (hints.at_home(target), memory.at_home(dir))
             };
-            let name = name.clone();
+            let (name, keep_open) = (name.clone(), keep_open || self.is_open(target.ino));
             let op = if target.kind == FileKind::Directory {
                 FsOp::Rmdir { parent, name, target, keep_open }
             } else {
                 FsOp::Unlink { parent, name, target, keep_open }
             };
-            if let Attempt::Over = self.update(&mut hints, op).await {
+            if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;
             }
         }
@@ -397,9 +434,9 @@ impl Application {
                 target,
                 mode,
                 ancestors,
-                keep_open: false,
+                keep_open: target.is_some_and(|target| self.is_open(target.ino)),
             };
-            if let Attempt::Over = self.update(&mut hints, op).await {
+            if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;
             }
         }
@@ -462,13 +499,7 @@ impl Application {
 
     async fn place(&self) {
         let (dir, placement) = (self.some_dir(), self.some_group());
-        let mut hints = RetryHints::default();
-        for _ in 0..TRIES_MAX {
-            let dir = self.memory.borrow().at_home(dir);
-            if let Attempt::Over = self.update(&mut hints, FsOp::SetPlacement { dir, placement }).await {
-                return;
-            }
-        }
+        self.update_inode(dir, |dir| FsOp::SetPlacement { dir, placement }).await;
     }
 
     async fn move_inode(&self) {
@@ -480,10 +511,10 @@ impl Application {
             if node.home == to {
                 return;
             }
-            let parent = self.memory.borrow().at_home(dir);
+            let parent = self.at_home(dir);
             let op = FsOp::MoveInode { parent, name: name.clone(), node, to };
             match self.update(&mut hints, op).await {
-                Attempt::Over => return,
+                Attempt::Over(_) => return,
                 // The inode has other names or is held, and cannot move.
                 Attempt::Again if hints.attr_refused => return,
                 Attempt::Again => {}
@@ -493,6 +524,10 @@ impl Application {
 
     async fn write(&self) {
         let Some(node) = self.some_node(true) else { return };
+        self.write_to(node).await;
+    }
+
+    async fn write_to(&self, node: NodeRef) {
         let blob = if self.chance(500) { Some(self.context.upload().await) } else { None };
         let at = if self.chance(400) { WriteAt::End } else { WriteAt::Offsets };
         let offset = if at == WriteAt::End { 0 } else { self.below(40) };
@@ -501,16 +536,13 @@ impl Application {
         let mut hints = RetryHints::default();
         for _ in 0..TRIES_MAX {
             let change = match blob {
-                Some(blob) => {
-                    let source = BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 0, start: 0 };
-                    Change::Blob { offset, len, source, fresh: true }
-                }
+                Some(blob) => blob_change(blob, offset, len),
                 None => Change::Inline { offset, bytes: Bytes::from(vec![byte; len as usize]) },
             };
-            let node = self.memory.borrow().at_home(node);
+            let node = self.at_home(node);
             let op = FsOp::Write { node, at, changes: vec![change], size_min: 0, mtime: None, kill_privileges: false };
             match self.update(&mut hints, op).await {
-                Attempt::Over => return,
+                Attempt::Over(_) => return,
                 // Too much for the metadata; others write blobs.
                 Attempt::Again if hints.attr_refused => return,
                 Attempt::Again => {}
@@ -526,43 +558,38 @@ impl Application {
             1 => set.mode = Some(self.below(0o1000) as u16),
             _ => set.mtime = Some(SetTime::At(TimeNs(self.below(1 << 40) as i64))),
         }
-        let mut hints = RetryHints::default();
-        for _ in 0..TRIES_MAX {
-            let node = self.memory.borrow().at_home(node);
-            if let Attempt::Over = self.update(&mut hints, FsOp::SetAttr { node, set: set.clone() }).await {
-                return;
-            }
-        }
+        self.update_inode(node, |node| FsOp::SetAttr { node, set: set.clone() }).await;
     }
 
     /// A file was read: its time of access follows.
     async fn note_access(&self) {
         let Some(node) = self.some_node(true) else { return };
         if let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await {
-            let op = FsOp::Accessed { home: attr.home, files: vec![(attr.ino, attr.mtime)] };
-            if op.level() <= self.level {
-                self.context.update(op).await;
-            }
+            self.submit(FsOp::Accessed { home: attr.home, files: vec![(attr.ino, attr.mtime)] }).await;
         }
     }
 
     async fn set_xattr(&self) {
         let Some(node) = self.some_node(false) else { return };
         let value = Bytes::from(vec![b'v'; self.below(4) as usize]);
-        let mut hints = RetryHints::default();
-        for _ in 0..TRIES_MAX {
-            let node = self.memory.borrow().at_home(node);
-            let name = Bytes::from_static(b"user.x");
-            let op = FsOp::SetXattr { node, name, value: value.clone(), condition: XattrCondition::Any };
-            if let Attempt::Over = self.update(&mut hints, op).await {
-                return;
-            }
-        }
+        let condition = XattrCondition::Any;
+        self.update_inode(node, |node| FsOp::SetXattr { node, name: XATTR, value: value.clone(), condition }).await;
+    }
+
+    async fn remove_xattr(&self) {
+        let Some(node) = self.some_node(false) else { return };
+        self.update_inode(node, |node| FsOp::RemoveXattr { node, name: XATTR }).await;
     }
 }
 
+/// A range of a blob that was just uploaded.
+fn blob_change(blob: BlobId, offset: u64, len: u64) -> Change {
+    Change::Blob { offset, len, source: BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 0, start: 0 }, fresh: true }
+}
+
 enum Attempt {
-    Over,
+    /// With the result, if it succeeded.
+    Over(Option<Done>),
     Again,
 }
 

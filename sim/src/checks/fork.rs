@@ -1,0 +1,81 @@
+//! Forced memberships. A group's history forks at the end of its survivor's log, and the checkers follow the survivor.
+
+use std::collections::BTreeMap;
+
+use metadata::check::{ScanFact, check_group};
+use metadata::store::stored_digest;
+use multicast::ids::{Ballot, GroupId, LogIndex, ReplicaId};
+use multicast::record::Position;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::disk::{Disk, LogImage};
+use crate::world::World;
+
+/// The log from which a group was forced to go on.
+#[derive(Debug)]
+pub struct Fork {
+    /// The forced ballot.
+    pub ballot: Ballot,
+    /// The replica that was forced, and the members that were kept.
+    pub survivors: Vec<ReplicaId>,
+    /// The ballot and the record's hash of each entry. Those before the first were applied, and are trimmed.
+    kept: BTreeMap<LogIndex, (Ballot, u64)>,
+}
+
+impl Fork {
+    pub(crate) fn new(ballot: Ballot, log: &LogImage, survivors: &[ReplicaId]) -> Fork {
+        let kept = log.entries.iter().map(|(&index, entry)| (index, (entry.ballot, xxh3_64(&entry.record))));
+        Fork { ballot, survivors: survivors.to_vec(), kept: kept.collect() }
+    }
+
+    fn is_trimmed(&self, index: LogIndex) -> bool {
+        self.kept.keys().next().is_some_and(|&first| index < first)
+    }
+
+    /// True if the group has gone on without this entry.
+    #[must_use]
+    pub fn abandons(&self, Position { index, ballot }: Position) -> bool {
+        ballot < self.ballot && !self.is_trimmed(index) && self.kept.get(&index).is_none_or(|kept| kept.0 != ballot)
+    }
+
+    /// True if the survivor's log had the record with this hash.
+    #[must_use]
+    pub fn keeps(&self, index: LogIndex, record: u64) -> bool {
+        self.is_trimmed(index) || self.kept.get(&index).is_some_and(|kept| kept.1 == record)
+    }
+
+    /// True if this disk's log has an entry that the group has gone on without.
+    pub(crate) fn abandons_any(&self, disk: &Disk, group: GroupId) -> bool {
+        disk.image(group).entries.values().any(|entry| self.abandons(entry.position()))
+    }
+}
+
+/// Checks what must hold even after applied entries were lost: every replica that answers has the survivor's state,
+/// whose rows agree with each other and include no orphan. Names may dangle between groups.
+///
+/// # Errors
+/// The first thing that is wrong.
+pub fn check(world: &World) -> Result<(), String> {
+    for (id, &group, replica) in
+        world.nodes.values().flat_map(|node| node.replicas.iter().map(|(group, replica)| (node.id, group, replica)))
+    {
+        let Some(live) = replica.live.as_ref().filter(|live| !live.view.header.is_quarantined) else { continue };
+        if stored_digest(&live.store).ok() != world.ledger.digest(group) {
+            return Err(format!("{id} answers for {group} from a state that the group has given up"));
+        }
+        let mut wrong = None;
+        let mut see = |fact| {
+            match fact {
+                ScanFact::Wrong { what, .. } => wrong = Some(what),
+                ScanFact::Inode { ino, nlink: 0, .. } => wrong = Some(format!("orphan {ino} outlives all sessions")),
+                _ => {}
+            }
+            Ok(())
+        };
+        check_group(group, &live.store, &mut see).map_err(|error| error.to_string())?;
+        if let Some(what) = wrong {
+            return Err(format!("{group} at {id}: {what}"));
+        }
+    }
+    Ok(())
+}

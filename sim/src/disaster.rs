@@ -1,0 +1,151 @@
+//! Several nodes are lost at once, and an operator forces each group that has no quorum without them, as `globalfs
+//! region failover` and `group recover` do. When the faults end, the nodes return on their old disks.
+
+use std::cmp::Reverse;
+
+use metadata::protocol::Request;
+use metadata::read::ReadOp;
+use multicast::ids::{GroupId, ReplicaId, SessionId, VectorClock};
+use multicast::{Core, Position};
+
+use crate::checks::fork::Fork;
+use crate::network::End;
+use crate::options::MS;
+use crate::planted::Bug;
+use crate::rng::Rnd;
+use crate::world::{Address, Event, World, new_client};
+
+/// The pause between the operator's attempts.
+const ATTEMPT_NS: u64 = 400 * MS;
+/// Operations of each client after it is mounted anew.
+const OPERATIONS_AFTER: u64 = 10;
+
+impl World {
+    /// Cuts the disaster's nodes off, with some clients, and stops them if they lose power.
+    pub(crate) fn strike(&mut self) {
+        let Some(disaster) = self.options.faults.disaster.clone() else { return };
+        self.trace.line(self.now, || format!("{disaster:?}"));
+        let clients: Vec<usize> = (0..self.clients.len()).filter(|_| self.rnd.chance(300)).collect();
+        let nodes = disaster.nodes.iter().copied().map(End::Node);
+        self.network.isolate(nodes.chain(clients.into_iter().map(End::Client)).collect());
+        // The operator has other things to do from now on.
+        self.operator.removed.clear();
+        for &id in disaster.nodes.iter().filter(|_| disaster.is_power_lost) {
+            self.crash(id, "a disaster");
+        }
+        self.after(ATTEMPT_NS, Event::Recover);
+    }
+
+    /// True while the disaster keeps this node from starting.
+    pub(crate) fn lacks_power(&self, id: ReplicaId) -> bool {
+        self.network.is_isolated(End::Node(id))
+            && self.options.faults.disaster.as_ref().is_some_and(|disaster| disaster.is_power_lost)
+    }
+
+    /// The operator tries to force the groups that still need it.
+    pub(crate) fn recover(&mut self) {
+        if !self.faulty {
+            return;
+        }
+        for group in self.options.groups.keys().copied().collect::<Vec<_>>() {
+            if !self.ledger.forks.contains_key(&group)
+                && let Some(survivors) = self.survivors(group)
+            {
+                self.force(group, &survivors);
+            }
+        }
+        self.after(ATTEMPT_NS, Event::Recover);
+    }
+
+    /// The members that answer, with the most advanced log first. `None` unless the group has lost its quorum.
+    fn survivors(&self, group: GroupId) -> Option<Vec<ReplicaId>> {
+        let is_outside = |id: ReplicaId| !self.network.is_isolated(End::Node(id));
+        let answering = self.nodes.values().filter(|node| is_outside(node.id) && node.paused_until <= self.now);
+        let mut cores: Vec<(ReplicaId, &Core)> = answering
+            .filter(|node| !self.operator.dismissed.contains(&(group, node.id)))
+            .filter_map(|node| Some((node.id, node.replicas.get(&group)?.live.as_ref()?.ordering())))
+            .filter(|(_, core)| core.is_member())
+            .collect();
+        cores.sort_by_key(|(_, core)| Reverse((core.status().last_ballot, core.status().last)));
+        if self.bug == Some(Bug::ForceShortestLog) {
+            cores.reverse();
+        }
+        let members = cores.first()?.1.membership();
+        let has_quorum = members.voters().filter(|voter| is_outside(voter.replica)).count() >= members.quorum_size();
+        (!has_quorum).then(|| cores.iter().map(|(id, _)| *id).collect())
+    }
+
+    fn force(&mut self, group: GroupId, survivors: &[ReplicaId]) {
+        let (now, [id, keep @ ..]) = (self.now, survivors) else { return };
+        let Some(node) = self.nodes.get_mut(id) else { return };
+        let (time, life) = (node.clock.time(now), node.life);
+        let Some(replica) = node.replicas.get_mut(&group) else { return };
+        let (named, Some(live)) = ((*id, replica.config.incarnation), &mut replica.live) else { return };
+        // The fork is taken from the log on disk, which a pending turn or flush would change.
+        if live.woken || !node.disk.is_flushed() {
+            return;
+        }
+        let forced = live.core.force_membership(time, named, keep);
+        self.trace.line(now, || format!("operator forces {group} at {id}, keeping {keep:?}: {forced:?}"));
+        if forced.is_err() {
+            return;
+        }
+        let fork = Fork::new(live.ordering().status().promised, &node.disk.image(group), survivors);
+        let loses = |other: &&ReplicaId| self.applied_entry((group, **other)).is_some_and(|last| fork.abandons(last));
+        if let Some(other) = keep.iter().find(loses) {
+            self.violate(format!("{group} goes on from {id}, and loses what {other} has applied"));
+        }
+        self.ledger.fork(group, fork);
+        self.operator.newcomers.extend(keep.iter().map(|&other| (group, other)));
+        // The command has not succeeded before the new membership is durable, so no fault comes in between.
+        self.faulty = false;
+        self.turn(*id, life, group);
+        while self.nodes.get(id).is_some_and(|node| node.up && !node.disk.is_flushed()) {
+            self.nodes.get_mut(id).into_iter().for_each(|node| node.full_until = 0);
+            self.flushed(*id, life);
+        }
+        self.faulty = true;
+    }
+
+    fn applied_entry(&self, (group, id): Address) -> Option<Position> {
+        let node = self.nodes.get(&id)?;
+        let index = node.replicas.get(&group)?.live.as_ref()?.ordering().order().applied();
+        Some(Position { index, ballot: node.disk.ballot(group, index)? })
+    }
+
+    /// Lets a forced group log an entry while another group's state depends on an index that it has lost. Until its log
+    /// has grown to that index, it answers nobody who has read the other group.
+    pub(crate) fn outgrow_lost_entries(&mut self) {
+        for group in self.ledger.forks.keys().copied().collect::<Vec<_>>() {
+            let Some((id, core)) = self.primary_of(group) else { continue };
+            let mut others = self.options.groups.keys().filter_map(|&other| self.primary_of(other));
+            if !others.any(|(_, other)| other.order().depends_on().index(group) > core.status().last) {
+                continue;
+            }
+            self.trace.line(self.now, || format!("another group depends on entries that {group} has lost"));
+            let (session, clock) = (SessionId(0), VectorClock::new());
+            let barrier = Request::Read { group, session, clock, linearizable: true, op: ReadOp::Usage };
+            self.request_unheard((group, id), barrier);
+        }
+    }
+
+    /// The planted bug: the voters that were given up hear nothing from those that went on.
+    pub(crate) fn hides_force(&self, from: Address, to: Address) -> bool {
+        let went_on = |id| self.ledger.forks.get(&to.0).map(|fork| fork.survivors.contains(&id));
+        self.bug == Some(Bug::HideForce) && went_on(from.1) == Some(true) && went_on(to.1) == Some(false)
+    }
+
+    /// Replaces all clients by new ones, which have seen nothing, and do so many operations.
+    pub(crate) fn remount(&mut self, is_working: bool) {
+        for number in 0..self.clients.len() {
+            let (session, seed) = (SessionId(self.rnd.next()), self.rnd.next());
+            let operations = if is_working { OPERATIONS_AFTER } else { 0 };
+            let mut client = new_client(&self.options, number, (session, Rnd::new(seed, 0)), operations, self.bug);
+            // Replies to the old client may still arrive.
+            client.next_request = self.clients[number].next_request;
+            self.clients[number] = client;
+            self.options.groups.keys().for_each(|&group| self.refresh_members(number, group));
+            self.after(0, Event::Begin { client: number });
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The updates with which a mount saves round trips: deferred creates, writes with attributes, and journals.
+
+use bytes::Bytes;
+use metadata::codec::encode_op;
+use metadata::journal::{Batch, Entry, LeaseRequest};
+use metadata::op::{Change, FsOp, SetAttr, WriteAt};
+use metadata::outcome::Done;
+use metadata::types::{FileKind, InodeId};
+
+use super::Application;
+
+impl Application {
+    /// One change of any kind.
+    async fn some_change(&self) -> Change {
+        let (offset, len) = (self.below(40), 1 + self.below(20));
+        match self.below(7) {
+            0 => Change::Hole { offset, len },
+            1 => Change::Zero { offset, len },
+            2 => Change::Allocate { offset, len },
+            3 => Change::Inline { offset, bytes: Bytes::from(vec![b'i'; len as usize]) },
+            _ => super::blob_change(self.context.upload().await, offset, len),
+        }
+    }
+
+    /// Enough changes that a file may outgrow one step of a deferred delete.
+    async fn some_changes(&self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for _ in 0..=self.below(4) {
+            changes.push(self.some_change().await);
+        }
+        changes
+    }
+
+    pub(super) async fn create_written(&self) {
+        let (parent, name) = (self.at_home(self.some_dir()), self.name());
+        let Some(Ok(Done::Reserved { first, count })) = self.submit(FsOp::ReserveNumbers { home: parent.home }).await
+        else {
+            return;
+        };
+        let (ino, changes) = (InodeId(first.0 + self.below(count.into())), self.some_changes().await);
+        let op = FsOp::CreateWritten { parent, name, ino, mode: 0o644, uid: 1, gid: 1, changes };
+        self.update(&mut Default::default(), op).await;
+    }
+
+    pub(super) async fn write_and_set(&self) {
+        let Some(node) = self.some_node(true) else { return };
+        let changes = self.some_changes().await;
+        let set = SetAttr { mode: Some(self.below(0o1000) as u16), ..SetAttr::default() };
+        let write = |node| FsOp::WriteAndSet { node, at: WriteAt::Offsets, changes: changes.clone(), set: set.clone() };
+        self.update_inode(node, write).await;
+    }
+
+    /// Leases a file and its directory, then truncates or removes the file by a batch. The checkers rely on batches
+    /// having at most one entry; [`crate::journals`] plays longer ones.
+    pub(super) async fn run_journal(&self) {
+        let (dir, name) = (self.some_dir(), self.name());
+        let Some(Some(target)) = self.lookup(dir, &name).await else { return };
+        let parent = self.at_home(dir);
+        if target.kind != FileKind::File || target.home != parent.home {
+            return;
+        }
+        self.journals.set(self.journals.get() + 1);
+        let (home, journal) = (parent.home, self.journals.get());
+        let batch = Batch { home, journal, begins: false, entries: Vec::new(), requests: Vec::new(), ends: false };
+        let requests = vec![LeaseRequest { inodes: vec![parent.ino, target.ino], below: None }];
+        let leased = self.submit(FsOp::Batch(Batch { begins: true, requests, ..batch.clone() })).await;
+        let Some(Ok(Done::Batch(leased))) = leased else { return };
+        if leased.end.is_some() {
+            return;
+        }
+        let op = match self.chance(500) {
+            true => FsOp::Unlink { parent, name, target, keep_open: self.is_open(target.ino) },
+            false => FsOp::SetAttr { node: target, set: SetAttr { size: Some(self.below(60)), ..SetAttr::default() } },
+        };
+        let entries = vec![Entry { time: leased.time, op: encode_op(&op) }];
+        // A journal that is left running ends by recalls, or with its session.
+        self.submit(FsOp::Batch(Batch { entries, ends: self.chance(800), ..batch })).await;
+    }
+}

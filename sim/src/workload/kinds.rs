@@ -1,0 +1,115 @@
+//! The variants of [`FsOp`]. Both matches here are exhaustive, so a new operation does not compile until the workload
+//! submits it.
+
+use clap::ValueEnum;
+use metadata::op::FsOp;
+use serde::Serialize;
+
+use super::Application;
+
+/// A variant of [`FsOp`], without its fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
+#[allow(missing_docs, reason = "each is documented in `FsOp`")]
+pub enum OpKind {
+    Create,
+    Link,
+    Unlink,
+    Rmdir,
+    Rename,
+    SetAttr,
+    Write,
+    SetXattr,
+    RemoveXattr,
+    Lock,
+    ReleaseOrphans,
+    SetPlacement,
+    MoveInode,
+    Collected,
+    StageMove,
+    CancelMove,
+    ReserveNumbers,
+    CreateWritten,
+    CreateNameless,
+    Accessed,
+    SetTopology,
+    Batch,
+    WriteAndSet,
+    SetData,
+    Replicate,
+    SetInodeData,
+    Missing,
+}
+
+impl OpKind {
+    /// All of them.
+    #[must_use]
+    pub fn all() -> &'static [OpKind] {
+        OpKind::value_variants()
+    }
+
+    /// The variant of an operation.
+    #[must_use]
+    pub fn of(op: &FsOp) -> OpKind {
+        match op {
+            FsOp::Create { .. } => OpKind::Create,
+            FsOp::Link { .. } => OpKind::Link,
+            FsOp::Unlink { .. } => OpKind::Unlink,
+            FsOp::Rmdir { .. } => OpKind::Rmdir,
+            FsOp::Rename { .. } => OpKind::Rename,
+            FsOp::SetAttr { .. } => OpKind::SetAttr,
+            FsOp::Write { .. } => OpKind::Write,
+            FsOp::SetXattr { .. } => OpKind::SetXattr,
+            FsOp::RemoveXattr { .. } => OpKind::RemoveXattr,
+            FsOp::Lock { .. } => OpKind::Lock,
+            FsOp::ReleaseOrphans { .. } => OpKind::ReleaseOrphans,
+            FsOp::SetPlacement { .. } => OpKind::SetPlacement,
+            FsOp::MoveInode { .. } => OpKind::MoveInode,
+            FsOp::Collected { .. } => OpKind::Collected,
+            FsOp::StageMove { .. } => OpKind::StageMove,
+            FsOp::CancelMove { .. } => OpKind::CancelMove,
+            FsOp::ReserveNumbers { .. } => OpKind::ReserveNumbers,
+            FsOp::CreateWritten { .. } => OpKind::CreateWritten,
+            FsOp::CreateNameless { .. } => OpKind::CreateNameless,
+            FsOp::Accessed { .. } => OpKind::Accessed,
+            FsOp::SetTopology { .. } => OpKind::SetTopology,
+            FsOp::Batch(_) => OpKind::Batch,
+            FsOp::WriteAndSet { .. } => OpKind::WriteAndSet,
+            FsOp::SetData { .. } => OpKind::SetData,
+            FsOp::Replicate { .. } => OpKind::Replicate,
+            FsOp::SetInodeData { .. } => OpKind::SetInodeData,
+            FsOp::Missing { .. } => OpKind::Missing,
+        }
+    }
+}
+
+impl Application {
+    /// Does something that usually submits an operation of this kind.
+    pub(super) async fn perform(&self, kind: OpKind) {
+        match kind {
+            OpKind::Create => self.create_file().await,
+            OpKind::Link => self.link().await,
+            OpKind::Unlink | OpKind::Rmdir => self.remove().await,
+            OpKind::Rename => self.rename().await,
+            OpKind::SetAttr => self.set_attr().await,
+            OpKind::Write => self.write().await,
+            OpKind::SetXattr => self.set_xattr().await,
+            OpKind::RemoveXattr => self.remove_xattr().await,
+            OpKind::Lock => self.lock().await,
+            OpKind::ReleaseOrphans => self.release_orphans().await,
+            OpKind::SetPlacement => self.place().await,
+            OpKind::MoveInode => self.move_inode().await,
+            OpKind::Collected => self.clone().collect(self.some_group()).await,
+            OpKind::StageMove | OpKind::CancelMove => self.transfer_directory().await,
+            OpKind::ReserveNumbers | OpKind::CreateWritten => self.create_written().await,
+            OpKind::CreateNameless => self.create_nameless().await,
+            OpKind::Accessed => self.note_access().await,
+            OpKind::SetTopology => self.set_topology().await,
+            OpKind::Batch => self.run_journal().await,
+            OpKind::WriteAndSet => self.write_and_set().await,
+            OpKind::SetData => self.set_group_policy().await,
+            OpKind::Replicate => self.replicate().await,
+            OpKind::SetInodeData => self.set_inode_policy().await,
+            OpKind::Missing => self.report_missing().await,
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The updates of operators' tools and of background services.
+
+use bytes::Bytes;
+use metadata::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy};
+use metadata::op::FsOp;
+use metadata::outcome::Done;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::{Content, FileKind};
+use multicast::ids::GroupId;
+
+use super::{Application, BLOB_BYTES, RetryHints, TRIES_MAX};
+
+/// The regions that policies name. All blobs are uploaded to the first.
+const REGIONS: [u16; 3] = [0, 1, 2];
+
+impl Application {
+    /// Deletes garbage of a group, as a primary's collector does.
+    pub async fn collect(self, group: GroupId) {
+        let read = self.context.read(group, ReadOp::Garbage { limit: 16 }, false).await;
+        let Ok(ReadAnswer::Garbage(blobs)) = read else { return };
+        if blobs.is_empty() {
+            return;
+        }
+        self.context.delete(blobs.clone()).await;
+        self.submit(FsOp::Collected { home: group, blobs }).await;
+    }
+
+    /// Copies a directory's entries to another group in steps. Then it moves the directory, cancels the transfer, or
+    /// abandons it.
+    pub(super) async fn transfer_directory(&self) {
+        let (parent, name, to) = (self.some_dir(), self.name(), self.some_group());
+        let Some(Some(dir)) = self.lookup(parent, &name).await else { return };
+        if dir.kind != FileKind::Directory || dir.home == to {
+            return;
+        }
+        let (transfer, mut after) = (self.below(u64::MAX), 0);
+        for _ in 0..TRIES_MAX {
+            match self.submit(FsOp::StageMove { dir, to, transfer, after }).await {
+                Some(Ok(Done::Staged { upto, end: false })) => after = upto,
+                _ => break,
+            }
+        }
+        match self.below(5) {
+            0..=1 => {
+                let op = FsOp::MoveInode { parent: self.at_home(parent), name, node: dir, to };
+                self.update(&mut RetryHints::default(), op).await;
+            }
+            2..=3 => {
+                for home in [dir.home, to] {
+                    self.submit(FsOp::CancelMove { home, dir: dir.ino }).await;
+                }
+            }
+            _ => {}
+        }
+    }
+
+    pub(super) async fn set_topology(&self) {
+        let read = self.context.read(GroupId::GLOBAL, ReadOp::Topology { known: 0 }, false).await;
+        let Ok(ReadAnswer::Topology(known)) = read else { return };
+        let after = known.map_or(0, |known| known.version);
+        self.submit(FsOp::SetTopology { after, document: Bytes::from_static(b"topology") }).await;
+    }
+
+    fn some_regions(&self) -> Vec<u16> {
+        REGIONS.into_iter().filter(|_| self.chance(700)).collect()
+    }
+
+    pub(super) async fn set_group_policy(&self) {
+        self.submit(FsOp::SetData { home: self.some_group(), regions: self.some_regions() }).await;
+    }
+
+    pub(super) async fn set_inode_policy(&self) {
+        let Some(node) = self.some_node(false) else { return };
+        let (policy, mut from) = (InodePolicy { regions: self.some_regions(), sync: 0 }, 0);
+        while matches!(node.kind, FileKind::File | FileKind::Directory)
+            && let Some(Done::Staged { upto, end: false }) =
+                self.update_inode(node, |node| FsOp::SetInodeData { node, policy: policy.clone(), from }).await
+        {
+            from = upto;
+        }
+    }
+
+    /// Claims pending copies, and reports each as made or failed.
+    pub(super) async fn replicate(&self) {
+        let home = self.some_group();
+        let direction = Direction { target: self.context.draw(|rnd| *rnd.pick(&REGIONS)), origin: REGIONS[0] };
+        let claim = Some(Claim { bytes_max: 4 * u64::from(BLOB_BYTES), lasts_ms: 1_000, is_in_target: true });
+        let claimed = self.submit(FsOp::Replicate { home, direction, reports: Vec::new(), claim }).await;
+        let Some(Ok(Done::Claimed(tasks))) = claimed else { return };
+        let report = |task: &CopyTask| {
+            let failure = self.chance(300).then(|| "the bucket does not answer".to_owned());
+            CopyReport { blob: task.blob.id, number: task.number, failure }
+        };
+        let reports: Vec<CopyReport> = tasks.iter().map(report).collect();
+        if !reports.is_empty() {
+            self.submit(FsOp::Replicate { home, direction, reports, claim: None }).await;
+        }
+    }
+
+    /// Reports that a region has lost the blobs of a file, as a scrub does.
+    pub(super) async fn report_missing(&self) {
+        let Some(node) = self.some_node(true) else { return };
+        let read = self.read(node, ReadOp::Content { ino: node.ino, offset: 0, len: 1 << 20 }).await;
+        let Ok(ReadAnswer::Content { attr, content }) = read else { return };
+        let (Content::Extents { extents, .. } | Content::Mixed { extents, .. }) = content else { return };
+        let blobs = extents.iter().filter_map(|extent| extent.source).map(Into::into).collect();
+        let region = self.context.draw(|rnd| *rnd.pick(&REGIONS));
+        self.submit(FsOp::Missing { home: attr.home, region, blobs }).await;
+    }
+}
