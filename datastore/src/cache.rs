@@ -1,32 +1,30 @@
-//! Whole verified blobs on the local disk.
+//! Whole blobs on the local disk, which is not trusted: every byte is verified when it is read (`blocks.rs`).
 //!
-//! One file per blob, `xx/<blob>-<crc32c>-<length>`: the index is rebuilt from the names, so none is stored. Nothing is
-//! flushed: a file torn by a power cut has the wrong length or, at its first use after a start, the wrong checksum, and
-//! is dropped. A blob is inserted only after its checksum was verified.
+//! The index is rebuilt from the files' names (`directory.rs`), so none is stored, and nothing is flushed. A file that
+//! this process has not written is verified as a whole at its first use. One that fails a check is dropped.
 //!
-//! Reads are `pread` from files that the kernel keeps in its page cache. All functions but [`Cache::try_read`] and
-//! [`Cache::try_read_into`] may block on the disk.
+//! All functions but [`Cache::try_read`], [`Cache::try_read_into`] and those that only consult the index may block on
+//! the disk.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+mod blocks;
+mod directory;
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
+use self::blocks::{Checksums, Source};
+use self::directory::{Directory, LockFile};
 use crate::lru::Lru;
-use crate::{BlobId, BlobRef, Error, Result};
+use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Error, Result};
 
-/// Held locked while the cache is open.
-const LOCK: &str = "lock";
-/// Sub-folder for files being written. The name is distinctive because the cache folder may hold unrelated files.
-const TEMPORARY: &str = ".globalfs-unfinished";
 /// When the disk is full, the capacity divided by this is evicted.
 const FULL_DISK_SHARE: u64 = 16;
 
@@ -41,7 +39,7 @@ pub struct CacheConfig {
     pub folder: PathBuf,
     /// Bytes of blobs kept. Default 10 GiB.
     pub bytes_max: u64,
-    /// Blobs kept, whatever their size. Each costs about 150 bytes of memory. Default 200,000 (30 MiB).
+    /// Blobs kept, whatever their size. Each costs about 200 bytes of memory. Default 200,000 (40 MiB).
     pub blobs_max: usize,
     /// Files kept open. Default 256.
     pub open_files_max: usize,
@@ -83,19 +81,12 @@ pub struct Cache {
 #[derive(Debug)]
 struct CacheInner {
     config: CacheConfig,
+    directory: Directory,
+    block_bytes: usize,
     index: Mutex<Index>,
-    _lock: FolderLock,
-}
-
-/// An exclusive lock on the cache folder, released on drop.
-#[derive(Debug)]
-struct FolderLock(File);
-
-impl Drop for FolderLock {
-    /// Unlocks explicitly: closing is not enough while a forked child that has not yet called exec shares the file.
-    fn drop(&mut self) {
-        let _ = flock(&self.0, FlockOperation::Unlock);
-    }
+    lock: Mutex<LockFile>,
+    /// The latest insert has failed.
+    is_failing: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -105,108 +96,125 @@ struct Index {
     status: CacheStatus,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Entry {
     blob: BlobRef,
-    /// This process has verified the file's checksum.
-    verified: bool,
-}
-
-/// The result of an index lookup.
-enum Lookup {
-    Nothing,
-    Open(Arc<File>),
-    Closed,
-    Unverified,
+    /// `None` until this process has verified the whole blob.
+    checksums: Option<Checksums>,
 }
 
 impl Cache {
     /// Opens the cache in a folder and rebuilds its index from the files there. Blocks on the disk.
     pub fn open(config: CacheConfig) -> Result<Cache> {
-        let cannot = |step: &'static str| {
-            let folder = config.folder.display().to_string();
-            move |source: io::Error| Error::Cache { folder, step, source: Arc::new(source) }
+        let directory = Directory(config.folder.clone());
+        let lock = directory.lock_file().map_err(cannot(&config, "create it"))?;
+        lock.acquire().map_err(cannot(&config, "lock it"))?;
+        directory.clean().map_err(cannot(&config, "clean it"))?;
+        let capacity = config.bytes_max.min((config.blobs_max as u64).saturating_mul(BLOB_LEN_BYTES_MAX.into()));
+        let cache = Cache {
+            shared: Arc::new(CacheInner {
+                config,
+                directory,
+                block_bytes: blocks::block_bytes(capacity),
+                index: Mutex::new(Index { blobs: Lru::new(), open: Lru::new(), status: CacheStatus::default() }),
+                lock: Mutex::new(lock),
+                is_failing: AtomicBool::new(false),
+            }),
         };
-        create_folder(&config.folder).map_err(cannot("create it"))?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(config.folder.join(LOCK));
-        let lock = lock.map_err(cannot("open its lock"))?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
-            let in_use = error == Errno::WOULDBLOCK;
-            let error = if in_use { io::Error::other("another process uses it") } else { error.into() };
-            cannot("lock it")(error)
-        })?;
-        let temporary = config.folder.join(TEMPORARY);
-        match std::fs::remove_dir_all(&temporary) {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(cannot("clean it")(error)),
-            _ => create_folder(&temporary).map_err(cannot("create a folder in it"))?,
-        }
-        let (found, torn) = scan(&config.folder).map_err(cannot("list it"))?;
-        let mut index = Index { blobs: Lru::new(), open: Lru::new(), status: CacheStatus::default() };
-        index.status.torn = torn;
-        let mut victims = Vec::new();
-        for blob in found {
-            index.status.bytes += u64::from(blob.len_bytes);
-            if let Some(twin) = index.blobs.insert(blob.id, Entry { blob, verified: false }) {
-                index.status.bytes -= u64::from(twin.blob.len_bytes);
-                victims.push(twin.blob);
-            }
-            index.make_room(&config, 0, &mut victims);
-        }
-        let cache =
-            Cache { shared: Arc::new(CacheInner { config, index: Mutex::new(index), _lock: FolderLock(lock) }) };
-        cache.unlink(&victims);
+        cache.rebuild_index();
         Ok(cache)
+    }
+
+    fn rebuild_index(&self) {
+        let (found, torn) = self.shared.directory.scan();
+        self.with_index(|index, victims| {
+            index.open = Lru::new();
+            while let Some((_, entry)) = index.blobs.pop_oldest() {
+                index.status.bytes -= u64::from(entry.blob.len_bytes);
+            }
+            index.status.torn += torn;
+            for blob in found {
+                index.status.bytes += u64::from(blob.len_bytes);
+                index.add(Entry { blob, checksums: None }, &self.shared.config, victims);
+            }
+        });
+    }
+
+    /// Starts afresh if the folder was removed, emptied or replaced.
+    fn follow_directory(&self) -> io::Result<()> {
+        let CacheInner { directory, lock, .. } = &*self.shared;
+        let mut lock = lock.lock();
+        if directory.has(&lock) {
+            return Ok(());
+        }
+        *lock = directory.lock_file()?;
+        let folder = directory.0.display();
+        match lock.acquire() {
+            Ok(()) => tracing::info!(%folder, "the disk cache's folder was removed or replaced; filling it again"),
+            // Sharing is safe, because every read is verified.
+            Err(error) => tracing::warn!(
+                %folder,
+                %error,
+                "the disk cache's folder was replaced and cannot be locked; it may exceed its size until a restart"
+            ),
+        }
+        self.rebuild_index();
+        Ok(())
     }
 
     /// Keeps a blob. `data` must be the blob (its checksum was compared, or computed from it).
     pub fn insert(&self, blob: &BlobRef, data: &[u8]) -> Result<()> {
         debug_assert_eq!(data.len() as u64, u64::from(blob.len_bytes));
-        let len = u64::from(blob.len_bytes);
-        let mut victims = Vec::new();
-        {
-            let mut index = self.shared.index.lock();
-            match index.blobs.get(&blob.id) {
-                Some(entry) if entry.blob == *blob && entry.verified => return Ok(()),
-                Some(_) => index.forget(&blob.id, &mut victims),
-                None => {}
+        let config = &self.shared.config;
+        let inserted = self.follow_directory().and_then(|()| match self.insert_once(blob, data) {
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                let bytes = (config.bytes_max / FULL_DISK_SHARE).max(blob.len_bytes.into());
+                self.with_index(|index, victims| index.give_back(bytes, victims));
+                self.insert_once(blob, data)
             }
-            if len > self.shared.config.bytes_max {
-                drop(index);
-                self.unlink(&victims);
-                return Ok(());
-            }
-            index.make_room(&self.shared.config, len, &mut victims);
-            index.status.bytes += len;
+            inserted => inserted,
+        });
+        let inserted = inserted.map_err(cannot(config, "write to it"));
+        match (&inserted, self.shared.is_failing.swap(inserted.is_err(), Ordering::Relaxed)) {
+            (Err(error), false) => tracing::warn!(%error, "blobs are cached only in memory; check the cache's disk"),
+            (Ok(()), true) => tracing::info!(folder = %config.folder.display(), "the disk cache works again"),
+            _ => {}
         }
-        self.unlink(&victims);
-        let written = self.write(blob, data);
-        let mut victims = Vec::new();
-        let mut index = self.shared.index.lock();
-        let result = match written {
-            Ok(file) => {
-                // Another thread may have inserted the blob meanwhile: count its file once.
-                if let Some(twin) = index.blobs.insert(blob.id, Entry { blob: *blob, verified: true }) {
-                    index.status.bytes -= u64::from(twin.blob.len_bytes);
-                    if twin.blob != *blob {
-                        victims.push(twin.blob);
-                    }
-                }
-                index.keep_open(blob.id, Arc::new(file), &self.shared.config);
-                index.make_room(&self.shared.config, 0, &mut victims);
-                Ok(())
+        inserted
+    }
+
+    fn insert_once(&self, blob: &BlobRef, data: &[u8]) -> io::Result<()> {
+        let (config, len) = (&self.shared.config, u64::from(blob.len_bytes));
+        let is_wanted = self.with_index(|index, victims| {
+            if index.entry(blob).is_some_and(|entry| entry.checksums.is_some()) {
+                return false;
             }
-            Err(error) => {
-                index.status.bytes -= len;
-                if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
-                    let give_back = (self.shared.config.bytes_max / FULL_DISK_SHARE).max(len);
-                    index.give_back(give_back, &mut victims);
-                }
-                Err(self.error("write to it", error))
+            index.forget(&blob.id, victims);
+            let fits = len <= config.bytes_max;
+            if fits {
+                index.make_room(config, len, victims);
+                index.status.bytes += len;
             }
-        };
-        drop(index);
-        self.unlink(&victims);
-        result
+            fits
+        });
+        if !is_wanted {
+            return Ok(());
+        }
+        let file = self.shared.directory.write(blob, data);
+        let file = file.inspect_err(|_| self.shared.index.lock().status.bytes -= len)?;
+        let checksums = Some(Checksums::of(data, self.shared.block_bytes));
+        self.with_index(|index, victims| {
+            index.open.remove(&blob.id);
+            index.keep_open(blob.id, Arc::new(file), config);
+            index.add(Entry { blob: *blob, checksums }, config, victims);
+        });
+        Ok(())
+    }
+
+    /// True from a failed insert until a successful one.
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        self.shared.is_failing.load(Ordering::Relaxed)
     }
 
     /// Reads a range of a blob without disk I/O. `None` unless the blob is verified, open and in the page cache.
@@ -220,15 +228,18 @@ impl Cache {
     /// buffer that begins on a multiple of 64 bytes is filled several times faster than one as allocators give it.
     #[must_use]
     pub fn try_read_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
-        let Lookup::Open(file) = self.find(blob) else { return false };
-        if !inside(blob, offset, buffer.len()) || !read_without_waiting(&file, u64::from(offset), buffer) {
+        let Some((Some(file), Some(checksums))) = self.find(blob) else { return false };
+        // Damage is left to the blocking read that follows, which may remove files.
+        if !inside(blob, offset, buffer.len())
+            || checksums.read(&file, offset as usize, buffer, Source::PageCache).is_err()
+        {
             return false;
         }
         self.shared.index.lock().status.hits += 1;
         true
     }
 
-    /// A range of a blob. Verifies the blob at its first use after a start.
+    /// A range of a blob. `None` if the blob is not kept, or turns out to be damaged.
     #[must_use]
     pub fn read(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
         let (mut data, start) = buffer_for(blob, &range)?;
@@ -238,7 +249,11 @@ impl Cache {
     /// As [`Cache::read`], into a buffer that is filled whole or not at all (its content is then undefined).
     #[must_use]
     pub fn read_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
-        let hit = inside(blob, offset, buffer.len()) && self.read_found(blob, offset, buffer);
+        let hit = inside(blob, offset, buffer.len())
+            && self.read_verified(blob, offset, buffer).unwrap_or_else(|error| {
+                self.drop_unreadable(blob, &error);
+                false
+            });
         let mut index = self.shared.index.lock();
         if hit {
             index.status.hits += 1;
@@ -248,17 +263,24 @@ impl Cache {
         hit
     }
 
-    /// Whether a blob is kept (perhaps not yet verified).
+    /// Whether the index has the blob. Its file may be gone or damaged.
     #[must_use]
     pub fn contains(&self, blob: &BlobRef) -> bool {
         self.shared.index.lock().blobs.peek(&blob.id).is_some_and(|entry| entry.blob == *blob)
     }
 
+    /// As [`Cache::contains`], but forgets the blob if its file is gone or truncated.
+    #[must_use]
+    pub fn is_on_disk(&self, blob: &BlobRef) -> bool {
+        if self.contains(blob) && !self.shared.directory.holds(blob) {
+            self.drop_unreadable(blob, &ErrorKind::NotFound.into());
+        }
+        self.contains(blob)
+    }
+
     /// Forgets a blob.
     pub fn remove(&self, id: BlobId) {
-        let mut victims = Vec::new();
-        self.shared.index.lock().forget(&id, &mut victims);
-        self.unlink(&victims);
+        self.with_index(|index, victims| index.forget(&id, victims));
     }
 
     /// The current size and counters.
@@ -268,106 +290,81 @@ impl Cache {
         CacheStatus { blobs: index.blobs.len(), open_files: index.open.len(), ..index.status }
     }
 
-    fn find(&self, blob: &BlobRef) -> Lookup {
-        let mut index = self.shared.index.lock();
-        let Some(entry) = index.blobs.get(&blob.id) else { return Lookup::Nothing };
-        if entry.blob != *blob {
-            return Lookup::Nothing;
-        }
-        if !entry.verified {
-            return Lookup::Unverified;
-        }
-        match index.open.get(&blob.id) {
-            Some(file) => Lookup::Open(Arc::clone(file)),
-            None => Lookup::Closed,
-        }
+    /// Changes the index, and then removes the files of the blobs that `change` has listed.
+    fn with_index<T>(&self, change: impl FnOnce(&mut Index, &mut Vec<BlobRef>) -> T) -> T {
+        let mut victims = Vec::new();
+        let result = change(&mut self.shared.index.lock(), &mut victims);
+        self.shared.directory.unlink(&victims);
+        result
     }
 
-    fn read_found(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
-        let (file, verified) = match self.find(blob) {
-            Lookup::Nothing => return false,
-            Lookup::Open(file) => (file, true),
-            Lookup::Closed => match File::open(self.path(blob)) {
-                Ok(file) => (Arc::new(file), true),
-                Err(error) => return self.drop_unreadable(blob, &error),
-            },
-            Lookup::Unverified => match File::open(self.path(blob)) {
-                Ok(file) => (Arc::new(file), false),
-                Err(error) => return self.drop_unreadable(blob, &error),
-            },
-        };
-        if !verified && !is_blob(&file, blob) {
-            return self.drop_unreadable(blob, &"its checksum is wrong");
-        }
-        if let Err(error) = file.read_exact_at(buffer, u64::from(offset)) {
-            return self.drop_unreadable(blob, &error);
-        }
+    /// A kept blob's file, if it is open, and its checksums, if they are known.
+    fn find(&self, blob: &BlobRef) -> Option<(Option<Arc<File>>, Option<Checksums>)> {
+        let mut index = self.shared.index.lock();
+        let checksums = index.entry(blob)?.checksums.clone();
+        Some((index.open.get(&blob.id).cloned(), checksums))
+    }
+
+    /// False if the blob is not kept.
+    fn read_verified(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> io::Result<bool> {
+        let Some((file, checksums)) = self.find(blob) else { return Ok(false) };
+        let file = file.map_or_else(|| self.shared.directory.open(blob).map(Arc::new), Ok)?;
+        let checksums = checksums.map_or_else(|| self.verify_whole(&file, blob), Ok)?;
+        checksums.read(&file, offset as usize, buffer, Source::Disk)?;
         let mut index = self.shared.index.lock();
         // The blob may have been removed during the read.
-        let Some(entry) = index.blobs.get(&blob.id).filter(|entry| entry.blob == *blob) else { return true };
-        entry.verified = true;
-        index.keep_open(blob.id, file, &self.shared.config);
-        true
+        if let Some(entry) = index.entry(blob) {
+            entry.checksums = Some(checksums);
+            index.keep_open(blob.id, file, &self.shared.config);
+        }
+        Ok(true)
     }
 
-    fn drop_unreadable(&self, blob: &BlobRef, reason: &dyn std::fmt::Display) -> bool {
-        let mut victims = Vec::new();
-        {
-            let mut index = self.shared.index.lock();
+    fn verify_whole(&self, file: &File, blob: &BlobRef) -> io::Result<Checksums> {
+        let mut whole = vec![0; blob.len_bytes as usize];
+        file.read_exact_at(&mut whole, 0)?;
+        if !blob.matches(&whole) {
+            return Err(io::Error::new(ErrorKind::InvalidData, "its checksum is wrong"));
+        }
+        Ok(Checksums::of(&whole, self.shared.block_bytes))
+    }
+
+    fn drop_unreadable(&self, blob: &BlobRef, reason: &io::Error) {
+        self.with_index(|index, victims| {
             // A blob that was evicted between lookup and read is not damaged.
-            if index.blobs.peek(&blob.id).is_some_and(|entry| entry.blob == *blob) {
-                index.status.torn += 1;
-                index.forget(&blob.id, &mut victims);
+            if index.entry(blob).is_none() {
+                return;
+            }
+            index.status.torn += 1;
+            index.forget(&blob.id, victims);
+            // Deleting a cache's files is no fault, and would cause a warning for each of them.
+            if reason.kind() != ErrorKind::NotFound {
                 tracing::warn!(
                     %blob,
                     %reason,
                     "dropped an unreadable blob from the disk cache; if this recurs, check the cache's disk"
                 );
             }
-        }
-        self.unlink(&victims);
-        false
-    }
-
-    fn write(&self, blob: &BlobRef, data: &[u8]) -> io::Result<File> {
-        let temporary = self.shared.config.folder.join(TEMPORARY).join(format!("{:032x}", rand::random::<u128>()));
-        let written = (|| {
-            let mut file = OpenOptions::new().read(true).write(true).create_new(true).open(&temporary)?;
-            file.write_all(data)?;
-            let path = self.path(blob);
-            match std::fs::rename(&temporary, &path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    if let Some(folder) = path.parent() {
-                        create_folder(folder)?;
-                    }
-                    std::fs::rename(&temporary, &path)?;
-                }
-                other => other?,
-            }
-            Ok(file)
-        })();
-        if written.is_err() {
-            let _ = std::fs::remove_file(&temporary);
-        }
-        written
-    }
-
-    fn unlink(&self, victims: &[BlobRef]) {
-        for blob in victims {
-            let _ = std::fs::remove_file(self.path(blob));
-        }
-    }
-
-    fn path(&self, blob: &BlobRef) -> PathBuf {
-        self.shared.config.folder.join(format!("{:02x}", blob.id.shard())).join(file_name(blob))
-    }
-
-    fn error(&self, step: &'static str, source: io::Error) -> Error {
-        Error::Cache { folder: self.shared.config.folder.display().to_string(), step, source: Arc::new(source) }
+        });
     }
 }
 
 impl Index {
+    fn entry(&mut self, blob: &BlobRef) -> Option<&mut Entry> {
+        self.blobs.get(&blob.id).filter(|entry| entry.blob == *blob)
+    }
+
+    /// Adds an entry whose bytes are counted already.
+    fn add(&mut self, entry: Entry, config: &CacheConfig, victims: &mut Vec<BlobRef>) {
+        let blob = entry.blob;
+        // Another thread may have inserted the blob meanwhile: count its file once.
+        if let Some(twin) = self.blobs.insert(blob.id, entry) {
+            self.status.bytes -= u64::from(twin.blob.len_bytes);
+            victims.extend(Some(twin.blob).filter(|twin| *twin != blob));
+        }
+        self.make_room(config, 0, victims);
+    }
+
     /// Evicts the least recently used blobs until `len` more bytes fit. The caller removes the victims' files.
     fn make_room(&mut self, config: &CacheConfig, len: u64, victims: &mut Vec<BlobRef>) {
         while self.blobs.len() > config.blobs_max || self.status.bytes + len > config.bytes_max {
@@ -409,50 +406,8 @@ impl Index {
     }
 }
 
-/// Returns the blobs whose files have the length in their names, oldest first. Removes and counts other files with a
-/// blob's name.
-fn scan(folder: &Path) -> io::Result<(Vec<BlobRef>, u64)> {
-    let mut found: Vec<(SystemTime, BlobRef)> = Vec::new();
-    let mut torn = 0;
-    for shard in 0..=u8::MAX {
-        let entries = match std::fs::read_dir(folder.join(format!("{shard:02x}"))) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            entries => entries?,
-        };
-        for entry in entries {
-            let entry = entry?;
-            // Files with other names do not belong to the cache.
-            let Some(blob) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
-            let metadata = entry.metadata()?;
-            if blob.id.shard() == shard && metadata.is_file() && metadata.len() == u64::from(blob.len_bytes) {
-                found.push((metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), blob));
-            } else {
-                torn += 1;
-                let _ = std::fs::remove_file(entry.path());
-            }
-        }
-    }
-    found.sort_unstable();
-    Ok((found.into_iter().map(|(_, blob)| blob).collect(), torn))
-}
-
-fn file_name(blob: &BlobRef) -> String {
-    format!("{}-{:08x}-{:08x}", blob.id, blob.crc32c, blob.len_bytes)
-}
-
-fn parse_file_name(name: &str) -> Option<BlobRef> {
-    let (rest, len_bytes) = name.rsplit_once('-')?;
-    let (id, crc32c) = rest.rsplit_once('-')?;
-    let blob = BlobRef {
-        id: id.parse().ok()?,
-        len_bytes: u32::from_str_radix(len_bytes, 16).ok()?,
-        crc32c: u32::from_str_radix(crc32c, 16).ok()?,
-    };
-    (file_name(&blob) == name).then_some(blob)
-}
-
-fn create_folder(folder: &Path) -> io::Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+fn cannot(config: &CacheConfig, step: &'static str) -> impl FnOnce(io::Error) -> Error {
+    move |source| Error::Cache { folder: config.folder.display().to_string(), step, source: Arc::new(source) }
 }
 
 fn inside(blob: &BlobRef, offset: u32, len: usize) -> bool {
@@ -468,28 +423,6 @@ fn buffer_for(blob: &BlobRef, range: &Range<u32>) -> Option<(Vec<u8>, usize)> {
     let start = data.as_ptr().align_offset(ALIGNMENT).min(ALIGNMENT);
     data.truncate(start + range.len());
     Some((data, start))
-}
-
-fn is_blob(file: &File, blob: &BlobRef) -> bool {
-    let mut whole = vec![0; blob.len_bytes as usize];
-    file.read_exact_at(&mut whole, 0).is_ok() && blob.matches(&whole)
-}
-
-/// Whether the buffer could be filled from the page cache.
-fn read_without_waiting(file: &File, mut offset: u64, mut buffer: &mut [u8]) -> bool {
-    while !buffer.is_empty() {
-        let slices = &mut [io::IoSliceMut::new(buffer)];
-        match preadv2(file, slices, offset, ReadWriteFlags::NOWAIT) {
-            Ok(0) => return false,
-            Ok(read) => {
-                buffer = &mut buffer[read..];
-                offset += read as u64;
-            }
-            Err(Errno::INTR) => {}
-            Err(_) => return false,
-        }
-    }
-    true
 }
 
 #[cfg(test)]

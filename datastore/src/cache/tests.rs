@@ -1,10 +1,13 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
+use std::fs::{self, OpenOptions};
+use std::path::Path;
 use std::time::Instant;
 
 use proptest::prelude::*;
 
+use super::directory::TEMPORARY;
 use super::*;
 use crate::testing::blob;
 
@@ -14,9 +17,8 @@ fn config(folder: &Path) -> CacheConfig {
 
 fn disk_bytes(folder: &Path) -> u64 {
     let mut bytes = 0;
-    for shard in std::fs::read_dir(folder).unwrap().flatten().filter(|entry| entry.path().is_dir()) {
-        bytes +=
-            std::fs::read_dir(shard.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>();
+    for shard in fs::read_dir(folder).unwrap().flatten().filter(|entry| entry.path().is_dir()) {
+        bytes += fs::read_dir(shard.path()).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum::<u64>();
     }
     bytes
 }
@@ -66,16 +68,16 @@ fn cache_restart_keeps_good_files_and_drops_torn_ones() {
     for (blob, data) in &blobs {
         cache.insert(blob, data).unwrap();
     }
-    let path = |n: usize| cache.path(&blobs[n].0);
+    let path = |n: usize| cache.shared.directory.path(&blobs[n].0);
     OpenOptions::new().write(true).open(path(1)).unwrap().set_len(4999).unwrap();
     OpenOptions::new().write(true).open(path(2)).unwrap().write_all_at(b"?", 2500).unwrap();
-    std::fs::write(path(3), vec![0; 5000]).unwrap();
-    std::fs::write(folder.path().join(TEMPORARY).join("half"), b"half").unwrap();
-    std::fs::write(path(4).with_file_name("no blob"), b"no blob").unwrap();
+    fs::write(path(3), vec![0; 5000]).unwrap();
+    fs::write(folder.path().join(TEMPORARY).join("half"), b"half").unwrap();
+    fs::write(path(4).with_file_name("no blob"), b"no blob").unwrap();
     drop(cache);
     let cache = Cache::open(config(folder.path())).unwrap();
     assert_eq!((cache.status().blobs, cache.status().torn), (5, 1));
-    assert_eq!(std::fs::read_dir(folder.path().join(TEMPORARY)).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(folder.path().join(TEMPORARY)).unwrap().count(), 0);
     assert_eq!(cache.try_read(&blobs[0].0, 0..10), None, "not before it is verified");
     assert_eq!(cache.read(&blobs[0].0, 0..10).unwrap(), blobs[0].1[..10]);
     assert_eq!(cache.read(&blobs[1].0, 0..10), None);
@@ -84,6 +86,102 @@ fn cache_restart_keeps_good_files_and_drops_torn_ones() {
     assert_eq!(cache.read(&blobs[4].0, 0..10).unwrap(), blobs[4].1[..10]);
     assert_eq!((cache.status().blobs, cache.status().torn), (3, 3));
     assert_eq!((cache.status().bytes, disk_bytes(folder.path())), (15_000, 15_007), "what is no blob is left alone");
+}
+
+#[test]
+fn cache_read_verifies_the_blocks_that_it_touches_and_no_others() {
+    let folder = tempfile::tempdir().unwrap();
+    let cache = Cache::open(config(folder.path())).unwrap();
+    let (blob, data) = blob(0, 1, 20_000);
+    // The damaged byte, its block, and ranges that touch the block.
+    for (at, block) in [(0, 0..4096), (8191, 4096..8192), (19_999, 16_384..20_000)] {
+        for range in [0..20_000, at..at + 1, block.start + 7..block.start + 8, block.clone()] {
+            cache.insert(&blob, &data).unwrap();
+            let file = OpenOptions::new().write(true).open(cache.shared.directory.path(&blob)).unwrap();
+            file.write_all_at(&[data[at as usize] ^ 1], at.into()).unwrap();
+            for intact in [0..block.start, block.end..20_000].into_iter().filter(|range| !range.is_empty()) {
+                assert_eq!(
+                    cache.read(&blob, intact.clone()).unwrap(),
+                    data[intact.start as usize..intact.end as usize]
+                );
+            }
+            assert_eq!(cache.try_read(&blob, range.clone()), None, "byte {at} in {range:?}");
+            assert_eq!(cache.read(&blob, range.clone()), None, "byte {at} in {range:?}");
+            assert_eq!((cache.contains(&blob), disk_bytes(folder.path())), (false, 0));
+        }
+    }
+}
+
+#[test]
+fn cache_blocks_grow_only_where_their_checksums_would_take_much_memory() {
+    assert_eq!([0, 16 << 30, 100 << 30, u64::MAX].map(blocks::block_bytes), [4096, 4096, 32 << 10, 4 << 20]);
+}
+
+#[test]
+fn cache_resumes_whatever_happens_to_its_files_and_directories() {
+    type Mishap = fn(&Path, &Path, &Path);
+    fn replace_with_file(directory: &Path) {
+        fs::remove_dir_all(directory).unwrap();
+        fs::write(directory, "not the cache's").unwrap();
+    }
+    // Each gets the cache's folder and the files of two blobs.
+    let mishaps: [(&str, Mishap); 10] = [
+        ("file deleted", |_, file, _| fs::remove_file(file).unwrap()),
+        ("file truncated", |_, file, _| fs::write(file, "").unwrap()),
+        ("files swapped", |_, file, other| {
+            let flags = rustix::fs::RenameFlags::EXCHANGE;
+            rustix::fs::renameat_with(rustix::fs::CWD, file, rustix::fs::CWD, other, flags).unwrap();
+        }),
+        ("directory for a file", |_, file, _| fs::remove_file(file).and_then(|()| fs::create_dir(file)).unwrap()),
+        ("pipe for a file", |_, file, _| {
+            fs::remove_file(file).unwrap();
+            rustix::fs::mkfifoat(rustix::fs::CWD, file, rustix::fs::Mode::RWXU).unwrap();
+        }),
+        ("file for a shard", |_, file, _| replace_with_file(file.parent().unwrap())),
+        ("temporary folder removed", |folder, _, _| fs::remove_dir(folder.join(TEMPORARY)).unwrap()),
+        ("file for the temporary folder", |folder, _, _| replace_with_file(&folder.join(TEMPORARY))),
+        ("folder removed", |folder, _, _| fs::remove_dir_all(folder).unwrap()),
+        ("folder replaced", |folder, _, _| {
+            fs::rename(folder, folder.with_extension("old")).and_then(|()| fs::create_dir(folder)).unwrap();
+        }),
+    ];
+    for ((name, mishap), open_files_max) in mishaps.into_iter().flat_map(|mishap| [(mishap, 0), (mishap, 4)]) {
+        let parent = tempfile::tempdir().unwrap();
+        let limits = CacheConfig { open_files_max, ..config(&parent.path().join("cache")) };
+        let cache = Cache::open(limits.clone()).unwrap();
+        let blobs = [1, 2, 3].map(|sequence| blob(0, sequence, 10_000));
+        blobs[..2].iter().for_each(|(blob, data)| cache.insert(blob, data).unwrap());
+        let path = |at: usize| cache.shared.directory.path(&blobs[at].0);
+        mishap(&limits.folder, &path(0), &path(1));
+        for (blob, data) in blobs.iter().rev() {
+            match cache.read(blob, 0..10_000) {
+                Some(read) => assert_eq!(read, data, "{name}"),
+                None => cache.insert(blob, data).unwrap(),
+            }
+            assert_eq!(cache.read(blob, 0..10_000).as_ref(), Some(data), "{name}");
+        }
+        assert_eq!((cache.status().blobs, cache.status().bytes), (3, 30_000), "{name}");
+        assert!(Cache::open(limits).is_err(), "{name}: the folder is not locked");
+    }
+}
+
+#[test]
+fn cache_counts_the_blobs_of_a_folder_that_has_replaced_its_own() {
+    let parent = tempfile::tempdir().unwrap();
+    let [own, other] = ["own", "other"].map(|name| parent.path().join(name));
+    let cache = Cache::open(CacheConfig { bytes_max: 3000, ..config(&own) }).unwrap();
+    let stranger = Cache::open(config(&other)).unwrap();
+    (0..10).map(|sequence| blob(0, sequence, 1000)).for_each(|(blob, data)| stranger.insert(&blob, &data).unwrap());
+    fs::remove_dir_all(&own).unwrap();
+    fs::write(&own, "in the way").unwrap();
+    let (blob, data) = blob(0, 10, 1000);
+    assert!(cache.insert(&blob, &data).is_err() && cache.is_failing());
+    fs::remove_file(&own).unwrap();
+    fs::rename(&other, &own).unwrap();
+    cache.insert(&blob, &data).unwrap();
+    assert_eq!((cache.is_failing(), cache.is_on_disk(&blob), disk_bytes(&own)), (false, true, 3000));
+    fs::remove_file(cache.shared.directory.path(&blob)).unwrap();
+    assert!(!cache.is_on_disk(&blob));
 }
 
 #[test]
@@ -126,7 +224,7 @@ fn cache_folder_is_free_once_closed_though_a_forked_child_has_its_lock_open() {
     let folder = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(folder.path())).unwrap();
     // As a child has it until it begins its program.
-    let _inherited = cache.shared._lock.0.try_clone().unwrap();
+    let _inherited = cache.shared.lock.lock().0.try_clone().unwrap();
     drop(cache);
     Cache::open(config(folder.path())).unwrap();
 }
@@ -240,7 +338,7 @@ proptest! {
         let bytes_max = if small { 12_000 } else { 1 << 20 };
         let limits = CacheConfig { bytes_max, ..config(folder.path()) };
         let mut cache = Cache::open(limits.clone()).unwrap();
-        // Key → whether its file is known to be good in this process's life (then the disk is not asked again).
+        // Key → whether its file was changed since it was inserted.
         let mut model: BTreeMap<u8, Health> = BTreeMap::new();
         for action in actions {
             match action {
@@ -249,7 +347,6 @@ proptest! {
                     cache.insert(&blob, &data).unwrap();
                     let health = model.entry(key).or_insert(Health::Good);
                     // Inserting a blob that is there and verified does not look at its file.
-                    if *health == Health::Unverified { *health = Health::Good; }
                     if *health == Health::Good { prop_assert!(cache.read(&blob, 0..1).is_some()); }
                 }
                 Action::Read(key, at, len) => {
@@ -258,25 +355,13 @@ proptest! {
                     let end = (start + u32::from(len)).min(blob.len_bytes);
                     let read = cache.read(&blob, start..end);
                     if let Some(read) = &read {
-                        // A file changed under our feet after it was verified is the one thing we do not see.
-                        if model.get(&key) != Some(&Health::ChangedLater) {
-                            prop_assert_eq!(read, &data[start as usize..end as usize]);
-                        }
+                        prop_assert_eq!(read, &data[start as usize..end as usize]);
                     }
                     match model.get(&key) {
                         None => prop_assert!(read.is_none()),
-                        Some(Health::Good) if !small => prop_assert!(read.is_some()),
-                        Some(Health::Unverified) if !small => {
-                            prop_assert!(read.is_some());
-                            model.insert(key, Health::Good);
-                        }
-                        Some(Health::Suspect) => {
-                            match read {
-                                Some(_) => model.insert(key, Health::Good),
-                                None => model.remove(&key),
-                            };
-                        }
-                        _ => {}
+                        Some(Health::Good) => prop_assert!(small || read.is_some()),
+                        Some(Health::Changed) if read.is_none() => _ = model.remove(&key),
+                        Some(Health::Changed) => {}
                     }
                 }
                 Action::Remove(key) => {
@@ -286,33 +371,27 @@ proptest! {
                 Action::Restart => {
                     drop(cache);
                     cache = Cache::open(limits.clone()).unwrap();
-                    for health in model.values_mut() {
-                        *health = match health {
-                            Health::Good | Health::Unverified => Health::Unverified,
-                            Health::ChangedLater | Health::Suspect => Health::Suspect,
-                        };
-                    }
                 }
                 Action::Flip(key) => {
-                    let path = cache.path(&key_blob(key).0);
+                    let path = cache.shared.directory.path(&key_blob(key).0);
                     if let Ok(file) = OpenOptions::new().write(true).read(true).open(path) {
                         let mut byte = [0];
                         // Truncated before: one byte more than nothing is as wrong.
                         let _ = file.read_at(&mut byte, 0).unwrap();
                         file.write_all_at(&[byte[0] ^ 1], 0).unwrap();
-                        model.insert(key, Health::ChangedLater);
+                        model.insert(key, Health::Changed);
                     }
                 }
                 Action::Truncate(key) => {
-                    let path = cache.path(&key_blob(key).0);
+                    let path = cache.shared.directory.path(&key_blob(key).0);
                     if let Ok(file) = OpenOptions::new().write(true).open(path) {
                         file.set_len(0).unwrap();
-                        model.insert(key, Health::ChangedLater);
+                        model.insert(key, Health::Changed);
                     }
                 }
                 Action::Unlink(key) => {
-                    if std::fs::remove_file(cache.path(&key_blob(key).0)).is_ok() {
-                        model.insert(key, Health::ChangedLater);
+                    if fs::remove_file(cache.shared.directory.path(&key_blob(key).0)).is_ok() {
+                        model.insert(key, Health::Changed);
                     }
                 }
             }
@@ -325,10 +404,6 @@ proptest! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Health {
     Good,
-    /// Good, but not looked at since the restart.
-    Unverified,
-    /// Changed on the disk after it was verified: any answer goes until the restart.
-    ChangedLater,
-    /// Changed on the disk before the restart and not looked at since: right or gone.
-    Suspect,
+    /// Changed on the disk: right or gone.
+    Changed,
 }

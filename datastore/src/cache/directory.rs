@@ -1,0 +1,177 @@
+//! The cache's files: one per blob, `xx/<blob>-<crc32c>-<length>`. Anything here may be removed or replaced at any
+//! time, so a write repairs what it needs.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use rustix::io::Errno;
+
+use crate::BlobRef;
+
+/// Held locked while the cache is open.
+const LOCK: &str = "lock";
+/// Sub-folder for files being written. The name is distinctive because the cache folder may hold unrelated files.
+pub(super) const TEMPORARY: &str = ".globalfs-unfinished";
+/// Blobs are file contents, regardless of those files' permissions.
+const OWNER_ONLY: u32 = 0o700;
+
+/// The cache's directory, by path.
+#[derive(Debug)]
+pub(super) struct Directory(pub(super) PathBuf);
+
+/// The lock file of a cache directory. Its lock is released on drop.
+#[derive(Debug)]
+pub(super) struct LockFile(pub(super) File);
+
+impl LockFile {
+    pub(super) fn acquire(&self) -> io::Result<()> {
+        flock(&self.0, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
+            Errno::WOULDBLOCK => io::Error::other("another process uses it"),
+            error => error.into(),
+        })
+    }
+}
+
+impl Drop for LockFile {
+    /// Unlocks explicitly: closing is not enough while a forked child that has not yet called exec shares the file.
+    fn drop(&mut self) {
+        let _ = flock(&self.0, FlockOperation::Unlock);
+    }
+}
+
+impl Directory {
+    /// Opens the lock file, after creating it and the directory if they are missing.
+    pub(super) fn lock_file(&self) -> io::Result<LockFile> {
+        fs::DirBuilder::new().recursive(true).mode(OWNER_ONLY).create(&self.0)?;
+        let path = self.0.join(LOCK);
+        move_aside_unless(&path, fs::Metadata::is_file)?;
+        OpenOptions::new().create(true).truncate(false).write(true).open(path).map(LockFile)
+    }
+
+    /// False if the directory was removed, emptied or replaced since `lock` was opened.
+    pub(super) fn has(&self, lock: &LockFile) -> bool {
+        let identity = |found: fs::Metadata| (found.dev(), found.ino());
+        let held = lock.0.metadata().map(identity);
+        fs::metadata(self.0.join(LOCK)).map(identity).is_ok_and(|found| held.is_ok_and(|held| held == found))
+    }
+
+    /// Removes the unfinished files of an earlier process.
+    pub(super) fn clean(&self) -> io::Result<()> {
+        let temporary = self.0.join(TEMPORARY);
+        repair_directory(&temporary)?;
+        fs::remove_dir_all(&temporary)?;
+        repair_directory(&temporary)
+    }
+
+    /// Returns the blobs whose files have the length in their names, oldest first. Removes and counts other files with
+    /// a blob's name. What cannot be listed is skipped.
+    pub(super) fn scan(&self) -> (Vec<BlobRef>, u64) {
+        let mut found: Vec<(SystemTime, BlobRef)> = Vec::new();
+        let mut torn = 0;
+        for shard in 0..=u8::MAX {
+            for entry in fs::read_dir(self.shard(shard)).into_iter().flatten().map_while(Result::ok) {
+                // Files with other names do not belong to the cache.
+                let Some(blob) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
+                match entry.metadata() {
+                    Ok(metadata) if blob.id.shard() == shard && fits(&metadata, &blob) => {
+                        found.push((metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), blob));
+                    }
+                    _ => {
+                        torn += 1;
+                        let _ = fs::remove_file(entry.path());
+                    }
+                }
+            }
+        }
+        found.sort_unstable();
+        (found.into_iter().map(|(_, blob)| blob).collect(), torn)
+    }
+
+    /// Whether the blob has a file of its length.
+    pub(super) fn holds(&self, blob: &BlobRef) -> bool {
+        fs::metadata(self.path(blob)).is_ok_and(|metadata| fits(&metadata, blob))
+    }
+
+    pub(super) fn open(&self, blob: &BlobRef) -> io::Result<File> {
+        // A pipe in the file's place would block the open for ever.
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        Ok(rustix::fs::open(self.path(blob), flags, Mode::empty())?.into())
+    }
+
+    /// Writes a blob's file, and returns it open for reading.
+    pub(super) fn write(&self, blob: &BlobRef, data: &[u8]) -> io::Result<File> {
+        let folder = self.0.join(TEMPORARY);
+        let (temporary, path) = (folder.join(format!("{:032x}", rand::random::<u128>())), self.path(blob));
+        let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&temporary);
+        let mut file = create().or_else(|_| repair_directory(&folder).and_then(|()| create()))?;
+        let written = file.write_all(data).and_then(|()| {
+            fs::rename(&temporary, &path).or_else(|_| {
+                repair_directory(&self.shard(blob.id.shard()))?;
+                move_aside_unless(&path, fs::Metadata::is_file)?;
+                fs::rename(&temporary, &path)
+            })
+        });
+        if written.is_err() {
+            let _ = fs::remove_file(&temporary);
+        }
+        written.map(|()| file)
+    }
+
+    pub(super) fn unlink(&self, blobs: &[BlobRef]) {
+        for blob in blobs {
+            let _ = fs::remove_file(self.path(blob));
+        }
+    }
+
+    pub(super) fn path(&self, blob: &BlobRef) -> PathBuf {
+        self.shard(blob.id.shard()).join(file_name(blob))
+    }
+
+    fn shard(&self, shard: u8) -> PathBuf {
+        self.0.join(format!("{shard:02x}"))
+    }
+}
+
+fn fits(metadata: &fs::Metadata, blob: &BlobRef) -> bool {
+    metadata.is_file() && metadata.len() == u64::from(blob.len_bytes)
+}
+
+/// Makes `path` a directory that this process can write to.
+fn repair_directory(path: &Path) -> io::Result<()> {
+    move_aside_unless(path, fs::Metadata::is_dir)?;
+    match fs::DirBuilder::new().mode(OWNER_ONLY).create(path) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+            // Some file systems have no modes. The next write shows whether this was needed.
+            let _ = fs::set_permissions(path, Permissions::from_mode(OWNER_ONLY));
+            Ok(())
+        }
+        created => created,
+    }
+}
+
+/// Renames what is in the way. It is not the cache's, so it is not deleted.
+fn move_aside_unless(path: &Path, is_expected: fn(&fs::Metadata) -> bool) -> io::Result<()> {
+    if fs::symlink_metadata(path).is_ok_and(|found| !is_expected(&found)) {
+        fs::rename(path, path.with_extension(format!("displaced-{:08x}", rand::random::<u32>())))?;
+    }
+    Ok(())
+}
+
+fn file_name(blob: &BlobRef) -> String {
+    format!("{}-{:08x}-{:08x}", blob.id, blob.crc32c, blob.len_bytes)
+}
+
+fn parse_file_name(name: &str) -> Option<BlobRef> {
+    let (rest, len_bytes) = name.rsplit_once('-')?;
+    let (id, crc32c) = rest.rsplit_once('-')?;
+    let blob = BlobRef {
+        id: id.parse().ok()?,
+        len_bytes: u32::from_str_radix(len_bytes, 16).ok()?,
+        crc32c: u32::from_str_radix(crc32c, 16).ok()?,
+    };
+    (file_name(&blob) == name).then_some(blob)
+}
