@@ -58,8 +58,12 @@ async fn read(backend: &Backend) -> Result<u64, Failure> {
     let text = match backend.bucket.read_small(EPOCH).await {
         Ok(Some(text)) => text,
         Ok(None) => return Ok(0),
-        // Without list permission S3 reports a missing object as denied.
-        Err(failure) if failure.kind == FailureKind::Denied => return Ok(0),
+        // A denial may hide a later epoch: credentials that may delete need not be able to decrypt.
+        Err(failure) if failure.kind == FailureKind::Denied => {
+            let advice = "on S3 that needs s3:GetObject and s3:ListBucket, and with SSE-KMS kms:Decrypt";
+            let reason = format!("its object `{EPOCH}` must be readable ({advice}): {}", failure.reason);
+            return Err(Failure { reason, ..failure });
+        }
         Err(failure) => return Err(failure),
     };
     let epoch = std::str::from_utf8(&text).ok().and_then(|text| text.trim().parse().ok());
