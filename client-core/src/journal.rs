@@ -9,7 +9,8 @@
 //!    after the session has seen the reply. Poll again at [`Journals::next_poll`], which any call may bring forward.
 //! 3. After each of these calls, and before any other of them or a batch's departure, drop [`Journals::outdated`] from
 //!    the kernel's cache and call [`Journals::forget_outdated`].
-//! 4. Report the end of each upload that an entry waits for to [`Journals::handle_upload`].
+//! 4. Report the end of each upload that an entry waits for to [`Journals::handle_upload`]. If the bucket is
+//!    full, report that to [`Journals::handle_full_bucket`] instead, and try again.
 //!
 //! **Order.** A journal is committed in order. Every other update waits until the entries that were accepted before
 //! it are committed. So a crash loses only the latest changes, and no other mount sees an effect before its cause.
@@ -28,7 +29,7 @@ use metadata::journal::Batch;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, Outcome};
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
-use metadata::types::{Attr, InodeId};
+use metadata::types::{Attr, BlobId, InodeId};
 use multicast::command::Key;
 use multicast::ids::{GroupId, SessionId};
 
@@ -122,6 +123,13 @@ impl Journals {
         if !inodes.is_empty() && caller.origin.is_some_and(|origin| self.losses.stops(origin, caller.losses)) {
             return UpdateStep::Stop;
         }
+        // The blobs of removed files are the room that the journal waits for.
+        if let FsOp::ReleaseOrphans { inodes: orphans, .. } = op
+            && self.waiting_for_room().is_some()
+            && self.commit_before(caller.after, |_, changed| changed.iter().any(|ino| orphans.contains(ino)))
+        {
+            return UpdateStep::Send;
+        }
         let home = op.journal_home().filter(|_| caller.may_journal);
         if !self.commit_before(caller.after, |group, _| Some(group) != home) {
             return UpdateStep::Wait;
@@ -180,6 +188,23 @@ impl Journals {
     /// `Err`. Then its journal commits the entries before it, and loses the others.
     pub fn handle_upload(&mut self, position: Position, result: &Result<(), String>) {
         self.running.values_mut().for_each(|journal| journal.handle_upload(position, result));
+    }
+
+    /// The bucket has no room for the blobs of the entry at `position`. Its journal waits, and asks to keep its leases
+    /// even if they are recalled. False if the entry is lost already.
+    pub fn handle_full_bucket(&mut self, position: Position) -> bool {
+        self.running.values_mut().any(|journal| journal.handle_full_bucket(position))
+    }
+
+    /// The entry that keeps a journal from committing anything until the bucket has room.
+    #[must_use]
+    pub fn waiting_for_room(&self) -> Option<Position> {
+        self.running.values().find_map(Journal::waiting_for_room)
+    }
+
+    /// Nothing but the entry at `position` names these blobs. See [`Loss::unused_blobs`].
+    pub fn attach_blobs(&mut self, position: Position, blobs: &[BlobId]) {
+        self.running.values_mut().for_each(|journal| journal.attach_blobs(position, blobs));
     }
 
     /// True if no entry before `position` waits to be committed, of those that change `ino` if one is given. Otherwise

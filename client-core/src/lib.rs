@@ -7,6 +7,7 @@
 //! * [`cache`]: the answers that need no request, with [`content`] and [`listings`]. [`fill`] derives its entries from
 //!   replies, and [`multi_group`] does so for updates of several groups. [`walk`] decides what to prefetch.
 //! * [`journal`]: updates that are answered before they are committed, under leases.
+//! * [`uploads`]: which of its own blobs a client may delete.
 
 pub mod append_only_map;
 pub mod backoff;
@@ -22,5 +23,6 @@ pub mod pending;
 pub mod progress;
 pub mod route;
 pub mod session;
+pub mod uploads;
 pub mod walk;
 pub mod window;

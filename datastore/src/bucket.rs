@@ -34,6 +34,8 @@ const HEDGE_DELAY: Duration = Duration::from_secs(2);
 const DELETIONS_AT_ONCE: usize = 32;
 /// Concurrent puts into a folder, whose disk has other work too.
 const FOLDER_PUTS_MAX: usize = 8;
+/// A folder with less free space may be filled by the uploads that are under way.
+const NEARLY_FULL_BYTES: u64 = 256 << 20;
 
 /// A folder or a bucket of an object store. Cheap to clone.
 #[derive(Clone)]
@@ -67,6 +69,8 @@ struct Capabilities {
     deletes_singly: AtomicBool,
     /// The bucket retains overwritten and deleted objects.
     keeps_versions: AtomicBool,
+    /// See [`Bucket::is_nearly_full`].
+    is_nearly_full: AtomicBool,
     has_put: AtomicBool,
     has_read: AtomicBool,
 }
@@ -153,17 +157,32 @@ impl Bucket {
     /// A bucket with an expected owner must also have a matching stamp, or be unused and allowed to be new, or come
     /// from a release that wrote no stamps. In the last two cases the stamp is written now.
     pub async fn check(&self) -> Result<()> {
+        self.inspect(false).await?.iter().for_each(|warning| tracing::warn!("{warning}"));
+        Ok(())
+    }
+
+    /// As [`Bucket::check`], but returns its warnings. With `may_be_full`, a stamped bucket without room is only worth
+    /// a warning: files must be removed to make room.
+    pub async fn inspect(&self, may_be_full: bool) -> Result<Vec<String>> {
         // Check the owner before writing anything.
         let is_marked = self.is_marked().await?;
         let id: u128 = rand::random();
         let path = Path::from(format!("{PROBE_FOLDER}/{id:032x}"));
         let content = Bytes::from(format!("GlobalFS looked whether it can use this bucket ({id:032x}).\n"));
-        self.check_step("write to it", async || match self.put_new(&path, content.clone()).await {
+        let write = async || match self.put_new(&path, content.clone()).await {
             // An earlier attempt succeeded but its response was lost. The next step verifies the content.
-            Err(failure) if failure.kind == FailureKind::Exists => Ok(()),
-            put => put,
-        })
-        .await?;
+            Err(failure) if failure.kind == FailureKind::Exists => Ok(None),
+            Err(failure)
+                if may_be_full && is_marked && [FailureKind::Full, FailureKind::OverQuota].contains(&failure.kind) =>
+            {
+                Ok(Some(failure))
+            }
+            put => put.map(|()| None),
+        };
+        if let Some(full) = self.check_step("write to it", write).await? {
+            self.capabilities.is_nearly_full.store(true, Ordering::Relaxed);
+            return Ok(vec![format!("bucket {} is full ({}); {}", self.url, full.reason, full.advice(&self.url))]);
+        }
         let read = self
             .check_step("read from it", async || {
                 let read = self.read(&path, content.len() as u64, CHECK_STEP_TIMEOUT).await?;
@@ -178,22 +197,34 @@ impl Bucket {
         read.and(deleted)?;
         self.note_put();
         self.note_read();
+        self.measure_room().await;
+        let mut warnings = Vec::new();
         if self.keeps_versions() {
-            tracing::warn!(
-                bucket = self.url(),
-                "this bucket keeps every version: deleted and overwritten blobs still take space; add a lifecycle \
-                 rule that expires old versions"
+            warnings.push(
+                "keeps every version: deleted and overwritten blobs still take space; add a lifecycle rule that \
+                 expires old versions"
+                    .to_owned(),
             );
         }
-        match &self.ownership {
-            Some(ownership) if !is_marked => self.mark(ownership).await,
-            _ => Ok(()),
+        if let Some(ownership) = self.ownership.as_ref().filter(|_| !is_marked) {
+            self.mark(ownership, &mut warnings).await?;
         }
+        Ok(warnings.iter().map(|warning| format!("bucket {} {warning}", self.url)).collect())
+    }
+
+    /// The bucket's stamp, if it has one. No two buckets get the same.
+    pub async fn stamp(&self) -> Result<Option<Bytes>> {
+        self.check_step("read from it", async || self.read_stamp().await).await
+    }
+
+    /// Whether there is any object in the blobs' folder.
+    pub async fn has_blobs(&self) -> Result<bool> {
+        self.check_step("list it", async || Ok(self.list(None).next().await.transpose()?.is_some())).await
     }
 
     /// As [`Bucket::check`], for credentials that may only read: compares the stamp, if there is one.
     pub async fn check_readable(&self) -> Result<()> {
-        match (self.check_step("read from it", async || self.read_stamp().await).await?, &self.ownership) {
+        match (self.stamp().await?, &self.ownership) {
             (Some(stamp), Some(ownership)) => self.compare(ownership, &stamp),
             _ => Ok(()),
         }
@@ -236,14 +267,7 @@ impl Bucket {
         });
         match stamp.await? {
             Some(stamp) => self.compare(ownership, &stamp).map(|()| true),
-            None if self.is_bare() && !self.may_be_new => Err(Error::Unusable {
-                url: self.url.to_string(),
-                step: "find a bucket there",
-                reason: "the folder has never been one".to_owned(),
-                advice: "mount its disk, or correct `url`; if it is to be a new bucket, add `create = true` to it"
-                    .to_owned(),
-                class: crate::ErrorClass::Caller,
-            }),
+            None if self.is_bare() && !self.may_be_new => Err(Error::Absent { url: self.url.to_string() }),
             None => Ok(false),
         }
     }
@@ -258,7 +282,7 @@ impl Bucket {
 
     /// Writes the stamp, if the bucket's blobs fit the owner. Only a conflicting stamp is an error: the bucket works
     /// without one.
-    async fn mark(&self, ownership: &Ownership) -> Result<()> {
+    async fn mark(&self, ownership: &Ownership, warnings: &mut Vec<String>) -> Result<()> {
         let (bucket, owner) = (self.url(), &ownership.owner);
         let sample = self.list(None).take(OWNER_SAMPLE_LEN).collect::<Vec<_>>();
         let found =
@@ -269,27 +293,23 @@ impl Bucket {
                 Ok(ListedObject::Blob { id, .. }) => origins.push(id.origin),
                 Ok(ListedObject::Foreign { .. }) => {}
                 Err(Failure { reason, .. }) => {
-                    tracing::warn!(
-                        bucket,
-                        reason,
-                        "this bucket cannot be listed: neither `fsck` nor the sweep can examine it; check the list \
+                    warnings.push(format!(
+                        "cannot be listed ({reason}): neither `fsck` nor the sweep can examine it; check the list \
                          permission"
-                    );
+                    ));
                     return Ok(());
                 }
             }
         }
         if !origins.is_empty() && !origins.iter().any(|origin| owner.is_home_of(*origin)) {
-            tracing::warn!(bucket, %owner, "this bucket holds only other regions' blobs; check its `url`");
+            warnings.push(format!("of {owner} holds only other regions' blobs; check its `url`"));
             return Ok(());
         }
         if origins.is_empty() && !self.may_be_new {
-            tracing::warn!(
-                bucket,
-                %owner,
-                "this bucket was empty and is treated as new; if the region already has files, they cannot be read: \
+            warnings.push(format!(
+                "of {owner} was empty and is treated as new; if the region already has files, they cannot be read: \
                  check its `url`"
-            );
+            ));
         }
         let stamp = match Stamp::new(owner).encode() {
             Ok(stamp) => stamp,
@@ -311,11 +331,9 @@ impl Bucket {
                 _ => Ok(()),
             },
             Err(Failure { reason, .. }) => {
-                tracing::warn!(
-                    bucket,
-                    reason,
-                    "cannot write the bucket's owner stamp, continuing without it; check the write permission"
-                );
+                warnings.push(format!(
+                    "has no owner stamp, which cannot be written ({reason}); check the write permission"
+                ));
                 Ok(())
             }
         }
@@ -400,6 +418,22 @@ impl Bucket {
     #[must_use]
     pub fn keeps_versions(&self) -> bool {
         self.capabilities.keeps_versions.load(Ordering::Relaxed)
+    }
+
+    /// Whether the bucket was full when it was checked, or is a folder with little free space after the latest put.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.capabilities.is_nearly_full.load(Ordering::Relaxed)
+    }
+
+    pub(crate) async fn measure_room(&self) {
+        let Some(folder) = self.folder.clone() else {
+            return self.capabilities.is_nearly_full.store(false, Ordering::Relaxed);
+        };
+        if let Ok(Ok(disk)) = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&*folder)).await {
+            // Some file systems report no size at all.
+            let is_low = disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < NEARLY_FULL_BYTES;
+            self.capabilities.is_nearly_full.store(is_low, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn note_put(&self) {

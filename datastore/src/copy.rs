@@ -231,6 +231,32 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_diverted_blob_leaves_no_object_in_its_own_bucket_and_none_at_all_if_it_is_abandoned() {
+        let world = World::new().await;
+        // The put arrives, and its answers say otherwise.
+        world.faults(ORIGIN).next(Operation::Put, [Some(Fault::LoseAnswer)]);
+        world.faults(ORIGIN).always(Operation::Put, Some(Fault::Deny));
+        let uploader = Uploader::new(world.store(ORIGIN), UploaderConfig::default());
+        let fallback: Fallback = Arc::new(|| Box::pin(std::future::ready(vec![THIRD])));
+        let id = BlobId::new(ORIGIN, 1, 2);
+        let blob = uploader.submit_with(id, Bytes::from_static(DATA), Some(fallback)).await.unwrap();
+        uploader.flush(&[id]).await.unwrap();
+        let stored = async || {
+            let has = async |origin| {
+                world.store(origin).verify(&BlobRef { id: BlobId { origin, ..id }, ..blob }, origin).await.unwrap()
+            };
+            [has(ORIGIN).await, has(THIRD).await]
+        };
+        assert_eq!(stored().await, [true, true]);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(stored().await, [false, true]);
+        // As by a thread that serves the kernel.
+        std::thread::scope(|scope| _ = scope.spawn(|| uploader.abandon(&[id])));
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(stored().await, [false, false]);
+    }
+
     #[tokio::test]
     async fn who_does_not_know_of_a_failover_deletes_nothing() {
         let world = World::new().await;
@@ -242,6 +268,19 @@ mod tests {
         assert!(refused[0].1.to_string().contains("failover") && store.verify(&world.blob, ORIGIN).await.unwrap());
         assert!(store.delete_fenced(&[world.blob.id], None, 2).await.is_empty());
         assert!(!store.verify(&world.blob, ORIGIN).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn nothing_is_deleted_in_a_bucket_that_denies_the_read_of_its_epoch() {
+        let world = World::new().await;
+        let store = world.store(ORIGIN);
+        store.raise_epoch(ORIGIN, 2).await.unwrap();
+        world.faults(ORIGIN).always(Operation::Get, Some(Fault::Deny));
+        let refused = store.delete_fenced(&[world.blob.id], None, 1).await;
+        assert!(refused[0].1.to_string().contains("kms:Decrypt"), "{refused:?}");
+        assert!(store.raise_epoch(ORIGIN, 1).await.is_err(), "the epoch would go back");
+        world.faults(ORIGIN).heal();
+        assert!(store.verify(&world.blob, ORIGIN).await.unwrap());
     }
 
     #[tokio::test]

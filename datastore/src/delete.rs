@@ -54,19 +54,19 @@ impl StoreInner {
             let own = ids.iter().filter(|id| id.origin == backend.region);
             return own.map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
         }
-        let path = |id: &BlobId| Path::from(id.object_path());
+        let paths: Vec<Path> = ids.iter().map(|id| Path::from(id.object_path())).collect();
         let deadline = Instant::now() + self.limits.deadline;
-        let all = async || {
+        let all = || async {
             backend.bucket.verify().await?;
-            backend.bucket.delete_all(ids.iter().map(path).collect()).await
+            backend.bucket.delete_all(paths.clone()).await
         };
         let Err(failure) = self.try_to_delete(backend, deadline, all).await else { return Vec::new() };
         if [FailureKind::Unreachable, FailureKind::Foreign].contains(&failure.kind) || ids.len() == 1 {
             return ids.iter().map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();
         }
         let mut failed = Vec::new();
-        for id in ids {
-            let one = async || backend.bucket.delete_one(&path(id)).await;
+        for (id, path) in ids.iter().zip(&paths) {
+            let one = || backend.bucket.delete_one(path);
             if let Err(failure) = self.try_to_delete(backend, deadline, one).await {
                 failed.push((*id, bucket_error(backend, "delete", failure)));
             }
@@ -74,11 +74,11 @@ impl StoreInner {
         failed
     }
 
-    async fn try_to_delete(
+    async fn try_to_delete<F: Future<Output = Result<(), Failure>>>(
         &self,
         backend: &Backend,
         deadline: Instant,
-        mut attempt: impl AsyncFnMut() -> Result<(), Failure>,
+        attempt: impl Fn() -> F,
     ) -> Result<(), Failure> {
         let mut backoff = Backoff::new(self.limits.pause_first, self.limits.pause_max);
         let mut attempts = 1;

@@ -1,24 +1,52 @@
 //! Puts a new blob into another region's bucket while the local one fails. That region is then its origin.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, Either, select};
+use parking_lot::Mutex;
 
-use crate::{BlobId, BlobRef, BlobStore, Region, Result};
+use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Names the regions that may keep a blob. It is asked only when the local bucket fails.
 pub type Fallback = Arc<dyn Fn() -> BoxFuture<'static, Vec<Region>> + Send + Sync>;
 
+/// The regions to whose buckets one blob was sent. Any of them may have it, even after a failure.
+#[derive(Default)]
+pub(crate) struct Targets(Mutex<BTreeSet<Region>>);
+
+impl Targets {
+    async fn record(&self, region: Region, put: impl Future<Output = Result<()>>) -> Result<Region> {
+        self.0.lock().insert(region);
+        let put = put.await;
+        // The object there is another writer's.
+        if matches!(put, Err(Error::Conflict { .. })) {
+            self.0.lock().remove(&region);
+        }
+        put.map(|()| region)
+    }
+
+    pub(crate) fn take(&self) -> BTreeSet<Region> {
+        std::mem::take(&mut self.0.lock())
+    }
+}
+
 impl BlobStore {
-    /// True while the local bucket is skipped after failures.
+    /// True if the local bucket has so little room that a put may find it full.
+    #[must_use]
+    pub fn is_local_nearly_full(&self) -> bool {
+        self.shared.backends.get(self.shared.local).is_some_and(|backend| backend.bucket.is_nearly_full())
+    }
+
+    /// True while the local bucket is skipped after failures, or has not been usable yet.
     #[must_use]
     pub fn is_local_away(&self) -> bool {
-        self.shared.backends.get(self.shared.local).is_some_and(|backend| backend.breaker.is_open())
+        self.shared.backends.get(self.shared.local).is_none_or(|backend| backend.breaker.is_open())
     }
 
     /// Those of `regions` that have another bucket than this process, one for each bucket. Unknown ones are kept.
@@ -40,15 +68,16 @@ impl BlobStore {
         blob: &BlobRef,
         data: Bytes,
         fallback: Option<Fallback>,
+        targets: &Targets,
     ) -> Result<Region> {
-        let local = pin!(async { self.put_described(blob, data.clone()).await.map(|()| blob.id.origin) });
+        let local = pin!(targets.record(blob.id.origin, self.put_described(blob, data.clone())));
         let Some(fallback) = fallback else { return local.await };
         let away = pin!(async {
             while !self.is_local_away() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        let diverted = pin!(self.divert(blob, &data, &fallback));
+        let diverted = pin!(self.divert(blob, &data, &fallback, targets));
         // The local put goes on: it is the one that notices the bucket's return.
         let (error, diverted) = match select(local, away).await {
             Either::Left((put, _)) => (put, diverted),
@@ -64,7 +93,7 @@ impl BlobStore {
         }
     }
 
-    async fn divert(&self, blob: &BlobRef, data: &Bytes, fallback: &Fallback) -> Option<Region> {
+    async fn divert(&self, blob: &BlobRef, data: &Bytes, fallback: &Fallback, targets: &Targets) -> Option<Region> {
         let shared = &self.shared;
         let regions = self.further(&fallback().await);
         let mut backends: Vec<_> = regions.into_iter().filter_map(|region| shared.backends.get(region)).collect();
@@ -75,14 +104,14 @@ impl BlobStore {
             let renamed = BlobRef { id: BlobId { origin: backend.region, ..blob.id }, ..*blob };
             let put = async {
                 shared.confirm(&backend).await?;
-                shared.put(&backend, &renamed, data.clone(), false).await
+                targets.record(backend.region, shared.put(&backend, &renamed, data.clone(), false)).await
             };
             match put.await {
-                Ok(()) => {
+                Ok(region) => {
                     let bucket = backend.bucket.url();
                     tracing::info!(blob = %renamed.id, bucket, "the local bucket fails, so a blob went to another");
                     shared.cache_blob(&renamed, data, false).await;
-                    return Some(backend.region);
+                    return Some(region);
                 }
                 Err(error) => tracing::debug!(%error, "a blob was not diverted"),
             }

@@ -49,6 +49,15 @@ pub enum Error {
         /// Whether trying again later makes sense.
         class: ErrorClass,
     },
+    /// The folder has no trace of a bucket, and may not be a new one.
+    #[error(
+        "bucket {url} is not usable: cannot find a bucket there: the folder has never been one; mount its disk, or \
+         correct `url`; if it is to be a new bucket, add `create = true` to it"
+    )]
+    Absent {
+        /// The folder.
+        url: String,
+    },
     /// No bucket is configured for a region that this call needs one of.
     #[error("no bucket is configured for {region}")]
     NoBucket {
@@ -178,6 +187,7 @@ impl Error {
     pub fn class(&self) -> ErrorClass {
         match self {
             Error::Config { .. }
+            | Error::Absent { .. }
             | Error::NoBucket { .. }
             | Error::TooLong { .. }
             | Error::OutOfRange { .. }

@@ -21,6 +21,7 @@ mod connect;
 mod copy;
 mod credentials;
 mod delete;
+mod discard;
 mod divert;
 mod error;
 mod failure;

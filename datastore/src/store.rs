@@ -118,6 +118,8 @@ pub(crate) struct StoreInner {
     pub(crate) backends: Backends,
     /// Regions whose buckets this process is known to be unable to use.
     unusable: Mutex<BTreeSet<Region>>,
+    /// Why the local bucket was left out at the start, if it was.
+    outage: Option<Error>,
     pub(crate) cache: Option<Cache>,
     pub(crate) shared_cache: OnceLock<Arc<dyn SharedCache>>,
     pub(crate) link: Arc<dyn Link>,
@@ -142,11 +144,23 @@ impl BlobStore {
         link: Arc<dyn Link>,
         limits: StoreLimits,
     ) -> Result<BlobStore> {
+        BlobStore::with_outage((local, None), buckets, cache, link, limits)
+    }
+
+    /// As [`BlobStore::new`]. With an `outage`, the local bucket is left out: puts fail with that error, or are
+    /// diverted, until the bucket is [added](BlobStore::add).
+    pub fn with_outage(
+        (local, outage): (Region, Option<Error>),
+        buckets: impl IntoIterator<Item = (Region, Bucket)>,
+        cache: Option<Cache>,
+        link: Arc<dyn Link>,
+        limits: StoreLimits,
+    ) -> Result<BlobStore> {
         let backends = Backends::default();
         for (region, bucket) in buckets {
             backends.add(Backend::new(region, bucket, local, &link, &limits));
         }
-        if !backends.has(local) {
+        if !backends.has(local) && outage.is_none() {
             return Err(Error::NoBucket { region: local });
         }
         // One blob must always fit, or it would wait for ever.
@@ -155,7 +169,8 @@ impl BlobStore {
             shared: Arc::new(StoreInner {
                 local,
                 backends,
-                unusable: Mutex::default(),
+                unusable: Mutex::new(outage.iter().map(|_| local).collect()),
+                outage,
                 cache,
                 shared_cache: OnceLock::new(),
                 link,
@@ -233,7 +248,8 @@ impl BlobStore {
 
     pub(crate) async fn put_described(&self, blob: &BlobRef, data: Bytes) -> Result<()> {
         let shared = &self.shared;
-        let backend = shared.backends.get(shared.local).ok_or(Error::NoBucket { region: shared.local })?;
+        let outage = || shared.outage.clone().unwrap_or(Error::NoBucket { region: shared.local });
+        let backend = shared.backends.get(shared.local).ok_or_else(outage)?;
         let cached = async {
             if !shared.limits.cache_writes {
                 return;
@@ -350,6 +366,7 @@ impl StoreInner {
                 Ok(()) => {
                     backend.puts.record_success();
                     backend.bucket.note_put();
+                    backend.bucket.measure_room().await;
                     backend.traffic.lock().written_bytes += u64::from(blob.len_bytes);
                     return Ok(());
                 }

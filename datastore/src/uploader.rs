@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
+use crate::discard::Discards;
+use crate::divert::Targets;
 use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result};
 
 /// So many released names of diverted blobs stay known, for reads that were under way.
@@ -57,6 +59,17 @@ struct UploaderInner {
     parallel: Semaphore,
     uploads: Mutex<BTreeMap<BlobId, Upload>>,
     diverted: Mutex<Diverted>,
+    discards: Arc<Discards>,
+}
+
+impl UploaderInner {
+    /// Deletes what the puts of an ended upload may have left in any bucket but that of `keeper`.
+    fn discard_attempts(&self, id: BlobId, targets: &Targets, keeper: Option<Region>) {
+        for origin in targets.take().into_iter().filter(|origin| Some(*origin) != keeper) {
+            // A request that was given up may still arrive.
+            self.discards.add(BlobId { origin, ..id }, self.store.shared.limits.stall_timeout);
+        }
+    }
 }
 
 /// Blobs that went to another region's bucket, by the names under which they were submitted.
@@ -71,6 +84,7 @@ struct Upload {
     blob: BlobRef,
     data: Bytes,
     fallback: Option<Fallback>,
+    targets: Arc<Targets>,
     /// Watched by [`Uploader::flush`].
     state: watch::Sender<State>,
     /// Its part of the buffer.
@@ -86,18 +100,20 @@ enum State {
 }
 
 impl Uploader {
-    /// An uploader into the local region's bucket of `store`.
+    /// An uploader into the local region's bucket of `store`. Must be called inside a runtime.
     #[must_use]
     pub fn new(store: BlobStore, config: UploaderConfig) -> Uploader {
         // One blob must always fit.
         let buffer_bytes_max =
             config.buffer_bytes_max.max(store.shared.limits.blob_len_bytes_max as usize).min(u32::MAX as usize);
-        let config = UploaderConfig { buffer_bytes_max, ..config };
+        let parallel_max = config.parallel_max.clamp(1, u16::MAX.into());
+        let config = UploaderConfig { buffer_bytes_max, parallel_max, ..config };
         Uploader {
             shared: Arc::new(UploaderInner {
+                discards: Discards::new(store.clone()),
                 store,
                 buffer: Arc::new(Semaphore::new(buffer_bytes_max)),
-                parallel: Semaphore::new(config.parallel_max.clamp(1, Semaphore::MAX_PERMITS)),
+                parallel: Semaphore::new(parallel_max),
                 config,
                 uploads: Mutex::new(BTreeMap::new()),
                 diverted: Mutex::default(),
@@ -123,11 +139,12 @@ impl Uploader {
             return Err(Error::BufferFull { bytes_max: shared.config.buffer_bytes_max, failed });
         };
         let (state, _) = watch::channel(State::Pending);
-        let upload = Upload { blob, data, fallback, state, _room: room };
+        let targets = Arc::<Targets>::default();
+        let upload = Upload { blob, data, fallback, targets: targets.clone(), state, _room: room };
         if shared.uploads.lock().insert(id, upload).is_some() {
             tracing::error!(blob = %id, "a blob id was submitted twice; report this as a bug");
         }
-        self.start(blob);
+        self.start(blob, targets);
         Ok(blob)
     }
 
@@ -184,26 +201,34 @@ impl Uploader {
                 let uploads = self.shared.uploads.lock();
                 uploads.get(id).filter(|upload| matches!(*upload.state.borrow(), State::Failed(_))).map(|upload| {
                     upload.state.send_replace(State::Pending);
-                    upload.blob
+                    (upload.blob, upload.targets.clone())
                 })
             };
-            if let Some(blob) = again {
-                self.start(blob);
+            if let Some((blob, targets)) = again {
+                self.start(blob, targets);
             }
         }
     }
 
-    /// Abandons these blobs: their buffer space is freed at once, and waiters get [`Error::Abandoned`]. Any that reach
-    /// the bucket nevertheless are left to the garbage collector.
+    /// Abandons these blobs, which no update may name: their buffer space is freed at once, waiters get
+    /// [`Error::Abandoned`], and whatever has reached a bucket is deleted in the background.
     pub fn abandon(&self, ids: &[BlobId]) {
-        let mut uploads = self.shared.uploads.lock();
-        for id in ids {
-            if let Some(upload) = uploads.remove(id) {
-                upload.state.send_replace(State::Abandoned);
+        for &id in ids {
+            let upload = self.shared.uploads.lock().remove(&id);
+            match upload.map(|upload| (upload.state.send_replace(State::Abandoned), upload.targets)) {
+                // Its task deletes it when the put has ended.
+                Some((State::Pending, _)) => {}
+                Some((_, targets)) => self.shared.discard_attempts(id, &targets, None),
+                None => self.shared.discards.add(self.stored_as(id), Duration::ZERO),
             }
         }
-        drop(uploads);
         self.release(ids);
+    }
+
+    /// Waits for the running puts, and then tries once to delete all abandoned blobs. For the end of a process.
+    pub async fn delete_abandoned(&self) {
+        drop(self.shared.parallel.acquire_many(self.shared.config.parallel_max as u32).await);
+        self.shared.discards.delete(None).await;
     }
 
     /// The name of an uploaded blob in its bucket.
@@ -246,15 +271,16 @@ impl Uploader {
         status
     }
 
-    fn start(&self, blob: BlobRef) {
+    fn start(&self, blob: BlobRef, targets: Arc<Targets>) {
         let shared = Arc::clone(&self.shared);
         tokio::spawn(async move {
-            let mut completion = CompletionGuard { shared: &shared, id: blob.id, result: None };
+            // Declared first, so that it is returned only after the completion.
+            let _turn;
+            let mut completion = CompletionGuard { shared: &shared, id: blob.id, targets: &targets, result: None };
             // A queued task holds no reference to the data, so abandoning the blob frees its memory at once.
-            if let Ok(_turn) = shared.parallel.acquire().await
-                && let Some((data, fallback)) = completion.wanted()
-            {
-                completion.result = Some(shared.store.put_or_divert(&blob, data, fallback).await);
+            _turn = shared.parallel.acquire().await;
+            if let Some((data, fallback)) = completion.wanted() {
+                completion.result = Some(shared.store.put_or_divert(&blob, data, fallback, &targets).await);
             }
         });
     }
@@ -264,6 +290,7 @@ impl Uploader {
 struct CompletionGuard<'a> {
     shared: &'a UploaderInner,
     id: BlobId,
+    targets: &'a Targets,
     /// The region that has the blob.
     result: Option<Result<Region>>,
 }
@@ -279,21 +306,21 @@ impl Drop for CompletionGuard<'_> {
     fn drop(&mut self) {
         let result = self.result.take().unwrap_or(Err(Error::ShuttingDown { id: self.id }));
         let mut uploads = self.shared.uploads.lock();
-        match result {
-            Ok(region) => {
-                if let Some(upload) = uploads.remove(&self.id) {
-                    if region != self.id.origin {
-                        self.shared.diverted.lock().origins.insert(self.id, region);
-                    }
-                    upload.state.send_replace(State::Done);
+        let keeper = match (uploads.get(&self.id), result) {
+            (None, _) => None,
+            // Nothing is deleted yet: a retry uses the same names.
+            (Some(upload), Err(error)) => return drop(upload.state.send_replace(State::Failed(error))),
+            (Some(upload), Ok(region)) => {
+                if region != self.id.origin {
+                    self.shared.diverted.lock().origins.insert(self.id, region);
                 }
+                upload.state.send_replace(State::Done);
+                uploads.remove(&self.id);
+                Some(region)
             }
-            Err(error) => {
-                if let Some(upload) = uploads.get(&self.id) {
-                    upload.state.send_replace(State::Failed(error));
-                }
-            }
-        }
+        };
+        drop(uploads);
+        self.shared.discard_attempts(self.id, self.targets, keeper);
     }
 }
 

@@ -1,6 +1,8 @@
 //! The driver of a mount's [`Journals`]: a [`Volume`] that answers updates of leased inodes at once, and passes
 //! everything else on in the right order. The decisions are in `client-core`.
 
+mod full_bucket;
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
-use metadata::types::{InodeId, NodeRef};
+use metadata::types::{BlobId, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
@@ -40,7 +42,8 @@ pub struct Journaling {
     /// Wakes the callers that wait.
     answered: Notify,
     patience: Duration,
-    on_loss: Box<dyn Fn() + Send + Sync>,
+    refusals: Mutex<full_bucket::Refusals>,
+    on_loss: Box<dyn Fn(&Loss) + Send + Sync>,
 }
 
 /// Counts sleep: after it, the leases may long be gone.
@@ -54,14 +57,14 @@ impl Journaling {
     pub fn start(
         inner: Arc<dyn Volume>,
         config: &ClientConfig,
-        on_loss: impl Fn() + Send + Sync + 'static,
+        on_loss: impl Fn(&Loss) + Send + Sync + 'static,
     ) -> Arc<Journaling> {
         let journals = Arc::new(Mutex::new(Journals::new(inner.session(), config.limits.leased_bytes_max)));
         inner.cache().defer_to(journals.clone());
         let (due, answered, patience) = (Arc::new(Notify::new()), Notify::new(), config.patience());
-        let (deciding, on_loss) = (Mutex::new(()), Box::new(on_loss));
+        let (deciding, refusals, on_loss) = (Mutex::new(()), Mutex::default(), Box::new(on_loss));
         let journaling =
-            Arc::new(Journaling { inner, journals, deciding, due: due.clone(), answered, patience, on_loss });
+            Arc::new(Journaling { inner, journals, deciding, due: due.clone(), answered, patience, refusals, on_loss });
         tokio::spawn(send_batches(Arc::downgrade(&journaling), due));
         journaling
     }
@@ -70,7 +73,8 @@ impl Journaling {
     pub async fn sync(&self, ino: Option<InodeId>) -> Result<()> {
         let position = self.journals.lock().position();
         let group = ino.map_or(GroupId::GLOBAL, InodeId::birth_group);
-        let is_lost = self.until(group, |journals| journals.commit(position, ino).then(|| journals.take_loss(ino)));
+        let is_lost =
+            self.until_committed(group, |journals| journals.commit(position, ino).then(|| journals.take_loss(ino)));
         if is_lost.await? { Err(Errno::EIO.into()) } else { Ok(()) }
     }
 
@@ -98,12 +102,23 @@ impl Journaling {
                 UpdateStep::Wait => None,
             }
         };
-        self.until(group, decide).await?
+        self.until_committed(group, decide).await?
     }
 
     /// See [`Journals::handle_upload`].
     pub fn handle_upload(&self, position: Position, result: &Result<(), String>) {
         self.with(|journals| journals.handle_upload(position, result));
+        self.refusals.lock().remove(&position);
+    }
+
+    /// See [`Journals::attach_blobs`].
+    pub fn attach_blobs(&self, position: Position, blobs: &[BlobId]) {
+        self.journals.lock().attach_blobs(position, blobs);
+    }
+
+    /// Sends an update for which [`Journaling::append`] has returned `None`.
+    pub async fn settle_unjournaled(&self, update: &Update) -> Result<Outcome> {
+        self.inner.settle(update).await
     }
 
     fn with<T>(&self, decide: impl FnOnce(&mut Journals) -> T) -> T {
@@ -123,6 +138,18 @@ impl Journaling {
             self.journals.lock().forget_outdated();
         }
         decision
+    }
+
+    /// As [`Journaling::until`], for a decision that waits for earlier entries. Fails early if they wait for room.
+    async fn until_committed<T>(
+        &self,
+        group: GroupId,
+        mut decide: impl FnMut(&mut Journals) -> Option<T>,
+    ) -> Result<T> {
+        let since = waiting::since();
+        let decide =
+            |journals: &mut Journals| decide(journals).map(Ok).or_else(|| self.refusal(journals, since).map(Err));
+        self.until(group, decide).await?
     }
 
     /// Asks after each answered batch until there is a decision, or the deadline has passed.
@@ -145,10 +172,14 @@ impl Journaling {
         let group = batch.home;
         let reply = self.inner.update(FsOp::Batch(batch)).await.map_err(|error| error.to_string());
         if let Some(loss) = self.with(|journals| journals.handle_reply(now(), group, reply)) {
-            log_loss(&loss);
-            (self.on_loss)();
+            self.report(&loss);
         }
         self.answered.notify_waiters();
+    }
+
+    fn report(&self, loss: &Loss) {
+        log_loss(loss);
+        (self.on_loss)(loss);
     }
 
     /// A group of a later level may execute an entry otherwise than this program's copy.
@@ -178,7 +209,7 @@ async fn send_batches(journaling: Weak<Journaling>, due: Arc<Notify>) {
     }
 }
 
-fn log_loss(Loss { group, why, ops }: &Loss) {
+fn log_loss(Loss { group, why, ops, .. }: &Loss) {
     tracing::error!(%group, count = ops.len(), why, "changes that were answered are lost; repeat the work that made them");
     for op in ops.iter().take(LOGGED_MAX) {
         let outline = op.outline();
@@ -222,7 +253,7 @@ impl Volume for Journaling {
     fn read_newest(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
         Box::pin(async move {
             let position = self.journals.lock().position();
-            self.until(group, |journals| journals.commit(position, None).then_some(())).await?;
+            self.until_committed(group, |journals| journals.commit(position, None).then_some(())).await?;
             self.inner.read_newest(group, op).await
         })
     }
@@ -300,7 +331,7 @@ impl Volume for Journaling {
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        self.with(Journals::abandon).iter().for_each(log_loss);
+        self.with(Journals::abandon).iter().for_each(|loss| self.report(loss));
         self.inner.close()
     }
 }

@@ -18,6 +18,8 @@ use crate::types::{InodeId, NodeRef, TimeNs};
 
 /// Groups have journals from this level on.
 pub const JOURNAL_LEVEL: Level = Level(3);
+/// From this level on a group honours [`LeaseRequest::RENEWAL`].
+pub const RENEWAL_LEVEL: Level = Level(5);
 /// Most entries of one batch. Other clients wait while it executes.
 pub const ENTRIES_MAX: usize = 512;
 /// Most requests for leases in one batch.
@@ -58,6 +60,12 @@ pub struct LeaseRequest {
     pub inodes: Vec<InodeId>,
     /// If they are granted: as much of the tree below this directory as fits into the outcome.
     pub below: Option<InodeId>,
+}
+
+impl LeaseRequest {
+    /// The holder cannot commit until its bucket has room, and a revocation would lose closed files. The recalls so far
+    /// do not count against it. Below [`RENEWAL_LEVEL`] this is a request for nothing.
+    pub const RENEWAL: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: None };
 }
 
 /// The outcome of a [`Batch`].

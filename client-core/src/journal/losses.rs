@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use metadata::codec::decode_op;
 use metadata::op::FsOp;
-use metadata::types::InodeId;
+use metadata::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 
 use super::running::Uncommitted;
@@ -27,6 +27,8 @@ pub struct Loss {
     pub why: String,
     /// The lost updates, in order.
     pub ops: Vec<FsOp>,
+    /// The blobs of those that will certainly never execute. They can be deleted.
+    pub unused_blobs: Vec<BlobId>,
 }
 
 /// A loss stays until it is reported, also to a handle that is opened later.
@@ -58,7 +60,8 @@ impl Losses {
         while self.inodes.len() > INODES_MAX {
             self.inodes.pop_first();
         }
-        Some(Loss { group, why, ops: entries.iter().filter_map(|lost| decode_op(&lost.entry.op).ok()).collect() })
+        let ops = entries.iter().filter_map(|lost| decode_op(&lost.entry.op).ok()).collect();
+        Some(Loss { group, why, ops, unused_blobs: entries.into_iter().flat_map(|lost| lost.blobs).collect() })
     }
 
     pub fn count(&self) -> u64 {

@@ -10,7 +10,7 @@ use metadata::leased_copy::LeasedCopy;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, Outcome};
 use metadata::read::ReadOp;
-use metadata::types::{Attr, InodeId, TimeNs};
+use metadata::types::{Attr, BlobId, InodeId, TimeNs};
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 
@@ -87,6 +87,8 @@ pub(super) struct Uncommitted {
     pub entry: Entry,
     /// The inodes that it changes or creates.
     pub inodes: Vec<InodeId>,
+    /// The blobs that only this entry names. Emptied when it may have executed unnoticed.
+    pub blobs: Vec<BlobId>,
     position: Position,
     since: Duration,
     upload: Upload,
@@ -98,6 +100,8 @@ enum Upload {
     /// Also if it names none.
     Done,
     Running,
+    /// The bucket is full, and the upload is repeated.
+    Held,
     Failed(String),
 }
 
@@ -241,9 +245,10 @@ impl Journal {
         self.used_at = now;
         self.is_ending |= !leases.copy.has_numbers();
         let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX;
-        let waiting = self.uncommitted.front().filter(|oldest| oldest.upload == Upload::Running);
+        let waiting = self.uncommitted.front().filter(|oldest| matches!(oldest.upload, Upload::Running | Upload::Held));
         let trusted_since = waiting.map_or(leases.answered_at, |oldest| oldest.since.min(leases.answered_at));
-        let is_trusted = !leases.is_late && now.saturating_sub(trusted_since) <= TRUST;
+        let is_held = waiting.is_some_and(|oldest| oldest.upload == Upload::Held);
+        let is_trusted = !leases.is_late && !is_held && now.saturating_sub(trusted_since) <= TRUST;
         if self.is_ending || is_full || !is_current || !is_trusted {
             self.is_hurried = true;
             return Some(UpdateStep::Wait);
@@ -264,17 +269,41 @@ impl Journal {
             self.uncommitted_bytes += entry.op.len();
             self.origins.extend(caller.origin);
             let upload = if caller.is_uploading { Upload::Running } else { Upload::Done };
-            self.uncommitted.push_back(Uncommitted { entry, inodes, position, since: now, upload });
+            self.uncommitted.push_back(Uncommitted { entry, inodes, blobs: Vec::new(), position, since: now, upload });
         }
         Some(UpdateStep::Answer(outcome))
     }
 
-    /// Does nothing if the entry is not one of this journal.
+    /// The entry at `position`, if it is one of this journal and not committed.
+    fn entry_at(&mut self, position: Position) -> Option<&mut Uncommitted> {
+        let at = self.uncommitted.binary_search_by_key(&position, |entry| entry.position).ok()?;
+        self.uncommitted.get_mut(at)
+    }
+
     pub fn handle_upload(&mut self, position: Position, result: &Result<(), String>) {
-        if let Ok(at) = self.uncommitted.binary_search_by_key(&position, |entry| entry.position) {
-            self.uncommitted[at].upload = result.clone().map_or_else(Upload::Failed, |()| Upload::Done);
+        if let Some(entry) = self.entry_at(position) {
+            entry.upload = result.clone().map_or_else(Upload::Failed, |()| Upload::Done);
             self.is_ending |= result.is_err();
         }
+    }
+
+    pub fn handle_full_bucket(&mut self, position: Position) -> bool {
+        self.entry_at(position).map(|entry| entry.upload = Upload::Held).is_some()
+    }
+
+    pub fn waiting_for_room(&self) -> Option<Position> {
+        self.uncommitted.front().filter(|oldest| oldest.upload == Upload::Held).map(|oldest| oldest.position)
+    }
+
+    pub fn attach_blobs(&mut self, position: Position, blobs: &[BlobId]) {
+        if let Some(entry) = self.entry_at(position) {
+            entry.blobs = blobs.to_vec();
+        }
+    }
+
+    /// The first entries have left in a batch whose outcome is unknown.
+    fn keep_blobs(&mut self, entries: usize) {
+        self.uncommitted.iter_mut().take(entries).for_each(|entry| entry.blobs.clear());
     }
 
     fn upload_of(&self, at: usize) -> Option<&Upload> {
@@ -293,7 +322,8 @@ impl Journal {
         if self.sent.is_some() {
             return None;
         }
-        if let (Some(leases), Some(Upload::Running), true) = (&self.leases, self.upload_of(0), self.requests.is_empty())
+        if let (Some(leases), Some(Upload::Running | Upload::Held), true) =
+            (&self.leases, self.upload_of(0), self.requests.is_empty())
         {
             // However urgent it is, no entry can leave.
             return Some(leases.answered_at + HEARTBEAT);
@@ -319,7 +349,10 @@ impl Journal {
             self.uncommitted.iter().take(ENTRIES_MAX).take_while(fits).map(|next| next.entry.clone()).collect();
         let has_all = matches!(self.upload_of(entries.len()), None | Some(Upload::Failed(_)));
         self.is_hurried &= !has_all;
-        let requests = Some(std::mem::take(&mut self.requests)).filter(|_| !self.is_ending).unwrap_or_default();
+        let mut requests = Some(std::mem::take(&mut self.requests)).filter(|_| !self.is_ending).unwrap_or_default();
+        if self.waiting_for_room().is_some() {
+            requests = vec![LeaseRequest::RENEWAL];
+        }
         let (ends, epoch) = (self.is_ending && has_all, progress.stream(self.home).map(|(epoch, _)| epoch));
         self.sent = Some(Sent { at: now, entries: entries.len(), requests: requests.clone(), ends, epoch });
         Some(Batch { home: self.home, journal: self.id, begins: self.leases.is_none(), entries, requests, ends })
@@ -329,6 +362,9 @@ impl Journal {
         let Some(sent) = self.sent.take() else {
             return Answered { continuation: Continuation::Runs, refused: Vec::new(), is_recalled: false };
         };
+        if !matches!(reply, Ok(Ok(Done::Batch(_)))) {
+            self.keep_blobs(sent.entries);
+        }
         let (continuation, is_recalled) = match reply {
             Ok(Ok(Done::Batch(outcome))) => (self.apply(now, session, &sent, &outcome), outcome.is_recalled),
             Ok(other) => (Continuation::Ends(format!("the group has not understood a batch: {other:?}")), false),
@@ -380,7 +416,8 @@ impl Journal {
     }
 
     /// The entries that are not committed, and the origins of all entries.
-    pub fn into_uncommitted(self) -> (VecDeque<Uncommitted>, BTreeSet<Origin>) {
+    pub fn into_uncommitted(mut self) -> (VecDeque<Uncommitted>, BTreeSet<Origin>) {
+        self.keep_blobs(self.sent.as_ref().map_or(0, |sent| sent.entries));
         (self.uncommitted, self.origins)
     }
 }

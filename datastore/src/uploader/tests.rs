@@ -115,7 +115,7 @@ async fn abandoned_blobs_free_their_room_and_wake_those_who_wait() {
 #[test]
 fn runtime_that_shuts_down_fails_the_uploads() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let (uploader, _store, faults) = uploader(UploaderConfig::default());
+    let (uploader, _store, faults) = runtime.block_on(async { uploader(UploaderConfig::default()) });
     faults.always(Operation::Put, Some(Fault::Hang));
     let (blob, data) = blob(0, 1, 100);
     runtime.block_on(async {

@@ -1,6 +1,7 @@
 //! The mount's access to blobs, and conversions between the blob types of `metadata` and `datastore`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use datastore::{BlobRef, BlobStore, Region, Uploader, UploaderConfig};
 use metadata::copies::StoredBlob;
@@ -8,6 +9,9 @@ use metadata::types::{BlobId, BlobRange};
 
 use super::read::FailedFetches;
 use crate::config::ClientConfig;
+
+/// How often closed data are offered to a full bucket.
+pub(super) const ROOM_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads and uploads file data.
 pub(super) struct Blobs {
@@ -32,6 +36,13 @@ impl Blobs {
 
     pub(super) fn new_id(&self, writer: u64) -> datastore::BlobId {
         datastore::BlobId::new(self.store.local(), writer, self.next.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+/// Deletes blobs of this session that no update names.
+pub(super) fn abandon(uploader: &Uploader, unused: &[BlobId]) {
+    if !unused.is_empty() {
+        uploader.abandon(&unused.iter().copied().map(blob_id).collect::<Vec<_>>());
     }
 }
 

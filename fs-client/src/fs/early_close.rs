@@ -1,11 +1,16 @@
 //! With `durability=fsync`, `close` of a small leased file does not wait for its upload: the journal keeps the write
 //! back until the blob is in the bucket. A program that writes one file after the other then has many uploads under
-//! way.
+//! way. If the bucket is full, the entry and its blob stay until there is room.
 
+use std::sync::Weak;
+use std::time::Instant;
+
+use client_core::journal::Position;
+use datastore::{BlobId, Uploader};
 use metadata::outcome::Outcome;
 
 use super::Fs;
-use super::blobs::{Blobs, blob_id};
+use super::blobs::{Blobs, ROOM_POLL_INTERVAL, blob_id};
 use super::file::OpenFile;
 use super::write_state::Delivery;
 use crate::buffer::Data;
@@ -30,6 +35,7 @@ impl Fs {
             // Otherwise `close` can report the bucket's error, and nothing else is lost with the file.
             && !self.is_bucket_failing()
             && !blobs.store.is_local_away()
+            && !blobs.store.is_local_nearly_full()
     }
 
     /// Executes an update of a delivery. No group hears of it before its blobs are in the bucket.
@@ -39,26 +45,53 @@ impl Fs {
         };
         let mut ids: Vec<_> = delivery.blobs().into_iter().map(blob_id).collect();
         ids.retain(|id| blobs.uploader.pending(*id).is_some());
-        if ids.is_empty() {
-            return self.volume.settle(update).await;
-        }
-        let Some((outcome, position)) = journaling.append(update, true).await? else {
+        let Some((outcome, position)) = journaling.append(update, !ids.is_empty()).await? else {
+            if ids.is_empty() {
+                return journaling.settle_unjournaled(update).await;
+            }
             self.note_bucket(blobs.uploader.flush(&ids).await)?;
             return self.volume.settle(update).await;
         };
         if outcome.is_ok() {
-            let (fs, journaling, uploader) = (self.this.clone(), journaling.clone(), blobs.uploader.clone());
-            tokio::spawn(async move {
-                let uploaded = uploader.flush(&ids).await;
-                let result = uploaded.clone().map_err(|error| error.to_string());
-                if let Some(fs) = fs.upgrade() {
-                    let _ = fs.note_bucket(uploaded);
-                }
-                journaling.handle_upload(position, &result);
-                // Failed blobs would keep their room in the buffer.
-                uploader.abandon(&ids);
-            });
+            journaling.attach_blobs(position, &delivery.exclusive_blobs());
+            if !ids.is_empty() {
+                tokio::spawn(finish_upload(self.this.clone(), position, blobs.uploader.clone(), ids));
+            }
         }
         Ok(outcome)
+    }
+}
+
+/// Reports the end of an entry's upload to its journal. Once the bucket was full, the upload is repeated whatever its
+/// error is, because making room may take a restart of the store.
+async fn finish_upload(fs: Weak<Fs>, position: Position, uploader: Uploader, ids: Vec<BlobId>) {
+    let mut full = None;
+    loop {
+        let tried = Instant::now();
+        uploader.retry(&ids);
+        let uploaded = uploader.flush(&ids).await;
+        let Some(fs) = fs.upgrade() else { return };
+        let Some(journaling) = &fs.journaling else { return };
+        match &uploaded {
+            // The journal was lost, which says nothing about the bucket.
+            Err(datastore::Error::Abandoned { .. }) => {}
+            Err(_) if full.is_some() => {}
+            _ => _ = fs.note_bucket(uploaded.clone()),
+        }
+        if let Err(error @ datastore::Error::Full { .. }) = &uploaded
+            && full.replace(error.clone()).is_none()
+        {
+            tracing::warn!(%error, "a closed file is kept in memory; make room in the bucket before unmounting");
+        }
+        let held = full.clone().filter(|_| uploaded.is_err()).and_then(|full| journaling.hold(position, tried, full));
+        let Some(is_awaited) = held else {
+            journaling.handle_upload(position, &uploaded.as_ref().map_err(ToString::to_string).copied());
+            if uploaded.is_err() {
+                uploader.abandon(&ids);
+            }
+            return;
+        };
+        drop(fs);
+        let _ = tokio::time::timeout(ROOM_POLL_INTERVAL, is_awaited.notified()).await;
     }
 }

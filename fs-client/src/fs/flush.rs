@@ -10,6 +10,8 @@
 //! has answered so many later updates that it need not remember. Then a write at an offset is sent as a new update (it
 //! overwrites other clients' data as if it had come later), and appends count as lost.
 //!
+//! Blobs that no update has named, or only refused ones, are deleted when the file no longer needs them.
+//!
 //! Small appends that end up in blobs are not merged with the file's tail. An update that replaced the tail would have
 //! to name its offset, another append may move the tail meanwhile, and updates cannot be made conditional on it.
 //! Instead, all buffered appends go into one blob per flush.
@@ -21,11 +23,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use datastore::{BlobRef, Fallback};
 use metadata::op::{Change, FsOp, WriteAt};
-use metadata::outcome::OpError;
+use metadata::outcome::{OpError, Outcome};
 use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
 use tokio::task::JoinHandle;
 
-use super::blobs::{Blobs, blob_id, blob_range};
+use super::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon, blob_id, blob_range};
 use super::facts::Facts;
 use super::file::{ErrorRecipient, FileState, OpenFile};
 use super::write_state::{Delivery, Failure};
@@ -64,10 +66,25 @@ impl Fs {
     /// As [`Fs::flush`], for fsync or close of one of several handles: a loss is reported once to each.
     pub async fn flush_for(self: &Arc<Self>, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
         let flushed = self.write_back_for(file, known_asker()).await;
+        if flushed.is_err() && recipient.handle != ErrorRecipient::mount().handle {
+            self.with_state(file, FileState::note_failed_close);
+        }
         self.report_loss(file, &recipient).and(flushed)?;
         // With a journal, `close` promises nothing.
         let waits = self.journaling.is_none() && file.unsynced.lock().is_any();
         if waits { self.sync_copies(file).await } else { Ok(()) }
+    }
+
+    /// After a flush at a handle's release has failed with `errno`: if the bucket is full and no close(2) has said so,
+    /// as after writes through a mapping, waits until the data are sent. The caller keeps the handle open meanwhile.
+    pub async fn await_room(self: &Arc<Self>, file: &Arc<OpenFile>, errno: Errno) -> FsResult<()> {
+        let is_owed = || self.with_state(file, |state| state.has_unreported_data());
+        let mut flushed = Err(errno);
+        while is_lack_of_room(errno) && flushed.is_err() && is_owed() {
+            tokio::time::sleep(ROOM_POLL_INTERVAL).await;
+            flushed = self.write_back(file).await;
+        }
+        flushed
     }
 
     /// Fails if the handle has yet to hear of a loss of data.
@@ -117,11 +134,12 @@ impl Fs {
     /// Runs `change` on the locked write state. Blobs that it overwrites completely are abandoned, which frees their
     /// room in the uploader.
     pub(super) fn with_state<T>(&self, file: &OpenFile, change: impl FnOnce(&mut FileState) -> T) -> T {
-        let (result, overwritten) = file.with(&self.dirty_bytes, |state| {
+        let (result, unused) = file.with(&self.dirty_bytes, |state| {
             let result = change(state);
-            (result, state.buffered_writes_mut().map(WriteBuffer::take_overwritten).unwrap_or_default())
+            let overwritten = state.buffered_writes_mut().map(WriteBuffer::take_overwritten).unwrap_or_default();
+            (result, if overwritten.is_empty() { overwritten } else { state.take_unused_blobs() })
         });
-        self.abandon(overwritten);
+        self.abandon(unused);
         result
     }
 
@@ -139,19 +157,19 @@ impl Fs {
 
     /// Ends a flush that has sent nothing: discards its batch, or buffers it again.
     pub(super) fn cancel_flush(&self, file: &OpenFile, delivery: Delivery, discard: bool) {
-        if discard {
-            self.abandon(delivery.blobs());
-        }
         let result = if discard { Ok(()) } else { Err(Failure::Retry(Errno::EIO)) };
         let _ = self.finish_flush(file, delivery, result);
     }
 
-    fn abandon(&self, dropped: Vec<BlobId>) {
-        if let Some(blobs) = &self.blobs
-            && !dropped.is_empty()
-        {
-            let ids: Vec<_> = dropped.into_iter().map(blob_id).collect();
-            blobs.uploader.abandon(&ids);
+    /// Deletes blobs that the write state has found unused.
+    pub(super) fn abandon(&self, unused: Vec<BlobId>) {
+        self.blobs.iter().for_each(|blobs| abandon(&blobs.uploader, &unused));
+    }
+
+    /// Completes the deletions that would otherwise end with the process.
+    pub(super) async fn delete_unused_blobs(&self) {
+        if let Some(blobs) = &self.blobs {
+            blobs.uploader.delete_abandoned().await;
         }
     }
 
@@ -194,8 +212,12 @@ impl Fs {
             // An earlier flush has panicked. Its batch may not be committed, so no later fsync may succeed.
             return Err(Errno::EIO);
         }
-        let Some((update, delivery)) = self.with_state(file, |state| state.in_doubt()) else { return Ok(()) };
-        let result = match self.volume.settle(&update).await {
+        let Some((update, mut delivery)) = self.with_state(file, |state| state.in_doubt()) else { return Ok(()) };
+        let settled = self.volume.settle(&update).await;
+        if matches!(settled, Ok(Err(_))) {
+            self.with_state(file, |state| state.mark_rejected(&mut delivery));
+        }
+        let result = match settled {
             Ok(Ok(done)) => {
                 file.unsynced.lock().note(&update.op, &done);
                 self.end_draft(file);
@@ -242,7 +264,7 @@ impl Fs {
         match &self.blobs {
             Some(blobs) if self.may_close_early(blobs, file, delivery) => {
                 // The entry names its blobs before they are stored, so they cannot be diverted.
-                let submitted = self.pack(blobs, &mut delivery.segments, None).await;
+                let submitted = self.pack(blobs, file, &mut delivery.segments, None).await;
                 submitted.map_err(|error| Failure::Retry(log_errno(&Error::Data(error))))?;
             }
             _ => self.upload_new(file, delivery).await?,
@@ -298,7 +320,7 @@ impl Fs {
     async fn upload(&self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         let Some(blobs) = &self.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
         let uploaded = async {
-            self.pack(blobs, &mut delivery.segments, Some(self.fallback(file))).await?;
+            self.pack(blobs, file, &mut delivery.segments, Some(self.fallback(file))).await?;
             let ids: Vec<_> = delivery.blobs().into_iter().map(blob_id).collect();
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await?;
@@ -327,8 +349,7 @@ impl Fs {
 
     /// True if the latest upload failed for lack of space.
     pub(super) fn is_bucket_full(&self) -> bool {
-        let errno = Errno(self.bucket_errno.load(Ordering::Relaxed));
-        matches!(errno, Errno::ENOSPC | Errno::EDQUOT)
+        is_lack_of_room(Errno(self.bucket_errno.load(Ordering::Relaxed)))
     }
 
     /// Reads segments back from blobs that were garbage-collected, to upload them under new ids. The bytes are in the
@@ -367,7 +388,7 @@ impl Fs {
         &self,
         file: &OpenFile,
         changes: Vec<Change>,
-        delivery: &Delivery,
+        delivery: &mut Delivery,
         facts: &mut Facts,
     ) -> Result<CommitOutcome, Failure> {
         loop {
@@ -383,8 +404,12 @@ impl Fs {
                     self.write_op((file, node), changes.clone(), delivery).await.map_err(Failure::Retry)?
                 }
             }));
-            self.with_state(file, FileState::mark_sent);
-            match self.settle_write(&update, delivery).await {
+            self.with_state(file, |state| state.mark_sent(delivery));
+            let settled = self.settle_write(&update, delivery).await;
+            if has_no_effect(&settled, &update) {
+                self.with_state(file, |state| state.mark_rejected(delivery));
+            }
+            match settled {
                 Ok(Ok(done)) => {
                     file.unsynced.lock().note(&update.op, &done);
                     if draft.is_some() {
@@ -393,7 +418,6 @@ impl Fs {
                     return Ok(CommitOutcome::Done);
                 }
                 Ok(Err(error)) if draft.is_some() || matches!(error, OpError::Stale(_) | OpError::Moved { .. }) => {
-                    self.with_state(file, FileState::mark_rejected);
                     match &draft {
                         Some(draft) => self.place_draft(file, draft, error, facts).await?,
                         None => facts.learn(&self.table, error).await.map_err(Failure::Retry)?,
@@ -414,9 +438,20 @@ impl Fs {
     }
 
     /// Hands everything that is in memory to the uploader: long segments as they are, short ones together.
-    async fn pack(&self, blobs: &Blobs, segments: &mut [Segment], fallback: Option<Fallback>) -> datastore::Result<()> {
+    async fn pack(
+        &self,
+        blobs: &Blobs,
+        file: &OpenFile,
+        segments: &mut [Segment],
+        fallback: Option<Fallback>,
+    ) -> datastore::Result<()> {
         let writer = self.volume.session().0;
-        let submit = |bytes| blobs.uploader.submit_with(blobs.new_id(writer), bytes, fallback.clone());
+        let submit = |bytes| {
+            let submitted = blobs.uploader.submit_with(blobs.new_id(writer), bytes, fallback.clone());
+            async {
+                submitted.await.inspect(|blob| self.with_state(file, |state| state.note_upload(blob_range(blob).blob)))
+            }
+        };
         let mut packed: Vec<usize> = Vec::new();
         let mut pack: Vec<u8> = Vec::new();
         for at in 0..segments.len() {
@@ -462,6 +497,21 @@ impl Fs {
                 return Ok(facts);
             }
         }
+    }
+}
+
+fn is_lack_of_room(errno: Errno) -> bool {
+    matches!(errno, Errno::ENOSPC | Errno::EDQUOT)
+}
+
+/// True if the update was refused, or is known not to have reached any log.
+fn has_no_effect(settled: &Result<Outcome, Error>, update: &Update) -> bool {
+    match settled {
+        Ok(outcome) => outcome.is_err(),
+        Err(
+            Error::Timeout { .. } | Error::Unreachable { .. } | Error::AfterLoss | Error::Data(_) | Error::Posix(_),
+        ) => !update.is_uncertain(),
+        Err(_) => false,
     }
 }
 
@@ -516,3 +566,6 @@ fn blob_change(segment: &Segment) -> Option<Change> {
         Data::Memory(_) | Data::Frozen { .. } => None,
     }
 }
+
+#[cfg(test)]
+mod tests;

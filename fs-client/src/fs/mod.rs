@@ -140,9 +140,12 @@ impl Fs {
         let (alive, ended) = watch::channel(());
         let unlinked = Arc::new(Mutex::new(UnlinkedInodes::default()));
         let journaling = (config.durability == Durability::Fsync).then(|| {
-            // A file whose removal is lost can be opened again.
-            let unlinked = unlinked.clone();
-            Journaling::start(volume.clone(), config, move || *unlinked.lock() = UnlinkedInodes::default())
+            let (unlinked, uploader) = (unlinked.clone(), blobs.as_ref().map(|blobs| blobs.uploader.clone()));
+            Journaling::start(volume.clone(), config, move |loss| {
+                // A file whose removal is lost can be opened again.
+                *unlinked.lock() = UnlinkedInodes::default();
+                uploader.iter().for_each(|uploader| blobs::abandon(uploader, &loss.unused_blobs));
+            })
         });
         // A journal answers every create at once, so drafts would add nothing.
         let creation = if journaling.is_some() { Creation::Immediate } else { config.creation };
@@ -362,7 +365,8 @@ impl Fs {
     /// Flushes and ends the session; ends within the configured time.
     pub async fn close(self: &Arc<Self>) -> Result<()> {
         let flushed = self.flush_bounded().await;
-        let _ = tokio::time::timeout(self.timeouts.close, self.volume.close()).await;
+        let ended = async { tokio::join!(self.volume.close(), self.delete_unused_blobs()) };
+        let _ = tokio::time::timeout(self.timeouts.close, ended).await;
         flushed
     }
 }

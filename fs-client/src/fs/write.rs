@@ -140,18 +140,21 @@ impl Fs {
             };
             let id = blobs.new_id(self.volume.session().0);
             let submitted = blobs.uploader.submit_with(id, bytes, Some(self.fallback(file))).await;
-            let is_wanted = self.with_state(file, |state| match (&submitted, state.buffered_writes_mut()) {
-                (Ok(blob), Some(writes)) => writes.become_blob(chunk, blob_range(blob)),
-                (Err(_), Some(writes)) => {
-                    writes.thaw(chunk);
-                    true
-                }
-                // The file was closed meanwhile. Only a blob that the uploader has accepted must be abandoned.
-                (_, None) => submitted.is_err(),
+            let unused = self.with_state(file, |state| {
+                let blob = submitted.as_ref().map(blob_range);
+                blob.iter().for_each(|blob| state.note_upload(blob.blob));
+                let is_wanted = match (blob, state.buffered_writes_mut()) {
+                    (Ok(blob), Some(writes)) => writes.become_blob(chunk, blob),
+                    (Err(_), Some(writes)) => {
+                        writes.thaw(chunk);
+                        true
+                    }
+                    // The file was closed meanwhile.
+                    (_, None) => false,
+                };
+                if is_wanted { Vec::new() } else { state.take_unused_blobs() }
             });
-            if !is_wanted {
-                blobs.uploader.abandon(&[id]);
-            }
+            self.abandon(unused);
             // Success only means that the blob is queued, not that the bucket works.
             if submitted.is_err() {
                 self.note_bucket(submitted)?;

@@ -16,6 +16,7 @@
 //!
 //! * Writers go on during a flush. Their data lie over the flush's *batch*, which readers see until the flush ends.
 //! * A file holds writes at offsets or appends, never both: an append's offset is known only when it executes.
+//! * Every transition that can leave an uploaded blob unused returns it, to be deleted; see [`Uploads`].
 //! * The driver runs one flush at a time, finishes every flush that it begins (so in a task that is never cancelled),
 //!   and resolves an update in doubt before it begins another flush.
 
@@ -25,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client_core::pending::Update;
+use client_core::uploads::{Claim, Uploads};
 use metadata::op::{SetAttr, WriteAt};
 use metadata::types::{Attr, BlobId};
 
@@ -37,6 +39,9 @@ use crate::errno::Errno;
 pub struct WriteState<D> {
     phase: Phase,
     inode: Inode<D>,
+    uploads: Uploads,
+    /// A close(2) has failed since the latest write, so the writer knows that the data are not saved.
+    has_close_failed: bool,
     /// The latest loss of data.
     loss: Option<DataLoss>,
     /// An unprivileged writer wrote some of the buffered data: their flush must clear the set-id bits.
@@ -56,8 +61,8 @@ enum Phase {
     Buffering(Buffer),
     /// A flush is delivering the batch. `is_sent`: an update went out, so the metadata may have the batch.
     Flushing { layers: Layers, is_sent: bool },
-    /// `update` carries exactly the batch and got no answer. `kill_privileges` is as in the update.
-    InDoubt { layers: Layers, update: Arc<Update>, kill_privileges: bool },
+    /// `update` carries exactly the batch and got no answer. The other fields are as in its delivery.
+    InDoubt { layers: Layers, update: Arc<Update>, kill_privileges: bool, claim: Claim },
     /// `update` publishes a draft, carries no data and got no answer. Further appends wait until it is resolved.
     CreateInDoubt { buffer: Buffer, update: Arc<Update> },
     /// The last handle was closed during a flush. If the flush fails, its batch is discarded.
@@ -135,6 +140,8 @@ pub struct Delivery {
     pub kill_privileges: bool,
     /// How many of the first segments the latest update carries.
     pub sent: usize,
+    /// The latest update's claim.
+    claim: Claim,
 }
 
 /// How a flush failed.
@@ -164,6 +171,8 @@ impl<D> Default for WriteState<D> {
         WriteState {
             phase: Phase::Buffering(Buffer::Writes(WriteBuffer::default())),
             inode: Inode::Regular,
+            uploads: Uploads::default(),
+            has_close_failed: false,
             loss: None,
             kill_privileges: false,
             held: None,
@@ -187,6 +196,7 @@ impl<D> WriteState<D> {
         };
         if is_accepted {
             self.kill_privileges |= write.kill_privileges;
+            self.has_close_failed = false;
             if let Some(held) = &mut self.held {
                 held.mtime = None;
             }
@@ -229,16 +239,34 @@ impl<D> WriteState<D> {
         Some(delivery)
     }
 
+    /// The upload of a blob with this file's data has begun.
+    pub fn note_upload(&mut self, blob: BlobId) {
+        self.uploads.add(blob);
+    }
+
+    /// Takes the blobs that neither the metadata nor uncommitted data refer to.
+    #[must_use]
+    pub fn take_unused_blobs(&mut self) -> Vec<BlobId> {
+        // Only the flush knows the blobs of its delivery.
+        if self.is_flushing() {
+            return Vec::new();
+        }
+        let needed: Vec<BlobId> = self.write_layers().flat_map(WriteBuffer::blobs).collect();
+        self.uploads.take_unused(needed)
+    }
+
     /// The flush is about to send an update.
-    pub fn mark_sent(&mut self) {
+    pub fn mark_sent(&mut self, delivery: &mut Delivery) {
+        delivery.claim = self.uploads.claim(blobs_of(&delivery.segments[..delivery.sent]));
         self.version.0 += 1;
         if let Phase::Flushing { is_sent, .. } | Phase::Closing { is_sent, .. } = &mut self.phase {
             *is_sent = true;
         }
     }
 
-    /// The flush's update was rejected without effect, and the flush goes on.
-    pub fn mark_rejected(&mut self) {
+    /// The delivery's latest update has had no effect, and never will.
+    pub fn mark_rejected(&mut self, delivery: &mut Delivery) {
+        self.uploads.release(mem::take(&mut delivery.claim));
         if let Phase::Flushing { is_sent, .. } | Phase::Closing { is_sent, .. } = &mut self.phase {
             *is_sent = false;
         }
@@ -249,55 +277,49 @@ impl<D> WriteState<D> {
     #[must_use]
     pub fn finish_flush(&mut self, delivery: Delivery, result: Result<(), Failure>, now: Instant) -> Vec<BlobId> {
         self.version.0 += 1;
-        let Some(data) = self.take_data() else {
-            return if result.is_ok() { Vec::new() } else { delivery.blobs() };
-        };
+        let Some(data) = self.take_data() else { return self.take_unused_blobs() };
         if matches!(result, Err(Failure::Retry(_) | Failure::InDoubt(..))) {
             self.waiting_since.get_or_insert(now);
         } else if matches!(data, FileData::Layers(_)) {
             self.held = None;
         }
-        let (phase, unused) = match (result, data) {
-            (Ok(()), data) => (Phase::Buffering(data.into_buffer()), Vec::new()),
+        self.phase = match (result, data) {
+            (Ok(()), data) => Phase::Buffering(data.into_buffer()),
             (Err(Failure::Dropped(errno)), data) => {
                 self.note_loss(errno);
-                (Phase::Buffering(data.into_buffer()), delivery.blobs())
+                Phase::Buffering(data.into_buffer())
             }
-            (Err(Failure::Retry(_)), data) => {
-                let (buffer, unused) = self.restore(data, delivery);
-                (Phase::Buffering(buffer), unused)
-            }
+            (Err(Failure::Retry(_)), data) => Phase::Buffering(self.restore(data, delivery)),
             (Err(Failure::InDoubt(_, update)), FileData::Layers(mut layers)) if delivery.sent > 0 => {
-                let Delivery { mut segments, kill_privileges, sent, .. } = delivery;
+                let Delivery { mut segments, kill_privileges, sent, claim, .. } = delivery;
                 if let Layers::Writes { batch, newer } = &mut layers {
                     newer.restore(WriteBuffer::from_segments(segments.drain(sent..)));
                     *batch = WriteBuffer::from_segments(segments);
                 }
-                (Phase::InDoubt { layers, update, kill_privileges }, Vec::new())
+                Phase::InDoubt { layers, update, kill_privileges, claim }
             }
             (Err(Failure::InDoubt(_, update)), data) => {
-                let (buffer, unused) = self.restore(data, delivery);
-                (Phase::CreateInDoubt { buffer, update }, unused)
+                Phase::CreateInDoubt { buffer: self.restore(data, delivery), update }
             }
         };
-        self.phase = phase;
-        unused
+        self.take_unused_blobs()
     }
 
     /// The last handle is closed: discards all data but the batch of a running flush. Returns the blobs that nothing
     /// refers to any more.
     #[must_use]
     pub fn close(&mut self) -> Vec<BlobId> {
-        let mut unused = self.buffered_writes().map(WriteBuffer::blobs).unwrap_or_default();
-        if let Phase::InDoubt { layers: Layers::Writes { batch, .. }, .. } = &self.phase {
-            unused.extend(batch.blobs());
-        }
         self.phase = match mem::replace(&mut self.phase, Phase::Closed) {
             Phase::Flushing { layers, is_sent } => Phase::Closing { batch: layers.split().0, is_sent },
             closing @ Phase::Closing { .. } => closing,
             Phase::Buffering(_) | Phase::InDoubt { .. } | Phase::CreateInDoubt { .. } | Phase::Closed => Phase::Closed,
         };
-        unused
+        self.take_unused_blobs()
+    }
+
+    /// A close(2) reports that the buffered data could not be flushed.
+    pub fn note_failed_close(&mut self) {
+        self.has_close_failed = true;
     }
 
     /// A background flush has failed: the next one waits for a full period.
@@ -374,20 +396,18 @@ impl<D> WriteState<D> {
         }
     }
 
-    /// Puts undelivered data back below the newer ones. Also returns the blobs that nothing refers to any more.
-    fn restore(&mut self, data: FileData, delivery: Delivery) -> (Buffer, Vec<BlobId>) {
+    /// Puts undelivered data back below the newer ones.
+    fn restore(&mut self, data: FileData, delivery: Delivery) -> Buffer {
         self.kill_privileges |= delivery.kill_privileges;
         match data {
-            FileData::Buffer(buffer) => (buffer, Vec::new()),
+            FileData::Buffer(buffer) => buffer,
             FileData::Layers(Layers::Writes { mut newer, .. }) => {
                 // Not the batch: parts of it may be committed or uploaded by now.
                 newer.restore(WriteBuffer::from_segments(delivery.segments));
-                (Buffer::Writes(newer), Vec::new())
+                Buffer::Writes(newer)
             }
             // The next flush uploads both as one blob.
-            FileData::Layers(Layers::Appends { batch, newer }) => {
-                (Buffer::Appends([&batch[..], &newer].concat()), delivery.blobs())
-            }
+            FileData::Layers(Layers::Appends { batch, newer }) => Buffer::Appends([&batch[..], &newer].concat()),
         }
     }
 }
@@ -403,6 +423,11 @@ impl<D> WriteState<D> {
             }
             Phase::Closed => false,
         }
+    }
+
+    /// True if there are uncommitted data for which no close(2) has failed.
+    pub fn has_unreported_data(&self) -> bool {
+        self.is_dirty() && !self.has_close_failed
     }
 
     /// True if the file is dirty or a draft.
@@ -445,9 +470,9 @@ impl<D> WriteState<D> {
     /// The update in doubt and its data. The phase stays until [`WriteState::finish_flush`] brings the answer.
     pub fn in_doubt(&self) -> Option<(Arc<Update>, Delivery)> {
         match &self.phase {
-            Phase::InDoubt { layers, update, kill_privileges } => {
+            Phase::InDoubt { layers, update, kill_privileges, claim } => {
                 let delivery = layers.delivery(*kill_privileges);
-                Some((update.clone(), Delivery { sent: delivery.segments.len(), ..delivery }))
+                Some((update.clone(), Delivery { sent: delivery.segments.len(), claim: claim.clone(), ..delivery }))
             }
             Phase::CreateInDoubt { update, .. } => Some((update.clone(), Delivery::empty())),
             Phase::Buffering(_) | Phase::Flushing { .. } | Phase::Closing { .. } | Phase::Closed => None,
@@ -632,30 +657,41 @@ impl Layers {
                 (vec![Segment { offset: 0, len: batch.len() as u64, data }], WriteAt::End)
             }
         };
-        Delivery { segments, at, kill_privileges, sent: 0 }
+        Delivery { segments, at, kill_privileges, sent: 0, claim: Claim::default() }
     }
 }
 
 impl Delivery {
     /// The delivery that publishes a draft without data.
     pub fn empty() -> Delivery {
-        Delivery { segments: Vec::new(), at: WriteAt::Offsets, kill_privileges: false, sent: 0 }
+        Delivery {
+            segments: Vec::new(),
+            at: WriteAt::Offsets,
+            kill_privileges: false,
+            sent: 0,
+            claim: Claim::default(),
+        }
     }
 
     /// The blobs that the segments refer to, each once.
     pub fn blobs(&self) -> Vec<BlobId> {
-        let mut blobs: Vec<BlobId> = self
-            .segments
-            .iter()
-            .filter_map(|segment| match &segment.data {
-                Data::Blob(range) => Some(range.blob),
-                Data::Memory(_) | Data::Frozen { .. } => None,
-            })
-            .collect();
+        let mut blobs: Vec<BlobId> = blobs_of(&self.segments).collect();
         blobs.sort_unstable();
         blobs.dedup();
         blobs
     }
+
+    /// The blobs that no update but the latest names, now or later.
+    pub fn exclusive_blobs(&self) -> Vec<BlobId> {
+        self.claim.exclusive(blobs_of(&self.segments[self.sent..]))
+    }
+}
+
+fn blobs_of(segments: &[Segment]) -> impl Iterator<Item = BlobId> {
+    segments.iter().filter_map(|segment| match &segment.data {
+        Data::Blob(range) => Some(range.blob),
+        Data::Memory(_) | Data::Frozen { .. } => None,
+    })
 }
 
 impl Failure {

@@ -73,15 +73,19 @@ impl FuseFilesystem {
         let (fs, pages, closing) =
             (self.fs.clone(), self.pages.clone(), (!owners.is_empty()).then(|| self.fs.begin_lock_release(locked)));
         self.runtime.spawn(asked_by(req.pid(), async move {
-            if let Some(file) = file
-                && let Err(error) = fs.write_back(&file).await
-            {
-                tracing::error!(%ino, %error, "flush after close failed; data may be lost, check the file");
-            }
+            let failure = match file {
+                Some(file) => fs.write_back(&file).await.err().map(|error| (file, error)),
+                None => None,
+            };
             for owner in owners {
                 fs.unlock_closed(fs.node(ino), owner, fh.0).await;
             }
             drop(closing);
+            if let Some((file, error)) = failure
+                && let Err(error) = fs.await_room(&file, error).await
+            {
+                tracing::error!(%ino, %error, "flush after close failed; data may be lost, check the file");
+            }
             fs.close_handle(ino);
             pages.catch_up(&fs, ino);
         }));

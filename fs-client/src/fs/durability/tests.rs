@@ -244,17 +244,47 @@ fn a_failed_upload_loses_what_follows_it_and_later_files_hear_of_the_bucket_at_c
         pair.write_blob("original").await.unwrap();
         fs.sync_journals(None).await.unwrap();
         faults.next(Operation::Put, [Some(Fault::Hang)]);
-        faults.always(Operation::Put, Some(Fault::Full));
+        faults.always(Operation::Put, Some(Fault::Deny));
         pair.write_blob("compressed").await.unwrap();
         fs.remove(ROOT, &"original".into(), false).await.unwrap();
         assert_eq!(fs.sync_journals(None).await, Err(Errno::EIO));
         assert_eq!(pair.committed_size("compressed").await, Some(0));
         assert_eq!(pair.committed_size("original").await, Some(50_000));
-        assert_eq!(pair.write_blob("next").await, Err(Errno::ENOSPC));
+        assert_eq!(pair.write_blob("next").await, Err(Errno::EIO));
 
         faults.heal();
         pair.write_blob("again").await.unwrap();
         fs.sync_journals(None).await.unwrap();
         assert_eq!(pair.committed_size("again").await, Some(50_000));
+    });
+}
+
+#[test]
+fn a_full_bucket_refuses_later_changes_and_gets_what_was_closed_when_it_has_room() {
+    run_alone(async {
+        let (pair, faults) = pair_with_faults().await;
+        let fs = &pair.journaling;
+        pair.write_blob("original").await.unwrap();
+        fs.sync_journals(None).await.unwrap();
+        faults.always(Operation::Put, Some(Fault::Full));
+        let compressed = pair.write_blob("compressed").await.unwrap();
+        fs.remove(ROOT, &"original".into(), false).await.unwrap();
+        // The store is restarted with a larger disk.
+        for fault in [Fault::Full, Fault::Deny] {
+            faults.always(Operation::Put, Some(fault));
+            assert_eq!(fs.sync_journals(None).await, Err(Errno::ENOSPC));
+            assert_eq!(fs.remove(ROOT, &"compressed".into(), false).await, Err(Errno::ENOSPC));
+        }
+        assert_eq!(fs.read(compressed, 49_998, 10).await.unwrap(), [7, 7][..]);
+        assert_eq!(pair.committed_size("original").await, Some(50_000));
+        let release = metadata::op::FsOp::ReleaseOrphans { home: ROOT.home, inodes: Vec::new() };
+        assert!(fs.volume.update(release).await.is_ok(), "other mounts' removals would free nothing");
+
+        faults.heal();
+        while pair.committed_size("original").await.is_some() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert_eq!(pair.committed_size("compressed").await, Some(50_000));
+        assert_eq!(fs.sync_journals(None).await, Ok(()));
     });
 }

@@ -26,9 +26,20 @@ fn flushing(append: bool) -> (State, Delivery) {
     (state, delivery)
 }
 
-fn uploaded_and_sent(mut delivery: Delivery) -> Delivery {
+fn uploaded(state: &mut State, mut delivery: Delivery) -> Delivery {
+    state.note_upload(BLOB);
     delivery.segments[0].data = Data::Blob(BlobRange { blob: BLOB, blob_len: 3, crc32c: 0, start: 0 });
     Delivery { sent: 1, ..delivery }
+}
+
+/// Ends a flush whose update with [`BLOB`] is rejected, unless its result is success or no answer.
+fn send(state: &mut State, delivery: Delivery, result: Result<(), Failure>) -> Vec<BlobId> {
+    let mut delivery = uploaded(state, delivery);
+    state.mark_sent(&mut delivery);
+    if matches!(result, Err(Failure::Retry(_) | Failure::Dropped(_))) {
+        state.mark_rejected(&mut delivery);
+    }
+    finish(state, delivery, result)
 }
 
 fn finish(state: &mut State, delivery: Delivery, result: Result<(), Failure>) -> Vec<BlobId> {
@@ -82,7 +93,7 @@ fn newer_writes_win_over_the_batch_and_survive_every_result() {
 #[test]
 fn retried_writes_keep_their_blobs_and_still_clear_set_id_bits() {
     let (mut state, delivery) = flushing(false);
-    assert!(finish(&mut state, uploaded_and_sent(delivery), retry()).is_empty());
+    assert!(send(&mut state, delivery, retry()).is_empty());
     let again = state.begin_flush().unwrap();
     assert_eq!((again.blobs(), again.kill_privileges), (vec![BLOB], true));
 }
@@ -91,18 +102,18 @@ fn retried_writes_keep_their_blobs_and_still_clear_set_id_bits() {
 fn retried_appends_come_before_newer_ones_and_give_up_their_blob() {
     let (mut state, delivery) = flushing(true);
     assert!(append(&mut state, b"new"));
-    assert_eq!(finish(&mut state, uploaded_and_sent(delivery), retry()), [BLOB]);
+    assert_eq!(send(&mut state, delivery, retry()), [BLOB]);
     assert_eq!(state.buffered_appends(), b"oldnew");
     assert_eq!(state.size(10), 16);
 }
 
 #[test]
 fn appends_are_not_shown_to_readers_while_the_metadata_may_have_them() {
-    let (mut state, _) = flushing(true);
+    let (mut state, mut delivery) = flushing(true);
     let before = state.version();
-    state.mark_sent();
+    state.mark_sent(&mut delivery);
     assert!(state.waiting_appends().is_none() && state.version() != before);
-    state.mark_rejected();
+    state.mark_rejected(&mut delivery);
     assert_eq!(state.waiting_appends().unwrap(), "old");
 }
 
@@ -110,7 +121,7 @@ fn appends_are_not_shown_to_readers_while_the_metadata_may_have_them() {
 fn appends_in_doubt_count_as_memory_and_are_not_flushed_twice() {
     let (mut state, delivery) = flushing(true);
     assert_eq!(state.memory_bytes(), 0);
-    assert!(finish(&mut state, uploaded_and_sent(delivery), no_answer()).is_empty());
+    assert!(send(&mut state, delivery, no_answer()).is_empty());
     assert_eq!((state.memory_bytes(), state.waiting_appends()), (3, None));
     assert!(append(&mut state, b"new"));
     for result in [no_answer(), Ok(())] {
@@ -158,7 +169,7 @@ fn unanswered_create_makes_an_empty_file_dirty() {
 #[test]
 fn loss_is_reported_once_to_each_handle_that_was_open() {
     let (mut state, delivery) = flushing(false);
-    assert_eq!(finish(&mut state, uploaded_and_sent(delivery), Err(Failure::Dropped(Errno::ENOSPC))), [BLOB]);
+    assert_eq!(send(&mut state, delivery, Err(Failure::Dropped(Errno::ENOSPC))), [BLOB]);
     assert!(!state.is_dirty() && state.needs_flush());
     let reports = [(1, 3), (1, 3), (3, 4), (2, 4)].map(|(handle, next)| state.report_loss(handle, next));
     assert_eq!(reports, [Some(Errno::ENOSPC), None, None, Some(Errno::ENOSPC)]);
@@ -166,22 +177,22 @@ fn loss_is_reported_once_to_each_handle_that_was_open() {
 }
 
 #[test]
-fn flush_that_outlives_the_last_handle_gives_up_its_blobs_only_if_it_fails() {
-    for (result, unused) in [(Ok(()), vec![]), (retry(), vec![BLOB]), (no_answer(), vec![BLOB])] {
+fn flush_that_outlives_the_last_handle_gives_up_its_blobs_only_if_it_is_rejected() {
+    for (result, unused) in [(Ok(()), vec![]), (retry(), vec![BLOB]), (no_answer(), vec![])] {
         let (mut state, delivery) = flushing(false);
         assert!(write(&mut state, 3, b"new") && state.close().is_empty() && !write(&mut state, 0, b"w"));
         assert_eq!(content(&state), "old");
-        assert_eq!(finish(&mut state, uploaded_and_sent(delivery), result), unused);
+        assert_eq!(send(&mut state, delivery, result), unused);
         assert!(state.is_closed() && !state.needs_flush());
     }
 }
 
 #[test]
-fn close_gives_up_buffered_blobs_and_those_in_doubt() {
-    for result in [retry(), no_answer()] {
+fn close_gives_up_buffered_blobs_but_none_in_doubt() {
+    for (result, unused) in [(retry(), vec![BLOB]), (no_answer(), vec![])] {
         let (mut state, delivery) = flushing(false);
-        finish(&mut state, uploaded_and_sent(delivery), result);
-        assert_eq!(state.close(), [BLOB]);
+        send(&mut state, delivery, result);
+        assert_eq!(state.close(), unused);
         assert!(!state.is_dirty() && state.in_doubt().is_none());
     }
 }
