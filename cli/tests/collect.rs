@@ -5,7 +5,7 @@ mod common;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 use common::cluster::{Cluster, Options, Part, REGIONS, eventually};
@@ -132,8 +132,16 @@ fn stray(cluster: &Cluster, region: &str, sequence: u64, age: Duration) -> PathB
 }
 
 #[test]
-fn sweep_deletes_old_strays_and_neither_young_ones_nor_what_is_in_use() {
-    let cluster = Cluster::with(Options::default(), &[("sweep_rate", "100000"), ("stray", "\"1h\"")]);
+fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_nor_what_is_in_use() {
+    let cluster = Cluster::with(Options::wan("none"), &[("stray", "\"5m\"")]);
+    // One region has no node, and the only node of another is down.
+    for region in ["bare", "dark"] {
+        let bucket = format!("{{ url = {:?}, create = true }}", cluster.data().join("buckets").join(region));
+        cluster.globalfs_ok(&["region", "add", region, "--bucket", &bucket, "--no-follow"]);
+    }
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    cluster.globalfs_ok(&["node", "add", "dark-1", "--region", "dark", "--address", &address]);
     let mut random = Random::new(8);
     let (used, content) = (cluster.path("us", "us/used"), random.bytes(BLOB));
     fs::write(&used, &content).unwrap();
@@ -141,15 +149,11 @@ fn sweep_deletes_old_strays_and_neither_young_ones_nor_what_is_in_use() {
         let ago = SystemTime::now() - Duration::from_secs(86_400);
         fs::File::options().write(true).open(&blob).unwrap().set_modified(ago).unwrap();
     }
-    let old = stray(&cluster, "us", 5, Duration::from_secs(7200));
-    let young = stray(&cluster, "us", 6, Duration::from_secs(60));
-    let started = Instant::now();
-    let gone = |path: &Path| !path.exists();
-    while !gone(&old) {
-        assert!(started.elapsed() < Duration::from_secs(150), "the stray is still there");
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    assert!(!gone(&young));
+    let young = stray(&cluster, "us", 9, Duration::ZERO);
+    let old = [("us", 5), ("bare", 6), ("dark", 7)]
+        .map(|(region, at)| stray(&cluster, region, at, Duration::from_secs(7200)));
+    eventually(Duration::from_secs(150), "the sweeps", || old.iter().all(|path| !path.exists()).then_some(()));
+    assert!(young.exists());
     assert!(fs::read(cluster.seen("ap", &used)).unwrap() == content);
 }
 

@@ -1,19 +1,19 @@
-//! Garbage collection of blobs. A node deletes the blobs that its groups list as garbage. If configured, it also sweeps
-//! its region's bucket for strays: blobs that were uploaded and never referenced.
+//! Garbage collection of blobs. A node deletes the blobs that its groups list as garbage. It also sweeps buckets for
+//! blobs that were never referenced (`sweep.rs`).
 //!
 //! The safety rule is in `metadata`, where `Collected` is executed: all groups first promise never to add a first
 //! reference to the blob, and are then queried twice.
 
+mod sweep;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use datastore::{BlobRef, BlobStore, ListedObject, Region};
+use datastore::{BlobRef, BlobStore, Region};
 use fs_client::{Client, SessionResume};
-use futures::StreamExt;
 use metadata::copies::StoredBlob;
 use metadata::op::FsOp;
 use metadata::read::{ReadAnswer, ReadOp};
@@ -26,8 +26,8 @@ use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
+pub use self::sweep::Sweep;
 use super::client::{self, ClientOptions};
-use super::node;
 use crate::config::topology::Topology;
 use crate::config::{self, Cluster, Node};
 use crate::exit::{Exit, Failure, Result};
@@ -36,11 +36,6 @@ use crate::exit::{Exit, Failure, Result};
 const DEADLINE: Duration = Duration::from_secs(15);
 /// A node that takes longer to report counts as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Objects that the sweep checks in one batch.
-const SWEEP_BATCH: usize = 256;
-/// Pause after a full sweep and after a failure.
-const SWEEP_PAUSE: Duration = Duration::from_secs(60);
-const SHARDS: u16 = 256;
 const INTERVAL: std::ops::RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(20);
 
 /// The collector's interval, grace period and rate limit.
@@ -257,8 +252,8 @@ struct Freed {
 impl<'a> Groups<'a> {
     /// Includes groups that are missing from this configuration: their files may reference any blob.
     async fn of(client: &'a Client, cluster: &'a Cluster) -> Groups<'a> {
-        let asked = cluster.nodes.iter().map(|node| client.node_directory(node.id));
-        let reported = futures::future::join_all(asked).await.into_iter().flatten();
+        let asked = cluster.nodes.iter().map(|node| timeout(STATUS_TIMEOUT, client.node_directory(node.id)));
+        let reported = futures::future::join_all(asked).await.into_iter().flatten().flatten();
         let reported = reported.flat_map(|directory| directory.groups).map(|known| known.group);
         let all = reported.chain(cluster.groups.iter().map(|group| group.id));
         let deleted = &cluster.deleted_groups[..];
@@ -363,103 +358,6 @@ impl<'a> Groups<'a> {
             Ok(_) => Ok(()),
             Err(error) => Err(Failure::new(Exit::Failed, format!("group {home} answered {error:?}"))),
         }
-    }
-}
-
-/// Scans a region's bucket for strays, repeatedly and at a bounded rate. Resumes after a restart.
-pub struct Sweep {
-    deleter: Arc<Deleter>,
-    region: Region,
-    rate: u32,
-    age: Duration,
-    /// The file that holds the next shard's number.
-    progress: PathBuf,
-}
-
-impl Sweep {
-    /// The first configured node of each region sweeps. `None` for other nodes, or if sweeping is off.
-    pub fn of(cluster: &Cluster, node: &Node, deleter: &Arc<Deleter>, data: &std::path::Path) -> Option<Sweep> {
-        let first = cluster.nodes.iter().find(|other| other.region == node.region)?;
-        (first.name == node.name && cluster.limits.sweep_rate > 0).then(|| Sweep {
-            deleter: deleter.clone(),
-            region: Region(cluster.region_number(&node.region)),
-            rate: cluster.limits.sweep_rate,
-            age: cluster.timeouts.stray,
-            progress: data.join("sweep"),
-        })
-    }
-
-    /// Sweeps until the runtime stops.
-    pub async fn run(self) {
-        loop {
-            let from = fs::read_to_string(&self.progress).ok().and_then(|text| text.trim().parse().ok());
-            for shard in from.filter(|shard| *shard < SHARDS).unwrap_or(0)..SHARDS {
-                while let Err(failure) = self.sweep_shard(shard as u8).await {
-                    tracing::info!(shard, why = failure.message(), "sweeping the bucket failed; retrying later");
-                    tokio::time::sleep(SWEEP_PAUSE).await;
-                }
-                if let Err(error) = fs::write(&self.progress, (shard + 1).to_string()) {
-                    tracing::warn!(
-                        %error,
-                        path = %self.progress.display(),
-                        "cannot save the sweep's position; check the disk"
-                    );
-                }
-            }
-            if let Err(error) = fs::write(&self.progress, "0") {
-                tracing::warn!(
-                    %error,
-                    path = %self.progress.display(),
-                    "cannot save the sweep's position; check the disk"
-                );
-            }
-            tokio::time::sleep(SWEEP_PAUSE).await;
-        }
-    }
-
-    async fn sweep_shard(&self, shard: u8) -> Result {
-        let deleter = &self.deleter;
-        let wan = node::wan(&deleter.cluster)?;
-        let store = deleter.store(&deleter.cluster, wan)?;
-        let mut listing = store.list(self.region, Some(shard));
-        let (mut old, mut looked_at) = (Vec::new(), 0_u32);
-        while let Some(listed) = listing.next().await {
-            looked_at += 1;
-            match listed.map_err(|error| Failure::new(Exit::Failed, error.to_string()))? {
-                ListedObject::Blob { id, modified, .. } if self.is_old(modified) => {
-                    old.push(blob_id(id));
-                }
-                ListedObject::Blob { .. } => {}
-                ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
-            }
-            if old.len() == SWEEP_BATCH {
-                self.delete(std::mem::take(&mut old)).await?;
-            }
-            if looked_at.is_multiple_of(SWEEP_BATCH as u32) {
-                tokio::time::sleep(Duration::from_secs(1) * SWEEP_BATCH as u32 / self.rate).await;
-            }
-        }
-        self.delete(old).await?;
-        // Even an empty shard costs one request.
-        let rest = (looked_at % SWEEP_BATCH as u32).max(1);
-        tokio::time::sleep(Duration::from_secs(1) * rest / self.rate).await;
-        Ok(())
-    }
-
-    fn is_old(&self, modified: SystemTime) -> bool {
-        modified.elapsed().is_ok_and(|age| age >= self.age)
-    }
-
-    async fn delete(&self, blobs: Vec<BlobId>) -> Result {
-        if blobs.is_empty() {
-            return Ok(());
-        }
-        let Outcome { gone, problem, .. } = self.deleter.delete_free(None, &blobs).await?;
-        if !gone.is_empty() {
-            self.deleter.strays.fetch_add(gone.len() as u64, Ordering::Relaxed);
-            tracing::info!(count = gone.len(), "the sweep deleted blobs that were never referenced");
-        }
-        problem.map_or(Ok(()), |problem| Err(Failure::new(Exit::Failed, problem)))
     }
 }
 

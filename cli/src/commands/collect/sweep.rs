@@ -1,0 +1,153 @@
+//! The sweep: finds and deletes strays, the blobs that a mount has uploaded and that no update has named.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use datastore::{BlobStore, ListedObject, Region};
+use futures::StreamExt;
+use futures::future::join_all;
+use metadata::types::BlobId;
+use tokio::time::{sleep, timeout};
+
+use super::{Deleter, Outcome, STATUS_TIMEOUT, blob_id};
+use crate::commands::{client, node};
+use crate::config::{self, Cluster, Node};
+use crate::exit::{Exit, Failure, OrExit, Result};
+
+/// Objects that are checked in one batch.
+const BATCH: u32 = 256;
+/// The pause between passes is `timeouts.stray` divided by this. A pass costs at least one request per shard.
+const PASSES_PER_STRAY_AGE: u32 = 60;
+/// The longest pause before the first pass, and between two checks of whose turn it is during a pass.
+const TURN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Scans buckets repeatedly and at a bounded rate. Resumes after a restart.
+pub struct Sweep {
+    deleter: Arc<Deleter>,
+    node: Node,
+    rate: u32,
+    age: Duration,
+    /// The node's data folder.
+    data: PathBuf,
+}
+
+impl Sweep {
+    /// `None` if sweeping is off.
+    pub fn of(cluster: &Cluster, node: &Node, deleter: &Arc<Deleter>, data: &Path) -> Option<Sweep> {
+        let (rate, age) = (cluster.limits.sweep_rate, cluster.timeouts.stray);
+        (rate > 0).then(|| Sweep { deleter: deleter.clone(), node: node.clone(), rate, age, data: data.into() })
+    }
+
+    /// Sweeps until the runtime stops.
+    pub async fn run(self) {
+        let pause = self.age / PASSES_PER_STRAY_AGE;
+        // The other nodes may be starting too.
+        sleep(pause.min(TURN_INTERVAL)).await;
+        loop {
+            let cluster = &self.deleter.present();
+            let has_own_bucket =
+                |region: &&config::Region| cluster.sharing_bucket(region).first() == Some(&region.number);
+            let pass = async |region: &config::Region| {
+                if let Err(failure) = self.pass(cluster, region).await {
+                    let (region, problem) = (&region.name, failure.message());
+                    tracing::warn!(region, problem, "the sweep of a bucket is postponed; see `globalfs status`");
+                }
+            };
+            if super::pause(cluster).is_none() {
+                join_all(cluster.regions.iter().filter(has_own_bucket).map(pass)).await;
+            }
+            sleep(pause).await;
+        }
+    }
+
+    /// Sweeps the rest of a region's bucket, for as long as it is this node's turn.
+    async fn pass(&self, cluster: &Cluster, region: &config::Region) -> Result {
+        let is_own = region.name == self.node.region;
+        let position = self.data.join(if is_own { "sweep".into() } else { format!("sweep-{}", region.number) });
+        let first = fs::read_to_string(&position).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+        let mut checked: Option<Instant> = None;
+        for shard in first..=u8::MAX {
+            if checked.is_none_or(|checked| checked.elapsed() >= TURN_INTERVAL) {
+                if !self.has_turn(cluster, region).await? {
+                    return Ok(());
+                }
+                checked = Some(Instant::now());
+            }
+            let store = self.deleter.store(cluster, node::wan(cluster)?)?;
+            self.sweep_shard(&store, Region(region.number), shard).await?;
+            if let Err(error) = fs::write(&position, shard.wrapping_add(1).to_string()) {
+                tracing::warn!(%error, path = %position.display(), "cannot save the sweep's position; check the disk");
+            }
+        }
+        Ok(())
+    }
+
+    /// True if no node answers that comes before this one. Two nodes that both sweep only waste requests.
+    async fn has_turn(&self, cluster: &Cluster, region: &config::Region) -> Result<bool> {
+        let client = client::connect(cluster, &self.deleter.client_options)?;
+        let mut has_turn = true;
+        for node in sweepers(cluster, region).into_iter().take_while(|node| node.id != self.node.id) {
+            if let Ok(Ok(_)) = timeout(STATUS_TIMEOUT, client.node_directory(node.id)).await {
+                has_turn = false;
+                break;
+            }
+        }
+        if let Err(error) = client.close().await {
+            tracing::debug!(%error, "a sweep's client was not closed");
+        }
+        Ok(has_turn)
+    }
+
+    async fn sweep_shard(&self, store: &BlobStore, region: Region, shard: u8) -> Result {
+        let mut listing = store.list(region, Some(shard));
+        let (mut old, mut looked_at) = (Vec::new(), 0_u32);
+        while let Some(listed) = listing.next().await {
+            looked_at += 1;
+            match listed.or_exit(Exit::Failed)? {
+                ListedObject::Blob { id, modified, .. } if self.is_old(modified) => old.push(blob_id(id)),
+                ListedObject::Blob { .. } => {}
+                ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
+            }
+            if old.len() == BATCH as usize {
+                self.delete(store, region, std::mem::take(&mut old)).await?;
+            }
+            if looked_at.is_multiple_of(BATCH) {
+                sleep(Duration::from_secs(1) * BATCH / self.rate).await;
+            }
+        }
+        self.delete(store, region, old).await?;
+        // Even an empty shard costs one request.
+        sleep(Duration::from_secs(1) * (looked_at % BATCH).max(1) / self.rate).await;
+        Ok(())
+    }
+
+    fn is_old(&self, modified: SystemTime) -> bool {
+        modified.elapsed().is_ok_and(|age| age >= self.age)
+    }
+
+    async fn delete(&self, store: &BlobStore, region: Region, blobs: Vec<BlobId>) -> Result {
+        if blobs.is_empty() {
+            return Ok(());
+        }
+        // All blobs of another cluster would look like strays.
+        store.confirm(region).await.or_exit(Exit::Config)?;
+        let Outcome { gone, problem, .. } = self.deleter.delete_free(None, &blobs).await?;
+        if !gone.is_empty() {
+            self.deleter.strays.fetch_add(gone.len() as u64, Ordering::Relaxed);
+            tracing::info!(count = gone.len(), "the sweep deleted blobs that were never referenced");
+        }
+        problem.map_or(Ok(()), |problem| Err(Failure::new(Exit::Failed, problem)))
+    }
+}
+
+/// The nodes in the order in which they sweep a region's bucket: its own first, and last those of mirrors, whose
+/// credentials may only read elsewhere.
+fn sweepers<'a>(cluster: &'a Cluster, region: &config::Region) -> Vec<&'a Node> {
+    let is_mirror = |node: &Node| cluster.region(&node.region).is_ok_and(config::Region::is_read_only);
+    let mut nodes: Vec<&Node> = cluster.nodes.iter().collect();
+    nodes.sort_by_key(|node| (node.region != region.name, is_mirror(node)));
+    nodes
+}
