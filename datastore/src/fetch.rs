@@ -60,7 +60,7 @@ impl StoreInner {
 
     /// False if prefetching the blob would evict an unread one from memory.
     pub(crate) fn has_room(&self, blob: &BlobRef) -> bool {
-        if self.cache.is_some() {
+        if self.cache.as_ref().is_some_and(|cache| !cache.is_failing()) {
             return true;
         }
         let flying: usize = self.flights.lock().keys().map(|blob| blob.len_bytes as usize).sum();
@@ -72,14 +72,9 @@ impl StoreInner {
     pub(crate) async fn cache_blob(&self, blob: &BlobRef, data: &Bytes, is_wanted: bool) {
         if let Some(cache) = self.cache.clone() {
             let (blob, data) = (*blob, data.clone());
-            match tokio::task::spawn_blocking(move || cache.insert(&blob, &data)).await {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => tracing::warn!(
-                    %blob,
-                    %error,
-                    "cannot write a blob to the disk cache, keeping it in memory; check the cache's disk"
-                ),
-                Err(_) => return,
+            let insert = move || cache.insert(&blob, &data).is_ok() && cache.contains(&blob);
+            if tokio::task::spawn_blocking(insert).await.unwrap_or(false) {
+                return;
             }
         }
         self.memory.lock().insert(*blob, data.clone(), self.limits.memory_bytes_max, is_wanted);
@@ -121,14 +116,19 @@ impl StoreInner {
             return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });
         };
         let started = Instant::now();
-        let data = match self.fetch_shared(blob).await {
+        let shared = self.fetch_shared(blob).await;
+        // A second copy among the cache nodes would push out another blob's only one.
+        let is_kept_by_peer = shared.is_some() && self.shared_cache.get().is_some_and(|cache| cache.has_this_process());
+        let data = match shared {
             Some(data) => data,
             None => self.fetch_from_buckets(blob, deadline).await?,
         };
         if let Some(backend) = self.backends.get(blob.id.origin) {
             backend.ahead.arrived(blob.len_bytes, started.elapsed());
         }
-        self.cache_blob(blob, &data, true).await;
+        if !is_kept_by_peer {
+            self.cache_blob(blob, &data, true).await;
+        }
         Ok(data)
     }
 

@@ -27,6 +27,9 @@ pub trait SharedCache: Send + Sync + 'static {
 
     /// As [`BlobStore::warm`]; `None` while the cache has no members.
     async fn warm(&self, blob: &BlobRef, action: Warm) -> Option<Result<bool, String>>;
+
+    /// True if this process is one of the cache's nodes.
+    fn has_this_process(&self) -> bool;
 }
 
 impl BlobStore {
@@ -49,11 +52,13 @@ impl BlobStore {
     /// As [`BlobStore::warm`], always on the local disk cache.
     pub async fn warm_here(&self, blob: &BlobRef, action: Warm) -> Result<bool, String> {
         let cache = self.cache().ok_or("there is neither a disk cache nor a cache node")?;
-        let was_there = cache.contains(blob);
+        let (checked, wanted) = (cache.clone(), *blob);
+        let was_there = tokio::task::spawn_blocking(move || checked.is_on_disk(&wanted));
+        let was_there = was_there.await.map_err(|error| error.to_string())?;
         match action {
             Warm::Load if !was_there => {
                 let data = self.get(blob, 0..blob.len_bytes).await.map_err(|error| error.to_string())?;
-                // It may have come from memory.
+                // It may have come from memory, or from another cache node.
                 if !cache.contains(blob) {
                     self.shared.cache_blob(blob, &data, false).await;
                 }
@@ -65,6 +70,48 @@ impl BlobStore {
                 Ok(was_there)
             }
             Warm::Load | Warm::Check => Ok(was_there),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::faulty::memory_bucket;
+    use crate::testing::blob;
+    use crate::{Cache, CacheConfig, Direct, Region, StoreLimits};
+
+    struct OneBlob {
+        data: Bytes,
+        has_this_process: bool,
+    }
+
+    #[async_trait]
+    impl SharedCache for OneBlob {
+        async fn get(&self, _: &BlobRef) -> Option<Bytes> {
+            Some(self.data.clone())
+        }
+
+        async fn warm(&self, _: &BlobRef, _: Warm) -> Option<Result<bool, String>> {
+            None
+        }
+
+        fn has_this_process(&self) -> bool {
+            self.has_this_process
+        }
+    }
+
+    #[tokio::test]
+    async fn a_mount_keeps_what_a_cache_node_has_sent_and_another_cache_node_does_not() {
+        for has_this_process in [false, true] {
+            let (folder, (blob, data)) = (tempfile::tempdir().unwrap(), blob(0, 1, 1000));
+            let (buckets, cache) = ([(Region(0), memory_bucket("b").0)], Cache::open(CacheConfig::new(folder.path())));
+            let store =
+                BlobStore::new(Region(0), buckets, cache.ok(), Arc::new(Direct), StoreLimits::default()).unwrap();
+            store.share_cache(Arc::new(OneBlob { data: data.clone(), has_this_process }));
+            assert_eq!(store.get(&blob, 0..1000).await.unwrap(), data);
+            assert_eq!(store.warm_here(&blob, Warm::Check).await, Ok(!has_this_process));
         }
     }
 }

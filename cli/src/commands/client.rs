@@ -1,5 +1,7 @@
 //! Builds clients and blob stores from the configuration, for mounts and tools.
 
+mod own_bucket;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +14,7 @@ use fs_client::{
 use net::wan::{Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Role};
 
+use self::own_bucket::OwnBucket;
 use super::node;
 use crate::config::{self, Cluster, Node, TOOL_CLIENT};
 use crate::exit::{Exit, Failure, OrExit, Result};
@@ -195,59 +198,64 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
 
 /// Opens a region's bucket and checks that it works and belongs to that region.
 pub async fn open_bucket(cluster: &Cluster, region: &config::Region) -> Result<Bucket> {
-    checked_bucket(cluster, region, false).await
-}
-
-async fn checked_bucket(cluster: &Cluster, region: &config::Region, only_reads: bool) -> Result<Bucket> {
-    let doing = || format!("bucket of region {:?} in {}", region.name, cluster.file.display());
-    let bucket = Bucket::configure(&region.bucket).or_exit_with(Exit::Config, doing)?;
-    let bucket = bucket.owned_by(cluster.owner_of_bucket(region)?);
-    let checked = if only_reads { bucket.check_readable().await } else { bucket.check().await };
-    checked.or_exit_with(Exit::Config, doing)?;
+    let (bucket, warnings) = own_bucket::open(cluster, region, false).await?;
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     Ok(bucket)
 }
 
-/// The blob store over all buckets. The client's own bucket must work now; the others may be unreachable.
-pub async fn store(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
-    let own = match checked_bucket(cluster, cluster.region(&client_options.region)?, client_options.is_mirror).await {
-        // A mirror that shares its source's bucket must mount while that is away, and read what its caches have.
-        Err(failure) if client_options.is_mirror && is_transient(&failure) => None,
-        own => Some(own?),
-    };
-    store_with(cluster, client_options, wan, own)
+/// A mount's blob store over all buckets, and warnings for its user. The mount's own bucket must work now, unless other
+/// regions have copies; the others may be unreachable.
+pub async fn store(
+    cluster: &Cluster,
+    client_options: &ClientOptions,
+    wan: Option<Arc<Wan>>,
+) -> Result<(BlobStore, Vec<String>)> {
+    let own = own_bucket::open_for_mount(cluster, client_options).await?;
+    let (store, warnings) = store_with(cluster, client_options, wan, Some(own))?;
+    if !store.knows(store.local()) {
+        own_bucket::add_when_usable(cluster, cluster.region(&client_options.region)?, &store)?;
+    }
+    Ok((store, warnings))
 }
 
-fn is_transient(failure: &Failure) -> bool {
-    failure.error.downcast_ref::<datastore::Error>().is_some_and(|error| error.class() == datastore::ErrorClass::Retry)
-}
-
-/// As [`store`], but checks no bucket.
+/// As [`store`], but checks no bucket, and logs the warnings.
 pub fn store_unchecked(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
-    store_with(cluster, client_options, wan, None)
+    let (store, warnings) = store_with(cluster, client_options, wan, None)?;
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    Ok(store)
 }
 
 fn store_with(
     cluster: &Cluster,
     client_options: &ClientOptions,
     wan: Option<Arc<Wan>>,
-    mut own: Option<Bucket>,
-) -> Result<BlobStore> {
-    let (mut buckets, mut unusable) = (Vec::new(), Vec::new());
+    mut own: Option<OwnBucket>,
+) -> Result<(BlobStore, Vec<String>)> {
+    let (mut buckets, mut unusable, mut warnings, mut outage) = (Vec::new(), Vec::new(), Vec::new(), None);
     for region in &cluster.regions {
-        let bucket = match own.take_if(|_| region.name == client_options.region) {
-            Some(own) => Ok(own),
-            None => configure(cluster, region)?,
-        };
-        match bucket {
-            Ok(bucket) => buckets.push((Region(region.number), bucket)),
-            Err(error) => {
-                tracing::warn!(
-                    region = region.name,
-                    %error,
-                    "bucket not usable from here; check its configuration and credentials"
-                );
-                unusable.push(Region(region.number));
+        let (name, number) = (&region.name, Region(region.number));
+        match own.take_if(|_| *name == client_options.region) {
+            Some(OwnBucket::Usable(bucket, found)) => {
+                buckets.push((number, bucket));
+                warnings.extend(found);
             }
+            Some(OwnBucket::Down(error)) => {
+                warnings.push(format!(
+                    "until the bucket of region {name:?} works again, only contents with a copy can be read, and only \
+                     those with a data policy written: {error}"
+                ));
+                outage = Some(error);
+            }
+            None => match configure(cluster, region)? {
+                Ok(bucket) => buckets.push((number, bucket)),
+                Err(error) => {
+                    warnings.push(format!(
+                        "the bucket of region {name:?} is not usable from here; check its configuration and \
+                         credentials: {error}"
+                    ));
+                    unusable.push(number);
+                }
+            },
         }
     }
     let cache = match &client_options.cache {
@@ -280,9 +288,9 @@ fn store_with(
         ..StoreLimits::default()
     };
     let local = Region(cluster.region_number(&client_options.region));
-    let store = BlobStore::new(local, buckets, cache, link, limits).or_exit(Exit::Config)?;
+    let store = BlobStore::with_outage((local, outage), buckets, cache, link, limits).or_exit(Exit::Config)?;
     unusable.into_iter().for_each(|region| store.note_unusable(region));
-    Ok(store)
+    Ok((store, warnings))
 }
 
 /// Replaces an "unavailable" failure with a hint about the network if no node has ever answered the client.
@@ -299,7 +307,9 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
 pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
     // A bucket that the file leaves open arrives later, with the topology.
     let is_chosen = |region: &&config::Region| region.bucket.url != BucketConfig::UNCHOSEN;
-    for region in cluster.regions.iter().filter(is_chosen).filter(|region| !store.knows(Region(region.number))) {
+    // The local bucket is missing only while it has not passed its checks.
+    let is_new = |region: &&config::Region| !store.knows(Region(region.number)) && region.number != store.local().0;
+    for region in cluster.regions.iter().filter(is_chosen).filter(is_new) {
         match configure(cluster, region) {
             Ok(Ok(bucket)) => {
                 store.add(Region(region.number), bucket);

@@ -2,7 +2,6 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -161,7 +160,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     // The process that serves must also know whether the region is a mirror.
     let present =
         if !is_in_file || args.foreground || args.detached { topology::current(file.clone()) } else { file.clone() };
-    let cluster = if is_in_file { file.clone() } else { present.clone() };
+    let cluster = if is_in_file && present.region(&region).is_err() { file.clone() } else { present.clone() };
     let own = present.region(&region).or_else(|_| cluster.region(&region))?;
     if own.lost.is_some() {
         return Err(Failure::new(
@@ -262,7 +261,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             };
             tokio::spawn(super::replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
         }
-        let (mount, store, ring) = tokio::select! {
+        let (mount, store, ring, mut warnings) = tokio::select! {
             started = start(&plan) => started?,
             signal = &mut ended => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
         };
@@ -270,7 +269,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         if detached {
             Parent::unbind()?;
         }
-        let mut warnings = [mount.warnings(), &mount_host::warnings()].concat();
+        warnings.extend([mount.warnings(), &mount_host::warnings()].concat());
         warnings.extend(log.warning());
         if let (None, None, Some((place, _))) =
             (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
@@ -379,14 +378,14 @@ impl Log {
     }
 }
 
-async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>)> {
+/// Also returns warnings about the buckets.
+async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>, Vec<String>)> {
     let certificates =
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
     let (endpoint, wan) = client::endpoint(&plan.cluster, &plan.client_options)?;
     certificates.follow(endpoint.clone())?;
-    let store = client::store(&plan.cluster, &plan.client_options, wan).await?;
-    let ring =
-        Ring::new(endpoint.clone(), Asker::Mount(RandomState::new().hash_one(std::process::id()).is_multiple_of(2)));
+    let (store, warnings) = client::store(&plan.cluster, &plan.client_options, wan).await?;
+    let ring = Ring::new(endpoint.clone(), Asker::Mount);
     store.share_cache(ring.clone());
     let config = MountConfig {
         client: client::client_config(&plan.cluster, &plan.client_options),
@@ -407,7 +406,7 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>)> {
         client::learn_regions(&cluster, &store);
         ring.follow(&cluster, &plan.client_options.region);
     }
-    Ok((mount, store, ring))
+    Ok((mount, store, ring, warnings))
 }
 
 /// The command that runs this program again as the mount's background process.

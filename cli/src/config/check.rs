@@ -68,6 +68,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         deleted_groups: Vec::new(),
         caches: Vec::new(),
         epoch: 0,
+        recorded_buckets: BTreeMap::new(),
         placements,
         volume: volume(source, raw.volume)?,
         tls: base.join(raw.tls.folder.unwrap_or_else(|| "tls".into())),

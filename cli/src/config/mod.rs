@@ -62,6 +62,8 @@ pub struct Cluster {
     pub caches: Vec<topology::CacheEntry>,
     /// The number of failovers so far.
     pub epoch: u64,
+    /// The topology's bucket of each region number, even where the file overrides it.
+    pub recorded_buckets: BTreeMap<u16, BucketConfig>,
     /// The directories that `up` and `place apply` create.
     pub placements: Vec<Placement>,
     /// The initial attributes of the root directory.
@@ -93,6 +95,13 @@ pub struct Region {
     pub is_closing: bool,
     /// Set from a failover until the region's return.
     pub lost: Option<topology::Lost>,
+}
+
+/// Where a bucket is: its URL or canonical path, and its endpoint.
+pub fn place_of(bucket: &BucketConfig) -> (String, Option<String>) {
+    let folder = fs::canonicalize(&bucket.url).ok().map(|folder| folder.display().to_string());
+    let url = folder.unwrap_or_else(|| bucket.url.clone());
+    (url.trim_end_matches('/').to_owned(), bucket.endpoint.clone())
 }
 
 /// What a region's mounts may do.
@@ -217,7 +226,7 @@ impl Default for Limits {
             inline: ByteSize(4 << 10),
             cache: ByteSize(1 << 30),
             collect_rate: 100,
-            sweep_rate: 0,
+            sweep_rate: 100,
             replicate: ByteSize(64 << 20),
         }
     }
@@ -324,13 +333,12 @@ impl Cluster {
 
     /// The numbers of the regions that have this region's bucket, its own included.
     pub fn sharing_bucket(&self, region: &Region) -> BTreeSet<u16> {
-        let place = |bucket: &BucketConfig| {
-            let folder = fs::canonicalize(&bucket.url).ok().map(|folder| folder.display().to_string());
-            let url = folder.unwrap_or_else(|| bucket.url.clone());
-            (url.trim_end_matches('/').to_owned(), bucket.endpoint.clone())
-        };
-        let here = place(&region.bucket);
-        let same = self.regions.iter().filter(|other| place(&other.bucket) == here);
+        // A mistake in the file must not make one region's bucket pass for another's.
+        let recorded = |region: &Region| self.recorded_buckets.get(&region.number).map(place_of);
+        let is_recorded_apart =
+            |other: &Region| recorded(other).zip(recorded(region)).is_some_and(|(one, two)| one != two);
+        let here = place_of(&region.bucket);
+        let same = self.regions.iter().filter(|other| place_of(&other.bucket) == here && !is_recorded_apart(other));
         same.map(|other| other.number).chain([region.number]).collect()
     }
 

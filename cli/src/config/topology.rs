@@ -285,7 +285,22 @@ impl Cluster {
         let placements = self.placements.iter().filter_map(placement).collect();
         let deleted_groups = deleted.into_iter().map(|group| group.id).collect();
         let (caches, epoch) = (topology.caches.clone(), topology.epoch);
-        Cluster { regions, removed_regions, nodes, removed, groups, deleted_groups, caches, epoch, placements, ..self }
+        let chosen = (0..).zip(&topology.regions).filter(|(_, entry)| entry.bucket.url != BucketConfig::UNCHOSEN);
+        let recorded_buckets =
+            chosen.filter_map(|(number, entry)| Some((number, located(&base, entry.bucket.clone()).ok()?))).collect();
+        Cluster {
+            regions,
+            removed_regions,
+            nodes,
+            removed,
+            groups,
+            deleted_groups,
+            caches,
+            epoch,
+            recorded_buckets,
+            placements,
+            ..self
+        }
     }
 }
 

@@ -44,6 +44,8 @@ fn cache_nodes_serve_what_was_warmed_and_a_killed_one_costs_no_read() {
         assert!(fs::read(mount.join(format!("us/set/{number}"))).unwrap() == *content, "no bucket has file {number}");
     }
     fs::rename(&aside, &blobs).unwrap();
+    let list = json(&cluster, "cache list").1;
+    assert_eq!((sum(&list, "blobs"), sum(&list, "misses")), (20, 0), "reading has made second copies: {list}");
     assert_eq!(warmup("--evict").1["evicted_bytes"], 20 * BLOB);
     assert_eq!((warmup("--check").0, sum(&json(&cluster, "cache list").1, "blobs")), (Some(5), 0));
 

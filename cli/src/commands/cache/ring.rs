@@ -1,9 +1,8 @@
 //! A region's cache nodes, as a mount or one of them uses them.
 //!
 //! Weighted rendezvous hashing ranks the *configured* nodes for each blob. A node that is down is passed over and keeps
-//! its rank, so its restart moves nothing. Half of the mounts ask the second node before the first, so that the readers
-//! of one file do not queue at one node. A node asks those ranked above it before a bucket, so the region fetches a
-//! blob once.
+//! its rank, so its restart moves nothing. A node asks those ranked above it before a bucket, and keeps nothing that
+//! they have, so the region fetches and stores a blob once. The blobs of one file spread over all nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,8 +27,8 @@ const REQUESTS_MAX: usize = 12;
 
 /// Who asks.
 pub enum Asker {
-    /// A mount, and whether it prefers the second node.
-    Mount(bool),
+    /// A mount.
+    Mount,
     /// The cache node of this name.
     Node(String),
 }
@@ -102,10 +101,8 @@ async fn ask_first(members: &[Arc<Member>], request: Request) -> Result<Reply, S
 impl SharedCache for Ring {
     async fn get(&self, blob: &BlobRef) -> Option<Bytes> {
         let mut members = self.ranked(blob.id);
-        match &self.asker {
-            Asker::Mount(true) if members.len() > 1 => members.swap(0, 1),
-            Asker::Mount(_) => {}
-            Asker::Node(own) => members.truncate(members.iter().position(|member| member.entry.name == *own)?),
+        if let Asker::Node(own) = &self.asker {
+            members.truncate(members.iter().position(|member| member.entry.name == *own)?);
         }
         match ask_first(&members, Request::Get(*blob)).await {
             Ok(Reply::Blob(data)) => Some(data),
@@ -129,6 +126,10 @@ impl SharedCache for Ring {
         // Any of them may have stood in for another.
         let replies = futures::future::join_all(members.chunks(1).map(|one| ask_first(one, request))).await;
         Some(replies.into_iter().try_fold(false, |any, reply| Ok(outcome(reply)? || any)))
+    }
+
+    fn has_this_process(&self) -> bool {
+        matches!(self.asker, Asker::Node(_))
     }
 }
 

@@ -1,0 +1,167 @@
+//! Opens the bucket that a process writes to: compares it with the topology's, and lets a mount start without it.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::Context;
+use datastore::{BlobStore, Bucket, BucketConfig, ErrorClass, Region};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use metadata::copies::CopyStatus;
+use tokio::time::timeout;
+
+use super::ClientOptions;
+use crate::config::{self, Cluster, place_of};
+use crate::exit::{Exit, Failure, OrExit, Result};
+
+/// A bucket that takes longer counts as down, where a mount can do without it.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Time between the checks of a bucket that is down.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A mount's bucket at its start.
+pub enum OwnBucket {
+    /// With warnings for the user.
+    Usable(Bucket, Vec<String>),
+    /// It is down for this reason, and other regions have copies.
+    Down(datastore::Error),
+}
+
+/// Checks that a region's bucket works and is the region's. Also returns warnings for the user.
+pub async fn open(cluster: &Cluster, region: &config::Region, may_be_full: bool) -> Result<(Bucket, Vec<String>)> {
+    let bucket = super::configure(cluster, region)?.or_exit_with(Exit::Config, || doing(cluster, region))?;
+    let mut warnings = Vec::from_iter(compare_with_topology(cluster, region, &bucket).await?);
+    warnings.extend(bucket.inspect(may_be_full).await.or_exit_with(Exit::Config, || doing(cluster, region))?);
+    Ok((bucket, warnings))
+}
+
+/// As [`open`], but a full bucket is usable, and one that is down is no failure if there are copies.
+pub async fn open_for_mount(cluster: &Cluster, client_options: &ClientOptions) -> Result<OwnBucket> {
+    let region = cluster.region(&client_options.region)?;
+    if client_options.is_mirror {
+        return open_for_mirror(cluster, region).await;
+    }
+    let mut opening = pin!(open(cluster, region, true));
+    let opened = match timeout(PATIENCE, &mut opening).await {
+        Ok(opened) => opened,
+        Err(_) if has_copies(cluster, client_options).await? => {
+            let reason = format!("no answer within {PATIENCE:?}");
+            return Ok(OwnBucket::Down(datastore::Error::Config { url: region.bucket.url.clone(), reason }));
+        }
+        Err(_) => opening.await,
+    };
+    match opened.as_ref().err().and_then(|failure| outage(cluster, region, failure)) {
+        Some(error) if has_copies(cluster, client_options).await? => Ok(OwnBucket::Down(error.clone())),
+        _ => opened.map(|(bucket, warnings)| OwnBucket::Usable(bucket, warnings)),
+    }
+}
+
+/// Adds the bucket to the store as soon as it passes the checks that it has missed at the start.
+pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobStore) -> Result {
+    let (cluster, region, store) = (cluster.clone(), region.clone(), store.clone());
+    let watch = move || async move {
+        let mut has_logged = false;
+        while !store.knows(Region(region.number)) {
+            match open(&cluster, &region, true).await {
+                Ok((bucket, warnings)) => {
+                    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                    tracing::info!(region = region.name, bucket = bucket.url(), "the region's bucket works again");
+                    store.add(Region(region.number), bucket);
+                }
+                Err(failure) if outage(&cluster, &region, &failure).is_some() => {}
+                Err(_) if std::mem::replace(&mut has_logged, true) => {}
+                Err(failure) => tracing::error!("{}", failure.message()),
+            }
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+    };
+    // A thread, because opening a folder blocks for as long as its server is away.
+    let runtime = tokio::runtime::Handle::current();
+    let spawned = std::thread::Builder::new().name("bucket".into()).spawn(move || runtime.block_on(watch()));
+    Ok(spawned.map(drop).context("watching the region's bucket")?)
+}
+
+/// A mirror that shares its source's bucket must mount while that is away, and read what its caches have.
+async fn open_for_mirror(cluster: &Cluster, region: &config::Region) -> Result<OwnBucket> {
+    let bucket = super::configure(cluster, region)?.or_exit_with(Exit::Config, || doing(cluster, region))?;
+    let warnings = match timeout(PATIENCE, bucket.check_readable()).await {
+        Ok(Ok(())) => Vec::new(),
+        Ok(Err(error)) if error.class() != ErrorClass::Retry => {
+            return Err(error).or_exit_with(Exit::Config, || doing(cluster, region));
+        }
+        Ok(Err(error)) => vec![error.to_string()],
+        Err(_) => vec![format!("bucket {} has not answered within {PATIENCE:?}; check its server", bucket.url())],
+    };
+    Ok(OwnBucket::Usable(bucket, warnings))
+}
+
+fn doing(cluster: &Cluster, region: &config::Region) -> String {
+    format!("bucket of region {:?} in {}", region.name, cluster.file.display())
+}
+
+/// The topology's bucket of the region, if this machine's file names another place.
+fn overridden<'a>(cluster: &'a Cluster, region: &config::Region) -> Option<&'a BucketConfig> {
+    // A command that gives the region a new bucket passes one that is in neither.
+    let is_of_file = cluster.region(&region.name).is_ok_and(|known| known.bucket == region.bucket);
+    let recorded = cluster.recorded_buckets.get(&region.number);
+    recorded.filter(|recorded| is_of_file && place_of(recorded) != place_of(&region.bucket))
+}
+
+/// A file may name the topology's bucket by another path or endpoint, so only their stamps tell whether it is the same.
+/// Fails if blobs would go where other machines do not look, and returns a warning if that cannot be ruled out.
+async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucket: &Bucket) -> Result<Option<String>> {
+    let Some(recorded) = overridden(cluster, region) else { return Ok(None) };
+    let owner = cluster.owner_of_bucket(region)?;
+    let examine = async {
+        let theirs = Bucket::configure(recorded)?.owned_by(owner);
+        if theirs.stamp().await?.is_none() {
+            theirs.check().await?;
+        }
+        Ok::<_, datastore::Error>((theirs.stamp().await?, theirs.has_blobs().await?))
+    };
+    let theirs = timeout(PATIENCE / 2, examine).await.ok().and_then(datastore::Result::ok);
+    let ours = bucket.stamp().await.or_exit_with(Exit::Config, || doing(cluster, region))?;
+    let (file, name) = (cluster.file.display(), &region.name);
+    let (here, there) = (describe(&region.bucket), describe(recorded));
+    let difference = format!("{file} gives region {name:?} the bucket {here}, but the cluster has {there}");
+    let remedy = format!("correct the file, or the cluster with `globalfs region set {name} --bucket`");
+    match (ours, theirs) {
+        (Some(ours), Some((Some(theirs), _))) if ours == theirs => Ok(None),
+        (Some(_), None | Some((None, _) | (_, false))) if bucket.check_readable().await.is_ok() => Ok(Some(format!(
+            "{difference}. If these are two buckets, other machines miss what is written here: {remedy}"
+        ))),
+        _ => Err(Failure::new(Exit::Config, format!("{difference}, where other machines would look: {remedy}"))),
+    }
+}
+
+fn describe(bucket: &BucketConfig) -> String {
+    bucket.endpoint.as_ref().map_or_else(|| bucket.url.clone(), |endpoint| format!("{} at {endpoint}", bucket.url))
+}
+
+/// The bucket's error, if it may pass without a change of the configuration.
+fn outage<'a>(cluster: &Cluster, region: &config::Region, failure: &'a Failure) -> Option<&'a datastore::Error> {
+    let error: &datastore::Error = failure.error.downcast_ref()?;
+    let is_folder = !region.bucket.url.contains("://") || region.bucket.url.starts_with("file:");
+    // Its disk is not mounted, unless the path is wrong.
+    let is_absent = matches!(error, datastore::Error::Config { .. } | datastore::Error::Absent { .. });
+    (error.class() == ErrorClass::Retry || is_folder && is_absent && overridden(cluster, region).is_none())
+        .then_some(error)
+}
+
+/// Whether any group copies blobs between this region and another.
+async fn has_copies(cluster: &Cluster, client_options: &ClientOptions) -> Result<bool> {
+    let own = cluster.region_number(&client_options.region);
+    let involves_own = |status: CopyStatus| {
+        // A file's own policy shows only in the directions that have had copies.
+        status.backlogs.iter().any(|(direction, _)| (direction.origin == own) != (direction.target == own))
+            || status.policy.is_some_and(|policy| policy.regions.iter().any(|region| *region != own))
+    };
+    let client = super::connect(cluster, client_options)?;
+    let asked: FuturesUnordered<_> = cluster.groups.iter().map(|group| client.copies(group.id)).collect();
+    let found = asked.any(|status| std::future::ready(status.ok().flatten().is_some_and(involves_own)));
+    let found = timeout(PATIENCE, found).await.unwrap_or(false);
+    if let Err(error) = client.close().await {
+        tracing::debug!(%error, "a client's sessions were not closed");
+    }
+    Ok(found)
+}
