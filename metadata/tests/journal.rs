@@ -145,6 +145,17 @@ fn a_holder_that_sends_batches_has_longer_but_not_for_ever() {
 }
 
 #[test]
+fn a_holder_that_waits_for_room_keeps_its_leases_until_it_falls_silent() {
+    let (mut cluster, dir) = cluster();
+    begin(&mut cluster, HOLDER, 1, &[dir]);
+    let renewal = Batch { requests: vec![LeaseRequest::RENEWAL], ..batch(1, &[]) };
+    assert_eq!(send(&mut cluster, HOLDER, renewal.clone()).end, None);
+    let renew = |cluster: &mut Cluster| _ = send(cluster, HOLDER, renewal.clone());
+    assert_eq!(recalls_until_free(&mut cluster, dir, 200 * MS, renew), 1000);
+    assert_eq!(recalls_until_free(&mut cluster, dir, 200 * MS, |_| {}), 10);
+}
+
+#[test]
 fn the_absence_of_the_group_revokes_nobody() {
     let (mut cluster, dir) = cluster();
     begin(&mut cluster, HOLDER, 1, &[dir]);

@@ -6,7 +6,7 @@
 use multicast::ids::SessionId;
 
 use crate::error::Error;
-use crate::journal::{Batch, BatchOutcome, Entry, JournalEnd, Numbers};
+use crate::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest, Numbers, RENEWAL_LEVEL};
 use crate::namespace::{Namespace, Surroundings};
 use crate::op::FsOp;
 use crate::outcome::{Errno, OpError, Outcome};
@@ -42,6 +42,9 @@ impl<S: StoreMut> Namespace<S> {
         }
         if let Some(recall) = &mut journal.recall {
             recall.since_batch = 0;
+            if self.level >= RENEWAL_LEVEL && batch.requests.contains(&LeaseRequest::RENEWAL) {
+                recall.in_all = 0;
+            }
             outcome.is_recalled = true;
         } else if !batch.ends {
             self.grant(now, (session, &mut journal), batch, around.locked, &mut outcome)?;
