@@ -1,5 +1,6 @@
 //! The `globalfs` command: the only place that reads configuration files, draws tables and starts processes.
 
+mod allocator;
 mod args;
 mod bench;
 mod commands;
@@ -24,9 +25,8 @@ use crate::output::tell;
 use args::Cli;
 use exit::{Exit, Failure};
 
-/// Most allocations are freed by another thread, which costs much more with the system allocator.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 /// mount(8) calls helpers by these names, according to the type that fstab has.
 const MOUNT_HELPERS: [&str; 2] = ["mount.globalfs", "mount.fuse.globalfs"];
