@@ -269,6 +269,8 @@ pub struct MountOptions {
     pub threads: usize,
     /// The kernel caches that are enabled.
     pub kernel_cache: KernelCache,
+    /// Memory for the inodes that the kernel knows; at the bound it is asked to forget unused ones. Default 64 MiB.
+    pub inode_bytes_max: usize,
 }
 
 /// The data that the kernel may cache until the mount invalidates them.
@@ -300,6 +302,7 @@ impl Default for MountOptions {
             synchronous: false,
             threads: 2,
             kernel_cache: KernelCache::default(),
+            inode_bytes_max: 64 << 20,
         }
     }
 }

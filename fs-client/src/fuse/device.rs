@@ -8,6 +8,8 @@ use rustix::io::{Errno, Result};
 const INVAL_INODE: i32 = 2;
 const INVAL_ENTRY: i32 = 3;
 const INC_EPOCH: i32 = 8;
+/// `FUSE_NOTIFY_PRUNE` (protocol 7.45, Linux 6.18).
+const PRUNE: i32 = 9;
 /// `FUSE_EXPIRE_ONLY`.
 const EXPIRE_ONLY: u32 = 1;
 const HEADER_BYTES: usize = 16;
@@ -51,6 +53,14 @@ impl Device {
     /// Invalidates all cached names, including those that are being looked up now.
     pub fn forget_names(&self) -> Result<()> {
         self.send(INC_EPOCH, &mut [0; HEADER_BYTES])
+    }
+
+    /// Makes the kernel forget those of these inodes that nothing uses. Waits for their eviction.
+    pub fn prune(&self, numbers: &[u64]) -> Result<()> {
+        let count = u32::try_from(numbers.len()).map_err(|_| Errno::TOOBIG)?;
+        let mut message = [&[0; HEADER_BYTES][..], &count.to_ne_bytes(), &[0; 12]].concat();
+        message.extend(numbers.iter().flat_map(|number| number.to_ne_bytes()));
+        self.send(PRUNE, &mut message)
     }
 
     fn send(&self, code: i32, message: &mut [u8]) -> Result<()> {

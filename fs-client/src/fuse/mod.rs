@@ -25,6 +25,7 @@ mod newest;
 mod notify;
 mod opening;
 mod pages;
+mod pruning;
 mod read_ahead;
 mod reading;
 mod timing;
@@ -275,6 +276,7 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
         }
     };
     let warnings = warnings(*missing.lock(), &fs);
+    pruning::start(&fs, Device::of(&session)?, options.inode_bytes_max)?;
     drop(fs);
     let notifier = session.notifier();
     let unmounter = session.unmount_callable();

@@ -19,6 +19,7 @@ mod cuts;
 mod mapped_ids;
 mod names;
 mod pages;
+mod pruning;
 
 use super::counts::RequestKind;
 use crate::config::{Consistency, Creation, KernelCache, MountOptions};
