@@ -30,6 +30,8 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
 /// mount(8) calls helpers by these names, according to the type that fstab has.
 const MOUNT_HELPERS: [&str; 2] = ["mount.globalfs", "mount.fuse.globalfs"];
+/// umount(8) calls its helper by the type in the mount table.
+const UMOUNT_HELPER: &str = "umount.fuse.globalfs";
 
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().collect();
@@ -40,6 +42,9 @@ fn main() -> ExitCode {
     let called_as = arguments.first().map(Path::new).and_then(Path::file_name);
     if called_as.is_some_and(|name| MOUNT_HELPERS.iter().any(|helper| name == *helper)) {
         return commands::mount::helper(&arguments[1..]);
+    }
+    if called_as.is_some_and(|name| name == UMOUNT_HELPER) {
+        return commands::umount::helper(&arguments);
     }
     let cli = match Cli::try_parse_from(&arguments) {
         Ok(cli) => cli,

@@ -1,4 +1,4 @@
-//! Reads the mount table and unmounts GlobalFS mounts.
+//! Reads the mount table, sends requests to the processes of GlobalFS mounts, and unmounts them.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,12 +8,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use rustix::mount::{UnmountFlags, unmount};
+use fs_client::{Control, unmount};
+use rustix::io::Errno;
+use rustix::mount::UnmountFlags;
+use rustix::process::{Gid, Uid};
 
 /// The type that the mount table shows.
 pub const FS_TYPE: &str = "fuse.globalfs";
 /// Most stacked mounts that are removed from one mount point.
 const STACKED_MAX: usize = 64;
+/// The kernel's limit for the value of an extended attribute.
+const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 /// One line of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,9 +33,43 @@ pub struct MountEntry {
     pub fs_type: String,
     /// Minor device number: FUSE's connection number.
     pub minor: u32,
+    /// The options of this mount point, such as `ro,nosuid`.
+    pub flags: String,
+    /// The user and group that have made a FUSE mount.
+    pub owner: Option<(u32, u32)>,
 }
 
 impl MountEntry {
+    /// Sends a request to the mount's process. Fails with `ETIMEDOUT` if that does not answer within `timeout`; the
+    /// unanswered request keeps the mount busy.
+    pub fn ask(&self, control: Control, timeout: Duration) -> Result<Vec<u8>, Errno> {
+        let (point, owner, attribute) = (self.point.clone(), self.owner, control.attribute());
+        let ask = move || {
+            let mut answer = vec![0; ANSWER_BYTES_MAX];
+            let mut read = || rustix::fs::lgetxattr(&point, &attribute, &mut answer[..]);
+            let length = match (read(), owner) {
+                // A mount with `only_me` refuses even root, who unmounts it at shutdown.
+                (Err(Errno::ACCESS), Some((user, group))) => {
+                    let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
+                    rustix::thread::set_thread_res_gid(group, group, group)?;
+                    rustix::thread::set_thread_res_uid(user, user, user)?;
+                    read()?
+                }
+                (length, _) => length?,
+            };
+            answer.truncate(length);
+            Ok(answer)
+        };
+        let (sender, answered) = std::sync::mpsc::channel();
+        std::thread::Builder::new().spawn(move || sender.send(ask())).map_err(|_| Errno::AGAIN)?;
+        answered.recv_timeout(timeout).unwrap_or(Err(Errno::TIMEDOUT))
+    }
+
+    /// True if both show the same running file system, as a bind mount and its source do.
+    pub fn is_same_mount(&self, other: &MountEntry) -> bool {
+        (self.minor, &self.fs_type, &self.source) == (other.minor, &other.fs_type, &other.source)
+    }
+
     /// Region and configuration of one of our mounts.
     pub fn origin(&self) -> Option<(String, PathBuf)> {
         if self.fs_type != FS_TYPE {
@@ -62,6 +101,12 @@ pub fn table() -> anyhow::Result<Vec<MountEntry>> {
 pub fn mounted_at(point: &Path) -> anyhow::Result<Option<MountEntry>> {
     let point = absolute(point);
     Ok(table()?.into_iter().rfind(|entry| entry.point == point))
+}
+
+/// As [`mounted_at`], and fails unless it is a GlobalFS mount.
+pub fn ours_at(point: &Path) -> anyhow::Result<MountEntry> {
+    let entry = mounted_at(point)?.filter(|entry| entry.fs_type == FS_TYPE);
+    entry.with_context(|| format!("no GlobalFS is mounted at {}", point.display()))
 }
 
 /// Our mount that holds a path: the one with the longest mount point.
@@ -98,31 +143,14 @@ fn detach_each(point: &Path, first: fn(&MountEntry)) -> anyhow::Result<usize> {
             break;
         }
         first(&entry);
-        match unmount(&entry.point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
+        match unmount(&entry.point, UnmountFlags::DETACH) {
             Ok(()) => detached += 1,
             // Another process has unmounted it.
-            Err(rustix::io::Errno::INVAL) => {}
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
             Err(error) => return Err(error).with_context(|| format!("unmount {}", entry.point.display())),
         }
     }
     Ok(detached)
-}
-
-/// Unmounts unless the mount is busy.
-pub fn detach_idle(entry: &MountEntry) -> io::Result<()> {
-    Ok(unmount(&entry.point, UnmountFlags::NOFOLLOW)?)
-}
-
-/// Waits until no GlobalFS mount is at this point. Returns false on timeout.
-pub fn wait_unmounted(point: &Path, timeout: Duration) -> anyhow::Result<bool> {
-    let until = Instant::now() + timeout;
-    while mounted_at(point)?.is_some_and(|entry| entry.fs_type == FS_TYPE) {
-        if Instant::now() >= until {
-            return Ok(false);
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Ok(true)
 }
 
 /// Locks the directory that a mount is about to cover. A process that still has work after the unmount keeps the
@@ -155,11 +183,15 @@ fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|&byte| byte == b' ');
     let device = std::str::from_utf8(fields.nth(2)?).ok()?;
     let (root, point) = (unescape(fields.next()?), unescape(fields.next()?));
+    let flags = String::from_utf8_lossy(fields.next()?).into_owned();
     let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
     let fs_type = String::from_utf8_lossy(rest.next()?).into_owned();
     let source = unescape(rest.next()?);
+    let options = String::from_utf8_lossy(rest.next()?);
+    let id = |key: &str| options.split(',').find_map(|option| option.strip_prefix(key)?.parse().ok());
+    let owner = id("user_id=").zip(id("group_id="));
     let minor = device.split_once(':')?.1.parse().ok()?;
-    Some(MountEntry { point: point.into(), root: root.into(), source, fs_type, minor })
+    Some(MountEntry { point: point.into(), root: root.into(), source, fs_type, minor, flags, owner })
 }
 
 /// The kernel writes blanks, tabs, newlines and backslashes as three octal digits.
@@ -203,10 +235,11 @@ mod tests {
 
     #[test]
     fn mountinfo_line_with_blanks_is_read() {
-        let line = br"36 35 0:57 / /mnt/a\040b rw,nosuid shared:1 - fuse.globalfs eu@/etc/x\040y.toml rw,user_id=0";
+        let line =
+            br"36 35 0:57 / /mnt/a\040b rw,nosuid shared:1 - fuse.globalfs eu@/etc/x\040y.toml rw,user_id=7,group_id=8";
         let entry = parse_line(line).unwrap();
         assert_eq!(entry.point, Path::new("/mnt/a b"));
-        assert_eq!(entry.minor, 57);
+        assert_eq!((entry.minor, entry.flags.as_str(), entry.owner), (57, "rw,nosuid", Some((7, 8))));
         assert_eq!(entry.origin().unwrap(), ("eu".into(), PathBuf::from("/etc/x y.toml")));
         assert!(parse_line(b"garbage").is_none());
     }
@@ -221,8 +254,7 @@ mod tests {
 
     #[test]
     fn volume_path_counts_from_the_mount() {
-        let entry =
-            MountEntry { point: "/".into(), root: "/".into(), source: "x".into(), fs_type: FS_TYPE.into(), minor: 1 };
+        let entry = parse_line(b"36 35 0:57 / / rw - fuse.globalfs eu@/c.toml rw").unwrap();
         assert_eq!(volume_path(&entry, Path::new("/usr/share")).unwrap(), "/usr/share");
         assert_eq!(volume_path(&entry, Path::new("/")).unwrap(), "/");
         let bound = parse_line(b"36 35 0:57 /volumes/a /usr rw - fuse.globalfs eu@/c.toml rw").unwrap();

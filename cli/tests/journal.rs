@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, missing_docs)]
 
 mod common;
+#[path = "journal/unmounts.rs"]
+mod unmounts;
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -21,7 +21,7 @@ mod losses;
 mod policy;
 mod running;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use metadata::footprint::key_inode;
@@ -49,6 +49,8 @@ pub struct Journals {
     losses: Losses,
     last_id: u64,
     next: Position,
+    /// See [`Journals::pause`].
+    paused_until: Duration,
     outdated: Vec<(GroupId, Key)>,
 }
 
@@ -100,8 +102,8 @@ impl Journals {
     /// No journal is running. One ends when its copy may have grown to `copy_bytes_max`.
     #[must_use]
     pub fn new(session: SessionId, copy_bytes_max: usize) -> Journals {
-        let (running, policy, losses, next, outdated) = Default::default();
-        Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next, outdated }
+        let (running, policy, losses, next, paused_until, outdated) = Default::default();
+        Journals { session, copy_bytes_max, running, policy, losses, last_id: 0, next, paused_until, outdated }
     }
 
     /// The position after all entries so far.
@@ -114,6 +116,23 @@ impl Journals {
     #[must_use]
     pub fn losses(&self) -> u64 {
         self.losses.count()
+    }
+
+    /// Accepts no entries before this time: every update is a command of its own.
+    pub fn pause(&mut self, until: Duration) {
+        self.paused_until = self.paused_until.max(until);
+    }
+
+    /// The inodes that uncommitted entries change.
+    #[must_use]
+    pub fn uncommitted_inodes(&self) -> BTreeSet<InodeId> {
+        self.running.values().flat_map(Journal::uncommitted_inodes).collect()
+    }
+
+    /// The inodes for which [`Journals::take_loss`] is true.
+    #[must_use]
+    pub fn lost_inodes(&self) -> BTreeSet<InodeId> {
+        self.losses.inodes().clone()
     }
 
     /// Decides on an update.
@@ -130,7 +149,7 @@ impl Journals {
         {
             return UpdateStep::Send;
         }
-        let home = op.journal_home().filter(|_| caller.may_journal);
+        let home = op.journal_home().filter(|_| caller.may_journal && now >= self.paused_until);
         if !self.commit_before(caller.after, |group, _| Some(group) != home) {
             return UpdateStep::Wait;
         }

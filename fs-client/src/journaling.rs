@@ -3,6 +3,7 @@
 
 mod full_bucket;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -76,6 +77,21 @@ impl Journaling {
         let is_lost =
             self.until_committed(group, |journals| journals.commit(position, ino).then(|| journals.take_loss(ino)));
         if is_lost.await? { Err(Errno::EIO.into()) } else { Ok(()) }
+    }
+
+    /// Answers no update early for so long.
+    pub fn pause(&self, duration: Duration) {
+        self.journals.lock().pause(now() + duration);
+    }
+
+    /// See [`Journals::uncommitted_inodes`].
+    pub fn uncommitted_inodes(&self) -> BTreeSet<InodeId> {
+        self.journals.lock().uncommitted_inodes()
+    }
+
+    /// See [`Journals::lost_inodes`].
+    pub fn lost_inodes(&self) -> BTreeSet<InodeId> {
+        self.journals.lock().lost_inodes()
     }
 
     /// True if a journal holds the inode, so that its next update is likely to be answered at once.

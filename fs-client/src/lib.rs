@@ -40,8 +40,9 @@ pub use config::{
 };
 pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};
-pub use fuse::SYNC_ATTRIBUTE;
+pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
+pub use fuse::{CommitReport, Control, SYNC_ATTRIBUTE};
 pub use mirror::OrphanHolder;
-pub use mount::{Mount, Observer, check_mountpoint};
+pub use mount::{Mount, Observer, check_mountpoint, unmount};
 pub use relocation::MoveProgress;
 pub use warmup::{WARMED_BYTES_MAX, Warmed};

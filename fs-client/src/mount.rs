@@ -3,8 +3,9 @@
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
@@ -14,10 +15,12 @@ use crate::activity::{AccessLog, MountReport};
 use crate::client::Client;
 use crate::config::{MountConfig, MountOptions};
 use crate::error::{Error, Result};
-use crate::fs::Fs;
+use crate::fs::{Fs, Uncommitted};
 use crate::fuse::{self, FuseSession, REQUEST_BYTES_MAX, Target};
 
 const DEVICE: &str = "/dev/fuse";
+/// The setuid program that mounts and unmounts for users other than root.
+const HELPER: &str = "fusermount3";
 /// The type that `mount` shows.
 const FS_TYPE: &str = "fuse.globalfs";
 /// After an orderly unmount the kernel lets go at once; after a lazy one when the last user is gone.
@@ -56,8 +59,6 @@ impl Observer {
 pub(crate) struct KernelMount {
     mountpoint: PathBuf,
     served: FuseSession,
-    /// Mounted by the setuid helper, which must also undo it.
-    by_helper: bool,
 }
 
 impl Mount {
@@ -93,19 +94,39 @@ impl Mount {
         &self.filesystem.served.warnings
     }
 
-    /// Waits until the kernel has let go of the mount: someone called `umount`, or [`Mount::unmount`] did.
+    /// Waits until the kernel has let go of the mount: someone called `umount`, or [`Mount::unmount`] did. Fails if the
+    /// connection was aborted instead, and detaches the dead mount that this leaves.
     pub async fn wait(&self) -> Result<()> {
         self.filesystem.wait().await;
-        Ok(())
+        let path = self.filesystem.mountpoint.clone();
+        // The check blocks if another mount has taken the place and does not answer. Unlike a blocking task, a thread
+        // does not keep the process from ending then.
+        let (sender, checked) = tokio::sync::oneshot::channel();
+        let check = move || _ = sender.send(clear_aborted(&path));
+        std::thread::Builder::new().spawn(check).map_err(Error::kernel("checking the mount point"))?;
+        match tokio::time::timeout(self.client.fs().commit_patience(), checked).await {
+            Ok(Ok(checked)) => checked,
+            _ => Ok(()),
+        }
     }
 
-    /// Flushes, unmounts (lazily if the mount is in use), closes the sessions; ends within the configured time.
+    /// Commits everything, and waits for that up to `wait`. No change is answered early until
+    /// [`crate::UNMOUNT_WINDOW`] after that. Safe to cancel.
+    pub async fn commit(&self, wait: Duration) -> Option<Uncommitted> {
+        self.client.fs().commit_for_unmount(wait).await
+    }
+
+    /// The longest wait for [`Mount::commit`] that is worthwhile.
+    #[must_use]
+    pub fn commit_patience(&self) -> Duration {
+        self.client.fs().commit_patience()
+    }
+
+    /// Unmounts (lazily if the mount is in use), flushes, closes the sessions. Ends within the configured time and
+    /// drops what is uncommitted then, so call [`Mount::commit`] first.
     pub async fn unmount(self) -> Result<()> {
-        // Flush first, while the mount still serves the kernel.
-        let flushed = self.client.flush().await;
         let unmounted = self.filesystem.unmount().await;
-        let closed = self.client.close().await;
-        flushed.and(unmounted).and(closed)
+        unmounted.and(self.client.close().await)
     }
 }
 
@@ -115,23 +136,23 @@ impl KernelMount {
         let mountpoint = mountpoint.canonicalize().map_err(Error::kernel("finding the mount point"))?;
         let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
         let watched = fs.clone();
+        fs.suspend_access_times(options.read_only);
         // The kernel's handshake blocks.
         let served = tokio::task::spawn_blocking(move || {
             let target = mount(&path, &options)?;
             let by_helper = matches!(target, Target::Helper(_));
-            let served = fuse::serve(fs, runtime, target, &options).map_err(|error| {
-                if !by_helper {
-                    let _ = rustix::mount::unmount(&path, UnmountFlags::DETACH);
+            fuse::serve(fs, runtime, target, &options).map_err(|error| {
+                if by_helper {
+                    return helper_error(&error);
                 }
+                let _ = unmount(&path, UnmountFlags::DETACH);
                 Error::kernel("talking to the kernel")(error)
-            })?;
-            fuse::raise_read_ahead(&path);
-            Ok::<_, Error>((served, by_helper))
+            })
         });
-        let (served, by_helper) = served.await.map_err(|_| Error::Closing)??;
+        let served = served.await.map_err(|_| Error::Closing)??;
         fuse::notify_of_changes(&watched, served.notifier.clone(), served.pages.clone())
             .map_err(Error::kernel("starting the thread that notifies the kernel"))?;
-        Ok(KernelMount { mountpoint, served, by_helper })
+        Ok(KernelMount { mountpoint, served })
     }
 
     /// Waits until the kernel has let go.
@@ -145,11 +166,8 @@ impl KernelMount {
         if *self.served.ended.borrow() {
             return Ok(());
         }
-        if self.by_helper {
-            let _ = self.served.unmounter.unmount();
-        }
         let path = self.mountpoint.clone();
-        let orderly = tokio::task::spawn_blocking(move || rustix::mount::unmount(&path, UnmountFlags::empty()));
+        let orderly = tokio::task::spawn_blocking(move || unmount(&path, UnmountFlags::empty()));
         let done = matches!(tokio::time::timeout(LET_GO_PATIENCE, orderly).await, Ok(Ok(Ok(()))));
         if !done {
             self.detach();
@@ -166,7 +184,7 @@ impl KernelMount {
 
     fn detach(&mut self) {
         if !*self.served.ended.borrow()
-            && let Err(error) = rustix::mount::unmount(&self.mountpoint, UnmountFlags::DETACH)
+            && let Err(error) = unmount(&self.mountpoint, UnmountFlags::DETACH)
         {
             tracing::debug!(%error, "lazy unmount failed");
         }
@@ -188,7 +206,11 @@ fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
     };
     let device = match open_device() {
         Ok(device) => device,
-        Err(rustix::io::Errno::ACCESS | rustix::io::Errno::PERM) => return helper(),
+        // The helper, too, opens the device with the user's rights.
+        Err(error @ (rustix::io::Errno::ACCESS | rustix::io::Errno::PERM)) => {
+            let step = "this user needs read and write access to /dev/fuse, which usually has mode 0666";
+            return Err(Error::kernel(step)(error.into()));
+        }
         Err(error) => return Err(Error::kernel("opening /dev/fuse")(error.into())),
     };
     let mut data = format!(
@@ -220,6 +242,55 @@ fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
     }
 }
 
+/// Adds the remedy to a failure of the helper.
+fn helper_error(error: &std::io::Error) -> Error {
+    let said = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+    let remedy = match error.kind() {
+        std::io::ErrorKind::NotFound => "; install the package fuse3, or mount as root",
+        _ if said.contains("user_allow_other") => "; ask root to add that line, or mount with -o only_me",
+        _ => "",
+    };
+    Error::kernel("mounting as a user other than root")(std::io::Error::new(error.kind(), format!("{said}{remedy}")))
+}
+
+/// As umount2(2), also for a user other than root who has made the mount.
+pub fn unmount(point: &Path, flags: UnmountFlags) -> std::io::Result<()> {
+    match rustix::mount::unmount(point, flags | UnmountFlags::NOFOLLOW) {
+        Err(rustix::io::Errno::PERM) => {}
+        unmounted => return Ok(unmounted?),
+    }
+    let options = if flags.contains(UnmountFlags::DETACH) { "-uz" } else { "-u" };
+    let output =
+        Command::new(HELPER).args([options, "--"]).arg(point).env("LC_ALL", "C").output().map_err(|error| {
+            std::io::Error::other(format!("users other than root need {HELPER}, from the package fuse3: {error}"))
+        })?;
+    match String::from_utf8_lossy(&output.stderr).trim() {
+        _ if output.status.success() => Ok(()),
+        said if said.ends_with("resource busy") => Err(rustix::io::Errno::BUSY.into()),
+        said => {
+            let problem = format!("only root and the user who has mounted it can unmount it ({said})");
+            Err(std::io::Error::new(std::io::ErrorKind::PermissionDenied, problem))
+        }
+    }
+}
+
+/// After the end of a connection: fails if that has left a dead mount, and detaches it.
+fn clear_aborted(point: &Path) -> Result<()> {
+    // A forced unmount aborts the connection a moment before it removes the mount.
+    let until = Instant::now() + LET_GO_PATIENCE;
+    while mounted_at(point).ok().flatten().is_some_and(|mounted| mounted.is_ours_and_dead(point)) {
+        if Instant::now() >= until {
+            let why = match unmount(point, UnmountFlags::DETACH) {
+                Ok(()) => "its connection to the kernel was aborted, as by `umount -f`; mount it again".into(),
+                Err(error) => format!("its connection to the kernel was aborted, and it cannot be detached: {error}"),
+            };
+            return Err(Error::MountPoint { path: point.to_owned(), why });
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
 fn open_device() -> rustix::io::Result<OwnedFd> {
     rustix::fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
 }
@@ -231,13 +302,11 @@ pub fn check_mountpoint(path: &Path) -> Result<()> {
     let failed = |error: std::io::Error| fail(error.to_string());
     let at = locate(path).map_err(failed)?;
     if let Some(mounted) = mounted_at(&at).map_err(failed)? {
-        // Not stat(2), which the kernel may answer from its cache.
-        let is_dead = rustix::fs::statfs(&at).is_err_and(|error| error == rustix::io::Errno::NOTCONN);
-        if !(is_dead && mounted.is_ours()) {
+        if !mounted.is_ours_and_dead(&at) {
             return Err(fail(format!("{} ({}) is mounted there already", mounted.source, mounted.fs_type)));
         }
         tracing::info!(path = %at.display(), "clearing away a dead mount");
-        rustix::mount::unmount(&at, UnmountFlags::DETACH).map_err(|error| failed(error.into()))?;
+        unmount(&at, UnmountFlags::DETACH).map_err(failed)?;
         // There may be another one below it.
         return check_mountpoint(path);
     }
@@ -272,6 +341,11 @@ struct MountInfo {
 }
 
 impl MountInfo {
+    fn is_ours_and_dead(&self, point: &Path) -> bool {
+        // Not stat(2), which the kernel may answer from its cache.
+        self.is_ours() && rustix::fs::statfs(point).is_err_and(|error| error == rustix::io::Errno::NOTCONN)
+    }
+
     fn is_ours(&self) -> bool {
         // The helper of some systems leaves the subtype out.
         self.fs_type == FS_TYPE || (self.fs_type == "fuse" && self.source.starts_with("globalfs"))

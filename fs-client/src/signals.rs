@@ -89,6 +89,11 @@ pub fn user_of(thread: u32) -> Option<u32> {
     line.split_whitespace().nth(3)?.parse().ok()
 }
 
+/// True if the thread is visible, and belongs to root or to the user who runs the mount.
+pub fn is_owner_or_root(thread: u32) -> bool {
+    user_of(thread).is_some_and(|user| user == 0 || user == rustix::process::getuid().as_raw())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

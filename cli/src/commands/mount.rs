@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use datastore::{BlobStore, BucketConfig};
-use fs_client::{Client, Mount, MountConfig, MountOptions};
+use fs_client::{Cause, Client, Mount, MountConfig, MountOptions};
 use serde_json::json;
 use tokio::sync::Notify;
 
@@ -23,7 +23,7 @@ use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
 use super::observe::{self, AccessFile};
 use super::renewal::CertificateWatcher;
 use super::service::{self, Parent};
-use super::topology;
+use super::{mount_end, remount, topology};
 use crate::args::{Globals, LogFormat};
 use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
@@ -34,8 +34,8 @@ use crate::output::tell;
 use crate::units::ByteSize;
 use crate::{mounts, telemetry};
 
-/// Limit for flushing, unmounting and closing the session.
-const STOP_TIMEOUT: Duration = Duration::from_secs(7);
+/// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
+const STOP_TIMEOUT: Duration = Duration::from_secs(9);
 /// How often the mount polls for added or removed regions and groups.
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
 /// A shorter deadline expires before a distant region can answer.
@@ -53,16 +53,19 @@ const START_GRACE: Duration = Duration::from_secs(15);
   globalfs mount --region eu /mnt/globalfs -o on_cut=error,deadline=5s
   globalfs mount --region eu /mnt/globalfs --consistency close-to-open
   globalfs mount --region eu /mnt/globalfs --foreground
+  globalfs mount /mnt/globalfs -o remount,ro
 
 In /etc/fstab (with a link from /sbin/mount.globalfs to this program):
   eu@/etc/globalfs/cluster.toml  /mnt/globalfs  globalfs  _netdev,nofail  0 0
 
 -o accepts each mount setting above, spelled with `_` (on_cut=block), and overrides the long option and the \
 environment. It also accepts config=FILE, ro, noatime, nodev, nosuid, noexec, nosymfollow, sync, dirsync, only_me, \
-and the generic options of mount(8).
+allow_other, remount, and the generic options of mount(8).
 
 only_me: only the mounting user may access the mount. `private` is a synonym, except in /etc/fstab, where mount(8) \
-takes it as its own option.
+takes it as its own option. For users other than root it is the default, unless /etc/fuse.conf has user_allow_other.
+
+remount: changes ro, nodev, nosuid, noexec or nosymfollow of a running mount. With ro it also commits everything.
 
 log=FILE: by default a background mount logs to /var/log/globalfs-REGION.log for root, and to \
 ~/.local/state/globalfs/mount-REGION.log for other users. SIGHUP reopens the file.
@@ -120,6 +123,8 @@ struct Plan {
     replicate: Option<ByteSize>,
     metrics: Option<Address>,
     access_log: Option<PathBuf>,
+    /// Other users have no access, although no option says so.
+    is_private_by_default: bool,
 }
 
 /// Mounts; without `--foreground` returns when the mount answers.
@@ -128,6 +133,10 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     if args.detached {
         // A session of its own: no terminal's Ctrl-C reaches it.
         rustix::process::setsid().context("leaving the terminal")?;
+    }
+    if all_options(args, OptionList::default())?.remount {
+        let entry = mounts::ours_at(&args.mountpoint)?;
+        return remount::run(&entry, &all_options(args, remount::flags_of(&entry))?);
     }
     let plan = plan(globals, args)?;
     fs_client::check_mountpoint(&plan.point).map_err(client::client_failure)?;
@@ -138,8 +147,8 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
 }
 
 /// Merges the options. `-o` overrides long options, which override the environment.
-fn all_options(args: &MountArgs) -> Result<OptionList> {
-    let mut list = OptionList { settings: args.settings.parsed.clone(), ..OptionList::default() };
+fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
+    let mut list = OptionList { settings: args.settings.parsed.clone(), ..flags };
     for options in &args.options {
         list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
     }
@@ -147,7 +156,7 @@ fn all_options(args: &MountArgs) -> Result<OptionList> {
 }
 
 fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
-    let list = all_options(args)?;
+    let list = all_options(args, OptionList::default())?;
     let settings = list.settings;
     let config = list.config.clone().or_else(|| globals.config.clone());
     let file = find::cluster(config.as_deref(), None)?;
@@ -199,7 +208,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
             None if list.sync || list.dirsync => fs_client::Creation::Immediate,
             None => fs_client::Creation::default(),
         },
-        access_times: !read_only && !list.no_atime,
+        access_times: !list.no_atime,
         prefetch: settings.prefetch != Some(Prefetch::Off),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
@@ -211,9 +220,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         is_mirror,
     };
     let default = MountOptions::default();
+    let is_private_by_default = !list.only_me && !list.allow_other && !mount_host::may_allow_other();
     let options = MountOptions {
         source: mounts::source(&client_options.region, &cluster.file),
-        allow_other: !list.only_me,
+        allow_other: !list.only_me && !is_private_by_default,
         read_only,
         dev: !list.no_dev,
         suid: !list.no_suid,
@@ -229,7 +239,18 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     if access_log.as_ref().is_some_and(|log| log.starts_with(&point)) {
         return Err(Failure::new(Exit::Usage, "the access log would log itself: put it outside the mount"));
     }
-    Ok(Plan { file, cluster, client_options, options, point, log, replicate, metrics, access_log })
+    Ok(Plan {
+        file,
+        cluster,
+        client_options,
+        options,
+        point,
+        log,
+        replicate,
+        metrics,
+        access_log,
+        is_private_by_default,
+    })
 }
 
 /// Mounts and serves until a signal or an unmount.
@@ -240,7 +261,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
     runtime.block_on(async move {
         let mut signals = service::signals()?;
         let log = Log::of(&plan, detached)?;
-        let ended = async {
+        let mut ended = async || {
             loop {
                 match signals.recv().await {
                     // The log was moved away, for example by logrotate(8).
@@ -249,7 +270,6 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
                 }
             }
         };
-        tokio::pin!(ended);
         // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
         let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
         let _unfinished = has_journals.then(|| mounts::note_unfinished(&plan.point));
@@ -264,7 +284,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         let (mount, store, ring, mut warnings) = tokio::select! {
             started = start(&plan) => started?,
-            signal = &mut ended => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
+            signal = ended() => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
         };
         let point = plan.point.display().to_string();
         if detached {
@@ -272,6 +292,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         warnings.extend([mount.warnings(), &mount_host::warnings()].concat());
         warnings.extend(log.warning());
+        warnings.extend(plan.is_private_by_default.then(mount_host::private_warning));
         if let (None, None, Some((place, _))) =
             (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
         {
@@ -303,21 +324,36 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         tracing::info!(region = plan.client_options.region, point, "ready");
         let is_removed = follow(&plan, mount.client().clone(), store, ring);
+        let mut unmounted = None;
         tokio::select! {
-            signal = ended => tracing::info!(signal, "unmounting"),
+            signal = ended() => tracing::info!(signal, "unmounting"),
             () = is_removed.notified() => {
                 tracing::error!(
                     region,
                     "the region is removed from the cluster or given up: unmounting; mount from another region"
                 );
             }
-            waited = mount.wait() => match waited {
-                Ok(()) => tracing::info!("unmounted"),
-                Err(error) => tracing::warn!(%error, point, "the mount has ended with an error; mount it again"),
-            },
+            waited = mount.wait() => {
+                tracing::info!("unmounted");
+                unmounted = Some(waited);
+            }
         }
+        let give_up = async {
+            // Nobody waits for this process, and its journals may have the only copy of closed files.
+            if has_journals && unmounted.is_some() {
+                ended().await;
+            }
+            tokio::time::sleep(mount.commit_patience()).await;
+        };
+        let left = mount_end::commit(&mount, give_up).await;
         service::end_within(STOP_TIMEOUT, Exit::Failed);
-        mount.unmount().await.map_err(client::client_failure)?;
+        let closed = mount.unmount().await;
+        // Closing makes a last attempt.
+        if let Some(left) = left.filter(|left| left.cause == Cause::Lost || closed.is_err()) {
+            return Err(mount_end::last_words(&plan.point, &left));
+        }
+        unmounted.transpose()?;
+        closed.map_err(client::client_failure)?;
         Ok(Exit::Done)
     })
 }
@@ -465,8 +501,12 @@ fn await_ready(mut command: Command, timeout: Duration) -> Result<Exit> {
                 let _ = stderr.take(64 << 10).read_to_string(&mut last_error);
             }
             let status = child.wait().context("waiting for the mount's process")?;
-            let last =
-                last_error.lines().last().unwrap_or("the mount's process has ended").trim_start_matches("globalfs: ");
+            let last = last_error
+                .trim_end()
+                .lines()
+                .last()
+                .unwrap_or("the mount's process has ended")
+                .trim_start_matches("globalfs: ");
             let exit = status.code().and_then(Exit::from_code).filter(|exit| *exit != Exit::Done);
             Err(Failure::new(exit.unwrap_or(Exit::Failed), last))
         }
@@ -482,7 +522,7 @@ fn warnings(ready: &str) -> Vec<String> {
 }
 
 /// mount(8)'s own exit codes.
-mod helper_code {
+pub(super) mod helper_code {
     pub const USAGE: u8 = 1;
     pub const SYSTEM: u8 = 2;
     pub const INTERRUPTED: u8 = 8;
@@ -532,7 +572,8 @@ fn parse_helper(arguments: &[OsString]) -> std::result::Result<HelperCall, Strin
     while let Some(argument) = rest.next() {
         let text = argument.to_str().ok_or_else(|| format!("{argument:?} is not UTF-8"))?;
         match text {
-            "-o" | "-t" | "-N" => {
+            "-N" => return Err("-N is not supported: run mount inside that namespace, with nsenter --mount".into()),
+            "-o" | "-t" => {
                 let value =
                     rest.next().and_then(|value| value.to_str()).ok_or_else(|| format!("{text} needs a value"))?;
                 if text == "-o" {
@@ -568,6 +609,10 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     };
     if call.fake {
         return Ok(Exit::Done);
+    }
+    if list.remount {
+        // mount(8) has merged the present flags into the options.
+        return remount::run(&mounts::ours_at(&call.dir)?, &list);
     }
     let globals = Globals { config: Some(config), no_color: true, log_format: LogFormat::Text };
     let known = call.options.iter().map(|options| only_known(options)).collect();
@@ -642,6 +687,7 @@ mod tests {
         assert!(call(&["only-one"]).is_err());
         assert!(call(&["a", "b", "-x"]).is_err());
         assert!(call(&["a", "b", "-o"]).is_err());
+        assert!(call(&["a", "b", "-N", "/proc/1/ns/mnt"]).is_err());
     }
 
     #[test]

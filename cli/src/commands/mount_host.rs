@@ -1,11 +1,14 @@
-//! A mount's host: the location of the log file, and indexers that would crawl the whole volume.
+//! A mount's host: the location of the log file, who may share a mount, and indexers that would crawl the whole volume.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use rustix::thread::CapabilitySet;
+
 use crate::mounts::FS_TYPE;
 
 const UPDATEDB_CONF: &str = "/etc/updatedb.conf";
+const FUSE_CONF: &str = "/etc/fuse.conf";
 
 /// The log file of a background mount without `log=`.
 pub fn default_log(region: &str) -> Option<PathBuf> {
@@ -24,6 +27,23 @@ pub fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
         std::fs::create_dir_all(folder)?;
     }
     std::fs::OpenOptions::new().create(true).append(true).mode(0o640).open(log)
+}
+
+/// True if this user may make a mount that other users can access.
+pub fn may_allow_other() -> bool {
+    let is_admin = |sets: rustix::thread::CapabilitySets| sets.effective.contains(CapabilitySet::SYS_ADMIN);
+    let allows = |conf: String| conf.lines().any(|line| line.trim() == "user_allow_other");
+    rustix::process::getuid().is_root()
+        || rustix::thread::capabilities(None).is_ok_and(is_admin)
+        || std::fs::read_to_string(FUSE_CONF).is_ok_and(allows)
+}
+
+/// The warning for a mount that is private only because of [`may_allow_other`].
+pub fn private_warning() -> String {
+    format!(
+        "only you can access this mount, because {FUSE_CONF} lacks the line user_allow_other; -o only_me avoids this \
+         warning"
+    )
 }
 
 /// Warnings about this machine's setup.

@@ -278,12 +278,17 @@ pub struct OptionList {
     /// `only_me`: only the mounting user has access. The synonym `private` never arrives from mount(8), which has an
     /// option of that name.
     pub only_me: bool,
+    /// `allow_other`: all users must have access, even if that makes the mount fail.
+    pub allow_other: bool,
+    /// `remount`: changes the mount that is there.
+    pub remount: bool,
     /// `noatime`: reads do not update access times.
     pub no_atime: bool,
 }
 
 /// Options without a value.
-const FLAGS: [&str; 17] = [
+const FLAGS: [&str; 18] = [
+    "remount",
     "ro",
     "rw",
     "dev",
@@ -322,9 +327,13 @@ const IGNORED: [&str; 16] = [
     "nodiratime",
 ];
 
+/// The kernel shows these in the mount table, from which mount(8) passes them on to a remount.
+const SHOWN: [&str; 5] = ["user_id", "group_id", "default_permissions", "max_read", "seclabel"];
+
 impl OptionList {
     /// Adds a list such as `ro,deadline=10s`. With `sloppy`, unknown options are ignored.
     pub fn add(&mut self, list: &str, sloppy: bool) -> Result<(), String> {
+        self.remount |= list.split(',').any(|option| option == "remount");
         for option in list.split(',').map(str::trim).filter(|option| !option.is_empty()) {
             let (key, value) = match option.split_once('=') {
                 Some((key, value)) => (key, Some(value)),
@@ -354,10 +363,12 @@ impl OptionList {
             self.no_atime = key == "noatime";
             return Ok(());
         }
-        if key == "remount" {
-            return Err("a mount cannot be changed: unmount it and mount it again".into());
-        }
-        if IGNORED.contains(&key) || key.starts_with("x-") || key == "comment" || sloppy {
+        if IGNORED.contains(&key)
+            || (self.remount && SHOWN.contains(&key))
+            || key.starts_with("x-")
+            || key == "comment"
+            || sloppy
+        {
             return Ok(());
         }
         Err(format!("not known{}", hint::suggestion(key, valued.iter().map(String::as_str).chain(FLAGS))))
@@ -379,8 +390,9 @@ impl OptionList {
             "sync" => self.sync = true,
             "async" => (self.sync, self.dirsync) = (false, false),
             "dirsync" => self.dirsync = true,
-            "only_me" | "private" => self.only_me = true,
-            "allow_other" => self.only_me = false,
+            "only_me" | "private" => (self.only_me, self.allow_other) = (true, false),
+            "allow_other" => (self.only_me, self.allow_other) = (false, true),
+            "remount" => self.remount = true,
             _ => {
                 (self.read_only, self.no_dev, self.no_suid, self.no_exec) = (false, false, false, false);
                 (self.no_symlinks, self.sync, self.dirsync) = (false, false, false);
@@ -452,7 +464,7 @@ mod tests {
         assert!(parse("dealine=10s").unwrap_err().contains("did you mean \"deadline\"?"));
         assert!(parse("deadline=10").unwrap_err().contains("no unit"));
         assert!(parse("deadline").unwrap_err().contains("a value is missing"));
-        assert!(parse("remount,ro").unwrap_err().contains("unmount it"));
+        assert!(parse("ro,user_id=0,remount").unwrap().remount && parse("ro,user_id=0").is_err());
         assert!(parse("threads=0").unwrap_err().contains("1 to 64"));
         let mut options = OptionList::default();
         options.add("whatever=1", true).unwrap();

@@ -1,53 +1,184 @@
-//! `globalfs umount`.
+//! `globalfs umount` and `umount.fuse.globalfs`.
 
-use std::path::PathBuf;
-use std::time::Duration;
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
-use clap::Args;
+use anyhow::Context;
+use clap::{Args, Parser};
+use fs_client::{Cause, CommitReport, UNMOUNT_WINDOW};
+use rustix::mount::UnmountFlags;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use super::mount::helper_code;
+use super::mount_end::{self, Answer, Wait};
+use super::mount_options::OptionList;
 use crate::exit::{Exit, Failure, Result};
-use crate::mounts;
+use crate::mounts::{self, MountEntry};
+use crate::output::tell;
 
-/// How long the mount table may take to follow.
-const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longer than a mount's process takes to commit its journals or give up.
+/// How long a process that has given no report may take to commit its journals and end.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a process that has nothing left to commit, or is not worth a long wait.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs umount /mnt/globalfs
-  globalfs umount --force /mnt/globalfs      even if it is in use, or its process is dead or hangs")]
+  globalfs umount --force /mnt/globalfs      even if it is in use, or its process is dead or hangs
+
+It first commits what the mount has accepted, and waits for that up to the mount's deadline. If changes remain, as \
+with a full bucket, it names them, leaves the mount in place and exits with 4. If the mount has lost changes, it \
+names them, unmounts and exits with 1.")]
 pub struct UmountArgs {
     /// The mount point
     mountpoint: PathBuf,
-    /// Unmount even if in use; calls in progress fail. Synced files are safe, and with durability=call closed ones
+    /// Unmount even if in use or not committed after a few seconds; calls in progress fail
     #[arg(long, short)]
     force: bool,
 }
 
-/// Unmounts. Never looks into the mount: it may be dead.
+/// The arguments that umount(8) passes to its helper.
+#[derive(Debug, Parser)]
+#[command(name = "umount.fuse.globalfs", about = "Commits and unmounts a GlobalFS mount; umount(8) calls it")]
+struct HelperCall {
+    /// The mount point
+    mountpoint: PathBuf,
+    /// As `globalfs umount --force`
+    #[arg(short)]
+    force: bool,
+    /// Detach the mount even if it is in use; open files keep working
+    #[arg(short)]
+    lazy: bool,
+    /// If the mount is in use, make it read-only instead
+    #[arg(short)]
+    read_only: bool,
+    /// The file of the mount namespace to work in
+    #[arg(short = 'N')]
+    namespace: Option<PathBuf>,
+    #[arg(short = 'n', hide = true)]
+    _no_mtab: bool,
+    #[arg(short = 'v', hide = true)]
+    _verbose: bool,
+    #[arg(short = 't', hide = true)]
+    _fs_type: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// Refuses a mount that is in use or has uncommitted changes.
+    Orderly,
+    /// Detaches the mount, which goes on serving its open files.
+    Lazy,
+    /// Also makes the calls on it fail.
+    Forced,
+}
+
+/// Commits and unmounts.
 pub fn run(args: &UmountArgs) -> Result<Exit> {
-    let shown = args.mountpoint.display();
-    let entry = mounts::mounted_at(&args.mountpoint)?;
-    let Some(entry) = entry.filter(|entry| entry.fs_type == mounts::FS_TYPE) else {
-        return Err(Failure::new(Exit::Failed, format!("no GlobalFS is mounted at {shown}")));
+    unmount(&args.mountpoint, if args.force { Mode::Forced } else { Mode::Orderly }, false)
+}
+
+/// Entry point as `umount.fuse.globalfs DIR [-flnrv] [-N NAMESPACE]`.
+pub fn helper(arguments: &[OsString]) -> ExitCode {
+    let call = match HelperCall::try_parse_from(arguments) {
+        Ok(call) => call,
+        Err(error) => {
+            let _ = error.print();
+            return ExitCode::from(if error.use_stderr() { helper_code::USAGE } else { 0 });
+        }
     };
-    if args.force {
-        mounts::detach_all(&entry.point)?;
+    match unmount_for_helper(&call) {
+        Ok(_) => ExitCode::SUCCESS,
+        Err(failure) => {
+            tell!("umount.fuse.globalfs: {}", failure.message());
+            ExitCode::from(helper_code::MOUNT)
+        }
+    }
+}
+
+fn unmount_for_helper(call: &HelperCall) -> Result<Exit> {
+    if let Some(path) = &call.namespace {
+        let enter = |namespace: std::fs::File| {
+            Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?)
+        };
+        let entered = std::fs::File::open(path).and_then(enter);
+        entered.with_context(|| format!("entering the mount namespace {}", path.display()))?;
+    }
+    let mode = match (call.force, call.lazy) {
+        (true, _) => Mode::Forced,
+        (false, true) => Mode::Lazy,
+        (false, false) => Mode::Orderly,
+    };
+    unmount(&call.mountpoint, mode, call.read_only)
+}
+
+fn unmount(point: &Path, mode: Mode, or_read_only: bool) -> Result<Exit> {
+    let (entry, shown) = (mounts::ours_at(point)?, point.display());
+    let report = match mount_end::ask_commit(&entry, if mode == Mode::Orderly { Wait::Fully } else { Wait::Briefly }) {
+        Answer::Report(report) => Some(report),
+        Answer::Silence if mode == Mode::Orderly => {
+            let problem = format!(
+                "{shown} stays mounted: its process does not answer, and may have uncommitted changes; `globalfs \
+                 umount --force` unmounts it nevertheless"
+            );
+            return Err(Failure::new(Exit::TimedOut, problem));
+        }
+        Answer::Silence | Answer::Unable => None,
+    };
+    let answered = Instant::now();
+    if let Some(CommitReport { uncommitted: Some(left), pid, .. }) = &report {
+        let (exit, what) = mount_end::describe(left);
+        let problem = if left.cause != Cause::Lost && mode == Mode::Orderly {
+            format!("{shown} stays mounted: {what}, then unmount again; `globalfs umount --force` does not wait")
+        } else {
+            // A loss is reported only once, so no other failure may hide it.
+            match (detach(&entry, mode), left.cause) {
+                (Err(failure), _) => format!("{}. Also, {what}", failure.message()),
+                (Ok(()), Cause::Lost) => format!("{shown} is unmounted, but {what}"),
+                (Ok(()), _) => format!("{shown} is unmounted, but {what}. They are lost if process {pid} ends first"),
+            }
+        };
+        return Err(Failure::new(exit, problem));
+    }
+    match detach(&entry, mode) {
+        Err(failure) if failure.exit == Exit::Exists && or_read_only => {
+            tell!("umount.fuse.globalfs: {shown} is in use; making it read-only");
+            return super::remount::run(&entry, &OptionList { read_only: true, ..super::remount::flags_of(&entry) });
+        }
+        detached => detached?,
+    }
+    // The process goes on while the file system is in use elsewhere.
+    if mode == Mode::Lazy || mounts::table()?.iter().any(|other| other.is_same_mount(&entry)) {
         return Ok(Exit::Done);
     }
-    if let Err(error) = mounts::detach_idle(&entry) {
-        if error.kind() == std::io::ErrorKind::ResourceBusy {
-            return Err(Failure::new(Exit::Exists, format!("{shown} is in use; --force unmounts it nevertheless")));
+    let is_committed = report.is_some() && answered.elapsed() < UNMOUNT_WINDOW;
+    let timeout = if is_committed || mode == Mode::Forced { CLOSE_TIMEOUT } else { FINISH_TIMEOUT };
+    if mounts::wait_finished(&entry.point, timeout) || is_committed {
+        return Ok(Exit::Done);
+    }
+    let problem = format!(
+        "{shown} is unmounted, but its process still runs and may have uncommitted changes: keep the machine running \
+         until it ends, and check its log"
+    );
+    Err(Failure::new(Exit::TimedOut, problem))
+}
+
+fn detach(entry: &MountEntry, mode: Mode) -> Result {
+    let flags = match mode {
+        Mode::Orderly => UnmountFlags::empty(),
+        Mode::Lazy => UnmountFlags::DETACH,
+        Mode::Forced => return Ok(mounts::detach_all(&entry.point).map(|_| ())?),
+    };
+    let shown = entry.point.display();
+    fs_client::unmount(&entry.point, flags).map_err(|error| match error.kind() {
+        ErrorKind::ResourceBusy => {
+            Failure::new(Exit::Exists, format!("{shown} is in use; `globalfs umount --force` unmounts it nevertheless"))
         }
-        return Err(anyhow::Error::from(error).context(format!("unmount {shown}")).into());
-    }
-    if !mounts::wait_unmounted(&entry.point, UNMOUNT_TIMEOUT)? {
-        return Err(Failure::new(Exit::TimedOut, format!("{shown} is still mounted")));
-    }
-    if !mounts::wait_finished(&entry.point, FINISH_TIMEOUT) {
-        eprintln!("warning: the process of {shown} may not have committed its last changes yet; see its log");
-    }
-    Ok(Exit::Done)
+        _ => anyhow::Error::from(error).context(format!("unmount {shown}")).into(),
+    })
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::mount_options::OptionList;
+use super::mount_options::{Durability, OptionList};
 use super::service::Parent;
 use super::{client, init, service};
 use crate::args::{Globals, LogFormat};
@@ -90,7 +90,7 @@ pub struct UpArgs {
 /// Runs until a signal.
 pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
     args.parent.bind()?;
-    check_options(&args.options)?;
+    let has_journals = check_options(&args.options)?.settings.durability == Some(Durability::Fsync);
     let layout = Layout::prepare(&args.data, args.mount.as_deref())?;
     let _lock = DataLock::take(&layout.run(), &layout.data)?;
     let cluster = cluster(&layout, &args)?;
@@ -107,7 +107,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let checked = runtime.block_on(check(&layout, &cluster));
     let ended = match checked {
-        Ok(()) => runtime.block_on(supervise(globals, &args, &layout, &cluster)),
+        Ok(()) => runtime.block_on(supervise(globals, &args, &layout, &cluster, has_journals)),
         Err(failure) => Err(failure),
     };
     runtime.shutdown_timeout(RUNTIME_END);
@@ -115,10 +115,13 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
 }
 
 /// Validates `-o` and rejects options that must differ per mount.
-fn check_options(options: &[String]) -> Result {
+fn check_options(options: &[String]) -> Result<OptionList> {
     let mut list = OptionList::default();
     for options in options {
         list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
+    }
+    if list.remount {
+        return Err(Failure::new(Exit::Usage, "-o remount changes a running mount; it is for `globalfs mount`"));
     }
     let settings = &list.settings;
     let own = [
@@ -132,7 +135,7 @@ fn check_options(options: &[String]) -> Result {
         Some((option, _)) => {
             Err(Failure::new(Exit::Usage, format!("-o {option}=: each mount has its own; it is for `globalfs mount`")))
         }
-        None => Ok(()),
+        None => Ok(list),
     }
 }
 
@@ -237,7 +240,7 @@ async fn check(layout: &Layout, cluster: &Cluster) -> Result {
     Ok(())
 }
 
-async fn supervise(globals: &Globals, args: &UpArgs, layout: &Layout, cluster: &Cluster) -> Result {
+async fn supervise(globals: &Globals, args: &UpArgs, layout: &Layout, cluster: &Cluster, has_journals: bool) -> Result {
     let mut signals = service::signals()?;
     let mut next_signal = async move || {
         signals.recv().await;
@@ -250,8 +253,15 @@ async fn supervise(globals: &Globals, args: &UpArgs, layout: &Layout, cluster: &
     if ended.is_ok() && !args.json {
         say!("unmounting and ending all processes");
     }
-    supervisor.stop(next_signal).await;
-    ended
+    let failed = supervisor.stop(next_signal).await;
+    ended?;
+    // Without journals, whatever was closed is committed.
+    if has_journals && !failed.is_empty() {
+        let logs = failed.iter().map(|log| log.display().to_string()).collect::<Vec<_>>().join(" and ");
+        let problem = format!("not every mount has committed its changes: repeat the work that is named in {logs}");
+        return Err(Failure::new(Exit::Failed, problem));
+    }
+    Ok(())
 }
 
 async fn bring_up_and_keep(

@@ -99,8 +99,13 @@ pub enum EventKind {
     },
 }
 
-/// Keeps a child running until a stop is requested.
-pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut stop: watch::Receiver<Stop>) {
+/// Keeps a child running until a stop is requested. Returns its log if it then fails or has to be killed.
+pub async fn keep(
+    child: usize,
+    spec: Spec,
+    events: mpsc::Sender<Event>,
+    mut stop: watch::Receiver<Stop>,
+) -> Option<PathBuf> {
     let mut pause = PAUSE_FIRST;
     let mut again = false;
     while *stop.borrow_and_update() == Stop::Run {
@@ -118,7 +123,7 @@ pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut sto
         };
         let _ = fs::remove_file(&spec.pid_file);
         if *stop.borrow() != Stop::Run {
-            return;
+            return ended.is_ok_and(|status| !status.success()).then_some(spec.log);
         }
         again = true;
         pause = if born.elapsed() >= LIFE_LONG { PAUSE_FIRST } else { pause };
@@ -126,10 +131,11 @@ pub async fn keep(child: usize, spec: Spec, events: mpsc::Sender<Event>, mut sto
         let _ = events.send(Event { child, kind }).await;
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            _ = stop.changed() => return,
+            _ = stop.changed() => return None,
         }
         pause = (pause * 2).min(PAUSE_MAX);
     }
+    None
 }
 
 /// A command for the running executable, even if its file has since been replaced.

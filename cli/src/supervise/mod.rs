@@ -5,6 +5,7 @@ pub mod layout;
 pub mod leftovers;
 pub mod lock;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -45,8 +46,8 @@ pub struct Supervisor {
     sender: mpsc::Sender<Event>,
     stop_nodes: watch::Sender<Stop>,
     stop_mounts: watch::Sender<Stop>,
-    nodes: JoinSet<()>,
-    mounts: JoinSet<()>,
+    nodes: JoinSet<Option<PathBuf>>,
+    mounts: JoinSet<Option<PathBuf>>,
 }
 
 /// A child that cannot run at all: starting it again would not help.
@@ -130,7 +131,8 @@ impl Supervisor {
     }
 
     /// Stops all children, mounts first. When `hurry` completes (another signal), kills instead of waiting.
-    pub async fn stop(&mut self, mut hurry: impl AsyncFnMut()) {
+    /// Returns the logs of the mounts that have failed meanwhile or had to be killed.
+    pub async fn stop(&mut self, mut hurry: impl AsyncFnMut()) -> Vec<PathBuf> {
         // Events are no longer read, so the children's tasks must not block on sending.
         self.events.close();
         let points: Vec<_> = self
@@ -141,7 +143,7 @@ impl Supervisor {
                 Kind::Node => None,
             })
             .collect();
-        end(&self.stop_mounts, &mut self.mounts, MOUNTS_TIMEOUT, &mut hurry, || {
+        let failed = end(&self.stop_mounts, &mut self.mounts, MOUNTS_TIMEOUT, &mut hurry, || {
             for point in &points {
                 leftovers::detach(point);
             }
@@ -149,35 +151,40 @@ impl Supervisor {
         .await;
         points.iter().for_each(|point| leftovers::detach(point));
         end(&self.stop_nodes, &mut self.nodes, NODES_TIMEOUT, &mut hurry, || {}).await;
+        failed
     }
 }
 
-/// Sends SIGTERM, waits, then sends SIGKILL.
+/// Sends SIGTERM, waits, then sends SIGKILL. Returns the logs of the children that have not ended cleanly.
 async fn end(
     stop: &watch::Sender<Stop>,
-    tasks: &mut JoinSet<()>,
+    tasks: &mut JoinSet<Option<PathBuf>>,
     timeout: Duration,
     hurry: &mut impl AsyncFnMut(),
     before_kill: impl FnOnce(),
-) {
+) -> Vec<PathBuf> {
+    let mut failed = Vec::new();
     stop.send_replace(Stop::Term);
     let until = Instant::now() + timeout;
     let ended = tokio::select! {
-        ended = timeout_at(until, drain(tasks)) => ended.is_ok(),
+        ended = timeout_at(until, drain(tasks, &mut failed)) => ended.is_ok(),
         () = hurry() => false,
     };
     if ended {
-        return;
+        return failed;
     }
     before_kill();
     stop.send_replace(Stop::Kill);
-    if timeout_at(Instant::now() + KILLED_TIMEOUT, drain(tasks)).await.is_err() {
+    if timeout_at(Instant::now() + KILLED_TIMEOUT, drain(tasks, &mut failed)).await.is_err() {
         tell!("globalfs: some processes could not be ended");
     }
+    failed
 }
 
-async fn drain(tasks: &mut JoinSet<()>) {
-    while tasks.join_next().await.is_some() {}
+async fn drain(tasks: &mut JoinSet<Option<PathBuf>>, failed: &mut Vec<PathBuf>) {
+    while let Some(ended) = tasks.join_next().await {
+        failed.extend(ended.ok().flatten());
+    }
 }
 
 fn is_permanent(exit: Exit) -> bool {

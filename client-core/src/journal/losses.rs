@@ -64,6 +64,10 @@ impl Losses {
         Some(Loss { group, why, ops, unused_blobs: entries.into_iter().flat_map(|lost| lost.blobs).collect() })
     }
 
+    pub fn inodes(&self) -> &BTreeSet<InodeId> {
+        &self.inodes
+    }
+
     pub fn count(&self) -> u64 {
         self.recent.back().map_or(0, |(number, _)| *number)
     }

@@ -318,6 +318,10 @@ impl Journal {
         awaited.is_none()
     }
 
+    pub fn uncommitted_inodes(&self) -> impl Iterator<Item = InodeId> {
+        self.uncommitted.iter().flat_map(|entry| &entry.inodes).copied()
+    }
+
     pub fn next_poll(&self) -> Option<Duration> {
         if self.sent.is_some() {
             return None;

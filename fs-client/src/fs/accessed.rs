@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use metadata::op::FsOp;
@@ -26,6 +27,7 @@ pub(super) struct AccessTimes {
     /// Each file with its mtime at the time of the read.
     files: Mutex<BTreeMap<GroupId, BTreeMap<InodeId, TimeNs>>>,
     first: Notify,
+    is_suspended: AtomicBool,
 }
 
 /// True if a read now must update the access time.
@@ -35,9 +37,14 @@ fn is_due(attr: &Attr, now_ns: i128) -> bool {
 }
 
 impl Fs {
+    /// Reads do not count while the mount is read-only.
+    pub fn suspend_access_times(&self, is_suspended: bool) {
+        self.accessed.is_suspended.store(is_suspended, Ordering::Relaxed);
+    }
+
     /// Records a read of a file.
     pub fn note_read(&self, ino: InodeId) {
-        if !self.keeps_access_times {
+        if !self.keeps_access_times || self.accessed.is_suspended.load(Ordering::Relaxed) {
             return;
         }
         // Without cached attributes, leave it to the next read.

@@ -32,6 +32,7 @@ mod read;
 mod removals;
 mod report;
 mod single_flight;
+mod unmounting;
 mod warmup;
 mod write;
 mod write_state;
@@ -65,6 +66,7 @@ pub use causes::{Thread, asked_by, known_asker};
 pub use dirs::Directory;
 pub use locks::LockRequest;
 pub use names::{CreateOutcome, NewEntry};
+pub use unmounting::{Cause, UNMOUNT_WINDOW, Uncommitted};
 pub use write::WriteOutcome;
 pub use write_state::Write;
 

@@ -12,6 +12,7 @@ use metadata::op::{SetAttr, XattrCondition};
 use metadata::types::{FileKind, NAME_BYTES_MAX};
 
 use super::answers::{NO_TTL, attr_ttl, reply_empty, reply_xattr};
+use super::control::Control;
 use super::convert::{file_attr, name as to_name};
 use super::credentials::may_keep_set_group_id;
 use super::name_leases::DirectoryRequest;
@@ -121,6 +122,9 @@ impl FuseFilesystem {
         let ino = self.ino(ino);
         if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {
             return self.catch_up(req, size, reply);
+        }
+        if let Some(control) = Control::parse(name) {
+            return self.control(req, control, size, reply);
         }
         let Some(reply) = self.tell_activity(req, name, size, reply) else { return };
         if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {

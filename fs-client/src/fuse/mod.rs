@@ -8,6 +8,7 @@ mod answers;
 mod attrs;
 mod calls;
 mod closing;
+mod control;
 mod convert;
 mod counts;
 mod credentials;
@@ -50,6 +51,7 @@ use crate::errno::Errno;
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{Directory, Fs};
 
+pub use control::{CommitReport, Control};
 use counts::Counts;
 pub use counts::RequestKind;
 use device::Device;
@@ -102,8 +104,6 @@ pub struct FuseSession {
     pub warnings: Vec<String>,
     /// The durations of the kernel's requests.
     pub requests: Arc<Requests>,
-    /// Unmounts if `fusermount3` has mounted.
-    pub unmounter: fuser::SessionUnmounter,
     /// The kernel's requests so far, by kind.
     #[cfg(test)]
     pub counts: Arc<Counts>,
@@ -264,7 +264,7 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     let filesystem = FuseFilesystem::new(fs.clone(), runtime.clone(), options);
     let (missing, requests) = (filesystem.missing.clone(), filesystem.requests.clone());
     let (caches, pages, counts) = (filesystem.caches.clone(), filesystem.pages.clone(), filesystem.counts.clone());
-    let mut session = match target {
+    let session = match target {
         Target::Device(device) => {
             // Must match the options with which the device was mounted.
             config.mount_options = vec![MountOption::DefaultPermissions];
@@ -279,7 +279,6 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
     pruning::start(&fs, Device::of(&session)?, options.inode_bytes_max)?;
     drop(fs);
     let notifier = session.notifier();
-    let unmounter = session.unmount_callable();
     if !missing.lock().contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) {
         caches.start_names(NameLeases::new(Device::of(&session)?, runtime));
     }
@@ -301,7 +300,6 @@ pub fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOption
         pages,
         warnings,
         requests,
-        unmounter,
         #[cfg(test)]
         counts: counted,
     })

@@ -19,7 +19,7 @@ use super::counts::{NAMES, RequestKind};
 use crate::activity::{ACCESSES_ATTRIBUTE, Access, AccessLog, MountReport, REPORT_ATTRIBUTE};
 use crate::errno::Errno;
 use crate::fs::Fs;
-use crate::signals::user_of;
+use crate::signals::is_owner_or_root;
 
 thread_local! {
     static CURRENT: RefCell<Option<Timing>> = const { RefCell::new(None) };
@@ -143,8 +143,7 @@ impl FuseFilesystem {
 
     /// A line with the number to go on from, then the accesses.
     fn accesses(&self, request: &Request, after: &[u8]) -> Result<Vec<u8>, Errno> {
-        let user = user_of(request.pid());
-        if user != Some(0) && user != Some(rustix::process::getuid().as_raw()) {
+        if !is_owner_or_root(request.pid()) {
             return Err(Errno::EACCES);
         }
         let (lines, last) =
