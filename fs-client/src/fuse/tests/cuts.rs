@@ -40,6 +40,8 @@ fn what_is_mounted_on_top_and_who_works_there_outlive_a_region_that_is_cut_off()
 
         fixture.cluster.unanswered.lock().insert(home);
         fixture.mounts[0].fs.volume.cache().end_stream(home);
+        // The kernel may answer from its cache until the mount's next reply.
+        rustix::fs::statfs(&here).unwrap();
         for inside in ["top/inside", "file", "none"] {
             assert_eq!(errno(fs::metadata(far.join(inside))), libc::ETIMEDOUT, "{inside}");
         }
