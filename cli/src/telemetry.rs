@@ -4,9 +4,12 @@ use std::io::IsTerminal;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use opentelemetry::trace::TracerProvider;
+use opentelemetry::trace::{Span as _, TracerProvider};
+use opentelemetry::{Context, KeyValue};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::resource::EnvResourceDetector;
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, Span, SpanData, SpanProcessor};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::fmt::format::FmtSpan;
 use tracing_subscriber::layer::SubscriberExt;
@@ -20,6 +23,7 @@ const ENDPOINTS: [&str; 2] = ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 static TRACES: OnceLock<SdkTracerProvider> = OnceLock::new();
+static REGION: OnceLock<String> = OnceLock::new();
 
 /// Starts logging with the filter of `RUST_LOG`, or else `default`.
 pub fn init(format: LogFormat, default: &str) {
@@ -49,11 +53,49 @@ fn tracer() -> Option<SdkTracer> {
     let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().build();
     let exporter =
         exporter.inspect_err(|error| tell!("globalfs: no traces are sent; check {}: {error}", ENDPOINTS[0])).ok()?;
-    let name = std::env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| "globalfs".into());
     let provider = SdkTracerProvider::builder()
+        .with_span_processor(AddRegion)
         .with_batch_exporter(exporter)
-        .with_resource(Resource::builder().with_service_name(name).build());
+        .with_resource(resource());
     Some(TRACES.get_or_init(|| provider.build()).tracer("globalfs"))
+}
+
+/// Identifies this process. `OTEL_RESOURCE_ATTRIBUTES` overrides the host and the instance.
+fn resource() -> Resource {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let instance = format!("{host}:{}", std::process::id());
+    Resource::builder()
+        .with_attributes([KeyValue::new("host.name", host), KeyValue::new("service.instance.id", instance)])
+        .with_detector(Box::new(EnvResourceDetector::new()))
+        .with_service_name(std::env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| "globalfs".into()))
+        .build()
+}
+
+/// Names the process's region in all later spans.
+pub fn set_region(region: &str) {
+    REGION.get_or_init(|| region.to_owned());
+}
+
+/// The region is an attribute of each span, because the resource is fixed before the configuration is read.
+#[derive(Debug)]
+struct AddRegion;
+
+impl SpanProcessor for AddRegion {
+    fn on_start(&self, span: &mut Span, _: &Context) {
+        if let Some(region) = REGION.get() {
+            span.set_attribute(KeyValue::new("globalfs.region", region.as_str()));
+        }
+    }
+
+    fn on_end(&self, _: SpanData) {}
+
+    fn force_flush(&self) -> OTelSdkResult {
+        Ok(())
+    }
+
+    fn shutdown_with_timeout(&self, _: Duration) -> OTelSdkResult {
+        Ok(())
+    }
 }
 
 /// Sends the last traces.

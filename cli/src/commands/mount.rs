@@ -164,6 +164,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         let regions = file.region_names().join(", ");
         return Err(Failure::new(Exit::Usage, format!("--region is missing; there are {regions}")));
     };
+    telemetry::set_region(&region);
     // The region may have been added after this file was written, or from another machine.
     let is_in_file = file.region(&region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
     // The process that serves must also know whether the region is a mirror.

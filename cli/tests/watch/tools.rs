@@ -40,6 +40,9 @@ fn nodes_and_mounts_count_what_they_do_and_a_saved_log_says_for_whom() {
     let url = format!("http://localhost:{of_node}/metrics");
     assert!(value(&curl(&[&url]), "node_request_seconds_count{op=\"update\"}") >= 2.0);
     assert_eq!(value(&curl(&[&url]), "replica_is_primary{group=\"us\"}"), 1.0);
+    for counter in ["copies_made_total", "copies_made_bytes_total"] {
+        assert!(curl(&[&url]).contains(&format!("# TYPE globalfs_{counter} counter")));
+    }
     assert!(curl(&[&url, "--header", "Host: example.org"]).starts_with("HTTP/1.1 403"));
     assert!(curl(&[&url, "--data", "x"]).starts_with("HTTP/1.1 405"));
 
@@ -120,6 +123,10 @@ fn a_mount_tells_systemd_that_it_lives_and_sends_traces_if_asked() {
     let _timed_out = stream.read_to_end(&mut sent);
     let sent = String::from_utf8_lossy(&sent);
     assert!(sent.starts_with("POST /v1/traces") && sent.contains("call"), "{sent}");
+    let instance = format!("{}:{}", rustix::system::uname().nodename().to_string_lossy(), mount.id());
+    for part in ["host.name", "service.instance.id", &instance, "globalfs.region"] {
+        assert!(sent.contains(part), "no {part} in {sent}");
+    }
     mount.kill().unwrap();
     mount.wait().unwrap();
 }

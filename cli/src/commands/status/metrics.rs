@@ -92,8 +92,11 @@ pub fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<
         copies::age(missing).as_secs_f64()
     });
     of_copies("copies_failed", "Those whose last attempt has failed", |missing| missing.failed as f64);
-    of_copies("copies_made", "Blobs of a group that were ever copied to a region", |missing| missing.copied as f64);
-    of_copies("copies_made_bytes", "Their bytes", |missing| missing.copied_bytes as f64);
+    // The gauges without `_total` are the released names of the same figures.
+    for (blobs, bytes) in [("copies_made_total", "copies_made_bytes_total"), ("copies_made", "copies_made_bytes")] {
+        of_copies(blobs, "Blobs of a group that were ever copied to a region", |missing| missing.copied as f64);
+        of_copies(bytes, "Their bytes", |missing| missing.copied_bytes as f64);
+    }
     let mut of_scrubs = |name, help, value: fn(&ScrubStatus) -> Option<u64>| {
         let sample = |scrub: &ScrubStatus| {
             Some(Sample { labels: labels(&[("region", &scrub.region)]), value: value(scrub)? as f64 })
