@@ -1,4 +1,5 @@
 //! Strangers on the network: whoever the cluster's own authority does not vouch for gets nothing, and harms nobody.
+//! The same holds for revoked certificates and removed nodes.
 #![allow(clippy::unwrap_used, missing_docs)]
 #![expect(deprecated, reason = "the provider of the product itself")]
 
@@ -9,7 +10,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::cluster::{Cluster, Options, Part, binary, eventually, run};
+use common::cluster::machines::free_address;
+use common::cluster::{Cluster, Options, Part, Service, binary, eventually, run};
 use common::files::{Random, create, text};
 use metadata::protocol::{CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION};
 use net::{ChannelKind, ClusterCa, Endpoint, EndpointConfig, Identity, Role, WIRE_VERSION};
@@ -21,6 +23,8 @@ use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
 const CLIENT_CHANNEL: ChannelKind = ChannelKind::new(CLIENT_CHANNEL_KIND, CLIENT_PROTOCOL_VERSION as u8);
 /// What nodes talk to each other on.
 const PEER_CHANNEL: ChannelKind = ChannelKind::new(2, 1);
+const CACHE_CHANNEL: ChannelKind = ChannelKind::new(6, 1);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The nodes' names and addresses, as the configuration has them.
 fn nodes(cluster: &Cluster) -> Vec<(String, SocketAddr)> {
@@ -97,10 +101,12 @@ async fn try_in(address: SocketAddr, node: &str, hello: &[u8], shown: Option<Sho
         let connecting =
             endpoint.connect(address, &format!("node.{node}.globalfs")).map_err(|error| error.to_string())?;
         let connection = connecting.await.map_err(|error| error.to_string())?;
+        // The errors of streams leave out why their connection was closed.
+        let explain = |error: String| connection.close_reason().map_or(error, |reason| reason.to_string());
         let (mut send, mut receive) = connection.open_bi().await.map_err(|error| error.to_string())?;
-        send.write_all(hello).await.map_err(|error| error.to_string())?;
+        send.write_all(hello).await.map_err(|error| explain(error.to_string()))?;
         let mut answer = [0; 1000];
-        let answered = receive.read(&mut answer).await.map_err(|error| error.to_string())?;
+        let answered = receive.read(&mut answer).await.map_err(|error| explain(error.to_string()))?;
         Ok(answered.unwrap_or(0))
     };
     match tokio::time::timeout(Duration::from_secs(8), talk).await {
@@ -288,4 +294,133 @@ fn garbage_hurts_nobody() {
         create(&cluster.path(region, format!("{region}/after")), b"after").unwrap();
     }
     cluster.check_digests();
+}
+
+/// A node or cache node, with the channel on which it serves mounts.
+type Server = (String, SocketAddr, ChannelKind);
+
+/// A member's present certificate, from the operator's machine.
+fn certificate(cluster: &Cluster, member: &str) -> Shown {
+    let [certificate, key] = ["crt", "key"].map(|end| cluster.data().join(format!("tls/{member}.{end}")));
+    load(&certificate, &key)
+}
+
+/// Shows a certificate to a server; the error is the reason that the server gives.
+fn knock(cluster: &Cluster, (name, address, channel): &Server, (chain, key): &Shown) -> Result<usize, String> {
+    let opening = hello(channel.kind, channel.version, &own_identity(cluster));
+    runtime().block_on(try_in(*address, name, &opening, Some((chain.clone(), key.clone_key()))))
+}
+
+fn await_admission(cluster: &Cluster, servers: &[Server], shown: &Shown) {
+    for server in servers {
+        eventually(PATIENCE, &format!("{} to admit a certificate", server.0), || {
+            knock(cluster, server, shown).ok().filter(|bytes| *bytes > 0)
+        });
+    }
+}
+
+fn await_refusal(cluster: &Cluster, servers: &[Server], shown: &Shown, reason: &str) {
+    for server in servers {
+        eventually(PATIENCE, &format!("{} to refuse a certificate as {reason}", server.0), || {
+            knock(cluster, server, shown).err().filter(|error| error.contains(reason))
+        });
+    }
+}
+
+fn revocation_ends_connections(cluster: &Cluster, servers: &[Server]) -> Shown {
+    cluster.globalfs_ok(&["identity", "issue", "laptop"]);
+    let (laptop, tls, runtime) = (certificate(cluster, "client.laptop"), cluster.data().join("tls"), runtime());
+    await_admission(cluster, servers, &laptop);
+    let identity = Identity::load(&tls.join("client.laptop.crt"), &tls.join("client.laptop.key"), &tls.join("ca.crt"));
+    let endpoint = runtime.block_on(async { Endpoint::bind(EndpointConfig::client(identity.unwrap())).unwrap() });
+    let connect = |(name, address, _): &Server| runtime.block_on(endpoint.connect(*address, name)).unwrap();
+    let connections: Vec<_> = servers.iter().map(connect).collect();
+    assert!(cluster.globalfs_ok(&["identity", "revoke", "laptop", "--json"]).contains("\"published\":true"));
+    for connection in connections {
+        let ended = runtime.block_on(async { tokio::time::timeout(PATIENCE, connection.closed()).await }).unwrap();
+        assert!(ended.to_string().contains("was revoked"), "{}: {ended}", connection.peer());
+    }
+    await_refusal(cluster, servers, &laptop, "was revoked");
+    laptop
+}
+
+/// As after a failover that has lost it, or a revocation while the cluster was down.
+fn revocation_that_only_the_operator_has_goes_with_the_next_change(cluster: &Cluster, servers: &[Server]) {
+    let issued = cluster.globalfs_ok(&["identity", "issue", "phone", "--json"]);
+    let issued: serde_json::Value = serde_json::from_str(&issued).unwrap();
+    fs::write(cluster.data().join("tls/revoked"), issued["serial"].as_str().unwrap()).unwrap();
+    cluster.globalfs_ok(&["place", "apply"]);
+    await_refusal(cluster, servers, &certificate(cluster, "client.phone"), "was revoked");
+}
+
+fn removed_node_is_refused_while_it_runs(cluster: &Cluster, servers: &[Server]) -> Shown {
+    cluster.add_node("us-2", "us");
+    let removed = certificate(cluster, "node.us-2");
+    let link = || cluster.status()["nodes"][0]["status"]["peers"]["us-2"].clone();
+    eventually(PATIENCE, "a link to the new node", || (link()["connected"] == true).then_some(()));
+    cluster.globalfs_ok(&["node", "remove", "us-2"]);
+    await_refusal(cluster, servers, &removed, "was removed");
+    eventually(PATIENCE, "its link to be dropped", || link().is_null().then_some(()));
+    assert!(cluster.nodes().contains_key("us-2"));
+    removed
+}
+
+fn name_of_a_removed_cache_node_returns_without_its_certificate(cluster: &Cluster, servers: &[Server]) {
+    let address = free_address();
+    let add = ["cache", "add", "c2", "--region", "eu", "--address", &address];
+    cluster.globalfs_ok(&add);
+    let old = certificate(cluster, "node.c2");
+    cluster.globalfs_ok(&["cache", "remove", "c2"]);
+    await_refusal(cluster, servers, &old, "was removed");
+    assert_eq!(cluster.globalfs(&[&["node"], &add[1..]].concat()).status.code(), Some(9), "it could vote");
+    cluster.globalfs_ok(&add);
+    await_admission(cluster, servers, &certificate(cluster, "node.c2"));
+    await_refusal(cluster, servers, &old, "was revoked");
+}
+
+fn mount_drops_a_revoked_cache_node(cluster: &Cluster) {
+    let file = cluster.path("us", "us/blob");
+    create(&file, &[7; 100_000]).unwrap();
+    eventually(PATIENCE, "the mount to use the cache node", || {
+        cluster.globalfs(&["warmup", file.to_str().unwrap()]);
+        let list = cluster.globalfs(&["cache", "list", "--json"]).stdout;
+        (serde_json::from_slice::<serde_json::Value>(&list).ok()?["caches"][0]["usage"]["blobs"] == 1).then_some(())
+    });
+    cluster.globalfs_ok(&["identity", "revoke", "node.c1"]);
+    eventually(PATIENCE, "the mount to end its connection", || {
+        text(&cluster.log("mount-us")).contains("node.c1.globalfs: the certificate").then_some(())
+    });
+    let saved = cluster.machine("mount-us", &[]).config().with_file_name("tls/denied.json");
+    eventually(PATIENCE, "the mount to save its list", || {
+        fs::read_to_string(&saved).ok()?.contains("us-2").then_some(())
+    });
+}
+
+#[test]
+fn revocations_and_removals_reach_every_machine_and_outlast_restarts() {
+    let mut cluster = Cluster::up(Options::wan("none").regions(&["us", "eu"]).separate().limit(600));
+    let address = free_address();
+    cluster.globalfs_ok(&["cache", "add", "c1", "--region", "us", "--address", &address]);
+    let cache = Service::start(&cluster, "c1", &["cache", "--name", "c1"]);
+    let mut servers: Vec<Server> = vec![("c1".into(), address.parse().unwrap(), CACHE_CHANNEL)];
+    servers.extend(nodes(&cluster).into_iter().map(|(name, address)| (name, address, CLIENT_CHANNEL)));
+
+    let laptop = revocation_ends_connections(&cluster, &servers);
+    revocation_that_only_the_operator_has_goes_with_the_next_change(&cluster, &servers);
+    let removed = removed_node_is_refused_while_it_runs(&cluster, &servers);
+    mount_drops_a_revoked_cache_node(&cluster);
+    name_of_a_removed_cache_node_returns_without_its_certificate(&cluster, &servers[1..]);
+
+    // Neither has a quorum to ask. Their first answers count.
+    drop(cache);
+    cluster.stop();
+    let _cache = Service::start(&cluster, "c1", &["cache", "--name", "c1"]);
+    cluster.start_node("us-1");
+    for server in &servers[..2] {
+        for (shown, reason) in [(&laptop, "was revoked"), (&removed, "was removed")] {
+            let answer = knock(&cluster, server, shown);
+            assert!(answer.as_ref().is_err_and(|error| error.contains(reason)), "{}: {answer:?}", server.0);
+        }
+    }
+    await_admission(&cluster, &servers[..2], &certificate(&cluster, "client.us"));
 }

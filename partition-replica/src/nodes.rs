@@ -30,6 +30,11 @@ impl Nodes {
         self.0.read().iter().find(|node| node.name == name).cloned()
     }
 
+    /// Forgets a node.
+    pub fn remove(&self, number: ReplicaId) {
+        self.0.write().retain(|node| node.number != number);
+    }
+
     /// Adds a node, and returns the removed node whose address it takes over, if any. Returns `None` and changes
     /// nothing if its number or name is taken, or if its address belongs to a node that is newer or still `listed`.
     pub fn add(&self, node: NodeInfo, listed: &[ReplicaId]) -> Option<Option<ReplicaId>> {

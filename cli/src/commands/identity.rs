@@ -2,11 +2,12 @@
 //!
 //! All state is in the certificate folder: `ca.crt` (the trusted authorities), `revoked`, `ROLE.NAME.crt` and `.key`,
 //! and `replaced/`, which keeps old certificates because they stay valid until revoked. Running nodes and mounts reload
-//! their files when these change.
+//! their files when these change. Revocations also travel in the topology; see [`crate::config::denied`].
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -14,14 +15,20 @@ use net::pki::describe;
 use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, Role, Serial, Trust};
 use serde_json::{Value, json};
 
+use super::client::ClientOptions;
+use super::{place, service, topology};
 use crate::args::Globals;
+use crate::config::topology::{REVOCATION_LEVEL, Topology};
 use crate::config::{Cluster, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
-use crate::output::{Table, green, red, say, say_all, yellow};
+use crate::output::{Table, green, red, say, say_all, tell, yellow};
 
 const REPLACED: &str = "replaced";
+const LIST_IS_FULL: &str = "the cluster's list of revoked certificates is full";
 /// A shorter argument is a name: authorities draw long serial numbers.
 const SERIAL_DIGITS_MIN: usize = 16;
+/// Limit for each step of publishing a revocation.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -32,7 +39,7 @@ const SERIAL_DIGITS_MIN: usize = 16;
   globalfs identity revoke client.eu --replaced   … then invalidate the old ones
 
 Issuing and renewing require ca.key. No restart is needed: nodes and mounts reload their certificate, ca.crt and \
-`revoked` when these change. Copy ca.crt and `revoked` to every machine.")]
+`revoked` when these change. Copy ca.crt to every machine.")]
 pub struct IdentityArgs {
     #[command(subcommand)]
     action: Action,
@@ -87,8 +94,9 @@ The old certificates stay valid until they are revoked.")]
   globalfs identity revoke client.eu --replaced   those that were renewed
   globalfs identity revoke 3f2a…                  by serial number, as `list` shows it
 
-Copy the file `revoked` to every machine. Within a second, nodes and mounts disconnect peers that use a revoked \
-certificate.")]
+This cannot be undone. With client.admin.key the cluster publishes the revocation, and within seconds all nodes, \
+cache nodes and mounts disconnect peers that use the certificate. If the command warns that it could not publish, \
+repeat it later, or copy the file `revoked` to every machine.")]
     Revoke {
         /// A member, such as client.eu, or a serial number
         #[arg(required_unless_present = "replaced", value_name = "MEMBER|SERIAL")]
@@ -293,20 +301,13 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
         let (certificate, _) = cluster.identity_files(*role, name);
         return Err(Failure::new(Exit::Config, format!("there is no {}", certificate.display())));
     }
-    let replaced = cluster.tls.join(REPLACED);
-    fs::create_dir_all(&replaced).with_context(|| replaced.display().to_string())?;
     let mut made = Vec::new();
     for found in present.iter().filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name))) {
         let (certificate, key) = cluster.identity_files(found.peer.role, &found.peer.name);
-        // Keep the old certificate first: without its serial number it could never be revoked.
-        let kept = replaced.join(format!("{}.{}.crt", found.member(), found.facts.serial));
-        fs::copy(&certificate, &kept).with_context(|| kept.display().to_string())?;
-        let identity = ca.issue(found.peer.role, &found.peer.name).or_exit(Exit::Failed)?;
-        identity.save(&certificate, &key).or_exit(Exit::Failed)?;
+        let serial = replace(cluster, &ca, found)?.to_string();
         if !json {
             say!("{}", certificate.display());
         }
-        let serial = identity.facts().or_exit(Exit::Failed)?.serial.to_string();
         made.push(json!({ "member": found.member(), "certificate": certificate, "key": key, "serial": serial }));
     }
     match json {
@@ -319,15 +320,49 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
     Ok(Exit::Done)
 }
 
+/// Issues a certificate in place of a current one, and returns its serial number.
+fn replace(cluster: &Cluster, ca: &ClusterCa, old: &Certificate) -> Result<Serial> {
+    let (certificate, key) = cluster.identity_files(old.peer.role, &old.peer.name);
+    // Keep the old certificate first: without its serial number it could never be revoked.
+    let replaced = cluster.tls.join(REPLACED);
+    fs::create_dir_all(&replaced).with_context(|| replaced.display().to_string())?;
+    let kept = replaced.join(format!("{}.{}.crt", old.member(), old.facts.serial));
+    fs::copy(&certificate, &kept).with_context(|| kept.display().to_string())?;
+    let identity = ca.issue(old.peer.role, &old.peer.name).or_exit(Exit::Failed)?;
+    identity.save(&certificate, &key).or_exit(Exit::Failed)?;
+    Ok(identity.facts().or_exit(Exit::Failed)?.serial)
+}
+
+/// Makes the name of a removed cache node usable again: issues a new certificate, and revokes the earlier ones in
+/// `topology`, because the removed machine may still have them.
+pub fn readmit(cluster: &Cluster, ca: &ClusterCa, name: &str, topology: &mut Topology) -> Result {
+    let mut earlier = found(cluster, ca.trust())?;
+    earlier.retain(|found| found.is(Role::Node, name));
+    let Some(last) = earlier.iter().find(|found| !found.is_replaced) else {
+        let (certificate, _) = cluster.identity_files(Role::Node, name);
+        let problem = format!(
+            "{name:?} is the name of a removed cache node, whose certificate cannot be revoked because {} is \
+             missing: choose another name",
+            certificate.display()
+        );
+        return Err(Failure::new(Exit::Exists, problem));
+    };
+    if !topology.revoke(earlier.iter().map(|found| &found.facts.serial)) {
+        return Err(Failure::new(Exit::Exists, format!("{LIST_IS_FULL}: choose another name than {name:?}")));
+    }
+    topology.removed_caches.remove(name);
+    replace(cluster, ca, last).map(drop)
+}
+
 impl Certificate {
     fn is(&self, role: Role, name: &str) -> bool {
         self.peer.role == role && self.peer.name == name
     }
 }
 
-fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -> Result<Exit> {
-    let mut trust = trust(cluster)?;
-    let found = found(cluster, &trust)?;
+/// The serial numbers that the arguments of `revoke` name, each with its holder.
+fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec<(Serial, String)>> {
+    let found = found(cluster, &trust(cluster)?)?;
     let mut revoked = Vec::new();
     if what.is_empty() {
         let replaced = found.iter().filter(|found| found.is_replaced && found.standing != CertificateStatus::Revoked);
@@ -351,20 +386,70 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
             return Err(Failure::new(Exit::Config, problem));
         }
     }
-    for (serial, whose) in &revoked {
+    Ok(revoked)
+}
+
+/// Adds certificates to this machine's file `revoked`, and returns its path.
+fn record(cluster: &Cluster, revoked: &[(Serial, String)]) -> Result<PathBuf> {
+    let mut trust = trust(cluster)?;
+    for (serial, whose) in revoked {
         trust.revoke(serial.clone(), whose);
     }
-    let file = trust.save_revoked(&cluster.authority_file()).or_exit(Exit::Failed)?;
+    trust.save_revoked(&cluster.authority_file()).or_exit(Exit::Failed)
+}
+
+/// Adds a member's replaced certificates to this machine's file `revoked`.
+pub fn record_replaced(cluster: &Cluster, member: String) -> Result {
+    record(cluster, &select(cluster, &[member], true)?).map(drop)
+}
+
+/// Adds certificates, and those of this machine's file `revoked`, to the topology.
+fn publish(file: &Cluster, revoked: &[(Serial, String)]) -> Result {
+    let trust = trust(file)?;
+    let serials: BTreeSet<&Serial> = revoked.iter().map(|(serial, _)| serial).chain(trust.revoked()).collect();
+    let add = |next: &mut Topology, level| {
+        if level < REVOCATION_LEVEL {
+            let problem = format!("that needs level {REVOCATION_LEVEL}, see `globalfs upgrade status`");
+            return Err(Failure::new(Exit::Exists, problem));
+        }
+        match next.revoke(serials.iter().copied()) {
+            true => Ok(()),
+            false => Err(Failure::new(Exit::Failed, LIST_IS_FULL)),
+        }
+    };
+    let cluster = topology::current(file.clone());
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, PUBLISH_TIMEOUT)? };
+    let publishing = place::with_client(&cluster, &client_options, async |client| {
+        topology::change(client, file, add).await.map(|_| Exit::Done)
+    });
+    service::runtime()?.block_on(publishing).map(drop)
+}
+
+fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -> Result<Exit> {
+    let revoked = select(cluster, what, only_replaced)?;
+    // Publish first: the certificate that does so may be among the revoked ones.
+    let published = publish(cluster, &revoked);
+    let file = record(cluster, &revoked)?;
+    if let Err(failure) = &published {
+        tell!(
+            "globalfs: the revocation is not published, and holds only on this machine ({}). Repeat the command \
+             later, or copy {} to every machine",
+            failure.message(),
+            file.display()
+        );
+    }
     if json {
         let revoked: Vec<Value> =
             revoked.iter().map(|(serial, whose)| json!({ "serial": serial.to_string(), "member": whose })).collect();
-        say!("{}", json!({ "schema": 1, "revoked": revoked, "file": file }));
+        say!("{}", json!({ "schema": 1, "revoked": revoked, "file": file, "published": published.is_ok() }));
         return Ok(Exit::Done);
     }
     for (serial, whose) in &revoked {
         say!("{serial} {whose}");
     }
-    say!("copy {} to every machine: there these count no more", file.display());
+    if published.is_ok() {
+        say!("the revocation is published: nodes, cache nodes and mounts refuse these certificates within seconds");
+    }
     Ok(Exit::Done)
 }
 
@@ -430,10 +515,10 @@ mod tests {
 
         renew(&cluster, &["client.laptop".into()], false, true).unwrap();
         assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Valid, true)]);
-        revoke(&cluster, &["client.laptop".into()], true, true).unwrap();
+        record_replaced(&cluster, "client.laptop".into()).unwrap();
         assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Revoked, true)]);
         cluster.identity(Role::Client, "laptop").unwrap();
-        revoke(&cluster, &["laptop".into()], false, true).unwrap();
+        record(&cluster, &select(&cluster, &["laptop".into()], false).unwrap()).unwrap();
         assert_eq!(list(&cluster, true).unwrap(), Exit::Problems);
         assert!(cluster.identity(Role::Client, "laptop").unwrap_err().message().contains("revoked"));
         renew(&cluster, &["laptop".into()], false, true).unwrap();

@@ -31,7 +31,7 @@ use super::{bucket_watch, console, mirror, status, topology};
 use crate::args::Globals;
 use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
-use crate::config::{self, Cluster, find};
+use crate::config::{self, Cluster, denied, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::http::{Address, Server};
 use crate::units::ByteSize;
@@ -118,6 +118,8 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let live = configuration(find::cluster(globals.config.as_deref(), None)?, args)?;
     let cluster = live.cluster();
     let config = node_config(&cluster, args)?;
+    denied::keep_in(&cluster, &config.data_dir);
+    denied::learn(&cluster, live.topology());
     let listen = config.listen;
     let metrics = args.metrics.map(|address| Server::bind(address, "--metrics")).transpose()?;
     let console = args.console.map(|address| Server::bind(address, "--console")).transpose()?;
@@ -250,6 +252,7 @@ fn follow(
 
 /// Passes new nodes and groups to the node. Saves the topology, which a restart needs before the cluster can be asked.
 fn learn(node: &Node, cluster: &Cluster, topology: &Topology, data: &Path) -> partition_replica::Result<()> {
+    node.forget_nodes(cluster.removed.iter().map(|removed| removed.id));
     node.learn_nodes(node_infos(cluster));
     if topology.version == 0 {
         return Ok(());

@@ -18,7 +18,7 @@ use super::group::operator::Operator;
 use super::{follow, place, service, topology};
 use crate::args::Globals;
 use crate::config::topology::Topology;
-use crate::config::{Cluster, Group, Node, Region, find};
+use crate::config::{Cluster, Group, Node, Region, denied, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{say, tell};
 use crate::units::TimeSpan;
@@ -49,7 +49,7 @@ group`.")]
     #[command(after_help = "Examples:
   globalfs node drain eu-2 && globalfs node remove eu-2
 
-Its entry stays, with `removed = true`: its name and number are never used again. Copy cluster.toml to all machines. \
+Its entry stays, with `removed = true`: its name and number are never used again, and its certificates are refused. \
 In a region with `follow = true`, the node may still have learners: they move to the region's other nodes.")]
     Remove(RemoveArgs),
 }
@@ -161,7 +161,10 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
     let _lock = lock(&file.file)?;
     let cluster = &check(file, &read(&file.file)?)?;
     let all = || [cluster, known].into_iter().flat_map(|cluster| cluster.nodes.iter().chain(&cluster.removed));
-    if all().any(|node| node.name == args.node) || known.caches.iter().any(|cache| cache.name == args.node) {
+    // A cache node's certificate, even a removed one's, could vote under its name.
+    let is_cache =
+        known.caches.iter().any(|cache| cache.name == args.node) || denied::is_removed_cache(known, &args.node);
+    if all().any(|node| node.name == args.node) || is_cache {
         let problem = format!("{}: there is a node {:?} already, or was", cluster.file.display(), args.node);
         return Err(Failure::new(Exit::Exists, problem));
     }

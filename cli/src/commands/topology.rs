@@ -12,14 +12,15 @@ use metadata::outcome::{Errno, OpError};
 use metadata::rows;
 use multicast::Level;
 use multicast::ids::{GroupId, ReplicaId};
+use net::Trust;
 use tokio::time::sleep;
 
 use super::client::{self, ClientOptions};
 use super::{place, service};
 use crate::config::live::LiveConfig;
-use crate::config::topology::Topology;
-use crate::config::{Cluster, find};
-use crate::exit::{Exit, Failure, Result};
+use crate::config::topology::{REVOCATION_LEVEL, Topology};
+use crate::config::{Cluster, denied, find};
+use crate::exit::{Exit, Failure, OrExit, Result};
 
 /// A read of the topology gives up after this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,6 +81,7 @@ pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<
         Ok(Exit::Done)
     });
     service::runtime()?.block_on(asking)?;
+    denied::learn(&file.clone().with_topology(&found), &found);
     Ok(found)
 }
 
@@ -129,8 +131,10 @@ fn parse(found: Option<rows::Topology>) -> Result<Option<Topology>> {
     parsed.map_err(|problem| Failure::new(Exit::Config, problem))
 }
 
-/// Polls the configuration file and the topology for ever, and calls `changed` after each change.
+/// Polls the configuration file and the topology for ever. After each change, enforces its revocations and removals,
+/// and calls `changed`.
 pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mut changed: impl FnMut(&LiveConfig)) {
+    enforce(&live);
     let (mut asked, mut warned): (Option<Instant>, _) = (None, String::new());
     loop {
         let mut is_new = live.reload();
@@ -149,10 +153,17 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
             asked = Some(Instant::now());
         }
         if is_new {
+            enforce(&live);
             changed(&live);
         }
         sleep(RELOAD_INTERVAL).await;
     }
+}
+
+fn enforce(live: &LiveConfig) {
+    let cluster = live.cluster();
+    denied::learn(&cluster, live.topology());
+    denied::save(&cluster);
 }
 
 /// Updates the topology by compare-and-swap and returns the result. `change` receives it with the file's additions, and
@@ -171,6 +182,11 @@ pub async fn change(
         let present = latest(client, 0).await?.unwrap_or_default();
         let mut next = present.with_file(file, level).map_err(|problem| Failure::new(Exit::Config, problem))?;
         change(&mut next, level)?;
+        if level >= REVOCATION_LEVEL {
+            next.note_removed_caches(&present);
+            // This restores revocations that a failover has lost. `identity revoke` reports a full list.
+            next.revoke(Trust::load(&file.authority_file()).or_exit(Exit::Config)?.revoked());
+        }
         if next == present {
             return Ok(present);
         }

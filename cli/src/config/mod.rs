@@ -1,6 +1,7 @@
 //! The cluster's configuration: `cluster.toml` turned into a checked type once, at the edge.
 
 mod check;
+pub mod denied;
 mod error;
 mod file;
 pub mod find;
@@ -387,7 +388,7 @@ impl Cluster {
             );
             return Err(Failure::new(Exit::Config, problem));
         }
-        Ok(identity)
+        Ok(identity.with_denylist(denied::list(self)))
     }
 
     /// The certificate for a read-only tool: the admin's if readable, else the region's, else any readable one. Every

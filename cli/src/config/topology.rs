@@ -1,14 +1,16 @@
 //! The topology: the regions, nodes and groups, as stored in the cluster itself. `cluster.toml` supplies the addresses
 //! for finding the cluster, and machine-local settings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use datastore::BucketConfig;
 use metadata::rows;
+use metadata::validate::TOPOLOGY_BYTES_MAX;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
+use net::Serial;
 use partition_replica::Founded;
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +19,10 @@ use super::{Access, Cluster, Group, Node, Placement, Region, located};
 
 /// The copy in a node's data folder, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
+/// From this level on the topology has revocations and removed cache nodes, and older programs may not change it.
+pub const REVOCATION_LEVEL: Level = Level(5);
+/// Room for 6,000 serial numbers. The rest of the document must stay changeable however many are revoked.
+const REVOKED_BYTES_MAX: usize = TOPOLOGY_BYTES_MAX / 2;
 
 /// The document in the state of the global group. Numbers are never used again, so nothing is ever taken out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +41,12 @@ pub struct Topology {
     /// The number of failovers so far. Whoever finds a higher one in a bucket must not delete.
     #[serde(default)]
     pub epoch: u64,
+    /// The serial numbers of revoked certificates.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub revoked: BTreeSet<String>,
+    /// The names of removed cache nodes, until they are added again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed_caches: BTreeSet<String>,
 }
 
 /// A cache node.
@@ -145,6 +157,28 @@ impl Topology {
         file.sync_all()?;
         fs::rename(&unfinished, data.join(FILE_NAME))?;
         File::open(data)?.sync_all()
+    }
+
+    /// Adds revoked certificates. Returns false if there is no room for all of them.
+    pub fn revoke<'a>(&mut self, serials: impl IntoIterator<Item = &'a Serial>) -> bool {
+        let encoded_len = |serial: &String| serial.len() + r#""","#.len();
+        let mut bytes: usize = self.revoked.iter().map(encoded_len).sum();
+        for serial in serials.into_iter().map(Serial::to_string) {
+            if !self.revoked.contains(&serial) {
+                bytes += encoded_len(&serial);
+                if bytes > REVOKED_BYTES_MAX {
+                    return false;
+                }
+                self.revoked.insert(serial);
+            }
+        }
+        true
+    }
+
+    /// Records the cache nodes that `before` has and this topology lacks.
+    pub fn note_removed_caches(&mut self, before: &Topology) {
+        let removed = before.caches.iter().filter(|old| self.caches.iter().all(|cache| cache.name != old.name));
+        self.removed_caches.extend(removed.map(|old| old.name.clone()));
     }
 
     /// Adds the entries that only the file has; the first topology thus equals the file. New groups get `level`, the
@@ -418,6 +452,15 @@ mod tests {
         assert_eq!(on.with_file(&with(Some(false)), Level(2)), Ok(off.clone()));
         let earlier = serde_json::to_string(&on).unwrap().replace("\"follow\":true,", "");
         assert_eq!(serde_json::from_str::<Topology>(&earlier).unwrap(), off);
+    }
+
+    #[test]
+    fn revocations_leave_room_for_other_changes() {
+        let serials: Vec<Serial> = (0..7000).map(|number| format!("7f{number:038x}").parse().unwrap()).collect();
+        let mut topology = first(&file(&["us"]));
+        assert!(topology.revoke(&serials[..6000]) && !topology.revoke(&serials));
+        assert!(topology.revoke(&serials[..6000]), "these are in the list already");
+        assert!(serde_json::to_vec(&topology).unwrap().len() < TOPOLOGY_BYTES_MAX * 3 / 5);
     }
 
     #[test]

@@ -19,6 +19,14 @@ const FRAME_BYTES_MAX: usize = multicast::message::MESSAGE_BYTES_MAX + (1 << 20)
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
+    /// Drops the links to nodes that were removed from the cluster.
+    pub fn forget_nodes(&self, removed: impl IntoIterator<Item = ReplicaId>) {
+        for number in removed.into_iter().filter(|number| *number != self.shared.config.number) {
+            self.shared.nodes.remove(number);
+            self.shared.router.disconnect(number);
+        }
+    }
+
     /// Opens links to those of `nodes` that are new.
     pub fn learn_nodes(&self, nodes: Vec<NodeInfo>) {
         let Some(runtime) = &self.runtime.0 else { return };

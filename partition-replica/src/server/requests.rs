@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metadata::codec;
-use metadata::copies::COPIES_LEVEL;
 use metadata::footprint::key_topology;
 use metadata::op::FsOp;
 use metadata::outcome::{Errno, OpError};
@@ -234,9 +233,9 @@ fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option
     if !client.is_operator() && (changes_topology(command) || !shared.mirrors.allows(client.peer(), command)) {
         return Some("its certificate does not allow it");
     }
-    // It would write the topology back without the mirrors, cache nodes and failovers that it does not know.
+    // It would write the topology back without what it does not know, such as cache nodes or revocations.
     let level = || shared.replicas.get(GroupId::GLOBAL).map(|global| global.view.header().level);
-    let is_outdated = !client.knows(COPIES_LEVEL) && changes_topology(command) && level() >= Some(COPIES_LEVEL);
+    let is_outdated = changes_topology(command) && level().is_some_and(|level| !client.knows(level));
     is_outdated.then_some("its program is too old to change the topology; upgrade it")
 }
 

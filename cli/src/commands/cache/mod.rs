@@ -19,7 +19,7 @@ use self::protocol::{Reply, Request};
 use self::ring::Member;
 use super::client::{self, ClientOptions};
 use super::service::{self, Parent};
-use super::{place, topology};
+use super::{identity, place, topology};
 use crate::args::Globals;
 use crate::config::topology::{CacheEntry, Topology};
 use crate::config::{self, Cluster, find};
@@ -85,7 +85,9 @@ Requires ca.key and client.admin.key. Copy node.NAME.crt and .key to its machine
         json: bool,
     },
     /// Take a cache node out of its region; the others take over its share
-    #[command(after_help = "Examples:\n  globalfs cache remove ap-c1 && globalfs identity revoke node.ap-c1")]
+    #[command(after_help = "Examples:\n  globalfs cache remove ap-c1
+
+Its certificates are refused from then on. Adding the name again issues a new one, and revokes the earlier ones.")]
     Remove {
         /// The cache node
         name: String,
@@ -151,6 +153,7 @@ async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &Cac
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
     let ca = ca.or_exit_with(Exit::Config, || "the cluster's authority, which signs the certificate")?;
     let (certificate, key) = cluster.identity_files(Role::Node, name);
+    let mut is_readmitted = false;
     let add = |next: &mut Topology, level| {
         if level < COPIES_LEVEL {
             return Err(Failure::new(
@@ -169,14 +172,20 @@ async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &Cac
         if let Some(other) = next.caches.iter().find(|cache| cache.address == entry.address) {
             return Err(Failure::new(Exit::Exists, format!("--address: {} has it already", other.name)));
         }
-        // Keep the certificate of an earlier attempt: it may have been copied already.
-        if !certificate.exists() || !key.exists() {
+        is_readmitted = next.removed_caches.contains(name);
+        if is_readmitted {
+            identity::readmit(cluster, &ca, name, next)?;
+        } else if !certificate.exists() || !key.exists() {
+            // The certificate of an earlier attempt is kept: it may have been copied already.
             ca.issue(Role::Node, name).and_then(|identity| identity.save(&certificate, &key)).or_exit(Exit::Failed)?;
         }
         next.caches.push(entry.clone());
         Ok(())
     };
     topology::change(client, file, add).await?;
+    if is_readmitted {
+        identity::record_replaced(cluster, format!("node.{name}"))?;
+    }
     match json {
         true => say!("{}", json!({ "schema": 1, "cache": entry, "certificate": certificate, "key": key })),
         false => say!(

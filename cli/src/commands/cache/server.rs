@@ -19,7 +19,7 @@ use crate::commands::renewal::CertificateWatcher;
 use crate::commands::{service, topology};
 use crate::config::live::LiveConfig;
 use crate::config::topology::Topology;
-use crate::config::{self, Cluster};
+use crate::config::{self, Cluster, denied};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::units::ByteSize;
 
@@ -39,6 +39,7 @@ struct Server {
 
 /// Serves until a signal arrives.
 pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen: Option<SocketAddr>) -> Result<Exit> {
+    denied::keep_in(&file, folder);
     let identity = file.identity(Role::Node, name)?;
     let tool = ClientOptions::tool(&file, None, file.timeouts.deadline)?;
     let asking = ClientOptions {

@@ -1,0 +1,192 @@
+//! The revoked certificates and removed nodes that this process has learnt from the topology.
+//!
+//! There is one list per process and cluster, so that it holds for every connection, whichever component has made it.
+//! Services save it: after a restart they must refuse these peers before they can ask anybody.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use net::{Denied, Denylist, Trust};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+use super::topology::Topology;
+
+const FILE_NAME: &str = "denied.json";
+
+/// By certificate folder.
+static LISTS: Mutex<BTreeMap<PathBuf, List>> = Mutex::new(BTreeMap::new());
+
+/// What all topologies so far have said. A failover can lose the latest changes, so entries accumulate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Learnt {
+    /// The cluster's fingerprint: a folder may outlive its cluster, and the next one may use the same names.
+    cluster: String,
+    revoked: BTreeSet<String>,
+    removed_nodes: BTreeSet<String>,
+    /// Each with the latest version of the topology in which it was seen as removed.
+    removed_caches: BTreeMap<String, u64>,
+}
+
+impl Learnt {
+    /// A missing or damaged file is replaced when the topology arrives.
+    fn load(folder: &Path, cluster: &str) -> Option<Learnt> {
+        let saved: Learnt = serde_json::from_slice(&fs::read(folder.join(FILE_NAME)).ok()?).ok()?;
+        (saved.cluster == cluster).then_some(saved)
+    }
+
+    fn save(&self, folder: &Path) -> io::Result<()> {
+        let mut file = tempfile::Builder::new().prefix(".denied-").tempfile_in(folder)?;
+        file.write_all(&serde_json::to_vec(self)?)?;
+        file.as_file().set_permissions(fs::Permissions::from_mode(0o644))?;
+        file.as_file().sync_all()?;
+        file.persist(folder.join(FILE_NAME))?;
+        File::open(folder)?.sync_all()
+    }
+
+    fn merge(&mut self, other: Learnt) {
+        self.revoked.extend(other.revoked);
+        self.removed_nodes.extend(other.removed_nodes);
+        for (name, version) in other.removed_caches {
+            let known = self.removed_caches.entry(name).or_default();
+            *known = version.max(*known);
+        }
+    }
+
+    fn learn(&mut self, topology: &Topology) {
+        self.merge(Learnt {
+            cluster: String::new(),
+            revoked: topology.revoked.clone(),
+            removed_nodes: topology.nodes.iter().filter(|node| node.removed).map(|node| node.name.clone()).collect(),
+            removed_caches: topology.removed_caches.iter().map(|name| (name.clone(), topology.version)).collect(),
+        });
+        // An older topology, from a replica that lags, lists the cache node from before its removal.
+        self.removed_caches.retain(|name, removed_at| {
+            topology.version <= *removed_at || topology.caches.iter().all(|cache| cache.name != *name)
+        });
+    }
+
+    fn denied(&self) -> Denied {
+        Denied {
+            serials: self.revoked.iter().filter_map(|serial| serial.parse().ok()).collect(),
+            nodes: self.removed_nodes.iter().chain(self.removed_caches.keys()).cloned().collect(),
+        }
+    }
+}
+
+struct List {
+    enforced: Denylist,
+    learnt: Learnt,
+    /// Where it is saved, and what that folder has.
+    folder: PathBuf,
+    saved: Learnt,
+}
+
+fn with_list<T>(cluster: &Cluster, work: impl FnOnce(&mut List) -> T) -> T {
+    let load = || {
+        // Without a readable authority this process makes no connection.
+        let trust = Trust::load(&cluster.authority_file());
+        let fingerprint = trust.map(|trust| trust.fingerprint().to_string()).unwrap_or_default();
+        let learnt = Learnt::load(&cluster.tls, &fingerprint);
+        let learnt = learnt.unwrap_or(Learnt { cluster: fingerprint, ..Learnt::default() });
+        let enforced = Denylist::default();
+        enforced.set(learnt.denied());
+        List { enforced, saved: learnt.clone(), learnt, folder: cluster.tls.clone() }
+    };
+    work(LISTS.lock().entry(cluster.tls.clone()).or_insert_with(load))
+}
+
+/// The list for the process's endpoints.
+pub fn list(cluster: &Cluster) -> Denylist {
+    with_list(cluster, |list| list.enforced.clone())
+}
+
+/// Loads the list from a service's own folder, and saves it there from now on. The default is the certificate folder,
+/// which a node may be unable to write.
+pub fn keep_in(cluster: &Cluster, folder: &Path) {
+    with_list(cluster, |list| {
+        let empty = Learnt { cluster: list.learnt.cluster.clone(), ..Learnt::default() };
+        list.saved = Learnt::load(folder, &empty.cluster).unwrap_or(empty);
+        list.folder = folder.to_owned();
+        list.learnt.merge(list.saved.clone());
+        list.enforced.set(list.learnt.denied());
+    });
+}
+
+/// Refuses whom `topology` revokes or removes, and the removed nodes of `cluster`, which its file may have.
+pub fn learn(cluster: &Cluster, topology: &Topology) {
+    with_list(cluster, |list| {
+        list.learnt.learn(topology);
+        let mut denied = list.learnt.denied();
+        denied.nodes.extend(cluster.removed.iter().map(|node| node.name.clone()));
+        list.enforced.set(denied);
+    });
+}
+
+/// Saves what has been learnt, if that is new.
+pub fn save(cluster: &Cluster) {
+    let unsaved = |list: &mut List| (list.learnt != list.saved).then(|| (list.learnt.clone(), list.folder.clone()));
+    let Some((learnt, folder)) = with_list(cluster, unsaved) else { return };
+    match learnt.save(&folder) {
+        Ok(()) => with_list(cluster, |list| list.saved = learnt),
+        Err(error) => tracing::warn!(
+            %error,
+            folder = %folder.display(),
+            "cannot save the revoked certificates and removed nodes; after a restart they are accepted until the \
+             cluster answers. Make the folder writable, or copy the file `revoked` to this machine"
+        ),
+    }
+}
+
+/// Whether a cache node of this name has been removed.
+pub fn is_removed_cache(cluster: &Cluster, name: &str) -> bool {
+    with_list(cluster, |list| list.learnt.removed_caches.contains_key(name))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::config::topology::CacheEntry;
+
+    fn set(items: &[&str]) -> BTreeSet<String> {
+        items.iter().map(|item| (*item).to_owned()).collect()
+    }
+
+    #[test]
+    fn topology_that_has_lost_a_revocation_does_not_undo_it() {
+        let mut learnt = Learnt::default();
+        learnt.learn(&Topology { version: 5, revoked: set(&["0a"]), ..Topology::default() });
+        learnt.learn(&Topology { version: 6, revoked: set(&["0b"]), ..Topology::default() });
+        assert_eq!(learnt.denied().serials, ["0a", "0b"].map(|serial| serial.parse().unwrap()).into());
+    }
+
+    #[test]
+    fn only_a_later_topology_admits_a_removed_cache_node_again() {
+        let cache = CacheEntry { name: "c1".into(), region: "us".into(), address: "a:1".into(), weight: 1 };
+        let listed = |version| Topology { version, caches: vec![cache.clone()], ..Topology::default() };
+        let mut learnt = Learnt::default();
+        learnt.learn(&Topology { version: 5, removed_caches: set(&["c1"]), ..Topology::default() });
+        for topology in [listed(4), Topology { version: 9, ..Topology::default() }] {
+            learnt.learn(&topology);
+            assert_eq!(learnt.denied().nodes, set(&["c1"]));
+        }
+        learnt.learn(&listed(6));
+        assert_eq!(learnt.denied().nodes, set(&[]));
+    }
+
+    #[test]
+    fn saved_list_holds_only_for_its_own_cluster() {
+        let folder = tempfile::tempdir().unwrap();
+        let learnt = Learnt { cluster: "one".into(), removed_nodes: set(&["us-1"]), ..Learnt::default() };
+        learnt.save(folder.path()).unwrap();
+        assert_eq!(Learnt::load(folder.path(), "one"), Some(learnt));
+        assert_eq!(Learnt::load(folder.path(), "another"), None);
+        fs::write(folder.path().join(FILE_NAME), "damaged").unwrap();
+        assert_eq!(Learnt::load(folder.path(), "one"), None);
+    }
+}
