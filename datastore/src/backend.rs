@@ -12,25 +12,46 @@ use crate::breaker::{Admission, Breaker, Permit};
 use crate::failure::{Failure, FailureKind};
 use crate::limiter::ConcurrencyLimiter;
 use crate::nearest::Sightings;
-use crate::store::{StoreLimits, Traffic};
-use crate::{Bucket, Link, Region};
+use crate::store::{StoreInner, StoreLimits, Traffic};
+use crate::{BlobStore, Bucket, Link, Region};
 
-/// The regions' buckets. Regions can be added at run time, and are never removed.
+/// The regions' buckets. They can be added and replaced at run time.
 #[derive(Default)]
-pub(crate) struct Backends(RwLock<BTreeMap<Region, Arc<Backend>>>);
+pub(crate) struct Backends {
+    present: RwLock<BTreeMap<Region, Arc<Backend>>>,
+    /// See [`BlobStore::replace`].
+    generations: Mutex<BTreeMap<Region, usize>>,
+}
+
+impl BlobStore {
+    /// Switches a region to the bucket that `open` gives, once for each higher `generation`; the first bucket has
+    /// generation zero. If `open` gives none, the region has none: writes must not go on into the old one.
+    pub fn replace(&self, region: Region, generation: usize, open: impl FnOnce() -> Option<Bucket>) {
+        let StoreInner { backends, local, link, limits, .. } = &*self.shared;
+        let mut generations = backends.generations.lock();
+        if generation <= generations.get(&region).copied().unwrap_or(0) {
+            return;
+        }
+        generations.insert(region, generation);
+        match open().map(|bucket| Arc::new(Backend::new(region, bucket, *local, link, limits))) {
+            Some(backend) => backends.present.write().insert(region, backend),
+            None => backends.present.write().remove(&region),
+        };
+    }
+}
 
 impl Backends {
     pub(crate) fn get(&self, region: Region) -> Option<Arc<Backend>> {
-        self.0.read().get(&region).cloned()
+        self.present.read().get(&region).cloned()
     }
 
     pub(crate) fn has(&self, region: Region) -> bool {
-        self.0.read().contains_key(&region)
+        self.present.read().contains_key(&region)
     }
 
     /// Adds a bucket. Returns false and changes nothing if its region already has one.
     pub(crate) fn add(&self, backend: Backend) -> bool {
-        let mut backends = self.0.write();
+        let mut backends = self.present.write();
         let is_new = !backends.contains_key(&backend.region);
         if is_new {
             backends.insert(backend.region, Arc::new(backend));
@@ -40,7 +61,7 @@ impl Backends {
 
     /// A snapshot of all buckets, sorted by region.
     pub(crate) fn all(&self) -> Vec<Arc<Backend>> {
-        self.0.read().values().cloned().collect()
+        self.present.read().values().cloned().collect()
     }
 }
 

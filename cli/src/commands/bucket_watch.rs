@@ -7,6 +7,7 @@ use anyhow::Context;
 use datastore::Bucket;
 use partition_replica::BucketStatus;
 use tokio::runtime::Runtime;
+use tokio::sync::watch;
 
 use crate::config::{Cluster, Node, Region};
 use crate::exit::Result;
@@ -19,22 +20,24 @@ const INTERVAL_BROKEN: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts probing and returns the stream of results. Only the first node of each region probes.
-pub fn watch(cluster: &Cluster, node: &Node, runtime: &Runtime) -> Result<Receiver<BucketStatus>> {
-    let (sender, news) = sync_channel(1);
+pub fn watch(present: watch::Receiver<Cluster>, node: &Node, runtime: &Runtime) -> Result<Receiver<BucketStatus>> {
+    let ((sender, news), cluster) = (sync_channel(1), present.borrow().clone());
     let first = cluster.nodes.iter().find(|other| other.region == node.region);
     let region = cluster.regions.iter().find(|region| region.name == node.region).cloned();
     if let (true, Some(region)) = (first.is_some_and(|first| first.id == node.id), region) {
         let handle = runtime.handle().clone();
-        let watch = move || handle.block_on(probe_forever(&region, &sender));
+        let watch = move || handle.block_on(probe_forever(region, &present, &sender));
         std::thread::Builder::new().name("bucket".into()).spawn(watch).context("watching the region's bucket")?;
     }
     Ok(news)
 }
 
-async fn probe_forever(region: &Region, sender: &SyncSender<BucketStatus>) {
+async fn probe_forever(mut region: Region, present: &watch::Receiver<Cluster>, sender: &SyncSender<BucketStatus>) {
     let mut known = None;
     loop {
-        let status = probe(region).await;
+        // Its bucket or its access may have changed.
+        region = present.borrow().region(&region.name).cloned().unwrap_or(region);
+        let status = probe(&region).await;
         if status.problem != known {
             match &status.problem {
                 Some(problem) => tracing::warn!(

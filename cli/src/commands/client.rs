@@ -303,8 +303,16 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
     Failure::new(Exit::Unavailable, problem)
 }
 
-/// Adds the buckets of regions that the store does not know yet.
+/// Switches the store to the buckets that `region set` has given to regions.
+pub fn learn_replaced_buckets(cluster: &Cluster, store: &BlobStore) {
+    for region in &cluster.regions {
+        store.replace(Region(region.number), region.history.replaced.len(), || configure(cluster, region).ok()?.ok());
+    }
+}
+
+/// Adds the buckets of regions that the store does not know yet, and follows replaced ones.
 pub fn learn_regions(cluster: &Cluster, store: &BlobStore) {
+    learn_replaced_buckets(cluster, store);
     // A bucket that the file leaves open arrives later, with the topology.
     let is_chosen = |region: &&config::Region| region.bucket.url != BucketConfig::UNCHOSEN;
     // The local bucket is missing only while it has not passed its checks.

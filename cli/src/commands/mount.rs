@@ -168,8 +168,13 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     // The region may have been added after this file was written, or from another machine.
     let is_in_file = file.region(&region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
     // The process that serves must also know whether the region is a mirror.
-    let present =
-        if !is_in_file || args.foreground || args.detached { topology::current(file.clone()) } else { file.clone() };
+    let present = match file.region(&region) {
+        Ok(_) if !is_in_file => topology::required(&file).map_err(|failure| {
+            Failure::new(failure.exit, format!("no bucket is configured for region {region}: {}", failure.message()))
+        })?,
+        Ok(_) if !args.foreground && !args.detached => file.clone(),
+        _ => topology::current(file.clone()),
+    };
     let cluster = if is_in_file && present.region(&region).is_err() { file.clone() } else { present.clone() };
     let own = present.region(&region).or_else(|_| cluster.region(&region))?;
     if own.lost.is_some() {
@@ -293,6 +298,12 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         warnings.extend([mount.warnings(), &mount_host::warnings()].concat());
         warnings.extend(log.warning());
+        if plan.cluster.is_topology_unknown {
+            warnings.push(format!(
+                "at the mount's start, {}; mount anew if it is a mirror",
+                topology::unknown(&plan.cluster)
+            ));
+        }
         warnings.extend(plan.is_private_by_default.then(mount_host::private_warning));
         if let (None, None, Some((place, _))) =
             (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)

@@ -148,7 +148,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     tracing::info!(node = name, %listen, "ready");
     let (news, endpoint) = follow(&cluster, live, cluster.node(name)?, &runtime)?;
     let mut certificates = CertificateWatcher::watch(&cluster, Role::Node, name);
-    let bucket = bucket_watch::watch(&cluster, cluster.node(name)?, &runtime)?;
+    let bucket = bucket_watch::watch(present.subscribe(), cluster.node(name)?, &runtime)?;
     let client_options = ClientOptions::of_node(cluster.node(name)?, "replicator", cluster.timeouts.deadline);
     let replicator =
         (cluster.limits.replicate.0 > 0).then(|| Replicator::new(client_options, cluster.limits.replicate));

@@ -17,8 +17,8 @@ use super::client::ClientOptions;
 use super::group::operator::Operator;
 use super::{follow, place, service, topology};
 use crate::args::Globals;
-use crate::config::topology::Topology;
-use crate::config::{Cluster, Group, Node, Region, denied, find};
+use crate::config::topology::{Topology, portable};
+use crate::config::{Cluster, Group, Node, Region, denied, find, template};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{say, tell};
 use crate::units::TimeSpan;
@@ -173,7 +173,7 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
     let mut text = read(&cluster.file)?;
     if cluster.region(&args.region).is_err() {
         // The file must name the region of each of its nodes.
-        text += &region_entry(region);
+        text += &region_entry(cluster, region);
     }
     text += &entry(args, number);
     check(cluster, &text)?;
@@ -202,8 +202,18 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-fn region_entry(region: &Region) -> String {
-    format!("\n[[region]]\nname = {:?}\nbucket = {{ url = {:?} }}\n", region.name, BucketConfig::UNCHOSEN)
+/// A file numbers its regions by position, so it names the bucket only if that gives the right number. It never names
+/// `access`, which would override `region set` on every machine that has a copy.
+fn region_entry(file: &Cluster, region: &Region) -> String {
+    let bucket = match usize::from(region.number) == file.regions.len() {
+        true => portable(file.file.parent().unwrap_or(Path::new("/")), &region.bucket),
+        false => BucketConfig::new(BucketConfig::UNCHOSEN),
+    };
+    format!(
+        "\n# The cluster knows the rest: see `globalfs region list`.\n[[region]]\nname = {:?}\nbucket = {}\n",
+        region.name,
+        template::inline_table(&bucket)
+    )
 }
 
 fn entry(args: &AddArgs, number: u32) -> String {

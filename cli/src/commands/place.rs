@@ -154,6 +154,10 @@ pub async fn with_client(
     if let Err(error) = client.close().await {
         tracing::debug!(%error, "cannot close the client's sessions");
     }
+    // A command that has reached no node says so itself.
+    if cluster.is_topology_unknown && done.as_ref().is_ok_and(|exit| *exit != Exit::Unavailable) {
+        tell!("globalfs: {}", topology::unknown(cluster));
+    }
     done
 }
 

@@ -84,6 +84,10 @@ impl Replicator {
     /// Starts or wakes the workers that a group has tasks for. With `stands_in`, also for other regions that have no
     /// replicator at work. Must be called inside a runtime.
     pub fn consider(self: &Arc<Self>, cluster: &Cluster, group: GroupId, status: &CopyStatus, stands_in: bool) {
+        // Workers keep the store for as long as they have tasks.
+        if let Some(store) = &*self.store.lock() {
+            client::learn_replaced_buckets(cluster, store);
+        }
         let own = cluster.region_number(&self.client_options.region);
         for (direction, backlog) in &status.backlogs {
             let (key, overdue) = ((group, *direction), backlog.next_due().and_then(age));

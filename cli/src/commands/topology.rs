@@ -42,13 +42,13 @@ pub fn find(globals: &crate::args::Globals) -> Result<(Cluster, Option<String>)>
 }
 
 /// Applies the current topology. If no node tells it in time, uses the newest one that a node on this machine has
-/// saved, or else only the file.
+/// saved, or else only the file, and sets [`Cluster::is_topology_unknown`].
 pub fn current(file: Cluster) -> Cluster {
     match ask(&file, FETCH_TIMEOUT) {
         Ok(topology) => file.with_topology(&topology),
         Err(failure) => {
             tracing::debug!(problem = failure.message(), "cannot fetch the topology");
-            file.with_saved_topology()
+            Cluster { is_topology_unknown: true, ..file.with_saved_topology() }
         }
     }
 }

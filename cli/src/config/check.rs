@@ -68,6 +68,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         deleted_groups: Vec::new(),
         caches: Vec::new(),
         epoch: 0,
+        is_topology_unknown: false,
         recorded_buckets: BTreeMap::new(),
         placements,
         volume: volume(source, raw.volume)?,
@@ -96,7 +97,16 @@ fn regions(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Region>>) ->
         // The count is bounded above.
         let number = number as u16;
         let (name, follow, access) = (raw.name.into_inner(), raw.follow, raw.access);
-        regions.push(Region { name, number, bucket, follow, access, is_closing: false, lost: None });
+        regions.push(Region {
+            name,
+            number,
+            bucket,
+            follow,
+            access,
+            is_closing: false,
+            lost: None,
+            history: Default::default(),
+        });
     }
     Ok(regions)
 }

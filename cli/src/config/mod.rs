@@ -63,6 +63,8 @@ pub struct Cluster {
     pub caches: Vec<topology::CacheEntry>,
     /// The number of failovers so far.
     pub epoch: u64,
+    /// The cluster was asked for its topology in vain, so all of the above may be out of date.
+    pub is_topology_unknown: bool,
     /// The topology's bucket of each region number, even where the file overrides it.
     pub recorded_buckets: BTreeMap<u16, BucketConfig>,
     /// The directories that `up` and `place apply` create.
@@ -96,6 +98,8 @@ pub struct Region {
     pub is_closing: bool,
     /// Set from a failover until the region's return.
     pub lost: Option<topology::Lost>,
+    /// The changes of its bucket.
+    pub history: topology::BucketHistory,
 }
 
 /// Where a bucket is: its URL or canonical path, and its endpoint.
@@ -322,7 +326,8 @@ impl Cluster {
     pub fn owner_of_bucket(&self, region: &Region) -> Result<Owner> {
         // The fingerprint distinguishes clusters of the same name, even after the authority is replaced.
         let trust = Trust::load(&self.tls.join("ca.crt")).or_exit_with(Exit::Config, || "the authority")?;
-        let shared_with = self.sharing_bucket(region).into_iter().filter(|other| *other != region.number);
+        // The stamp keeps the name of a region that has been removed.
+        let shared_with = self.ever_sharing(region).map(|other| other.number).filter(|other| *other != region.number);
         Ok(Owner {
             cluster: self.name.clone(),
             authority: trust.fingerprint().to_string(),
@@ -334,23 +339,32 @@ impl Cluster {
 
     /// The numbers of the regions that have this region's bucket, its own included.
     pub fn sharing_bucket(&self, region: &Region) -> BTreeSet<u16> {
-        // A mistake in the file must not make one region's bucket pass for another's.
-        let recorded = |region: &Region| self.recorded_buckets.get(&region.number).map(place_of);
-        let is_recorded_apart =
-            |other: &Region| recorded(other).zip(recorded(region)).is_some_and(|(one, two)| one != two);
-        let here = place_of(&region.bucket);
-        let same = self.regions.iter().filter(|other| place_of(&other.bucket) == here && !is_recorded_apart(other));
-        same.map(|other| other.number).chain([region.number]).collect()
+        let present = self.ever_sharing(region).map(|other| other.number).filter(|other| !self.is_removed(*other));
+        present.chain([region.number]).collect()
     }
 
-    /// The regions whose buckets do not count once this one is lost too. A shared bucket is in the first region that
-    /// has it.
+    /// The regions that have this region's bucket, or had it when they were removed.
+    fn ever_sharing(&self, region: &Region) -> impl Iterator<Item = &Region> {
+        // A mistake in the file must not make one region's bucket pass for another's.
+        let recorded = |region: &Region| self.recorded_buckets.get(&region.number).map(place_of);
+        let (here, own) = (place_of(&region.bucket), recorded(region));
+        let is_recorded_apart =
+            move |other: &Region| recorded(other).zip(own.as_ref()).is_some_and(|(one, two)| one != *two);
+        let all = self.regions.iter().chain(&self.removed_regions);
+        all.filter(move |other| place_of(&other.bucket) == here && !is_recorded_apart(other))
+    }
+
+    /// The region in which this region's bucket stands: of those that share it, the one that had it first. A bucket
+    /// that was lost with its region stays lost when that is removed.
+    pub fn host_of_bucket<'a>(&'a self, region: &'a Region) -> &'a Region {
+        let hosts = self.ever_sharing(region).filter(|other| other.lost.is_some() || !self.is_removed(other.number));
+        hosts.min_by_key(|other| (other.history.is_borrowed, other.number)).unwrap_or(region)
+    }
+
+    /// The regions whose buckets do not count once this one is lost too.
     pub fn buckets_gone_with(&self, region: &Region) -> BTreeSet<u16> {
-        let is_gone = |number: u16| {
-            number == region.number || self.numbered_region(number).is_some_and(|other| other.lost.is_some())
-        };
-        let gone =
-            self.regions.iter().filter(|other| self.sharing_bucket(other).first().is_some_and(|first| is_gone(*first)));
+        let is_gone = |host: &Region| host.number == region.number || host.lost.is_some();
+        let gone = self.regions.iter().filter(|other| is_gone(self.host_of_bucket(other)));
         gone.chain(&self.removed_regions).map(|other| other.number).collect()
     }
 
@@ -419,7 +433,8 @@ impl Cluster {
         if hint.is_empty() {
             hint = format!("; there are {}", known.join(", "));
         }
-        Failure::new(Exit::Config, format!("{}: no {kind} {name:?}{hint}", self.file.display()))
+        let doubt = if self.is_topology_unknown { " (the cluster does not answer, and may have more)" } else { "" };
+        Failure::new(Exit::Config, format!("{}: no {kind} {name:?}{hint}{doubt}", self.file.display()))
     }
 }
 

@@ -161,7 +161,7 @@ fn regions(out: &mut String, plan: &Plan) {
 }
 
 /// The keys that differ from their defaults, `url` first.
-fn inline_table(bucket: &BucketConfig) -> String {
+pub fn inline_table(bucket: &BucketConfig) -> String {
     let mut table = toml::Table::try_from(bucket).unwrap_or_default();
     table.retain(|key, value| key == "path_style" || value.as_bool() != Some(false));
     let url = table.remove_entry("url");

@@ -15,7 +15,7 @@ use partition_replica::Founded;
 use serde::{Deserialize, Serialize};
 
 use super::check::{GROUPS_MAX, REGIONS_MAX};
-use super::{Access, Cluster, Group, Node, Placement, Region, located};
+use super::{Access, Cluster, Group, Node, Placement, Region, located, place_of};
 
 /// The copy in a node's data folder, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
@@ -67,6 +67,27 @@ pub struct CacheEntry {
 pub struct Lost {
     /// For each group that was forced, the time of the last entry that its survivor had.
     pub known_until_ns: BTreeMap<String, u64>,
+    /// For each group that was forced, its survivor's log. Earlier releases did not record it.
+    #[serde(default)]
+    pub known_logs: BTreeMap<String, KnownLog>,
+}
+
+/// How far a replica's log went.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownLog {
+    /// The last index that it knew to be committed.
+    pub committed: u64,
+    /// The round and owner of the last entry's ballot, and that entry's index.
+    pub end: (u64, Option<u32>, u64),
+}
+
+/// What `region set --bucket` has recorded about a region.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketHistory {
+    /// The region's earlier buckets, the oldest first.
+    pub replaced: Vec<BucketConfig>,
+    /// The present bucket was another region's before.
+    pub is_borrowed: bool,
 }
 
 /// A region.
@@ -85,6 +106,9 @@ pub struct RegionEntry {
     /// Set from a failover until the region's return.
     #[serde(default)]
     pub lost: Option<Lost>,
+    /// The changes of its bucket.
+    #[serde(default)]
+    pub history: BucketHistory,
     /// The region is being removed.
     #[serde(default)]
     pub closing: bool,
@@ -203,6 +227,7 @@ impl Topology {
                         follow: region.follows(),
                         access: region.access.unwrap_or_default(),
                         lost: None,
+                        history: BucketHistory::default(),
                         closing: false,
                         removed: false,
                     });
@@ -248,6 +273,18 @@ impl Topology {
     }
 }
 
+impl RegionEntry {
+    /// Whether a file's bucket for this region counts. It does not if the file leaves the bucket open, or still names
+    /// one that has been replaced.
+    fn yields_to(&self, base: &Path, own: &BucketConfig) -> bool {
+        let place = |bucket: &BucketConfig| located(base, bucket.clone()).ok().as_ref().map(place_of);
+        let is_outdated = |old: &BucketConfig| {
+            *old == portable(base, own) || (place(old) == place(own) && place(old) != place(&self.bucket))
+        };
+        own.url != BucketConfig::UNCHOSEN && !self.history.replaced.iter().any(is_outdated)
+    }
+}
+
 impl Cluster {
     /// Applies the newest topology that a node on this machine has saved.
     #[must_use]
@@ -265,13 +302,12 @@ impl Cluster {
             let own = self.regions.iter().find(|region| region.name == entry.name);
             let follow = own.and_then(|region| region.follow).or(Some(entry.follow));
             let access = own.and_then(|region| region.access).or(Some(entry.access));
-            let own =
-                own.filter(|region| region.bucket.url != BucketConfig::UNCHOSEN).map(|region| region.bucket.clone());
+            let own = own.filter(|region| entry.yields_to(&base, &region.bucket)).map(|region| region.bucket.clone());
             let bucket = own.or_else(|| located(&base, entry.bucket.clone()).ok());
             let bucket = bucket.unwrap_or_else(|| entry.bucket.clone());
             let is_closing = entry.closing || entry.removed;
-            let (name, lost) = (entry.name.clone(), entry.lost.clone());
-            (Region { name, number, bucket, follow, access, is_closing, lost }, entry.removed)
+            let (name, lost, history) = (entry.name.clone(), entry.lost.clone(), entry.history.clone());
+            (Region { name, number, bucket, follow, access, is_closing, lost, history }, entry.removed)
         };
         let (removed_regions, regions) = split_removed((0..).zip(&topology.regions).map(region));
         let own_nodes = || self.nodes.iter().chain(&self.removed);
@@ -461,6 +497,36 @@ mod tests {
         assert!(topology.revoke(&serials[..6000]) && !topology.revoke(&serials));
         assert!(topology.revoke(&serials[..6000]), "these are in the list already");
         assert!(serde_json::to_vec(&topology).unwrap().len() < TOPOLOGY_BYTES_MAX * 3 / 5);
+    }
+
+    #[test]
+    fn file_that_names_a_replaced_bucket_follows_the_topology() {
+        let mut file = file(&["us"]);
+        let mut moved = first(&file);
+        let old = std::mem::replace(&mut moved.regions[0].bucket, BucketConfig::new("s3://new"));
+        moved.regions[0].history.replaced.push(old);
+        assert_eq!(file.clone().with_topology(&moved).regions[0].bucket.url, "s3://new");
+        file.regions[0].bucket = BucketConfig { profile: Some("mine".into()), ..BucketConfig::new("s3://new") };
+        assert_eq!(file.clone().with_topology(&moved).regions[0].bucket, file.regions[0].bucket);
+    }
+
+    #[test]
+    fn shared_bucket_is_lost_with_its_first_region_even_after_that_is_removed() {
+        let mut file = file(&["us", "eu", "ap"]);
+        file.regions[2].bucket = file.regions[1].bucket.clone();
+        let gone_with = |file: &Cluster, topology: &Topology, region: &str| {
+            let cluster = file.clone().with_topology(topology);
+            Vec::from_iter(cluster.buckets_gone_with(cluster.region(region).unwrap()))
+        };
+        let mut topology = first(&file);
+        assert_eq!((gone_with(&file, &topology, "eu"), gone_with(&file, &topology, "ap")), (vec![1, 2], vec![]));
+        topology.regions[1].history.is_borrowed = true;
+        assert_eq!((gone_with(&file, &topology, "eu"), gone_with(&file, &topology, "ap")), (vec![], vec![1, 2]));
+        topology = first(&file);
+        topology.regions[1].removed = true;
+        assert_eq!((gone_with(&file, &topology, "us"), gone_with(&file, &topology, "ap")), (vec![0, 1], vec![1, 2]));
+        topology.regions[1].lost = Some(Lost::default());
+        assert_eq!(gone_with(&file, &topology, "us"), [0, 1, 2]);
     }
 
     #[test]

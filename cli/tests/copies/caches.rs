@@ -19,7 +19,7 @@ fn sum(list: &Value, figure: &str) -> u64 {
 
 #[test]
 fn cache_nodes_serve_what_was_warmed_and_a_killed_one_costs_no_read() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     let [one, _two] = ["c1", "c2"].map(|name| {
         let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         cluster.globalfs_ok(&["cache", "add", name, "--region", "ap", "--address", &address]);
@@ -63,7 +63,7 @@ fn cache_nodes_serve_what_was_warmed_and_a_killed_one_costs_no_read() {
 
 #[test]
 fn without_cache_nodes_a_warmup_fills_the_disk_cache_or_says_why_not() {
-    let cluster = Cluster::up(Options::default());
+    let cluster = Cluster::up(Options::default().separate());
     let content = write(&cluster, "us/file", 9 << 20);
     let (file, list) = (cluster.seen("eu", &cluster.path("us", "us/file")), cluster.folder().join("list"));
     fs::write(&list, format!("{}\r\n", file.display())).unwrap();

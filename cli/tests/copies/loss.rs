@@ -1,15 +1,16 @@
 //! A region is lost, given up, and comes back.
 
 use std::ffi::OsStr;
-use std::fs;
+use std::fs::{self, Permissions};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 
 use crate::common::cluster::{Cluster, Options, eventually};
-use crate::common::files::{create, exists, text};
+use crate::common::files::{create, exists, names, text};
 use crate::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, write, write_blob};
 
 #[test]
@@ -61,6 +62,7 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
     cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
     let shared = write(&cluster, "us/shared", BLOB);
+    fs::write(cluster.path("us", "us/both"), "before").unwrap();
     await_copies(&cluster);
     cluster.sync_all();
     assert!(refusal(&cluster, "region failover us --yes").1.contains("still hears"));
@@ -68,6 +70,9 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     cluster.cut("us", "ap");
     let alone = write(&cluster, "us/alone", BLOB);
     fs::write(cluster.path("us", "us/note"), "small").unwrap();
+    chown(cluster.path("us", "us/alone"), Some(1234), Some(5678)).unwrap();
+    fs::set_permissions(cluster.path("us", "us/alone"), Permissions::from_mode(0o2750)).unwrap();
+    fs::write(cluster.path("us", "us/both"), "").unwrap();
     // The others still have this file, so its blob must outlive its removal here.
     fs::remove_file(cluster.path("us", "us/shared")).unwrap();
     let list = cluster.folder().join("lost.json");
@@ -77,8 +82,11 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     });
     let (code, report) = json(&cluster, &failover);
     assert_eq!((code, &report["forced"]), (Some(0), &json!(["us"])), "{report}");
+    let risk = &report["risk"];
+    assert!(risk["complete"] == false && risk["survivors"][0]["later_entries"].as_u64() >= Some(3), "{risk}");
     eventually(PATIENCE, "the others to write", || create(&cluster.path("eu", "us/after"), b"x").ok());
     assert!(!exists(&cluster.path("eu", "us/alone")));
+    fs::write(cluster.path("eu", "us/both"), "newer").unwrap();
 
     cluster.heal();
     std::thread::sleep(Duration::from_secs(4));
@@ -86,18 +94,25 @@ fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_m
     assert_eq!(blobs(&cluster, "us").len(), 2);
     eventually(PATIENCE, "its old primary to stand by", || {
         let (code, said) = refusal(&cluster, "region return us --yes");
-        (code == 9 && said.contains("2 files are not saved")).then_some(())
+        (code == 9 && said.contains("3 files are not saved")).then_some(())
     });
-    let [failed, aside] = ["failed", "aside"].map(|name| cluster.folder().join(name));
+    let [saved, aside] = ["saved", "aside"].map(|name| cluster.folder().join(name));
+    let (code, said) = refusal(&cluster, &format!("region return us --save {}", cluster.folder().display()));
+    assert!(code == 2 && said.contains("other users have access"), "{said}");
     fs::rename(bucket(&cluster, "us").join("blobs"), &aside).unwrap();
-    let (_, said) = refusal(&cluster, &format!("region return us --yes --discard --save {}", failed.display()));
-    assert!(said.contains("saving 1 files has failed") && !exists(&failed.join("us/alone")), "{said}");
-    assert_eq!(fs::read_dir(&failed).unwrap().count(), 1, "nothing unfinished is left beside us/");
+    let (_, said) = refusal(&cluster, &format!("region return us --yes --discard --save {}", saved.display()));
+    assert!(said.contains("saving 1 files has failed") && said.contains("its own version of /us/both"), "{said}");
+    assert_eq!(names(&saved.join("us")), ["both.conflict-us", "note"]);
     fs::rename(&aside, bucket(&cluster, "us").join("blobs")).unwrap();
-    let saved = cluster.folder().join("saved");
     let (code, report) = json(&cluster, &format!("region return us --yes --save {}", saved.display()));
     assert!(code == Some(0) && report["returned"] == true, "{report}");
+    assert_eq!(names(&saved), ["us"], "nothing is unfinished, or saved twice");
+    assert_eq!(names(&saved.join("us")), ["alone", "both.conflict-us", "note"]);
     assert!(fs::read(saved.join("us/alone")).unwrap() == alone && text(&saved.join("us/note")) == "small");
+    let owner_and_mode =
+        |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid(), found.mode())).unwrap();
+    assert_eq!(owner_and_mode(&saved.join("us/alone")), (1234, 5678, 0o102_750));
+    assert_eq!(owner_and_mode(&saved.join("us")), owner_and_mode(&cluster.path("eu", "us")));
 
     let home = cluster.second_mount("us", &[]).join("us");
     assert!(fs::read(home.join("shared")).unwrap() == shared && exists(&home.join("after")));

@@ -1,6 +1,7 @@
 //! File contents in several regions: policies, mirrors, scrubs, clouds, caches, and the loss of a region.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod alone;
 mod backup;
 mod caches;
 mod clouds;
@@ -9,6 +10,7 @@ mod common;
 mod loss;
 mod mirrors;
 mod policies;
+mod regions;
 mod scrub;
 
 use std::collections::BTreeSet;

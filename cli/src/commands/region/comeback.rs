@@ -2,35 +2,29 @@
 //! has, so those are saved before the replicas are deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::fs::{DirBuilder, File};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::path::PathBuf;
 
-use anyhow::Context;
 use clap::Args;
-use datastore::BlobStore;
+use fs_client::Errno;
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::outcome::OpError;
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::rows::Source;
 use metadata::survey::Survey;
 use metadata::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
 use serde::Serialize;
 use serde_json::json;
-use tempfile::{NamedTempFile, PersistError};
 
 use super::risk::{self, Standing};
+use super::saving::{Changed, Folder};
 use crate::commands::client::{self, ClientOptions, client_failure};
-use crate::commands::collect::blob_ref;
 use crate::commands::fsck::spill::Spill;
 use crate::commands::group::operator::Operator;
+use crate::commands::group::recover::log_end;
 use crate::commands::{follow, survey, topology};
-use crate::config::topology::{Lost, Topology};
-use crate::config::{Cluster, Region};
+use crate::config::topology::{KnownLog, Lost, Topology};
+use crate::config::{Cluster, Node, Region};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{escaped, say, tell};
 
@@ -38,7 +32,7 @@ use crate::output::{escaped, say, tell};
 pub struct ReturnArgs {
     /// The region that was given up
     region: String,
-    /// Write the files that only its old replicas have into this new folder
+    /// Write the files that only its old replicas have into this folder, which is new or from an earlier attempt
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
     /// Let it return even if some of them are not saved
@@ -52,17 +46,13 @@ pub struct ReturnArgs {
     pub json: bool,
 }
 
-/// An inode as only an old replica has it.
-struct Changed {
-    attr: Attr,
-    pieces: Vec<(u64, u64, Source)>,
-}
-
 #[derive(Serialize)]
 struct Update {
     path: String,
     /// `file`, `directory` (its names or attributes have changed) or `other`.
     kind: &'static str,
+    /// The cluster has changed the file too, or has a newer one.
+    conflict: bool,
     saved: Option<String>,
     problem: Option<String>,
 }
@@ -82,14 +72,16 @@ pub async fn run(
     let (standings, members) = replicas(operator, region).await?;
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = client::store_unchecked(cluster, client_options, None)?;
-    if let Some(folder) = &args.save {
-        // The files' own permissions are not kept, so nobody else may look in.
-        DirBuilder::new()
-            .mode(0o700)
-            .create(folder)
-            .and_then(|()| File::open(folder.join(".."))?.sync_all())
-            .or_exit_with(Exit::Usage, || format!("--save {}", folder.display()))?;
-    }
+    let folder = args.save.as_deref().map(|path| Folder::open(path, &store)).transpose()?;
+    let directories: BTreeMap<Vec<u8>, Attr> = changed
+        .iter()
+        .filter(|(_, inode)| inode.attr.kind == FileKind::Directory)
+        .map(|(path, inode)| (path.clone(), inode.attr.clone()))
+        .collect();
+    let directory = async |path: &[u8]| match directories.get(path) {
+        Some(old) => Some(old.clone()),
+        None => operator.client.stat_bytes(path).await.ok().filter(|now| now.kind == FileKind::Directory),
+    };
     let (mut updates, bar) = (Vec::new(), survey::bar(operator.shows_progress, "files"));
     bar.set_length(changed.len() as u64);
     for (path, inode) in bar.wrap_iter(changed.into_iter()) {
@@ -98,8 +90,13 @@ pub async fn run(
             FileKind::Directory => "directory",
             _ => "other",
         };
-        let saved = match args.save.as_deref().filter(|_| kind == "file") {
-            Some(folder) => Some(save(&store, folder, &path, &inode).await.map_err(|error| format!("{error:#}"))),
+        let conflict = kind != "directory" && conflicts(operator, lost, &path, &inode.attr).await?;
+        let suffix = if conflict { format!(".conflict-{}", region.name) } else { String::new() };
+        let saved = match folder.as_ref().filter(|_| kind == "file") {
+            Some(folder) => {
+                let saved = folder.save(&[&path, suffix.as_bytes()].concat(), &inode, &directory).await;
+                Some(saved.map_err(|error| format!("{error:#}")))
+            }
             None if kind == "other" && args.save.is_some() => {
                 Some(Err("it is a symbolic link or a special file".into()))
             }
@@ -108,13 +105,14 @@ pub async fn run(
         updates.push(Update {
             path: escaped(&path),
             kind,
+            conflict,
             saved: saved.clone().and_then(|saved| Some(escaped(saved.ok()?.as_os_str().as_bytes()))),
             problem: saved.and_then(|saved| saved.err()),
         });
     }
     bar.finish_and_clear();
     let unsaved = updates.iter().filter(|update| update.kind != "directory" && update.saved.is_none()).count();
-    let unread: Vec<String> = standings.iter().filter_map(unread).collect();
+    let unread: Vec<String> = standings.iter().filter_map(|one| unread(one, lost)).collect();
     // Nobody could know beforehand that a save would fail, so `--discard` is not about that.
     let failed = updates.iter().filter(|update| update.kind == "file" && update.problem.is_some()).count();
     let returns = args.yes && failed == 0 && ((unsaved == 0 && unread.is_empty()) || args.discard);
@@ -129,8 +127,8 @@ pub async fn run(
     if args.yes && !returns {
         let problem = match (unsaved, &args.save) {
             _ if failed > 0 => format!(
-                "saving {failed} files has failed, so nothing was changed: try again with a new folder, or give them \
-                 up with --discard and without --save"
+                "saving {failed} files has failed, so nothing was changed: try again, or give them up with \
+                 --discard and without --save"
             ),
             (0, _) => "some updates cannot be listed, so nothing was changed: --discard gives them up".to_owned(),
             (_, None) => {
@@ -143,11 +141,19 @@ pub async fn run(
     unfinished.map_or(Ok(Exit::Done), |problem| Err(Failure::new(Exit::Partly, problem)))
 }
 
-/// Says so if the best old replica has entries that it has not applied. After a crash it knows only from a quorum
-/// that they were committed.
-fn unread(Standing { group, inside, .. }: &Standing<'_>) -> Option<String> {
-    let (node, replica) = inside.first()?;
-    let count = replica.last_index.saturating_sub(replica.applied_index);
+/// The old replica with the newest state, unless the survivor had all of that.
+fn most_applied<'a>(one: &Standing<'a>, lost: &Lost) -> Option<&'a Node> {
+    let (node, replica) = one.inside.iter().max_by_key(|(_, replica)| replica.applied_index)?;
+    let known = lost.known_logs.get(&one.group.name);
+    known.is_none_or(|known| replica.applied_index > known.committed).then_some(*node)
+}
+
+/// Says so if the old replicas have entries that they have not applied and the survivor lacked. After a crash a replica
+/// knows only from a quorum that they were committed.
+fn unread(Standing { group, inside, .. }: &Standing<'_>, lost: &Lost) -> Option<String> {
+    let (node, longest) = inside.first()?;
+    let applied = inside.iter().map(|(_, replica)| replica.applied_index).max()?;
+    let count = unread_entries(log_end(longest), applied, lost.known_logs.get(&group.name));
     (count > 0).then(|| {
         format!(
             "{} has not applied its last {count} entries of group {}: they may have been acknowledged, and their files \
@@ -155,6 +161,13 @@ fn unread(Standing { group, inside, .. }: &Standing<'_>) -> Option<String> {
             node.name, group.name
         )
     })
+}
+
+fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&KnownLog>) -> u64 {
+    match known {
+        Some(known) if end <= known.end => 0,
+        known => end.2.saturating_sub(applied.max(known.map_or(0, |known| known.committed))),
+    }
 }
 
 /// The groups with their present members. Only replicas that are no members any more are left as `inside`.
@@ -195,10 +208,10 @@ async fn changed(
     // An entry of a journal bears the time at which it was answered, up to a deadline before it was logged.
     let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);
     // The old replicas go first, so that their names count.
-    let old = standings.iter().filter_map(|one| Some((one.group, one.inside.first()?.0, true)));
+    let old = standings.iter().filter_map(|one| Some((one.group, most_applied(one, lost)?, true)));
     let others = standings
         .iter()
-        .filter(|one| one.inside.is_empty())
+        .filter(|one| most_applied(one, lost).is_none())
         .filter_map(|one| Some((one.group, one.outside.first()?.0, false)));
     for (group, node, is_old) in old.chain(others) {
         let since = lost.known_until_ns.get(&group.name).map_or(0, |until| until.saturating_sub(slack));
@@ -219,7 +232,9 @@ async fn changed(
     bar.finish_and_clear();
     let mut new = BTreeSet::new();
     for (ino, inode) in &found {
-        new.extend((!is_known(operator, &inode.attr).await?).then_some(*ino));
+        let state = |attr: &Attr| (attr.ctime, attr.data_version);
+        let is_known = present(operator, &inode.attr).await?.is_some_and(|now| state(&now) == state(&inode.attr));
+        new.extend((!is_known).then_some(*ino));
     }
     let mut paths = names.all_paths(&new).or_exit(Exit::Failed)?;
     let named = |(ino, inode): (InodeId, Changed)| {
@@ -231,54 +246,30 @@ async fn changed(
     Ok(changed)
 }
 
-/// True if the cluster has the inode in the same state. Both sides may have given its number to different files.
-async fn is_known(operator: &Operator<'_>, old: &Attr) -> Result<bool> {
+/// The inode as the cluster has it. Both sides may have given its number to different files.
+async fn present(operator: &Operator<'_>, old: &Attr) -> Result<Option<Attr>> {
     let ask = async |home| operator.client.query(home, ReadOp::GetAttr { ino: old.ino }).await.map_err(client_failure);
     let answer = match ask(old.home).await? {
         Err(OpError::Moved { home, .. }) => ask(home).await?,
         answer => answer,
     };
-    let state = |attr: &Attr| (attr.btime, attr.ctime, attr.data_version);
-    Ok(matches!(answer, Ok(ReadAnswer::Attr(now)) if state(&now) == state(old)))
+    Ok(match answer {
+        Ok(ReadAnswer::Attr(now)) if now.btime == old.btime => Some(Attr::clone(&now)),
+        _ => None,
+    })
 }
 
-async fn save(store: &BlobStore, folder: &Path, path: &[u8], inode: &Changed) -> anyhow::Result<PathBuf> {
-    // It gets its name when it is whole: after a crash, a part of it would pass for the file.
-    let unfinished = tempfile::Builder::new().prefix(".unfinished-").tempfile_in(folder);
-    let unfinished = unfinished.context("it cannot be created")?;
-    fill(store, unfinished.as_file(), inode).await?;
-    let name = |unfinished: NamedTempFile, path: PathBuf| {
-        if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(folder)) {
-            return Err(PersistError { error, file: unfinished });
-        }
-        unfinished.persist_noclobber(&path).map(|_| path)
+/// Whether the cluster has a version of the file, or another file at its path, that is newer than the old replica's or
+/// than the failover. Copying the saved file back would destroy that.
+async fn conflicts(operator: &Operator<'_>, lost: &Lost, path: &[u8], old: &Attr) -> Result<bool> {
+    let at_path = match operator.client.stat_bytes(path).await {
+        Ok(now) => Some(now),
+        Err(fs_client::Error::Posix(Errno::ENOENT | Errno::ENOTDIR)) => None,
+        Err(error) => return Err(client::path_failure(&escaped(path), error)),
     };
-    // This file system may refuse the name, or a path so long.
-    let path = name(unfinished, folder.join(OsStr::from_bytes(&path[1..])))
-        .or_else(|refused| name(refused.file, folder.join(format!("inode-{}", inode.attr.ino))))
-        .map_err(|refused| refused.error)
-        .context("it cannot be named")?;
-    for above in path.ancestors().skip(1).take_while(|above| above.starts_with(folder)) {
-        File::open(above)?.sync_all()?;
-    }
-    Ok(path)
-}
-
-async fn fill(store: &BlobStore, file: &File, Changed { attr, pieces }: &Changed) -> anyhow::Result<()> {
-    file.set_len(attr.size)?;
-    for (offset, len, source) in pieces {
-        let len = u32::try_from(*len).unwrap_or(u32::MAX);
-        let bytes = match source {
-            Source::Zero => continue,
-            Source::Inline(bytes) => bytes.slice(..bytes.len().min(len as usize)),
-            Source::Blob(range) => {
-                store.get(&blob_ref((*range).into()), range.start..range.start.saturating_add(len)).await?
-            }
-        };
-        file.write_all_at(&bytes, *offset)?;
-    }
-    file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_nanos(attr.mtime.0.max(0).unsigned_abs()))?;
-    Ok(file.sync_all()?)
+    let known_until = lost.known_until_ns.get(&operator.cluster.group_name(old.home));
+    let since = known_until.map_or(old.ctime, |until| old.ctime.min(TimeNs(i64::try_from(*until).unwrap_or(i64::MAX))));
+    Ok(at_path.into_iter().chain(present(operator, old).await?).any(|now| now.ctime > since))
 }
 
 /// Deletes the old replicas and takes the region back. Returns why it lacks learners, if it does.
@@ -293,7 +284,7 @@ async fn rejoin<'a>(
             if !operator.unhost(group, node.id, members.clone()).await? {
                 return Err(Failure::new(
                     Exit::Unavailable,
-                    format!("{} does not answer: run the command again, with a new folder to save to", node.name),
+                    format!("{} does not answer: run the command again", node.name),
                 ));
             }
         }
@@ -307,8 +298,14 @@ async fn rejoin<'a>(
 }
 
 fn show(region: &Region, updates: &[Update], has_returned: bool) {
-    for Update { path, kind, problem, .. } in updates {
+    for Update { path, kind, conflict, saved, problem } in updates {
         say!("{path}{}", if *kind == "directory" && path != "/" { "/" } else { "" });
+        if *conflict {
+            let saved = saved.as_ref().map(|saved| format!("; compare it with {saved}")).unwrap_or_default();
+            tell!(
+                "globalfs: the cluster has its own version of {path}, which may be newer: do not overwrite it{saved}"
+            );
+        }
         problem.iter().for_each(|problem| tell!("globalfs: {path} is not saved: {problem}"));
     }
     let (name, saved) = (&region.name, updates.iter().filter(|update| update.saved.is_some()).count());
@@ -318,5 +315,20 @@ fn show(region: &Region, updates: &[Update], has_returned: bool) {
             "{name} is back: run `globalfs data scrub {name}`, and `globalfs group replace` to move its groups home"
         ),
         false => tell!("with --save DIR --yes they are saved, its old replicas are deleted, and it returns"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unapplied_entries_count_only_if_the_survivor_lacked_them() {
+        let known = KnownLog { committed: 89, end: (2, Some(1), 90) };
+        assert_eq!(unread_entries((2, Some(1), 90), 10, Some(&known)), 0, "the same log, replayed only in part");
+        assert_eq!(unread_entries((1, Some(1), 95), 10, Some(&known)), 0, "abandoned entries of an earlier ballot");
+        assert_eq!(unread_entries((2, Some(1), 95), 10, Some(&known)), 6);
+        assert_eq!(unread_entries((2, Some(1), 95), 95, Some(&known)), 0);
+        assert_eq!(unread_entries((2, Some(1), 90), 10, None), 80, "after a failover by an earlier release");
     }
 }

@@ -9,6 +9,7 @@ use clap::Args;
 use datastore::BlobStore;
 use futures::StreamExt;
 use metadata::copies::{COPIES_LEVEL, StoredBlob};
+use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use serde_json::json;
 
@@ -18,7 +19,7 @@ use crate::commands::collect::blob_ref;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover;
 use crate::commands::{survey, topology};
-use crate::config::topology::Topology;
+use crate::config::topology::{KnownLog, Topology};
 use crate::config::{Cluster, Region};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{say, tell};
@@ -94,18 +95,22 @@ pub async fn run(
         for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
             let lost = entry.lost.get_or_insert_default();
             forced.iter().for_each(|one| {
-                _ = lost.known_until_ns.entry(one.group.name.clone()).or_insert(one.outside[0].1.time_ns)
+                let (group, survivor) = (&one.group.name, &one.outside[0].1);
+                let known = KnownLog { committed: survivor.committed_index, end: recover::log_end(survivor) };
+                lost.known_until_ns.entry(group.clone()).or_insert(survivor.time_ns);
+                lost.known_logs.entry(group.clone()).or_insert(known);
             });
         }
         Ok(())
     };
-    topology::change(operator.client, file, mark).await?;
+    let marked = file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
+    let region = marked.region(&region.name)?;
     for one in forced.iter().filter(|one| one.group.id != GroupId::GLOBAL) {
         force(operator, one).await?;
     }
     // A forced replica has applied the rest of its log.
     let mut after = risk::assess(operator, client_options, region).await?;
-    let rescued = rescue(&store, &after.blobs, refuge, !args.json).await;
+    let rescued = rescue(&store, &after.blobs, refuge, !args.json).await.0.len();
     if rescued > 0 {
         after = risk::assess(operator, client_options, region).await?;
     }
@@ -123,9 +128,11 @@ pub async fn run(
             region.name,
             list.display()
         );
-        let dropped: u64 = forced.iter().filter_map(|one| one.behind()).sum();
-        if dropped > 0 {
-            tell!("{dropped} entries are only in {0}: `globalfs region return {0}` can save their files", region.name);
+        if forced.iter().any(|one| one.behind() != Some(0)) {
+            tell!(
+                "keep the disks of {0}: `globalfs region return {0}` can save the files of later updates",
+                region.name
+            );
         }
         if !names.is_empty() {
             tell!(
@@ -213,24 +220,35 @@ async fn force(operator: &Operator<'_>, one: &Standing<'_>) -> Result {
     recover::force(operator, (one.group, from), survivor, &keep).await
 }
 
-/// Returns the number of blobs that were copied.
-async fn rescue(store: &BlobStore, blobs: &[StoredBlob], refuge: &Region, shows_progress: bool) -> u64 {
+/// Copies blobs into a region's bucket. Returns those that are there now, and the first failure.
+pub async fn rescue(
+    store: &BlobStore,
+    blobs: &[StoredBlob],
+    refuge: &Region,
+    shows_progress: bool,
+) -> (Vec<BlobId>, Option<datastore::Error>) {
     let bar = survey::bar(shows_progress, "blobs");
     bar.set_length(blobs.len() as u64);
     let copy = |blob: &StoredBlob| {
-        let blob = blob_ref(*blob);
-        async move { store.copy(&blob, datastore::Region(refuge.number), false).await }
+        let (id, blob) = (blob.id, blob_ref(*blob));
+        async move { store.copy(&blob, datastore::Region(refuge.number), true).await.map(|()| id) }
     };
     let mut copies = futures::stream::iter(blobs).map(copy).buffer_unordered(COPIES_AT_ONCE);
-    let (mut rescued, mut failures) = (0, 0);
+    let (mut rescued, mut failures, mut first) = (Vec::new(), 0, None);
     while let Some(copied) = copies.next().await.filter(|_| failures < FAILURES_MAX) {
         bar.inc(1);
         match copied {
-            Ok(()) => (rescued, failures) = (rescued + 1, 0),
-            // A blob that is missing says nothing about the others, and costs no time.
-            Err(error) => failures += usize::from(error.class() == datastore::ErrorClass::Retry),
+            Ok(blob) => {
+                rescued.push(blob);
+                failures = 0;
+            }
+            Err(error) => {
+                // A blob that is missing says nothing about the others, and costs no time.
+                failures += usize::from(error.class() == datastore::ErrorClass::Retry);
+                first.get_or_insert(error);
+            }
         }
     }
     bar.finish_and_clear();
-    rescued
+    (rescued, first)
 }

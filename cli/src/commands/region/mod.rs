@@ -2,7 +2,10 @@
 
 mod comeback;
 mod failover;
+mod remove;
 mod risk;
+mod saving;
+mod set;
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,21 +14,19 @@ use clap::{Args, Subcommand};
 use datastore::BucketConfig;
 use metadata::copies::COPIES_LEVEL;
 use multicast::Level;
-use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
-use super::usage::{self, Location, Usage};
-use super::{data, follow, place, service, topology};
+use super::{follow, place, service, topology};
 use crate::args::Globals;
-use crate::config::topology::{RegionEntry, portable};
-use crate::config::{Access, Cluster, Region, find};
+use crate::config::topology::{BucketHistory, RegionEntry, Topology, portable};
+use crate::config::{self, Access, Cluster, Region, find};
 use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::{Table, say, say_all, tell};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for the mounts of a closing region to notice, flush and unmount.
+/// Time for mounts to notice a change of their region, and to flush.
 const GRACE: Duration = Duration::from_secs(15);
 
 /// Command-line arguments.
@@ -35,6 +36,7 @@ const GRACE: Duration = Duration::from_secs(15);
   globalfs region add sa --bucket s3://my-bucket/sa
   globalfs region follow sa
   globalfs region set sa --access read
+  globalfs region set sa --bucket s3://my-bucket/south-america
   globalfs region risk us
   globalfs region remove sa
 
@@ -98,23 +100,20 @@ Groups without a member in the region get a learner there. Run the command again
 groups get a learner only if the region has `follow = true` in cluster.toml. `globalfs group remove-learner` \
 undoes it.")]
     Follow(follow::FollowArgs),
-    /// Make a region a read-only mirror, or let it write again
+    /// Make a region a read-only mirror, let it write again, or give it another bucket
     #[command(after_help = "Examples:
   globalfs region follow ap && globalfs region set ap --access read
   globalfs region set ap --access write
+  globalfs region set ap --bucket s3://my-bucket/ap
+  globalfs region set sa --bucket-of eu
 
 Nodes refuse updates that come with the certificate of a read-only region, and its mounts answer them with EROFS \
-within 5 s. Mount them anew after either change: only then do they drop or regain their sessions at the source.")]
-    Set {
-        /// The region
-        region: String,
-        /// What its mounts may do
-        #[arg(long, value_enum)]
-        access: Access,
-        /// Print the result as one JSON object
-        #[arg(long)]
-        json: bool,
-    },
+within 5 s. Mount them anew after either change: only then do they drop or regain their sessions at the source.
+
+A new bucket gets the contents that only the old one has from this command, and the others from replicators. Running \
+nodes and mounts switch by themselves; regions that use the region's bucket move with it. Run the command again after \
+an interruption. Nothing is deleted in the old bucket.")]
+    Set(set::SetArgs),
     /// List the files that would be lost with a region
     #[command(after_help = "Examples:
   globalfs region risk us
@@ -139,7 +138,8 @@ control characters and bytes that are not UTF-8 are written as \\xHH.")]
 
 Groups with a quorum elsewhere are left alone. Each other group goes on from its most advanced replica elsewhere, \
 and loses the updates that did not reach it. Run the command again after an interruption. Exit code 6 if files or \
-groups were only in that region.")]
+groups are known to have been only in that region. Exit code 0 does not rule out a loss: while the region does not \
+answer, the command can only say how old each surviving replica is.")]
     Failover(failover::FailoverArgs),
     /// Save the updates that only a region which was given up has, and let it return
     #[command(after_help = "Examples:
@@ -147,7 +147,8 @@ groups were only in that region.")]
   globalfs region return us --save saved --yes
 
 Start the region's nodes on their old disks first; the others make them stand by. Contents are saved as plain files, \
-to be copied back by hand. A directory is listed if its names or attributes have changed.")]
+with owner and mode, to be copied back by hand. A file that the cluster has changed too gets the suffix \
+.conflict-REGION. A directory is listed if its names or attributes have changed.")]
     Return(comeback::ReturnArgs),
     /// Remove a region without nodes; if files still need its bucket, list them instead
     #[command(after_help = "Examples:
@@ -155,7 +156,7 @@ to be copied back by hand. A directory is listed if its names or attributes have
   globalfs region remove sa >files          saves the names of files that still need its bucket
 
 The region's mounts flush their writes and unmount. After an interruption, run the command again. The bucket is left \
-in place; delete it when you no longer need it.")]
+in place, and the command says whether other regions still use it.")]
     Remove {
         /// The region
         region: String,
@@ -175,21 +176,19 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     let options =
         if matches!(args.action, Action::Risk { .. }) { ClientOptions::read_only } else { ClientOptions::tool };
     let mut client_options = ClientOptions { emulated: false, ..options(&cluster, None, ANSWER_TIMEOUT)? };
-    if matches!(args.action, Action::Return(_)) {
-        // An old replica that has not heard of its removal would answer with the very updates that the others lack.
+    if matches!(args.action, Action::Return(_) | Action::Set(_)) {
+        // An old replica that has not heard of its removal would answer with the very updates that the others lack. A
+        // scrub needs the newest state too.
         client_options.consistency = fs_client::Consistency::Linearizable;
     }
     let work = async |client: &fs_client::Client| match &args.action {
         Action::List { .. } => Ok(Exit::Done),
         Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, json } => {
             let follow = *follow || (!no_follow && cluster.regions.iter().any(Region::follows));
-            let bucket = match other {
-                Some(other) => cluster.region(other)?.bucket.clone(),
-                None => crate::config::bucket_option(bucket.as_deref().unwrap_or_default())?,
-            };
+            let bucket = chosen_bucket(&cluster, bucket.as_deref(), other.as_deref())?;
             add(client, (&file, &cluster), (region, bucket, follow, *access), !no_check, *json).await
         }
-        Action::Set { region, access, json } => set(client, &file, cluster.region(region)?, *access, *json).await,
+        Action::Set(args) => set::run(&operator(&cluster, client, args.json), &file, &client_options, args).await,
         Action::Risk { region, json } => {
             let region = cluster.region(region)?;
             let risk = risk::assess(&operator(&cluster, client, *json), &client_options, region).await?;
@@ -211,7 +210,7 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
             follow::run(&operator, args).await
         }
         Action::Remove { region, json } => {
-            remove(&operator(&cluster, client, *json), &file, &client_options, region, *json).await
+            remove::run(&operator(&cluster, client, *json), &file, &client_options, region, *json).await
         }
     };
     service::runtime()?.block_on(place::with_client(&cluster, &client_options, work))
@@ -221,7 +220,48 @@ fn operator<'a>(cluster: &'a Cluster, client: &'a fs_client::Client, json: bool)
     Operator { cluster, client, timeout: ANSWER_TIMEOUT, shows_progress: !json }
 }
 
+/// The bucket that `--bucket` or `--bucket-of` names, with absolute paths.
+fn chosen_bucket(cluster: &Cluster, bucket: Option<&str>, other: Option<&str>) -> Result<BucketConfig> {
+    if let Some(other) = other {
+        return Ok(cluster.region(other)?.bucket.clone());
+    }
+    let located = config::located(base(cluster), config::bucket_option(bucket.unwrap_or_default())?);
+    located.map_err(|problem| Failure::new(Exit::Usage, format!("--bucket: {problem}")))
+}
+
+/// The folder from which relative paths count.
+fn base(cluster: &Cluster) -> &Path {
+    cluster.file.parent().unwrap_or(Path::new("/"))
+}
+
+/// Buckets of different clouds may have the same URL.
+fn shown(bucket: &BucketConfig) -> String {
+    match &bucket.endpoint {
+        Some(endpoint) => format!("{} at {endpoint}", bucket.url),
+        None => bucket.url.clone(),
+    }
+}
+
+/// Says whether a bucket that `leaving` regions have given up may be deleted. Also returns the regions that need it.
+fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region]) -> (String, Vec<&'a str>) {
+    let (url, endpoint) = config::place_of(bucket);
+    let is_inside = |other: &&Region| {
+        let (other_url, other_endpoint) = config::place_of(&other.bucket);
+        other_endpoint == endpoint && format!("{other_url}/").starts_with(&format!("{url}/"))
+    };
+    let staying = cluster.regions.iter().filter(|other| leaving.iter().all(|region| region.number != other.number));
+    let users: Vec<&str> = staying.filter(is_inside).map(|other| other.name.as_str()).collect();
+    let fate = match users[..] {
+        [] => format!("no region uses the bucket {}", shown(bucket)),
+        _ => format!("do not delete the bucket {}: it is still used by {}", shown(bucket), users.join(", ")),
+    };
+    (fate, users)
+}
+
 fn list(cluster: &Cluster, json: bool) -> Exit {
+    if cluster.is_topology_unknown {
+        tell!("globalfs: no node with a replica of group global answers: {}", topology::unknown(cluster));
+    }
     let nodes = |region: &Region| {
         let nodes = cluster.nodes.iter().filter(|node| node.region == region.name);
         nodes.map(|node| node.name.clone()).collect::<Vec<_>>()
@@ -235,7 +275,8 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
                 "lost": region.lost.is_some(),
             })
         };
-        say!("{}", json!({ "schema": 1, "regions": cluster.regions.iter().map(region).collect::<Vec<_>>() }));
+        let regions: Vec<_> = cluster.regions.iter().map(region).collect();
+        say!("{}", json!({ "schema": 1, "regions": regions, "topology_unknown": cluster.is_topology_unknown }));
         return Exit::Done;
     }
     let mut table = Table::new(["region", "bucket", "nodes", "follows"]);
@@ -249,7 +290,7 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
         let follows = if region.follows() { "yes" } else { "no" };
         table.row(vec![
             format!("{}{state}", region.name),
-            region.bucket.url.clone(),
+            shown(&region.bucket),
             nodes(region).join(", "),
             follows.into(),
         ]);
@@ -268,15 +309,15 @@ async fn add(
     net::pki::check_name(name).or_exit(Exit::Usage)?;
     let known = cluster.regions.iter().chain(&cluster.removed_regions);
     let number = known.clone().map(|region| region.number + 1).max().unwrap_or(0);
-    if known.clone().any(|region| region.name == name) {
-        return Err(Failure::new(
-            Exit::Exists,
-            format!("there is a region {name:?} already, or was: choose another name"),
-        ));
+    if let Some(taken) = known.clone().find(|region| region.name == name) {
+        let problem = match cluster.is_removed(taken.number) {
+            true => format!("there was a region {name:?} already, and names are not reused: choose another"),
+            false => {
+                format!("there is a region {name:?} already; `globalfs region set {name} --bucket` changes its bucket")
+            }
+        };
+        return Err(Failure::new(Exit::Exists, problem));
     }
-    let base = file.file.parent().unwrap_or(Path::new("/"));
-    let located = crate::config::located(base, bucket);
-    let bucket = located.map_err(|problem| Failure::new(Exit::Usage, format!("--bucket: {problem}")))?;
     let region = Region {
         name: name.to_owned(),
         number,
@@ -285,14 +326,23 @@ async fn add(
         access: Some(access),
         is_closing: false,
         lost: None,
+        history: BucketHistory::default(),
     };
     if is_checked {
         client::open_bucket(cluster, &region).await?;
     }
-    let bucket = portable(base, &region.bucket);
-    let entry =
-        RegionEntry { name: name.to_owned(), bucket, follow, access, lost: None, closing: false, removed: false };
-    let add = |next: &mut crate::config::topology::Topology, level| {
+    let bucket = portable(base(file), &region.bucket);
+    let entry = RegionEntry {
+        name: name.to_owned(),
+        bucket,
+        follow,
+        access,
+        lost: None,
+        history: BucketHistory::default(),
+        closing: false,
+        removed: false,
+    };
+    let add = |next: &mut Topology, level| {
         check_access(access, level)?;
         // The bucket is already marked with this region number.
         if next.regions.len() != usize::from(number) {
@@ -311,7 +361,7 @@ async fn add(
             json!({ "schema": 1, "region": name, "number": number, "bucket": region.bucket, "follow": follow })
         ),
         false => {
-            say!("{name} is a region of the cluster; its bucket is {}", region.bucket.url);
+            say!("{name} is a region of the cluster; its bucket is {}", shown(&region.bucket));
             let (certificate, _) = cluster.identity_files(net::Role::Client, name);
             if !certificate.exists() {
                 say!("next: globalfs identity issue {name}, and copy that to its machines: their mounts show it");
@@ -333,105 +383,4 @@ fn check_access(access: Access, level: Level) -> Result {
         ));
     }
     Ok(())
-}
-
-async fn set(client: &fs_client::Client, file: &Cluster, region: &Region, access: Access, json: bool) -> Result<Exit> {
-    let name = &region.name;
-    if file.region(name).is_ok_and(|own| own.access.is_some_and(|own| own != access)) {
-        let problem =
-            format!("{} sets `access` of {name}: change it there, and run `globalfs place apply`", file.file.display());
-        return Err(Failure::new(Exit::Config, problem));
-    }
-    let set = |next: &mut crate::config::topology::Topology, level| {
-        next.regions.iter_mut().filter(|known| known.name == *name).for_each(|known| known.access = access);
-        check_access(access, level)
-    };
-    topology::change(client, file, set).await?;
-    match (json, access) {
-        (true, _) => say!("{}", json!({ "schema": 1, "region": name, "access": access })),
-        (false, Access::Read) => {
-            say!("{name} is a read-only mirror; mount it anew, so that its mounts need no sessions")
-        }
-        (false, Access::Write) => say!("{name} may write; mounts that began read-only must be mounted anew"),
-    }
-    Ok(Exit::Done)
-}
-
-async fn remove(
-    operator: &Operator<'_>,
-    file: &Cluster,
-    client_options: &ClientOptions,
-    name: &str,
-    json: bool,
-) -> Result<Exit> {
-    let region = operator.cluster.region(name)?;
-    let nodes: Vec<&str> =
-        operator.cluster.nodes.iter().filter(|node| node.region == name).map(|node| &*node.name).collect();
-    if !nodes.is_empty() {
-        let problem = format!("region {name} has the nodes {}: drain and remove them first", nodes.join(", "));
-        return Err(Failure::new(Exit::Exists, problem));
-    }
-    if operator.cluster.regions.len() == 1 {
-        return Err(Failure::new(Exit::Exists, format!("{name} is the cluster's last region")));
-    }
-    let is_needed = async || {
-        let groups = data::groups_kept_in(operator.client, operator.cluster, region).await?.join(", ");
-        if !groups.is_empty() {
-            let problem =
-                format!("region {name} keeps copies for the groups {groups}: leave it out with `globalfs data set`");
-            return Err(Failure::new(Exit::Exists, problem));
-        }
-        let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
-        // With copies, other regions may have its blobs, and it may have the last copy of theirs.
-        let has_copies = operator.client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? >= COPIES_LEVEL;
-        if has_copies {
-            let risk = risk::assess_with(operator, client_options, region, true).await?;
-            if !risk.policies.is_empty() {
-                let named = Usage { count: risk.policies.len() as u64, paths: risk.policies, ..Usage::default() };
-                let what = format!("region {name} is in the data policy of");
-                return Err(named.refuse(&what, "leave it out with `globalfs data set`"));
-            }
-            if operator.cluster.sharing_bucket(region).len() == 1 {
-                let count = risk.paths.len().max(usize::from(!risk.blobs.is_empty())) as u64;
-                usage = Usage { count, paths: risk.paths, ..usage };
-            }
-        }
-        let remedy = match region.lost {
-            Some(_) => "delete them, or copy their blobs from a backup into another region's bucket",
-            None => {
-                "`globalfs data set` copies them to another region, and so does \
-                 `cp -a --reflink=never FILE NEW && mv NEW FILE` on a mount there"
-            }
-        };
-        let what = format!("the bucket of region {name} has the only copy of");
-        if usage.count > 0 { Err(usage.refuse(&what, remedy)) } else { Ok(()) }
-    };
-    let mark = async |closing: bool, removed: bool| {
-        let mark = |next: &mut crate::config::topology::Topology, _| {
-            let mine = next.regions.iter_mut().filter(|known| known.name == name);
-            mine.for_each(|known| (known.closing, known.removed) = (closing, removed));
-            next.caches.retain(|cache| !removed || cache.region != name);
-            Ok(())
-        };
-        topology::change(operator.client, file, mark).await
-    };
-    let emptied = async || {
-        is_needed().await?;
-        mark(true, false).await?;
-        if operator.shows_progress {
-            tell!("its mounts are given {} s to write what they have, and to end", GRACE.as_secs());
-        }
-        tokio::time::sleep(GRACE).await;
-        is_needed().await
-    };
-    if let Err(failure) = emptied().await {
-        mark(false, false).await?;
-        return Err(failure);
-    }
-    mark(false, true).await?;
-    match json {
-        true => say!("{}", json!({ "schema": 1, "region": name, "bucket": region.bucket })),
-        false => say!("{name} is no region of the cluster any more; nothing needs its bucket, {}", region.bucket.url),
-    }
-    Ok(Exit::Done)
 }

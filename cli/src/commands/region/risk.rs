@@ -7,9 +7,10 @@ use futures::TryStreamExt;
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::copies::StoredBlob;
 use metadata::survey::Survey;
-use metadata::types::{BlobId, InodeId};
+use metadata::types::{BlobId, InodeId, TimeNs};
 use multicast::ids::GroupId;
 use partition_replica::status::GroupStatus;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::commands::client::{self, ClientOptions};
@@ -17,7 +18,7 @@ use crate::commands::collect::{self, blob_ref};
 use crate::commands::fsck::spill::Spill;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover::log_end;
-use crate::commands::survey;
+use crate::commands::{replicator, survey};
 use crate::config::{Group, Node, Region};
 use crate::exit::{Exit, OrExit, Result};
 use crate::output::{Table, escaped, say, tell};
@@ -55,6 +56,49 @@ impl Standing<'_> {
     }
 }
 
+/// The point up to which the other regions know a group that cannot go on without the region.
+#[derive(Serialize)]
+struct Horizon<'a> {
+    group: &'a str,
+    /// The age of the surviving replica's last entry.
+    last_entry_age_seconds: u64,
+    /// For how long that replica has not heard from a primary; `None` after the failover.
+    silence_seconds: Option<u64>,
+    /// The number of later entries; `None` if the region does not answer.
+    later_entries: Option<u64>,
+}
+
+impl<'a> Horizon<'a> {
+    fn of(one: &Standing<'a>, region: &Region) -> Option<Horizon<'a>> {
+        let (group, survivor) = (one.group.name.as_str(), &one.outside.first()?.1);
+        let forced = region.lost.as_ref().and_then(|lost| Some((lost, *lost.known_until_ns.get(group)?)));
+        let (time_ns, silence_seconds, later_entries) = match forced {
+            Some((lost, time_ns)) => {
+                let both = one.inside.first().zip(lost.known_logs.get(group));
+                (time_ns, None, both.map(|((_, old), known)| old.last_index.saturating_sub(known.end.2)))
+            }
+            None if one.has_quorum => return None,
+            None => (survivor.time_ns, Some(survivor.silence_ms / 1000), one.behind()),
+        };
+        let age = replicator::age(TimeNs(i64::try_from(time_ns).unwrap_or(i64::MAX))).unwrap_or_default();
+        Some(Horizon { group, last_entry_age_seconds: age.as_secs(), silence_seconds, later_entries })
+    }
+
+    fn describe(&self, region: &str) -> String {
+        let Horizon { group, last_entry_age_seconds: age, .. } = self;
+        let silence = self.silence_seconds.map(|silence| format!(", and it has heard no primary for {silence} s"));
+        let later = match self.later_entries {
+            Some(0) => format!("{region} has no later one"),
+            Some(count) => format!("{region} has {count} later entries, whose files are not in the list"),
+            None => format!("whatever {region} acknowledged after that is not in the list, and is lost with it"),
+        };
+        format!(
+            "group {group}: the surviving replica's last entry is {age} s old{}; {later}",
+            silence.unwrap_or_default()
+        )
+    }
+}
+
 /// Asks all nodes for their replicas.
 pub async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> Vec<Standing<'a>> {
     let (cluster, statuses) = (operator.cluster, operator.statuses().await);
@@ -86,15 +130,28 @@ pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions,
     assess_with(operator, client_options, region, false).await
 }
 
-/// As [`assess`]. `finds_policies` costs memory for every inode below a policy.
-pub async fn assess_with<'a>(
+/// As [`assess`], for a region that is to leave its bucket, even a shared one. Also finds the policies that name it,
+/// which costs memory for every inode below a policy.
+pub async fn assess_departure<'a>(
     operator: &Operator<'a>,
     client_options: &ClientOptions,
     region: &Region,
-    finds_policies: bool,
+) -> Result<Risk<'a>> {
+    assess_with(operator, client_options, region, true).await
+}
+
+async fn assess_with<'a>(
+    operator: &Operator<'a>,
+    client_options: &ClientOptions,
+    region: &Region,
+    departs: bool,
 ) -> Result<Risk<'a>> {
     let (cluster, standings) = (operator.cluster, standings(operator, region).await);
-    let gone = cluster.buckets_gone_with(region);
+    let mut gone = cluster.buckets_gone_with(region);
+    gone.extend(departs.then_some(region.number));
+    // The bucket stays with its host, so only the blobs that are recorded for this region are concerned.
+    let is_guest = departs && cluster.host_of_bucket(region).number != region.number;
+    let is_concerned = |other: u16| if is_guest { other == region.number } else { gone.contains(&other) };
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
     let (endpoint, _) = client::endpoint(cluster, client_options)?;
     let (mut names, bar) = (CrossCheck::new(Spill::default()), survey::bar(operator.shows_progress, "rows"));
@@ -106,7 +163,7 @@ pub async fn assess_with<'a>(
             ScanFact::Held { ino, blob, places } => {
                 // A blob that was lost before is none of this region's business.
                 let is_gone = |region: u16| gone.contains(&region);
-                if places.stored.iter().copied().all(is_gone) && places.wanted().any(is_gone) {
+                if places.stored.iter().copied().all(is_gone) && places.wanted().any(is_concerned) {
                     blobs.entry(blob.id).or_insert_with(|| (blob, BTreeSet::new())).1.insert(ino);
                 }
                 Ok(())
@@ -115,7 +172,7 @@ pub async fn assess_with<'a>(
                 inodes.extend((doomed.contains(&node.home) || doomed.contains(&group.id)).then_some(node.ino));
                 names.add(group.id, fact)
             }
-            ScanFact::Policy { ino, regions } if finds_policies => {
+            ScanFact::Policy { ino, regions } if departs => {
                 policies.extend(regions.contains(&region.number).then_some(ino));
                 Ok(())
             }
@@ -126,6 +183,8 @@ pub async fn assess_with<'a>(
     }
     endpoint.close().await;
     let (store, mut problems) = (client::store_unchecked(cluster, client_options, None)?, Vec::new());
+    // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
+    gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
     for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
         bar.set_message(format!("bucket of {}", other.name));
         if let Err(error) = strike_found(&store, other, &mut blobs).await {
@@ -174,7 +233,15 @@ impl Risk<'_> {
         !self.paths.is_empty() || self.standings.iter().any(|one| one.outside.is_empty())
     }
 
+    /// Also returns whether the list of paths is known to be complete.
+    fn horizons(&self, region: &Region) -> (Vec<Horizon<'_>>, bool) {
+        let horizons: Vec<_> = self.standings.iter().filter_map(|one| Horizon::of(one, region)).collect();
+        let is_complete = horizons.iter().all(|horizon| horizon.later_entries == Some(0));
+        (horizons, is_complete)
+    }
+
     pub fn as_json(&self, region: &Region) -> Value {
+        let (horizons, is_complete) = self.horizons(region);
         let group = |one: &Standing<'_>| {
             let best = one.outside.first();
             json!({
@@ -185,6 +252,7 @@ impl Risk<'_> {
         json!({
             "schema": 1, "region": region.name, "files": self.paths, "blobs": self.blobs.len(), "bytes": self.bytes(),
             "groups": self.standings.iter().map(group).collect::<Vec<_>>(), "problems": self.problems,
+            "complete": is_complete, "survivors": horizons,
         })
     }
 
@@ -214,16 +282,10 @@ impl Risk<'_> {
             table.row(vec![one.group.name.clone(), fate.into(), node, index, behind]);
         }
         let (count, bytes) = (self.paths.len(), indicatif::HumanBytes(self.bytes()));
-        tell!(
-            "{}{count} files and directories are only in {}, with {bytes} in its bucket",
-            table.render(),
-            region.name
-        );
-        tell!("the list is exact up to these entries; later updates would be lost as well");
-        let later: u64 = self.standings.iter().filter(|one| !one.has_quorum).filter_map(Standing::behind).sum();
-        if later > 0 {
-            tell!("{} has {later} later entries now, whose files are not in the list", region.name);
-        }
+        let (name, (horizons, is_complete)) = (&region.name, self.horizons(region));
+        let extent = if is_complete { "" } else { "at least " };
+        tell!("{}{extent}{count} files and directories are only in {name}, with {bytes} in its bucket", table.render());
+        horizons.iter().for_each(|horizon| tell!("{}", horizon.describe(name)));
         self.problems.iter().for_each(|problem| tell!("globalfs: {problem}"));
     }
 }
