@@ -8,6 +8,7 @@ mod halts;
 mod lag;
 mod links;
 mod metrics;
+mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -247,6 +248,7 @@ fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
     json!({
         "schema": 1, "cluster": cluster.name, "regions": regions, "nodes": reports, "groups": groups,
         "unreachable": unreachable, "region_lag": lags, "alarms": alarms,
+        "topology_unknown": cluster.is_topology_unknown,
     })
 }
 
@@ -265,6 +267,7 @@ fn as_tables(
     let mut text = nodes_table(nodes).render();
     text.push('\n');
     text.push_str(&groups_table(cluster, groups).render());
+    text.push_str(&voters::describe(cluster, groups));
     text.push_str(&following::describe(cluster, groups));
     text.push_str(&lag::describe(cluster, &lag::all(cluster, nodes, groups)));
     text.push_str(&copies::describe(cluster, nodes, groups, files));

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{GroupView, NodeReport, broken_buckets, clocks, copies, halts, lag, links, quarantined};
+use super::{GroupView, NodeReport, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
 use crate::commands::data::region_name;
 use crate::config::Cluster;
 
@@ -23,7 +23,8 @@ pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]
     let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
     let problems = problems(cluster, nodes, groups).into_iter().map(alarm(true));
     let halts = halts::findings(nodes).into_iter().map(|(what, action)| Alarm { is_problem: true, what, action });
-    halts.chain(problems).chain(warnings(nodes, groups).into_iter().map(alarm(false))).collect()
+    let warnings = warnings(nodes, groups).into_iter().map(alarm(false));
+    halts.chain(problems).chain(voters::alarms(cluster, groups)).chain(warnings).collect()
 }
 
 fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
