@@ -102,7 +102,6 @@ impl World {
             }
             Ask::Update(op) => {
                 let update = Update::new(FsOp::clone(op));
-                self.maybe_expire_during(self.clients[number].session.id(), &update.groups());
                 let coordinator = self.clients[number].session.coordinator(&update.destinations);
                 Call::update(coordinator.unwrap_or(GroupId::GLOBAL), update)
             }

@@ -3,8 +3,8 @@
 
 use metadata::protocol::Request;
 use multicast::ids::{GroupId, SessionId};
+use multicast::{Record, Writes};
 
-use crate::options::MS;
 use crate::replica::Ticket;
 use crate::view::Link;
 use crate::world::{Address, Event, World};
@@ -21,13 +21,22 @@ impl World {
         }
     }
 
-    /// May let a session expire while its command of these groups is under way: that is when most is at stake.
-    pub(crate) fn maybe_expire_during(&mut self, session: SessionId, groups: &[GroupId]) {
+    /// May let a session expire just after a primary has logged a step of its command of several groups: that is when
+    /// most is at stake.
+    pub(crate) fn maybe_expire_during(&mut self, (group, id): Address, writes: &Writes) {
         let rate = self.options.faults.expire_in_command;
-        if self.faulty && groups.len() > 1 && rate > 0 && self.rnd.chance(rate) {
-            let widest_ms = self.options.delays_us.iter().flatten().max().copied().unwrap_or(0) / 1000 + 2;
-            let (delay, group) = (self.rnd.below(4 * widest_ms * MS), *self.rnd.pick(groups));
-            self.after(delay, Event::Expire { group, session });
+        if !self.faulty || rate == 0 {
+            return;
+        }
+        for entry in writes.append.iter().filter(|entry| entry.ballot.owner == Some(id)) {
+            let session = match Record::decode(&entry.record) {
+                Ok(Record::Prepare { command, .. }) => command.id.session,
+                Ok(Record::Commit { id, .. }) => id.session,
+                _ => continue,
+            };
+            if self.rnd.chance(rate) {
+                self.after(0, Event::Expire { group, session });
+            }
         }
     }
 

@@ -185,7 +185,8 @@ impl World {
     pub(crate) fn timer(&mut self, id: ReplicaId, life: u64, group: GroupId) {
         let now = self.now;
         let Some(live) = self.live((group, id), life) else { return };
-        live.timer = None;
+        // A timer that an earlier one has replaced must not forget the current one, or timers would multiply.
+        live.timer = live.timer.filter(|&timer| timer > now);
         self.trace.event(now, 4, u64::from(id.0), &[]);
         self.turn(id, life, group);
     }
@@ -204,6 +205,7 @@ impl World {
                     let delay = self.rnd.range(1, 30) * MS;
                     self.after(delay, Event::Crash { node: id, life });
                 }
+                self.maybe_expire_during(address, &writes);
                 let Some(node) = self.nodes.get_mut(&id) else { return };
                 node.disk.write(group, token, writes);
                 self.check_log(group, id);

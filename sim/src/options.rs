@@ -154,7 +154,7 @@ pub struct Faults {
     pub disconnect: EveryMs,
     /// Sessions expire.
     pub expire: EveryMs,
-    /// Sessions expire during a command of several groups, of a thousand such commands.
+    /// Sessions expire just after a `Prepare` or `Commit` of theirs, of a thousand such records.
     pub expire_in_command: u64,
     /// A voter whose state diverges at this index, in a way that only its digest shows.
     pub rot: Option<(GroupId, ReplicaId, LogIndex)>,
@@ -181,7 +181,7 @@ impl Options {
         options.mix.open_files = *rnd.pick(&[0, 150, 500]);
         options.mix.any_kind = *rnd.pick(&[0, 200, 700]);
         options.faults.expire = *rnd.pick(&[0, 0, 300, 2_000]);
-        options.faults.expire_in_command = *rnd.pick(&[0, 0, 50, 300]);
+        options.faults.expire_in_command = *rnd.pick(&[0, 0, 30, 200]);
         if rnd.chance(200) {
             options.add_disaster(rnd);
         }
