@@ -49,6 +49,15 @@ fn cache_nodes_serve_what_was_warmed_and_a_killed_one_costs_no_read() {
     assert_eq!(warmup("--evict").1["evicted_bytes"], 20 * BLOB);
     assert_eq!((warmup("--check").0, sum(&json(&cluster, "cache list").1, "blobs")), (Some(5), 0));
 
+    // The folders are removed while their nodes run.
+    let folders = ["c1", "c2"].map(|name| cluster.machine(name, &[]).config().with_file_name("cache").join(name));
+    folders.iter().for_each(|folder| fs::remove_dir_all(folder).unwrap());
+    assert_eq!(warmup("").1["cached_bytes"], 20 * BLOB);
+    eventually(PATIENCE, "the saved topologies", || {
+        folders.iter().all(|at| at.join("topology").exists()).then_some(())
+    });
+    assert_eq!(warmup("--evict").1["evicted_bytes"], 20 * BLOB);
+
     let (mut file, mut found) = (File::open(mount.join("us/long")).unwrap(), vec![0; 1 << 20]);
     file.read_exact(&mut found).unwrap();
     drop(one);

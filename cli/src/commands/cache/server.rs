@@ -70,7 +70,9 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
         }
         let ring = Ring::new(dialling.clone(), Asker::Node(name.into()));
         store.share_cache(ring.clone());
+        let latest = Mutex::new(Topology::default());
         let learn = |live: &LiveConfig| {
+            latest.lock().clone_from(live.topology());
             ring.follow(&live.cluster(), &region);
             client::learn_regions(&live.cluster(), &store);
             if let Err(error) = live.topology().save(folder) {
@@ -92,12 +94,26 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
         let ended = tokio::select! {
             () = accept => Err(Failure::new(Exit::Failed, "the cache node's socket was closed")),
             () = topology::follow(live, client, TOPOLOGY_INTERVAL, learn) => Ok(Exit::Failed),
+            () = keep_saved(&latest, folder) => Ok(Exit::Failed),
             _ = signals.recv() => Ok(Exit::Done),
         };
         // Mounts then turn to the next node at once.
         endpoint.close().await;
         ended
     })
+}
+
+/// Saves the topology again if the folder loses it: without it the node cannot restart while the cluster is away.
+async fn keep_saved(latest: &Mutex<Topology>, folder: &Path) {
+    loop {
+        tokio::time::sleep(TOPOLOGY_INTERVAL).await;
+        let latest = latest.lock();
+        if Topology::load(folder).version != latest.version
+            && let Err(error) = latest.save(folder)
+        {
+            tracing::debug!(%error, folder = %folder.display(), "cannot save the topology again");
+        }
+    }
 }
 
 impl Server {
