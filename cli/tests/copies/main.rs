@@ -3,6 +3,7 @@
 
 mod alone;
 mod backup;
+mod buckets;
 mod caches;
 mod clouds;
 #[path = "../common/mod.rs"]
