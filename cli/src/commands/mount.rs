@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::cache::ring::{Asker, Ring};
 use super::client::{self, ClientOptions};
-use super::mount_host::{self, default_log, open_log};
+use super::mount_host::{self, UtabEntry, default_log, open_log};
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
 use super::observe::{self, AccessFile};
 use super::renewal::CertificateWatcher;
@@ -292,6 +292,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             started = start(&plan) => started?,
             signal = ended() => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
         };
+        let _listed = has_journals.then(|| UtabEntry::add(&plan.options.source, &plan.point));
         let point = plan.point.display().to_string();
         if detached {
             Parent::unbind()?;

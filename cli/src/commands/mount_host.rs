@@ -1,11 +1,12 @@
-//! A mount's host: the location of the log file, who may share a mount, and indexers that would crawl the whole volume.
+//! A mount's host: the location of the log file, who may share a mount, umount(8), and indexers that would crawl the whole volume.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use rustix::thread::CapabilitySet;
 
-use crate::mounts::FS_TYPE;
+use crate::mounts::{self, FS_TYPE};
 
 const UPDATEDB_CONF: &str = "/etc/updatedb.conf";
 const FUSE_CONF: &str = "/etc/fuse.conf";
@@ -27,6 +28,36 @@ pub fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
         std::fs::create_dir_all(folder)?;
     }
     std::fs::OpenOptions::new().create(true).append(true).mode(0o640).open(log)
+}
+
+/// A mount's entry in libmount's own table, `/run/mount/utab`. Without one, a plain `umount DIR` by root takes the type
+/// from statfs(2), which only says `fuse`, and never calls `umount.fuse.globalfs`.
+pub struct UtabEntry(PathBuf);
+
+impl UtabEntry {
+    /// Adds the entry of an existing mount. Only root can, and only root's umount(8) takes that shortcut.
+    pub fn add(source: &str, point: &Path) -> Option<UtabEntry> {
+        let arguments = ["-t", FS_TYPE, "-o", "_netdev", "--", source];
+        (rustix::process::geteuid().is_root() && update_utab("mount", &arguments, point))
+            .then(|| UtabEntry(point.into()))
+    }
+}
+
+impl Drop for UtabEntry {
+    fn drop(&mut self) {
+        // Another mount may have taken the place.
+        if matches!(mounts::mounted_at(&self.0), Ok(None)) {
+            update_utab("umount", &["--"], &self.0);
+        }
+    }
+}
+
+/// Runs mount(8) or umount(8) without its system call and helpers.
+fn update_utab(program: &str, arguments: &[&str], point: &Path) -> bool {
+    let mut command = Command::new(program);
+    let output = command.args(["--fake", "--internal-only", "--no-canonicalize"]).args(arguments).arg(point).output();
+    tracing::debug!(program, ?output, "updating /run/mount/utab");
+    output.is_ok_and(|output| output.status.success())
 }
 
 /// True if this user may make a mount that other users can access.
