@@ -238,7 +238,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         synchronous: list.sync,
         threads: settings.threads.unwrap_or(default.threads),
         kernel_cache: settings.kernel_cache.map_or(default.kernel_cache, Into::into),
-        inode_bytes_max: usize::try_from((client_options.memory.0 / 4).max(1 << 20)).unwrap_or(usize::MAX),
+        inode_bytes_max: usize::try_from((client_options.memory.0 / 8).max(1 << 20)).unwrap_or(usize::MAX),
     };
     let Settings { log, replicate, metrics, access_log, .. } = settings;
     let access_log = access_log.as_deref().map(mounts::absolute);
