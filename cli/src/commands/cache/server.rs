@@ -28,6 +28,8 @@ use crate::units::ByteSize;
 const REPLIES_MAX: usize = 64;
 /// The time that a peer has to ask, and to take the reply.
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
+/// At its start, a cache node waits this long for the topology before it uses the saved one.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Server {
@@ -50,7 +52,8 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
         ..tool
     };
     // A cache is needed most while the source is away.
-    let known = topology::fetch_blocking(&file, &asking).unwrap_or_else(|_| Topology::load(folder));
+    let starting = ClientOptions { deadline: START_TIMEOUT, ..asking.clone() };
+    let known = topology::fetch_blocking(&file, &starting).unwrap_or_else(|_| Topology::load(folder));
     let cluster = file.clone().with_topology(&known);
     let Some(entry) = cluster.caches.iter().find(|entry| entry.name == name) else {
         let problem = format!("the cluster does not answer, or has no cache node {name:?}: see `globalfs cache list`");
