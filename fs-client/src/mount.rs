@@ -141,7 +141,8 @@ impl KernelMount {
         let served = tokio::task::spawn_blocking(move || {
             let target = mount(&path, &options)?;
             let by_helper = matches!(target, Target::Helper(_));
-            fuse::serve(fs, runtime, target, &options).map_err(|error| {
+            let served = fuse::serve(fs, runtime, target, &options).inspect(|_| fuse::raise_read_ahead(&path));
+            served.map_err(|error| {
                 if by_helper {
                     return helper_error(&error);
                 }
