@@ -89,7 +89,7 @@ struct Entry {
 pub struct Table {
     shards: Box<[Mutex<Shard>]>,
     open_keys: Arc<OpenKeys>,
-    /// The number of entries that lookups have added so far. Wraps around.
+    /// The number of entries that have been added so far. Wraps around.
     added: AtomicU32,
     /// Gets a message after each so many of them.
     growth: OnceLock<(u32, Sender<()>)>,
@@ -179,10 +179,7 @@ impl Table {
     /// Counts a lookup. Returns true if the kernel knew the inode already.
     pub fn remember(&self, attr: &Attr) -> bool {
         let mut shard = self.shard(attr.ino);
-        let entry = shard.entries.entry(attr.ino.0).or_insert_with(|| {
-            self.note_growth();
-            Entry::new(attr.kind, attr.home)
-        });
+        let entry = shard.entries.entry(attr.ino.0).or_insert_with(|| self.new_entry(attr.kind, attr.home));
         (entry.home, entry.used_at) = (attr.home, self.added.load(Ordering::Relaxed));
         (entry.placement, entry.size) = (attr.placement, attr.size);
         entry.waits_for_copies = attr.waits_for_copies();
@@ -190,7 +187,7 @@ impl Table {
         entry.lookups > 1
     }
 
-    fn note_growth(&self) {
+    fn new_entry(&self, kind: FileKind, home: GroupId) -> Box<Entry> {
         let added = self.added.fetch_add(1, Ordering::Relaxed);
         if let Some((step, sender)) = self.growth.get()
             && added.is_multiple_of(*step)
@@ -198,6 +195,7 @@ impl Table {
             // One waiting message is enough.
             let _ = sender.try_send(());
         }
+        Entry::new(kind, home)
     }
 
     /// Sends a message whenever [`Table::take_surplus`] is due, until the table is dropped. Call it once.
@@ -301,7 +299,7 @@ impl Table {
     pub fn open(&self, ino: InodeId, kind: FileKind, home: GroupId) {
         let mut shard = self.shard(ino);
         let Shard { entries, files } = &mut *shard;
-        let entry = entries.entry(ino.0).or_insert_with(|| Entry::new(kind, home));
+        let entry = entries.entry(ino.0).or_insert_with(|| self.new_entry(kind, home));
         (entry.opens, entry.used_at) = (entry.opens + 1, self.added.load(Ordering::Relaxed));
         if kind == FileKind::File && !files.contains_key(&ino.0) {
             let file = Arc::new(OpenFile::new(ino));
