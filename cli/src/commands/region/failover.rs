@@ -55,6 +55,10 @@ pub async fn run(
     let cluster = operator.cluster;
     let region = cluster.region(&args.region)?;
     let refuge = refuge(cluster, region, args.to.as_deref())?;
+    if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
+        // The region may have failed a moment ago.
+        tokio::time::sleep(std::time::Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
+    }
     let before = risk::assess(operator, client_options, region).await?;
     check(&before.standings, region)?;
     let forced: Vec<&Standing> =
@@ -164,9 +168,15 @@ fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Resul
     })
 }
 
+/// True if a group that would be forced still seems to have its primary.
+fn hears_lost_primary(Standing { outside, has_quorum, .. }: &Standing<'_>) -> bool {
+    !has_quorum
+        && outside.first().is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS)
+}
+
 fn check(standings: &[Standing<'_>], region: &Region) -> Result {
     let refuse = |exit, problem: String| Err(Failure::new(exit, format!("{problem}; nothing was changed")));
-    for Standing { group, outside, has_quorum, goes_on, .. } in standings {
+    for standing @ Standing { group, outside, has_quorum, goes_on, .. } in standings {
         let name = &group.name;
         let Some((node, best)) = outside.first() else {
             if group.id == GroupId::GLOBAL {
@@ -193,7 +203,7 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
                 format!("a failover needs level {COPIES_LEVEL}: use `globalfs group recover`"),
             );
         }
-        if !has_quorum && best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS {
+        if hears_lost_primary(standing) {
             let remedy =
                 "if it has just failed, try again; else `globalfs node drain` moves its replicas without any loss";
             return refuse(Exit::Exists, format!("{} still hears the primary of group {name}: {remedy}", node.name));
