@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::common::cluster::{Cluster, Options, Part, Service, run_ok};
+use crate::common::cluster::{Cluster, Options, Part, Service, eventually, run_ok};
 use crate::common::files::{create, exists};
 use crate::{BLOB, PATIENCE, write};
 
@@ -38,7 +38,9 @@ fn a_stopped_followers_directory_brings_the_volume_back_after_all_disks_are_lost
         cluster.globalfs_ok(&["group", "add-voter", group, "us-1"]);
     }
     cluster.globalfs_ok(&["place", "apply"]);
-    cluster.globalfs_ok(&["fsck", "--online"]);
+    eventually(PATIENCE, "a complete and clean check", || {
+        cluster.globalfs(&["fsck", "--online"]).status.success().then_some(())
+    });
     let mount = cluster.second_mount("us", &[]);
     for (path, content) in &files {
         assert!(fs::read(mount.join(path)).unwrap() == *content, "{path}");

@@ -79,6 +79,8 @@ fn a_mount_refuses_a_wrong_bucket_warns_of_a_new_one_and_does_without_its_own_if
     assert!(create(&copied.point.join("eu/no policy"), &content).is_err());
     bring_back();
     eventually(PATIENCE, "a write to the region's own bucket", || {
+        // A failed write leaves its name.
+        fs::remove_file(copied.point.join("eu/no policy")).unwrap();
         create(&copied.point.join("eu/no policy"), &content).ok()
     });
 }
