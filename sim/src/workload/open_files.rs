@@ -75,9 +75,10 @@ impl Application {
         let mut unused: BTreeMap<GroupId, Vec<InodeId>> = BTreeMap::new();
         {
             let OpenFiles { open, orphans } = &mut *self.files.borrow_mut();
-            for (ino, home) in orphans.extract_if(.., |ino, _| !open.contains(ino)) {
-                unused.entry(home).or_default().push(ino);
+            for (ino, home) in orphans.iter().filter(|(ino, _)| !open.contains(ino)) {
+                unused.entry(*home).or_default().push(*ino);
             }
+            orphans.retain(|ino, _| open.contains(ino));
         }
         for (home, inodes) in unused {
             self.submit(FsOp::ReleaseOrphans { home, inodes }).await;
