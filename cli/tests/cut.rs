@@ -202,12 +202,15 @@ fn files_stay_open_over_a_cut_that_is_longer_than_a_session_without_their_locks_
     let near = cluster.seen("eu", &far);
     let elsewhere = File::open(near.join("locked")).unwrap();
     flock(&elsewhere, FlockOperation::NonBlockingLockExclusive).unwrap_err();
+    let free_inodes = || rustix::fs::statvfs(&near).unwrap().f_ffree;
+    let free_before = free_inodes();
     fs::remove_file(near.join("removed")).unwrap();
     cluster.cut("us", "eu");
     // Locks and removed files are given back: the session has ended.
     eventually(Duration::from_secs(20), "the lock to be given back", || {
         flock(&elsewhere, FlockOperation::NonBlockingLockExclusive).ok()
     });
+    eventually(Duration::from_secs(30), "the removed file to go", || (free_inodes() > free_before).then_some(()));
     cluster.heal();
     eventually(Duration::from_secs(20), "the region to be seen again", || fs::metadata(far.join("plain")).ok());
     plain.write_all(b"after").unwrap();

@@ -118,7 +118,9 @@ impl Process {
     pub fn is_alive(&self) -> bool {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         let state = stat.rsplit_once(')').and_then(|(_, rest)| rest.trim_start().chars().next());
-        state.is_some_and(|state| state != 'Z' && state != 'X')
+        // The first thread is a zombie before the others have closed the process's files.
+        let has_threads = || fs::read_dir(format!("/proc/{}/task", self.pid)).is_ok_and(|tasks| tasks.count() > 1);
+        state.is_some_and(|state| (state != 'Z' && state != 'X') || has_threads())
     }
 
     /// Resident memory in KiB.
