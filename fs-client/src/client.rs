@@ -345,6 +345,11 @@ impl Client {
     /// The group's level, as its nodes have reported it.
     pub async fn level(&self, group: GroupId) -> Result<Level> {
         self.engine.open_session(group).await?;
+        if self.engine.level(group) < Level::NEWEST {
+            // The reports may date from before the group's founding. The primary sends a new one ahead of this answer.
+            self.engine.ask_levels();
+            let _ = self.engine.read_newest(group, ReadOp::Usage).await?;
+        }
         Ok(self.engine.level(group))
     }
 
