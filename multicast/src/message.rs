@@ -185,7 +185,7 @@ pub enum Message {
     },
     /// Asks how far the receiver's log has got, and subscribes to progress reports for a while.
     HowFar {
-        /// To match answers. Not [`UNASKED`].
+        /// To match answers; [`UNASKED`] if a progress report is enough.
         question: u64,
     },
     /// Answers `HowFar`, or reports progress to a subscriber.
@@ -226,6 +226,11 @@ pub enum Message {
     Closed {
         /// The commands' ids and bindings.
         commands: Vec<(CommandId, u64)>,
+    },
+    /// The sender's state depends on this index of the receiver's group, which a forced membership may have lost.
+    DependsOn {
+        /// An index in the receiver's log.
+        index: LogIndex,
     },
 }
 
@@ -294,6 +299,7 @@ impl Message {
                 | Message::Facts(_)
                 | Message::Closed { .. }
                 | Message::HowFar { .. }
+                | Message::DependsOn { .. }
                 | Message::AskMembers { .. }
         )
     }

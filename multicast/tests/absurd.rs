@@ -241,6 +241,7 @@ impl Absurd {
             19 => Message::AskMembers { version: self.number() },
             21 => Message::AskCopy { incarnation: self.incarnation(), applied: self.index() },
             22 => Message::Closed { commands: (0..self.0.below(100)).map(|_| (self.id(), self.number())).collect() },
+            20 if self.flag() => Message::DependsOn { index: self.index() },
             20 => Message::Digest { index: self.index(), digest: u128::from(self.number()) },
             _ if self.flag() => Message::HowFar { question: self.number() },
             _ => Message::Reached {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use harness::sim::{Address, MS, Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, Incarnation, ReplicaId, SessionId, VectorClock};
-use multicast::{ChangeRefused, Entry, Event, ForceRefused, MemberChange, MemberRole, Message, Record};
+use multicast::{ChangeRefused, Entry, Event, ForceRefused, Level, MemberChange, MemberRole, Message, Record};
 
 const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);
@@ -521,6 +521,90 @@ fn command_is_unlocked_when_a_forced_group_has_lost_its_prepare() {
     force(&mut sim, learner, named, &[]).unwrap();
     sim.run_for_ms(20_000);
     assert!(executes(&mut sim, B, &write(2, &[B]), 500), "{}", sim.describe());
+}
+
+/// Crashes the voter, and forces the learner.
+fn force_learner(sim: &mut Sim, voter: Address, learner: Address) {
+    sim.crash(voter);
+    sim.run_for_ms(2_000);
+    sim.is_forced = true;
+    sim.forget_records();
+    force(sim, learner, (learner.1, incarnation(sim, learner)), &[]).unwrap();
+}
+
+#[test]
+fn forced_group_unlocks_although_its_announcement_is_lost() {
+    let mut sim = cluster(&[1, 1], 1, |_| {});
+    let (voter, learner, other) = (replica(&sim, 0), replica(&sim, 1), sim.primary(B).unwrap());
+    add_learner(&mut sim, learner);
+    let committed = sim.core(learner).status().last.0 + 2;
+    sim.submit(other, &write(1, &[A, B]));
+    while sim.core(voter).status().last.0 < committed {
+        sim.step();
+    }
+    sim.cut_groups(A, B);
+    sim.run_for_ms(300);
+    sim.heal();
+    sim.cut(voter, learner);
+    sim.run_for_ms(10_000);
+    sim.cut_groups(A, B);
+    force_learner(&mut sim, voter, learner);
+    sim.run_for_ms(1_000);
+    sim.heal();
+    sim.run_for_ms(20_000);
+    assert!(executes(&mut sim, A, &write(2, &[A]), 500), "{}", sim.describe());
+}
+
+#[test]
+fn forced_group_pads_its_log_past_what_others_depend_on() {
+    let mut sim = cluster(&[1, 1], 1, |options| options.founding_level = Level::NEWEST);
+    let (voter, learner, other) = (replica(&sim, 0), replica(&sim, 1), sim.primary(B).unwrap());
+    add_learner(&mut sim, learner);
+    sim.cut(voter, learner);
+    for sequence in 1..=20 {
+        assert!(executes(&mut sim, A, &write(sequence, &[A]), 50));
+    }
+    assert!(executes(&mut sim, A, &write(21, &[A, B]), 2_000));
+    force_learner(&mut sim, voter, learner);
+    sim.run_for_ms(2_000);
+    let needed = sim.core(other).order().depends_on().index(A);
+    assert!(sim.core(learner).order().applied() < needed);
+    sim.force(other, |core, time| core.report_dependencies(time));
+    sim.run_for_ms(500);
+    assert_eq!(sim.core(learner).order().applied(), needed);
+}
+
+#[test]
+fn forced_empty_log_gets_the_founding_level() {
+    let mut sim = Sim::new(1, Options { founding_level: Level::NEWEST, ..Options::calm(&[3]) });
+    let [voter, other, survivor] = [0, 1, 2].map(|at| replica(&sim, at));
+    sim.run_for_ms(1);
+    sim.cut(voter, survivor);
+    sim.cut(other, survivor);
+    sim.run_for_ms(1_000);
+    sim.crash(other);
+    assert_eq!(sim.core(survivor).status().last.0, 0);
+    force_learner(&mut sim, voter, survivor);
+    sim.run_for_ms(2_000);
+    assert_eq!(sim.core(survivor).order().level(), Level::NEWEST);
+}
+
+#[test]
+fn expelled_voter_tells_those_that_cannot_reach_the_survivor() {
+    let mut sim = cluster(&[3], 1, |_| {});
+    let [first, told, unaware, learner] = [0, 1, 2, 3].map(|at| replica(&sim, at));
+    add_learner(&mut sim, learner);
+    sim.crash(told);
+    sim.crash(unaware);
+    force_learner(&mut sim, first, learner);
+    sim.run_for_ms(2_000);
+    sim.restart(told);
+    let forced = Message::Members(sim.core(learner).membership().clone());
+    sim.deliver(learner, told, &forced);
+    sim.cut(unaware, learner);
+    sim.restart(unaware);
+    sim.run_for_ms(10_000);
+    assert!(sim.core(unaware).is_expelled(), "{}", sim.describe());
 }
 
 fn force(

@@ -3,9 +3,7 @@
 
 use std::cmp::Reverse;
 
-use metadata::protocol::Request;
-use metadata::read::ReadOp;
-use multicast::ids::{GroupId, ReplicaId, SessionId, VectorClock};
+use multicast::ids::{GroupId, ReplicaId, SessionId};
 use multicast::{Core, Position};
 
 use crate::checks::fork::Fork;
@@ -111,22 +109,6 @@ impl World {
         let node = self.nodes.get(&id)?;
         let index = node.replicas.get(&group)?.live.as_ref()?.ordering().order().applied();
         Some(Position { index, ballot: node.disk.ballot(group, index)? })
-    }
-
-    /// Lets a forced group log an entry while another group's state depends on an index that it has lost. Until its log
-    /// has grown to that index, it answers nobody who has read the other group.
-    pub(crate) fn outgrow_lost_entries(&mut self) {
-        for group in self.ledger.forks.keys().copied().collect::<Vec<_>>() {
-            let Some((id, core)) = self.primary_of(group) else { continue };
-            let mut others = self.options.groups.keys().filter_map(|&other| self.primary_of(other));
-            if !others.any(|(_, other)| other.order().depends_on().index(group) > core.status().last) {
-                continue;
-            }
-            self.trace.line(self.now, || format!("another group depends on entries that {group} has lost"));
-            let (session, clock) = (SessionId(0), VectorClock::new());
-            let barrier = Request::Read { group, session, clock, linearizable: true, op: ReadOp::Usage };
-            self.request_unheard((group, id), barrier);
-        }
     }
 
     /// The planted bug: the voters that were given up hear nothing from those that went on.

@@ -56,7 +56,7 @@ impl World {
     }
 
     /// Hands a replica a request whose reply goes to nobody, unless its node is frozen.
-    pub(crate) fn request_unheard(&mut self, (group, id): Address, request: Request) {
+    fn request_unheard(&mut self, (group, id): Address, request: Request) {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.paused_until <= now) else { return };
         if let Some(replica) = node.replicas.get_mut(&group) {

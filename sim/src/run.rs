@@ -142,7 +142,6 @@ fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), F
         if world.are_clients_done() {
             world.expire_all();
         }
-        world.outgrow_lost_entries();
         world.run_until(world.now + 500 * MS)?;
     }
     Ok(())

@@ -115,22 +115,14 @@ fn same_seed_gives_the_same_run() {
     assert_ne!(run(1, None, false).trace_hash, run(2, None, false).trace_hash);
 }
 
-/// Three hundred seeds that nobody has tried before; `SIM_FIRST` repeats a batch. Those with a disaster are left to the
-/// soak, because a few of them are known to fail: see `docs/testing.md`.
+/// Three hundred seeds that nobody has tried before; `SIM_FIRST` repeats a batch.
 #[test]
 fn fresh_seeds_are_clean() {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
     let first = std::env::var("SIM_FIRST").ok().and_then(|first| first.parse().ok());
     let first = first.unwrap_or_else(|| now.as_millis() as u64 * 1_000);
     println!("SIM_FIRST={first}");
-    for seed in (first..).filter(|seed| Options::draw(*seed).faults.disaster.is_none()).take(300) {
-        assert_eq!(run_with(seed, Options::draw(seed), None, false).verdict, Verdict::Clean, "seed {seed}");
-    }
-}
-
-#[test]
-fn first_seeds_are_clean_and_reach_every_operation_and_disasters() {
-    let summary = campaign(1, 300, None);
+    let summary = campaign(first, 300, None);
     assert_clean(&summary);
     assert!(summary.quarantined > 0, "some states rotted, and no group has noticed");
     assert!(summary.changes > 0 && summary.disks > 0 && summary.copies > 0, "operators did nothing");

@@ -101,7 +101,8 @@ impl Replicator {
     }
 
     pub(super) fn handle_probe(&mut self, from: ReplicaId, ballot: Ballot, incarnation: Incarnation, version: u64) {
-        let members = self.memberships.committed(self.committed);
+        // A removed replica ignores campaigns, so it must pass on the membership that removed it.
+        let members = self.known_members();
         // A sender that knows a later membership than this voter may be a member of it. Of two memberships with the
         // same version, the committed one counts.
         let is_stranger = !members.has(from, incarnation);
@@ -198,7 +199,7 @@ impl Replicator {
 
     /// The first record of a ballot. The very first entry of a log says at which level the group was founded, so that
     /// this does not depend on what any other replica's configuration says by now.
-    fn first_record(&self) -> Record {
+    pub(super) fn first_record(&self) -> Record {
         let level = self.founding_level;
         let is_founding = self.entries.last().index == LogIndex::ZERO && level > Level::FIRST;
         if is_founding { Record::Level { level } } else { Record::Noop }

@@ -247,7 +247,12 @@ impl Replicator {
         self.expelled = None;
         self.promised = ballot;
         self.disk.promise(ballot);
+        let first = self.first_record();
         self.start_ballot(ballot, Record::Config { membership: Arc::new(forced) });
+        // An empty log lacks the level at which the group was founded.
+        if matches!(first, Record::Level { .. }) {
+            self.append(first);
+        }
         Ok(self.entries.last().index)
     }
 

@@ -265,6 +265,7 @@ impl Replicator {
             | Message::NotPrimary { .. }
             | Message::Busy { .. }
             | Message::HowFar { .. }
+            | Message::DependsOn { .. }
             | Message::Reached { .. }
             | Message::AskMembers { .. }
             | Message::Digest { .. }

@@ -3,9 +3,6 @@
 //! A primary sends each fact to the other destinations once, when it is committed. After that, a primary that lacks a
 //! fact asks for it, with back-off, and gets all of the other group's facts about the command. So no acknowledgements
 //! are needed, lost messages only cost time, and a new primary needs nothing but its log.
-//!
-//! A forced membership can undo a `Prepare`, or a `Finish` after which the others have forgotten the command. A group
-//! would then wait for facts that nobody has, with its keys locked. It is refused instead, even after its `Commit`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +10,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::multi::Stage;
-use super::peers::Peer;
 use super::proof::{INDEX_MAX, ProgressReport};
 use super::{CallContext, PendingClose, Sequencer, TIMESTAMP_MAX, is_well_formed, len_bytes};
 use crate::command::Command;
@@ -82,6 +78,7 @@ impl Sequencer {
                 let answer = ProgressReport { question, committed, last, version, incarnation };
                 self.handle_reached(cx, from, answer);
             }
+            Message::DependsOn { index } => Self::outgrow(cx, index),
             _ => ignore(cx, from, "not a message between groups"),
         }
         self.run(cx);
@@ -145,16 +142,6 @@ impl Sequencer {
             CommandStatus::Executed(_) => cx.send(from, Message::Facts(closed(id, binding))),
             CommandStatus::Prepared | CommandStatus::Settled => self.answer(cx, from, id, binding),
         }
-    }
-
-    /// True if this group or the other one may have lost committed entries.
-    fn may_have_lost(&self, cx: &CallContext<'_>, other: GroupId) -> bool {
-        cx.log.membership().follows_force() || self.peers.get(&other).is_some_and(Peer::was_forced)
-    }
-
-    /// Tells a group that the facts for which it waits are lost.
-    fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        answer_rejected(cx, to, id, binding, Rejection { by: self.group, reason: Refusal::StaleSequence });
     }
 
     fn takes_foreign(&self, command: &Command) -> bool {
@@ -348,6 +335,7 @@ impl Sequencer {
         match self.peers.get_mut(&group) {
             Some(peer) => {
                 let target = peer.ask(cx.now, patience_ms);
+                Self::announce_force(cx, (group, target));
                 cx.send((group, target), message);
             }
             None => Self::report_unknown_group(cx, group),
@@ -440,7 +428,7 @@ fn closed(id: CommandId, binding: u64) -> Facts {
     Facts { id, binding, timestamp: None, contribution: None, refused: None, closed: true, ask: false }
 }
 
-fn answer_rejected(
+pub(super) fn answer_rejected(
     cx: &mut CallContext<'_>,
     to: (GroupId, ReplicaId),
     id: CommandId,

@@ -8,6 +8,7 @@ mod conflicts;
 mod exchange;
 #[cfg(feature = "explore")]
 mod explore;
+mod forced;
 mod multi;
 mod peers;
 mod proof;

@@ -22,6 +22,8 @@ pub(super) struct Peer {
     pub(super) unfinished: usize,
     /// The highest commit index that any of its voters has reported.
     pub(super) reached: LogIndex,
+    /// The same, from logs that have the known membership. Unlike `reached`, it names no entry that a force has lost.
+    pub(super) reached_by_members: LogIndex,
     /// The time of the last progress report.
     pub(super) reached_at: Time,
     pub(super) inquiry: Option<Inquiry>,
@@ -51,6 +53,7 @@ impl Peer {
             redirected: None,
             unfinished: 0,
             reached: LogIndex::ZERO,
+            reached_by_members: LogIndex::ZERO,
             reached_at: Time(now.0.saturating_sub(UNHEARD_NS)),
             inquiry: None,
             inquired_at: None,
@@ -82,6 +85,7 @@ impl Peer {
         // The old members' answers say nothing about the new members.
         self.inquiry = None;
         self.inquired_at = None;
+        self.reached_by_members = LogIndex::ZERO;
         let is_lost = !self.is_among_voters(self.target);
         if is_lost {
             self.target = first_voter(members);

@@ -159,6 +159,9 @@ impl Sequencer {
         }
         peer.reached = peer.reached.max(committed);
         peer.reached_at = cx.now;
+        if version == peer.version() {
+            peer.reached_by_members = peer.reached_by_members.max(committed);
+        }
         if version > peer.version() {
             cx.send(from, Message::AskMembers { version: peer.version() });
         }

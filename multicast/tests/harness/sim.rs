@@ -58,6 +58,7 @@ pub struct Options {
     pub auto_replace: bool,
     /// Logs are cut when they have more entries.
     pub log_entries_max: u64,
+    pub founding_level: multicast::Level,
 }
 
 impl Options {
@@ -100,6 +101,7 @@ impl Options {
             wipes: false,
             auto_replace: true,
             log_entries_max: 16 << 20,
+            founding_level: multicast::Level::FIRST,
         }
     }
 
@@ -139,6 +141,7 @@ impl Options {
             wipes: false,
             auto_replace: true,
             log_entries_max: 16 << 20,
+            founding_level: multicast::Level::FIRST,
         }
     }
 }
@@ -222,6 +225,7 @@ impl Sim {
             for replica in replicas.iter().copied().chain(spares) {
                 let mut config = Config::new(group, replica, voters.clone());
                 config.classic = options.classic;
+                config.founding_level = options.founding_level;
                 config.seed = rnd.next();
                 config.auto_replace = options.auto_replace;
                 if !replicas.contains(&replica) {

@@ -1,0 +1,65 @@
+//! What other groups have learned from entries that a forced membership has lost.
+//!
+//! A force can undo a `Prepare`, or a `Finish` after which the others have forgotten the command. A group would then
+//! wait for facts that nobody has, with its keys locked. It is refused instead, even after its `Commit`.
+//!
+//! Other groups' states may also depend on lost indexes, and pass them on to every reader. The forced group would make
+//! those readers wait, so it pads its log past these indexes.
+
+use super::exchange::answer_rejected;
+use super::peers::Peer;
+use super::{CallContext, Sequencer};
+use crate::ids::{CommandId, GroupId, Level, LogIndex, ReplicaId};
+use crate::membership::Membership;
+use crate::message::{Message, UNASKED};
+use crate::record::{Record, Refusal, Rejection};
+
+/// The level from which all nodes know [`Message::DependsOn`].
+const DEPENDS_ON_LEVEL: Level = Level(5);
+
+/// Most padding entries that may be uncommitted. The other group repeats its message until the log is long enough.
+const PADDING_MAX: u64 = 16_384;
+
+impl Sequencer {
+    /// True if this group or the other one may have lost committed entries.
+    pub(super) fn may_have_lost(&self, cx: &CallContext<'_>, other: GroupId) -> bool {
+        cx.log.membership().follows_force() || self.peers.get(&other).is_some_and(Peer::was_forced)
+    }
+
+    /// Tells a group that the facts for which it waits are lost.
+    pub(super) fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
+        answer_rejected(cx, to, id, binding, Rejection { by: self.group, reason: Refusal::StaleSequence });
+    }
+
+    /// Precedes a repeated request for facts. The receiver refuses it only if it knows of the force, and the one
+    /// broadcast of the membership may have been lost.
+    pub(super) fn announce_force(cx: &mut CallContext<'_>, to: (GroupId, ReplicaId)) {
+        let members = cx.log.committed_membership();
+        if members.follows_force() {
+            let message = Message::Members(Membership::clone(members));
+            cx.send(to, message);
+        }
+    }
+
+    /// Tells each forced group the index on which this state depends, until that group reports having reached it.
+    pub(crate) fn report_dependencies(&self, cx: &mut CallContext<'_>) {
+        if cx.order.level() < DEPENDS_ON_LEVEL {
+            return;
+        }
+        for (&group, peer) in self.peers.iter().filter(|(_, peer)| peer.was_forced()) {
+            let index = cx.order.depends_on().index(group);
+            for voter in peer.voters().into_iter().filter(|_| index > peer.reached_by_members) {
+                cx.send((group, voter), Message::DependsOn { index });
+                cx.send((group, voter), Message::HowFar { question: UNASKED });
+            }
+        }
+    }
+
+    /// Pads the log of a forced group towards `index`.
+    pub(super) fn outgrow(cx: &mut CallContext<'_>, index: LogIndex) {
+        let until = index.0.min(cx.log.committed().0.saturating_add(PADDING_MAX));
+        while cx.log.membership().follows_force() && cx.log.last().index.0 < until {
+            cx.append(Record::Noop);
+        }
+    }
+}
