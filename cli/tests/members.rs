@@ -314,7 +314,6 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     check(&in_eu);
     cluster.kill_for_good(&["us-1", "us-2"]);
     fs::remove_dir_all(cluster.node_data("us-1")).unwrap();
-    std::thread::sleep(Duration::from_secs(3));
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-2"]);
     assert!(code == 2 && why.contains("What may be lost") && why.contains("--yes"), "{code} {why}");
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-1", "--yes"]);

@@ -4,8 +4,9 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use clap::Args;
-use metadata::operate::{Operated, Operation};
+use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
+use multicast::ForceRefused;
 use multicast::ids::{Incarnation, ReplicaId};
 use partition_replica::status::{GroupStatus, NodeStatus};
 use serde_json::json;
@@ -91,7 +92,18 @@ pub async fn force(
     let incarnation = incarnation.map_err(|_| Failure::new(Exit::Failed, "the node names no incarnation"))?;
     let force =
         Operation::Force { group: group.id, replica: from.id, incarnation, keep: keep.iter().map(|n| n.id).collect() };
-    match operator.client.operate(from.id, force).await.map_err(client_failure)? {
+    // A replica counts on its primary for an election timeout after the last message.
+    let until = Instant::now() + 2 * operator.cluster.timeouts.election + PAUSE;
+    let reply = loop {
+        let reply = operator.client.operate(from.id, force.clone()).await.map_err(client_failure)?;
+        let hears_primary =
+            matches!(reply, Reply::Operated(Operated::Refused(Refusal::Force(ForceRefused::GroupLives))));
+        if !hears_primary || Instant::now() >= until {
+            break reply;
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
+    match reply {
         Reply::Operated(Operated::Logged(_)) => {}
         Reply::Operated(Operated::Refused(refusal)) => {
             return Err(Failure::new(Exit::Exists, format!("group {}: {refusal}; nothing was changed", group.name)));
@@ -200,7 +212,7 @@ What may be lost:
     some, of a
     learner's all that was committed within its lag;
   - the other half of updates of several groups that other groups have executed: they end there and not here;
-  - mounts that have seen what is lost wait for it until they are mounted anew.
+  - mounts that have seen what is lost may hang or show files that are gone: remount them.
 Members that follow: {kept}. Voters that are given up: {given_up}. Those must never run again with their old disks;
 what they have on them and {from} has not is lost to the group."
     )

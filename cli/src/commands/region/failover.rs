@@ -143,7 +143,7 @@ pub async fn run(
                 "these groups have one voter now: {}; give them more with `globalfs group add-voter`",
                 names.join(", ")
             );
-            tell!("mounts that had seen updates which are lost wait for them: mount those anew");
+            tell!("mounts that have seen lost updates may hang or show files that are gone: remount them");
         }
         unfenced
             .iter()
