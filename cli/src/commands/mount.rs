@@ -325,8 +325,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         let _access_log = plan.access_log.clone().map(|path| AccessFile::start(path, mount.observer())).transpose()?;
         service::announce(&details);
         tokio::spawn(async {
-            loop {
-                service::feed_watchdog();
+            while service::feed_watchdog() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         });

@@ -11,6 +11,8 @@ use crate::exit::Result;
 
 /// How often a mount checks the files.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while the files have not changed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Modification time and length of each file.
 pub type Stamps = [Option<(SystemTime, u64)>; 4];
@@ -65,7 +67,7 @@ impl CertificateWatcher {
     pub fn follow(mut self, endpoint: Endpoint) -> Result {
         let follow = move || {
             loop {
-                std::thread::sleep(INTERVAL);
+                std::thread::sleep(if self.latest == self.used { IDLE_INTERVAL } else { INTERVAL });
                 if let Some(identity) = self.changed() {
                     note(endpoint.renew(&identity));
                 }

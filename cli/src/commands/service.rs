@@ -110,10 +110,13 @@ fn allow_open_files() {
 }
 
 /// Tells systemd's watchdog, if there is one, that the caller's loop still turns. Call it about once a second.
-pub fn feed_watchdog() {
-    if sd_notify::watchdog_enabled().is_some() {
+/// Returns false if there is none.
+pub fn feed_watchdog() -> bool {
+    let is_enabled = sd_notify::watchdog_enabled().is_some();
+    if is_enabled {
         let _ = sd_notify::notify(&[NotifyState::Watchdog]);
     }
+    is_enabled
 }
 
 /// Prints the ready line, and tells systemd. A closed stdout is not an error.

@@ -49,6 +49,8 @@ pub struct Link {
     state: Mutex<State>,
     wanted: Notify,
     vouched: Notify,
+    /// Wakes [`listen`], which sleeps while no reply is owed.
+    called: Notify,
     up: watch::Sender<Option<u64>>,
     next_request: AtomicU64,
 }
@@ -102,6 +104,7 @@ impl Link {
             }),
             wanted: Notify::new(),
             vouched: Notify::new(),
+            called: Notify::new(),
             up: watch::channel(None).0,
             next_request: AtomicU64::new(1),
         });
@@ -202,6 +205,7 @@ impl Link {
             };
             let sender = live.sender.clone();
             state.calls.insert(request, PendingReply { expect, reply });
+            self.called.notify_one();
             sender
         };
         let _withdraw = Withdraw { link: self, request };
@@ -224,6 +228,7 @@ impl Link {
         let is_sent = live.sender.try_send(frame).is_ok();
         if is_sent {
             state.calls.insert(request, PendingReply { expect, reply: oneshot::channel().0 });
+            self.called.notify_one();
         }
         is_sent
     }
@@ -401,6 +406,12 @@ async fn listen(link: &Arc<Link>, dispatcher: &Arc<Dispatcher>, connection: &net
     let mut ticks = tokio::time::interval(LISTEN_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        // Timers are most of what an idle mount costs its machine.
+        if !link.has_calls() && !link.state.lock().is_silent {
+            link.called.notified().await;
+            (heard, since) = (connection.heard(), Instant::now());
+            ticks.reset();
+        }
         let asleep = Instant::now();
         ticks.tick().await;
         let now = connection.heard();
