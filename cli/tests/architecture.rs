@@ -35,6 +35,15 @@ fn dependencies() -> BTreeMap<String, BTreeSet<String>> {
         .collect()
 }
 
+fn folder(name: &str) -> String {
+    match name {
+        "metadata" | "net" => format!("common/{name}"),
+        "replica" => "partition-replica/core".into(),
+        "client-core" => "fs-client/core".into(),
+        _ => name.into(),
+    }
+}
+
 fn rust_files(folder: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
@@ -84,11 +93,11 @@ fn libraries_are_named_only_where_they_are_wrapped() {
         ("rocksdb::", "partition-replica/src/storage"),
         ("object_store::", "datastore/src"),
         ("fuser::", "fs-client/src/fuse"),
-        ("quinn::", "net/src"),
+        ("quinn::", "common/net/src"),
     ];
     for ours in OURS {
         let mut files = Vec::new();
-        rust_files(&root().join(ours).join("src"), &mut files);
+        rust_files(&root().join(folder(ours)).join("src"), &mut files);
         assert!(!files.is_empty(), "{ours} has no sources");
         for file in files {
             let text = std::fs::read_to_string(&file).unwrap();
