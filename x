@@ -167,7 +167,7 @@ case $command in
   copies) setup_build; packages python3 iproute2; build; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
   package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;
   soak) soak "$@" ;;
-  conformance) setup_tests; build; cargo nextest run --release --locked -p globalfs --test conformance "$@" ;;
+  conformance) setup_tests; build; cargo nextest run --release --locked --workspace --test e2e -E 'test(/^conformance::/)' "$@" ;;
   test)
     setup_tests
     if [ $# -eq 0 ]; then

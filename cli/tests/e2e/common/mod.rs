@@ -1,0 +1,9 @@
+//! What the end-to-end tests share.
+
+pub mod cluster;
+pub mod counters;
+pub mod disk;
+pub mod files;
+pub mod journal;
+pub mod journaled;
+pub mod tree;

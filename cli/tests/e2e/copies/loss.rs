@@ -1,0 +1,155 @@
+//! A region is lost, given up, and comes back.
+
+use std::ffi::OsStr;
+use std::fs::{self, Permissions};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::{BLOB, PATIENCE, await_copies, blobs, bucket, json, refusal, write, write_blob};
+use crate::common::cluster::{Cluster, Options, eventually};
+use crate::common::files::{create, exists, names, text};
+
+#[test]
+fn risk_lists_exactly_the_files_that_cannot_be_read_after_the_loss() {
+    let cluster = Cluster::up(Options::default().separate());
+    fs::create_dir(cluster.path("us", "us/kept")).unwrap();
+    cluster.globalfs_ok(&["data", "set", "/us/kept", "--regions", "eu"]);
+    cluster.sync_all();
+    let safe = [("us/kept/copied", BLOB), ("us/small", 100)].map(|(path, len)| (path, write(&cluster, path, len)));
+    write(&cluster, "us/only here", BLOB);
+    let odd = OsStr::from_bytes(b"us/caf\xe9\n\\");
+    fs::hard_link(cluster.path("us", "us/only here"), cluster.path("us", odd)).unwrap();
+    write(&cluster, "eu/written from afar", BLOB);
+    let (seed, blob) = write_blob(&cluster, "us/seeded");
+    fs::create_dir_all(bucket(&cluster, "ap").join(blob.parent().unwrap())).unwrap();
+    fs::write(bucket(&cluster, "ap").join(blob), &seed).unwrap();
+    fs::write(cluster.path("eu", "us/from eu"), &seed).unwrap();
+    await_copies(&cluster);
+    cluster.sync_all();
+    let doomed = json!(["/eu/written from afar", r"/us/caf\xe9\x0a\\", "/us/only here"]);
+    let (code, risk) = json(&cluster, "region risk us");
+    assert_eq!((code, &risk["files"]), (Some(5), &doomed), "{risk}");
+    assert_eq!(json(&cluster, "region risk ap").0, Some(0));
+
+    cluster.kill_for_good(&["us-1"]);
+    fs::remove_dir_all(bucket(&cluster, "us")).unwrap();
+    let list = cluster.folder().join("lost.json");
+    let failover = format!("region failover us --list {}", list.display());
+    let (code, plan) = json(&cluster, &failover);
+    assert!(code == Some(0) && plan["done"] == false && plan["forced"] == json!(["us"]) && !list.exists(), "{plan}");
+    let (code, report) = json(&cluster, &format!("{failover} --yes"));
+    assert_eq!((code, &report["risk"]["files"]), (Some(6), &doomed), "{report}");
+    assert!(text(&list).contains("/us/only here"));
+
+    let survivor = cluster.second_mount("eu", &["-o", "deadline=3s"]);
+    for (path, content) in safe.into_iter().chain([("us/seeded", seed.clone()), ("us/from eu", seed.clone())]) {
+        assert!(fs::read(survivor.join(path)).unwrap() == content, "{path}");
+    }
+    assert!(
+        fs::read(survivor.join("us/only here")).is_err() && fs::read(survivor.join("eu/written from afar")).is_err()
+    );
+    eventually(PATIENCE, "older mounts to write there", || create(&cluster.path("ap", "us/after"), &seed).ok());
+    assert_eq!(json(&cluster, "explain /us/kept/copied").1["content"], json!([["eu"]]));
+    assert_eq!(json(&cluster, "status").0, Some(5));
+}
+
+#[test]
+fn a_region_that_was_only_cut_off_deletes_nothing_and_gives_back_what_it_wrote_meanwhile() {
+    let cluster = Cluster::with(Options::default().separate(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    cluster.globalfs_ok(&["data", "set", "/", "--regions", "eu"]);
+    let shared = write(&cluster, "us/shared", BLOB);
+    fs::write(cluster.path("us", "us/both"), "before").unwrap();
+    await_copies(&cluster);
+    cluster.sync_all();
+    assert!(refusal(&cluster, "region failover us --yes").1.contains("still hears"));
+    cluster.cut("us", "eu");
+    cluster.cut("us", "ap");
+    let alone = write(&cluster, "us/alone", BLOB);
+    fs::write(cluster.path("us", "us/note"), "small").unwrap();
+    chown(cluster.path("us", "us/alone"), Some(1234), Some(5678)).unwrap();
+    fs::set_permissions(cluster.path("us", "us/alone"), Permissions::from_mode(0o2750)).unwrap();
+    fs::write(cluster.path("us", "us/both"), "").unwrap();
+    // The others still have this file, so its blob must outlive its removal here.
+    fs::remove_file(cluster.path("us", "us/shared")).unwrap();
+    let list = cluster.folder().join("lost.json");
+    let failover = format!("region failover us --yes --list {}", list.display());
+    eventually(PATIENCE, "the silence to be long enough", || {
+        cluster.globalfs(&["region", "failover", "us"]).status.success().then_some(())
+    });
+    let (code, report) = json(&cluster, &failover);
+    assert_eq!((code, &report["forced"]), (Some(0), &json!(["us"])), "{report}");
+    let risk = &report["risk"];
+    assert!(risk["complete"] == false && risk["survivors"][0]["later_entries"].as_u64() >= Some(3), "{risk}");
+    eventually(PATIENCE, "the others to write", || create(&cluster.path("eu", "us/after"), b"x").ok());
+    assert!(!exists(&cluster.path("eu", "us/alone")));
+    fs::write(cluster.path("eu", "us/both"), "newer").unwrap();
+
+    cluster.heal();
+    std::thread::sleep(Duration::from_secs(4));
+    assert!(fs::read(cluster.second_mount("eu", &[]).join("us/shared")).unwrap() == shared);
+    assert_eq!(blobs(&cluster, "us").len(), 2);
+    eventually(PATIENCE, "its old primary to stand by", || {
+        let (code, said) = refusal(&cluster, "region return us --yes");
+        (code == 9 && said.contains("3 files are not saved")).then_some(())
+    });
+    let [saved, aside] = ["saved", "aside"].map(|name| cluster.folder().join(name));
+    let (code, said) = refusal(&cluster, &format!("region return us --save {}", cluster.folder().display()));
+    assert!(code == 2 && said.contains("other users have access"), "{said}");
+    fs::rename(bucket(&cluster, "us").join("blobs"), &aside).unwrap();
+    let (_, said) = refusal(&cluster, &format!("region return us --yes --discard --save {}", saved.display()));
+    assert!(said.contains("saving 1 files has failed") && said.contains("its own version of /us/both"), "{said}");
+    assert_eq!(names(&saved.join("us")), ["both.conflict-us", "note"]);
+    fs::rename(&aside, bucket(&cluster, "us").join("blobs")).unwrap();
+    let (code, report) = json(&cluster, &format!("region return us --yes --save {}", saved.display()));
+    assert!(code == Some(0) && report["returned"] == true, "{report}");
+    assert_eq!(names(&saved), ["us"], "nothing is unfinished, or saved twice");
+    assert_eq!(names(&saved.join("us")), ["alone", "both.conflict-us", "note"]);
+    assert!(fs::read(saved.join("us/alone")).unwrap() == alone && text(&saved.join("us/note")) == "small");
+    let owner_and_mode =
+        |path: &Path| fs::metadata(path).map(|found| (found.uid(), found.gid(), found.mode())).unwrap();
+    assert_eq!(owner_and_mode(&saved.join("us/alone")), (1234, 5678, 0o102_750));
+    assert_eq!(owner_and_mode(&saved.join("us")), owner_and_mode(&cluster.path("eu", "us")));
+
+    let home = cluster.second_mount("us", &[]).join("us");
+    assert!(fs::read(home.join("shared")).unwrap() == shared && exists(&home.join("after")));
+    create(&home.join("alone"), &alone).unwrap();
+    await_copies(&cluster);
+    cluster.globalfs_ok(&["fsck", "--online"]);
+}
+
+#[test]
+fn an_old_replica_does_not_pass_for_the_cluster_and_half_a_move_does_not_end_collection() {
+    let cluster =
+        Cluster::with(Options::default().separate().no_follow(), &[("collect", "\"1s\""), ("session", "\"3s\"")]);
+    cluster.globalfs_ok(&["region", "follow", "ap"]);
+    fs::write(cluster.path("eu", "eu/moved"), vec![1; BLOB]).unwrap();
+    cluster.sync_all();
+    // Only the region that takes the group over misses the move.
+    cluster.cut("eu", "ap");
+    fs::rename(cluster.path("eu", "eu/moved"), cluster.path("eu", "us/moved")).unwrap();
+    cluster.cut("eu", "us");
+    let odd = Path::new(OsStr::from_bytes(b"eu/caf\xe9"));
+    fs::write(cluster.path("eu", odd), "late").unwrap();
+    let list = cluster.folder().join("lost.json");
+    eventually(PATIENCE, "the silence to be long enough", || {
+        let failover = cluster.globalfs(&["region", "failover", "eu", "--yes", "--list", list.to_str().unwrap()]);
+        [Some(0), Some(6)].contains(&failover.status.code()).then_some(())
+    });
+    cluster.heal();
+    eventually(PATIENCE, "the late file to be listed", || {
+        let listed = cluster.globalfs(&["region", "return", "eu"]).stdout;
+        String::from_utf8_lossy(&listed).contains(r"/eu/caf\xe9").then_some(())
+    });
+    let saved = cluster.folder().join("saved");
+    cluster.globalfs_ok(&["region", "return", "eu", "--yes", "--save", saved.to_str().unwrap()]);
+    assert_eq!(text(&saved.join(odd)), "late");
+
+    let garbage = cluster.second_mount("ap", &[]).join("ap/garbage");
+    create(&garbage, &vec![2; BLOB]).unwrap();
+    fs::remove_file(garbage).unwrap();
+    eventually(PATIENCE, "its blob to be collected", || blobs(&cluster, "ap").is_empty().then_some(()));
+}

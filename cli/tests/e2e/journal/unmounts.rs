@@ -1,0 +1,130 @@
+//! The end of a mount: what it has accepted is committed, or reported.
+
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+
+use rustix::mount::UnmountFlags;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+
+use super::*;
+use crate::common::cluster::binary;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// A mount in `ap` with journals, whose exit code and log the test can see.
+struct Foreground {
+    name: &'static str,
+    point: PathBuf,
+    process: Child,
+}
+
+impl Foreground {
+    fn start(cluster: &Cluster, name: &'static str, options: &str) -> Foreground {
+        let point = cluster.folder().join(name);
+        fs::create_dir(&point).unwrap();
+        let mut command = Command::new(binary());
+        command.args(["mount", "-f", "--region", "ap", "-o", "durability=fsync,cache_size=0", "-o", options]);
+        command.arg("--config").arg(cluster.data().join("cluster.toml")).arg(&point);
+        command.stdout(Stdio::null()).stderr(File::create(point.with_extension("log")).unwrap());
+        let mount = Foreground { name, process: command.spawn().unwrap(), point };
+        eventually(LIMIT, "the mount", || fs::create_dir_all(mount.is_mounted().then(|| mount.directory())?).ok());
+        mount
+    }
+
+    fn is_mounted(&self) -> bool {
+        fs::read_to_string("/proc/self/mounts").unwrap().contains(&format!(" {} ", self.point.display()))
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.point.join("us").join(self.name)
+    }
+
+    /// Starts a program that makes directories without end.
+    fn work(&self) -> Child {
+        let mut command = Command::new("sh");
+        command.args(["-c", "n=0; while mkdir $0/$n; do echo $n; n=$((n + 1)); done"]).arg(self.directory());
+        command.stdout(File::create(self.point.with_extension("made")).unwrap()).process_group(0).spawn().unwrap()
+    }
+
+    /// The directories that the program was told it has made.
+    fn made(&self) -> Vec<String> {
+        text(&self.point.with_extension("made")).lines().map(str::to_owned).collect()
+    }
+
+    /// The exit code and the messages of `globalfs umount`.
+    fn umount(&self, cluster: &Cluster, options: &[&str]) -> (Option<i32>, String) {
+        let output = cluster.globalfs(&[&["umount", self.point.to_str().unwrap()], options].concat());
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    }
+
+    /// The exit code and the log of the mount's process.
+    fn end(&mut self) -> (Option<i32>, String) {
+        let status = eventually(LIMIT, "the end of the mount's process", || self.process.try_wait().unwrap());
+        (status.code(), text(&self.point.with_extension("log")))
+    }
+
+    #[track_caller]
+    fn assert_reported(&self, (code, told): (Option<i32>, String), expected: i32, words: &str) {
+        let names_a_path = told.contains(&format!("/us/{}/", self.name));
+        assert!(code == Some(expected) && told.contains(words) && names_a_path, "{}: {code:?}: {told}", self.name);
+    }
+}
+
+impl Drop for Foreground {
+    fn drop(&mut self) {
+        let _gone_already = self.process.kill().and_then(|()| self.process.wait());
+    }
+}
+
+#[test]
+fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
+    let cluster = Cluster::up(Options::default());
+    let blocking = |name| Foreground::start(&cluster, name, "on_cut=block,deadline=3s");
+    let [mut refused, mut forced, mut stopped, mut plain] = ["refused", "forced", "stopped", "plain"].map(blocking);
+    let mut lost = Foreground::start(&cluster, "lost", "deadline=3s");
+    let all = [&refused, &forced, &stopped, &plain, &lost];
+    let programs = all.map(Foreground::work);
+    eventually(LIMIT, "the programs' work", || all.iter().all(|mount| mount.made().len() > 10).then_some(()));
+    cluster.cut("us", "ap");
+    eventually(LIMIT, "the programs to wait", || {
+        let before = all.map(Foreground::made);
+        thread::sleep(Duration::from_millis(500));
+        (all.map(Foreground::made) == before).then_some(())
+    });
+    for mut program in programs {
+        let _gone_already = kill_process_group(Pid::from_child(&program), Signal::KILL);
+        program.wait().unwrap();
+    }
+
+    kill_process(Pid::from_child(&stopped.process), Signal::TERM).unwrap();
+    eventually(LIMIT, "umount(2)", || rustix::mount::unmount(&plain.point, UnmountFlags::empty()).ok());
+    thread::scope(|scope| {
+        scope.spawn(|| refused.assert_reported(refused.umount(&cluster, &[]), 4, "stays mounted"));
+        scope.spawn(|| forced.assert_reported(forced.umount(&cluster, &["--force"]), 4, "are not committed"));
+        scope.spawn(|| lost.assert_reported(lost.umount(&cluster, &[]), 1, "are lost: repeat"));
+    });
+    assert!(refused.is_mounted() && !forced.is_mounted() && !lost.is_mounted());
+    let end = stopped.end();
+    stopped.assert_reported(end, 4, "may be lost");
+    assert_eq!(lost.end().0, Some(0), "the loss was reported");
+
+    cluster.heal();
+    eventually(LIMIT, "the unmount", || (refused.umount(&cluster, &[]).0 == Some(0)).then_some(()));
+    for mount in [&mut refused, &mut forced, &mut plain] {
+        assert_eq!(mount.end().0, Some(0), "{}", mount.name);
+        sync(&cluster, &cluster.mount("us"));
+        let there = names(&cluster.path("us", "us").join(mount.name));
+        assert!(mount.made().iter().all(|name| there.contains(name)), "{}: {there:?}", mount.name);
+    }
+}
+
+/// The helpers and a device that users may open exist only in the script's own mount namespace.
+#[test]
+fn mount_and_umount_work_for_root_and_for_users_in_a_container() {
+    let cluster = Cluster::up(Options::wan("geo3-fast"));
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "bash", "-c", include_str!("system_tools.sh"), "system_tools.sh", binary()]);
+    command.arg(cluster.data()).arg(cluster.mount("us")).current_dir(cluster.folder());
+    run_ok(command, Duration::from_secs(200));
+}

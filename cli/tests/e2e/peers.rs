@@ -1,0 +1,52 @@
+//! The measuring scripts run; the comparison only with those file systems that need no installation.
+
+use std::process::{Command, Output};
+
+fn measure(script: &str, folder: &std::path::Path, options: &str) -> Output {
+    Command::new("python3")
+        .args(["-B", &format!("{}/../benches/peers/{script}.py", env!("CARGO_MANIFEST_DIR"))])
+        .args(["--globalfs", env!("CARGO_BIN_EXE_globalfs"), "--folder"])
+        .arg(folder)
+        .args(options.split(' '))
+        .output()
+        .unwrap()
+}
+
+#[test]
+fn both_tables_have_every_file_system_and_nothing_is_left() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = measure("compare", folder.path(), "--only local,globalfs --scale 0.02 --runs 1 --round-trip 4 --json");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    for (site, rows) in [("near", 13), ("far", 8)] {
+        let table = report[site].as_object().unwrap();
+        assert_eq!(table.len(), rows, "{site}");
+        for (row, systems) in table {
+            let figures: Vec<f64> =
+                systems.as_object().unwrap().values().map(|runs| runs[0].as_f64().unwrap()).collect();
+            assert!(figures.len() == 3 && figures.iter().all(|figure| *figure > 0.0), "{row}: {systems}");
+        }
+    }
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+}
+
+#[test]
+fn an_unknown_file_system_is_refused_with_the_known_ones() {
+    let output = measure("compare", &std::env::temp_dir(), "--only ceph");
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("choose from local, cephfs"));
+}
+
+#[test]
+fn a_blob_crosses_to_a_mirror_once_and_its_readers_notice_no_cut() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = measure("copies", folder.path(), "--scale 0.05 --round-trip 4 --json");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let figure = |start: &str| {
+        let mut figures = report["figures"].as_object().unwrap().iter();
+        figures.find(|(name, _)| name.starts_with(start)).unwrap().1.as_f64().unwrap()
+    };
+    let counts = ["reads of the source's bucket per blob", "reads of the source's bucket by", "failed reads"];
+    assert_eq!(counts.map(figure), [1.0, 0.0, 0.0], "{report}");
+}
