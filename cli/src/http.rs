@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
+use cluster::error::{ErrorKind, OrKind, Result};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -22,7 +23,6 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::timeout;
 
 use crate::commands::service;
-use crate::exit::{Exit, OrExit, Result};
 
 const CONNECTIONS_MAX: usize = 64;
 /// The time for a handshake, and for a request's head.
@@ -72,7 +72,9 @@ impl Server {
             listener.set_nonblocking(true)?;
             Ok(Server { address: listener.local_addr()?, listener })
         });
-        bound.or_exit_with(Exit::Exists, || format!("{option}: cannot listen on {address}; choose another address"))
+        bound.or_kind_with(ErrorKind::Conflict, || {
+            format!("{option}: cannot listen on {address}; choose another address")
+        })
     }
 
     /// Serves `/metrics` until the process ends. `render` may block.

@@ -4,26 +4,25 @@ mod allocator;
 mod args;
 mod bench;
 mod commands;
-mod config;
 mod exit;
-mod hint;
+mod find;
 mod http;
 mod metrics;
 mod mounts;
 mod output;
 mod supervise;
 mod telemetry;
-mod units;
 
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Parser;
+use cluster::error::Failure;
 
 use crate::output::tell;
 use args::Cli;
-use exit::{Exit, Failure};
+use exit::Exit;
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
@@ -65,7 +64,7 @@ fn main() -> ExitCode {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(failure) => {
             report(&failure);
-            ExitCode::from(failure.exit as u8)
+            ExitCode::from(Exit::from(failure.kind) as u8)
         }
     }
 }

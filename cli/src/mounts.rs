@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use cluster::paths::absolute;
 use fs_client::{Control, unmount};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
@@ -115,15 +116,6 @@ pub fn holding(path: &Path) -> anyhow::Result<Option<MountEntry>> {
     let table = table()?;
     let held = table.into_iter().filter(|entry| path.starts_with(&entry.point));
     Ok(held.max_by_key(|entry| entry.point.as_os_str().len()).filter(|entry| entry.fs_type == FS_TYPE))
-}
-
-/// Makes a path absolute and canonicalises its parent. Never touches the last component, which may be a hanging mount.
-pub fn absolute(path: &Path) -> PathBuf {
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
-    match (path.parent().map(fs::canonicalize), path.file_name()) {
-        (Some(Ok(parent)), Some(name)) => parent.join(name),
-        _ => path,
-    }
 }
 
 /// Unmounts every GlobalFS mount at this point, even dead and busy ones. Returns their number.

@@ -6,6 +6,16 @@ use crate::error::Error;
 use crate::ids::{GroupId, Incarnation, Level, ReplicaId};
 use crate::membership::VOTERS_MAX;
 
+/// How a group was founded in an existing cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Founded {
+    /// The disk of the group's only founding voter, unless it dates from the cluster's founding. A replica on any other
+    /// disk is unknown to the group.
+    pub disk: Option<Incarnation>,
+    /// The level of its log from the first entry on.
+    pub level: Level,
+}
+
 /// The most bytes of payload and footprint that any replica takes, whatever its limits say.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
 

@@ -32,7 +32,7 @@ pub mod time;
 
 pub use crate::core::Core;
 pub use by_group::ByGroup;
-pub use config::{Config, Limits, Timing};
+pub use config::{Config, Founded, Limits, Timing};
 pub use error::{Error, ErrorClass};
 pub use ids::Level;
 pub use machine::{Context, Contributions, Inert, LockedKeys, Machine};

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use multicast::Founded;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 
 use crate::error::{Error, Result};
@@ -81,16 +82,6 @@ pub struct GroupInfo {
     pub voters: Vec<ReplicaId>,
     /// Set if the group was founded later than the cluster.
     pub founded: Option<Founded>,
-}
-
-/// How a group was founded in an existing cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Founded {
-    /// The disk of the group's only founding voter, unless it dates from the cluster's founding. A replica on any other
-    /// disk is unknown to the group.
-    pub disk: Option<Incarnation>,
-    /// The level of its log from the first entry on.
-    pub level: Level,
 }
 
 impl GroupInfo {

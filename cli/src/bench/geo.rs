@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use geo_bench::costs::Calibration;
 use geo_bench::distances::Distances;
 use geo_bench::report::{Conditions, Report, SCHEMA, Section};
 use geo_bench::spec::Experiment;
 use geo_bench::sweep::{self, Settings};
 use indicatif::{ProgressBar, ProgressStyle};
-
-use crate::exit::{Exit, Failure, OrExit, Result};
 
 /// The settings of a simulated `bench geo` run.
 pub struct GeoPlan {
@@ -41,9 +40,9 @@ pub fn run(plan: &GeoPlan) -> Result<Report> {
     // Report a bad point or an unusable folder before simulating anything.
     let mut sweeps = Vec::new();
     for experiment in &plan.experiments {
-        let points = experiment.points().or_exit(Exit::Usage)?;
+        let points = experiment.points().or_kind(ErrorKind::InvalidInput)?;
         for point in &points {
-            Distances::load(&point.rtt, point.regions).or_exit(Exit::Usage)?;
+            Distances::load(&point.rtt, point.regions).or_kind(ErrorKind::InvalidInput)?;
         }
         sweeps.push((experiment, points));
     }
@@ -74,7 +73,7 @@ pub fn run(plan: &GeoPlan) -> Result<Report> {
             if !report.parts.is_empty() {
                 save(&report, &plan.out)?;
             }
-            return Err(error).or_exit(Exit::Failed);
+            return Err(error).or_kind(ErrorKind::Other);
         }
         save(&report, &plan.out)?;
         if report.conditions.interrupted {
@@ -93,10 +92,10 @@ pub fn make_folder(out: &Path) -> Result<()> {
 /// Writes a report; an empty one does not replace what may be there.
 pub fn save(report: &Report, out: &Path) -> Result<()> {
     if report.parts.is_empty() && report.validation.is_empty() {
-        let exit = if report.conditions.interrupted { Exit::Interrupted } else { Exit::Failed };
+        let exit = if report.conditions.interrupted { ErrorKind::Interrupted } else { ErrorKind::Other };
         return Err(Failure::new(exit, "nothing was measured: no report was written"));
     }
-    report.save(out).or_exit(Exit::Failed)
+    report.save(out).or_kind(ErrorKind::Other)
 }
 
 /// A report without results.

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, anyhow};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use geo_bench::calibrate::Sample;
 use geo_bench::costs::Calibration;
 use geo_bench::report::Validation;
@@ -11,7 +12,6 @@ use geo_bench::spec::{Op, Point, Scope};
 use geo_bench::sweep::{self, Settings};
 use serde::{Deserialize, Serialize};
 
-use crate::exit::{Exit, Failure, OrExit, Result};
 use crate::output::tell;
 
 /// The file beside the report.
@@ -90,7 +90,9 @@ impl Measurements {
     /// Reads the file; `path` names it or its folder.
     pub fn load(path: &Path) -> Result<Measurements> {
         let path = if path.is_dir() { path.join(FILE) } else { path.into() };
-        let bad = |problem: String| Failure::new(Exit::Usage, format!("--measured {}: {problem}", path.display()));
+        let bad = |problem: String| {
+            Failure::new(ErrorKind::InvalidInput, format!("--measured {}: {problem}", path.display()))
+        };
         let bytes = std::fs::read(&path).map_err(|error| bad(error.to_string()))?;
         let found: Measurements = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if found.schema != SCHEMA {
@@ -122,7 +124,7 @@ impl Measurements {
         }
         let points: Vec<Point> = cases.iter().map(|work| self.point(*work)).collect();
         let played = sweep::run(&points, Settings { costs, seed, threads }, stop, &|_| ());
-        let played = played.into_iter().collect::<geo_bench::error::Result<Vec<_>>>().or_exit(Exit::Failed)?;
+        let played = played.into_iter().collect::<geo_bench::error::Result<Vec<_>>>().or_kind(ErrorKind::Other)?;
         let mut checked = Vec::new();
         for real in real {
             let Case { op, scope, clients, .. } = real.work;

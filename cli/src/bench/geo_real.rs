@@ -1,13 +1,13 @@
 //! `bench geo --real`: runs the lab's workloads on the mounts of a cluster, then simulates them.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use anyhow::{Context, anyhow};
+use cluster::error::{ErrorKind, Failure, Result};
 use geo_bench::costs::Calibration;
 use geo_bench::report::{Report, Validation};
 use geo_bench::rng::Rnd;
@@ -17,7 +17,6 @@ use geo_bench::stats::RouteLatencies;
 use super::geo;
 use super::geo_measurements::{Case, Measurement, Measurements};
 use super::geo_op::{MAKERS, in_parallel, make_all, needs_another_author, perform};
-use crate::exit::{Exit, Failure, Result};
 use crate::output::tell;
 
 /// Files per application in its own region, for operations that use each file once.
@@ -105,7 +104,7 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
 pub fn resimulate(found: &[Measurements], calibration: &Calibration, seed: u64, progress: bool) -> Result<Report> {
     let how = |run: &Measurements| (run.regions, run.voters, run.size);
     if found.iter().any(|run| how(run) != how(&found[0])) {
-        return Err(Failure::new(Exit::Usage, "--measured: runs with other regions, voters or sizes"));
+        return Err(Failure::new(ErrorKind::InvalidInput, "--measured: runs with other regions, voters or sizes"));
     }
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = super::run::watch_interrupt(stop.clone())?;
@@ -172,11 +171,12 @@ fn one_round(
 fn names(plan: &RealPlan) -> Result<Vec<String>> {
     let name = |mount: &PathBuf| mount.file_name().map(|name| name.to_string_lossy().into_owned());
     let names: Option<Vec<String>> = plan.mounts.iter().map(name).collect();
-    let names = names.ok_or_else(|| Failure::new(Exit::Usage, "--real: mounts end with their region's name"))?;
+    let names =
+        names.ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "--real: mounts end with their region's name"))?;
     for (mount, name) in plan.mounts.iter().zip(&names) {
         if !mount.join(name).is_dir() {
             let problem = format!("--real: {} has no subtree {name:?}, as `globalfs up` makes it", mount.display());
-            return Err(Failure::new(Exit::Usage, problem));
+            return Err(Failure::new(ErrorKind::InvalidInput, problem));
         }
     }
     Ok(names)

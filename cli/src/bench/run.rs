@@ -1,20 +1,19 @@
 //! Runs workloads on threads, within time and count, and cleans up.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use anyhow::Context;
+use cluster::error::Result;
 use geo_bench::pace::{HostNoise, NoiseMonitor};
 use hdrhistogram::Histogram;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::workload::{Worker, Workload};
 use super::{Plan, Report, Row};
-use crate::exit::Result;
 use crate::output::tell;
 
 /// Latencies are kept with three digits, up to ten minutes.

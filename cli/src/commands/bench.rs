@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::hint;
+use cluster::units::{ByteSize, TimeSpan};
 use serde_json::json;
 
 use super::{bench_geo, bench_multicast};
 use crate::bench::{self, Plan, Workload};
-use crate::exit::{Exit, Failure, Result};
-use crate::hint;
+use crate::exit::Exit;
 use crate::output::{Table, bold, say, say_all, tell};
-use crate::units::{ByteSize, TimeSpan};
 
 /// Options of `bench`.
 #[derive(Debug, Args)]
@@ -119,7 +120,7 @@ fn run_fs(args: &FsArgs) -> Result<Exit> {
 }
 
 fn plan(args: &FsArgs) -> Result<Plan> {
-    let usage = |problem: String| Failure::new(Exit::Usage, problem);
+    let usage = |problem: String| Failure::new(ErrorKind::InvalidInput, problem);
     if let Some(bad) = args.threads.iter().find(|threads| !(1..=THREADS_MAX).contains(*threads)) {
         return Err(usage(format!("--threads {bad}: 1 to {THREADS_MAX} are possible")));
     }

@@ -6,6 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering as Atomic};
 
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::hint;
+use cluster::units::{ByteSize, TimeSpan};
 use geo_bench::calibrate::Sample;
 use geo_bench::costs::Calibration;
 use geo_bench::experiments;
@@ -15,10 +18,8 @@ use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 use crate::bench::geo::{self, GeoPlan};
 use crate::bench::geo_measurements::Measurements;
 use crate::bench::{geo_real, watch_interrupt};
-use crate::exit::{Exit, Failure, OrExit, Result};
-use crate::hint;
+use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
-use crate::units::{ByteSize, TimeSpan};
 
 /// Options that conflict with `--experiment` and `--measured`, whose files have these settings.
 const SET_BY_EXPERIMENTS: [&str; 12] = [
@@ -160,19 +161,22 @@ pub struct ReportArgs {
 
 /// Runs experiments and writes the report.
 pub fn run(args: &GeoArgs) -> Result<Exit> {
-    let given = args.calibration.as_deref().map(Calibration::load).transpose().or_exit(Exit::Config)?;
+    let given = args.calibration.as_deref().map(Calibration::load).transpose().or_kind(ErrorKind::Config)?;
     let mut found = args.measured.iter().map(|path| Measurements::load(path)).collect::<Result<Vec<_>>>()?;
     let samples: Vec<Sample> = found.iter().flat_map(|run| &run.samples.parts).copied().collect();
     let calibration = match given {
         Some(calibration) => calibration,
         None if samples.is_empty() => Calibration::checked_in(),
-        None => cost_table(&samples).or_exit(Exit::Usage)?,
+        None => cost_table(&samples).or_kind(ErrorKind::InvalidInput)?,
     };
     let progress = !args.quiet && std::io::stderr().is_terminal();
     let report = if !args.measured.is_empty() {
         found.retain(|run| run.regions > 0);
         if found.is_empty() {
-            return Err(Failure::new(Exit::Usage, "--measured: only costs, and nothing to compare with them"));
+            return Err(Failure::new(
+                ErrorKind::InvalidInput,
+                "--measured: only costs, and nothing to compare with them",
+            ));
         }
         let report = geo_real::resimulate(&found, &calibration, args.seed, progress)?;
         geo::save(&report, &args.out)?;
@@ -214,9 +218,9 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
 
 fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     if !args.experiment.is_empty() {
-        return args.experiment.iter().map(|name| experiments::find(name).or_exit(Exit::Usage)).collect();
+        return args.experiment.iter().map(|name| experiments::find(name).or_kind(ErrorKind::InvalidInput)).collect();
     }
-    let usage = |problem: String| Failure::new(Exit::Usage, problem);
+    let usage = |problem: String| Failure::new(ErrorKind::InvalidInput, problem);
     let asked = ops(args)?;
     let ops = if asked.is_empty() { vec![Op::Read, Op::Create, Op::Write] } else { asked };
     let elsewhere = Scope::by_name(&args.elsewhere).filter(|scope| matches!(scope, Scope::Remote | Scope::Global));
@@ -248,7 +252,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
         base,
         sweep,
     };
-    let points = experiment.points().or_exit(Exit::Usage)?;
+    let points = experiment.points().or_kind(ErrorKind::InvalidInput)?;
     if points.is_empty() {
         return Err(usage("nothing to run: one region has no others".into()));
     }
@@ -259,7 +263,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
 fn ops(args: &GeoArgs) -> Result<Vec<Op>> {
     let unknown = |name: &String| {
         let problem = format!("no operation {name:?}{}", hint::suggestion(name, Op::ALL.map(Op::name)));
-        Failure::new(Exit::Usage, problem)
+        Failure::new(ErrorKind::InvalidInput, problem)
     };
     args.ops.iter().map(|name| Op::by_name(name).ok_or_else(|| unknown(name))).collect()
 }
@@ -339,9 +343,9 @@ pub fn calibrate(args: &CalibrateArgs) -> Result<Exit> {
     let _watch = watch_interrupt(stop.clone())?;
     let mut samples = Vec::new();
     for _ in 0..args.rounds {
-        samples.push(Sample::take(&args.disk).or_exit(Exit::Failed)?);
+        samples.push(Sample::take(&args.disk).or_kind(ErrorKind::Other)?);
         if stop.load(Atomic::Relaxed) {
-            return Err(Failure::new(Exit::Interrupted, "interrupted"));
+            return Err(Failure::new(ErrorKind::Interrupted, "interrupted"));
         }
     }
     if let Some(folder) = &args.keep {
@@ -349,7 +353,7 @@ pub fn calibrate(args: &CalibrateArgs) -> Result<Exit> {
         Measurements::of_costs(samples).save(folder)?;
         return Ok(Exit::Done);
     }
-    let text = cost_table(&samples).and_then(|costs| costs.to_text()).or_exit(Exit::Failed)?;
+    let text = cost_table(&samples).and_then(|costs| costs.to_text()).or_kind(ErrorKind::Other)?;
     std::fs::write(&args.out, &text).map_err(|error| anyhow::anyhow!("{}: {error}", args.out.display()))?;
     say_all(&text);
     Ok(Exit::Done)
@@ -366,11 +370,11 @@ fn cost_table(samples: &[Sample]) -> geo_bench::Result<Calibration> {
 
 /// Compares two runs.
 pub fn report(args: &ReportArgs) -> Result<Exit> {
-    let a = Report::load(&args.a).or_exit(Exit::Usage)?;
-    let b = Report::load(&args.b).or_exit(Exit::Usage)?;
+    let a = Report::load(&args.a).or_kind(ErrorKind::InvalidInput)?;
+    let b = Report::load(&args.b).or_kind(ErrorKind::InvalidInput)?;
     let lines = compare(&a, &b);
     if lines.is_empty() {
-        return Err(Failure::new(Exit::Problems, "the two runs have no point in common"));
+        return Err(Failure::new(ErrorKind::Damaged, "the two runs have no point in common"));
     }
     if args.json {
         say!("{}", serde_json::json!({ "schema": 1, "lines": lines }));

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::{ByteSize, TimeSpan};
 use geo_bench::multicast::{Figures, Latency, Point, run_member, run_point};
 use serde_json::json;
 
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
-use crate::units::{ByteSize, TimeSpan};
 
 /// The arguments that start this program as a member.
 pub const MEMBER: [&str; 2] = ["bench", "multicast-member"];
@@ -79,17 +80,17 @@ pub struct MulticastArgs {
 
 /// Runs one replica process.
 pub fn member() -> Result<Exit> {
-    run_member().or_exit(Exit::Failed)?;
+    run_member().or_kind(ErrorKind::Other)?;
     Ok(Exit::Done)
 }
 
 /// Measures and reports.
 pub fn run(args: &MulticastArgs) -> Result<Exit> {
     if args.runs == 0 {
-        return Err(Failure::new(Exit::Usage, "--runs must be at least 1"));
+        return Err(Failure::new(ErrorKind::InvalidInput, "--runs must be at least 1"));
     }
     let points = points(args);
-    let program = std::env::current_exe().or_exit(Exit::Failed)?;
+    let program = std::env::current_exe().or_kind(ErrorKind::Other)?;
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
     let dir = dir.join(format!("globalfs-multicast-{}", std::process::id()));
     let mut figures: Vec<Vec<Figures>> = vec![Vec::new(); points.len()];
@@ -99,7 +100,7 @@ pub fn run(args: &MulticastArgs) -> Result<Exit> {
             if !args.json {
                 tell!("run {run} of {}: {}", args.runs, name(point));
             }
-            figures[at].push(run_point(point, &program, &MEMBER, &dir).or_exit(Exit::Failed)?);
+            figures[at].push(run_point(point, &program, &MEMBER, &dir).or_kind(ErrorKind::Other)?);
         }
     }
     if args.json {

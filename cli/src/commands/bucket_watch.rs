@@ -4,13 +4,12 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
 use anyhow::Context;
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::Result;
 use datastore::Bucket;
 use partition_replica::BucketStatus;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
-
-use crate::config::{Cluster, Node, Region};
-use crate::exit::Result;
 
 /// Time between probes. A probe is three small requests: about ten cents a month at cloud prices.
 const INTERVAL: Duration = Duration::from_secs(30);

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use cluster::config::{self, Cluster, Node, TOOL_CLIENT};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::ByteSize;
 use datastore::{BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Link, Region, StoreLimits, Unreachable};
 use fs_client::{
     Client, ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, Timeouts,
@@ -16,9 +19,6 @@ use net::{Endpoint, EndpointConfig, Role};
 
 use self::own_bucket::OwnBucket;
 use super::node;
-use crate::config::{self, Cluster, Node, TOOL_CLIENT};
-use crate::exit::{Exit, Failure, OrExit, Result};
-use crate::units::ByteSize;
 
 /// Size of one entry of the metadata cache.
 const CACHE_ENTRY_BYTES: u64 = 300;
@@ -144,7 +144,7 @@ pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(En
     if cluster.nodes.iter().filter_map(|node| node.resolve().ok()).any(|address| address.is_ipv6()) {
         config.bind = (std::net::Ipv6Addr::UNSPECIFIED, 0).into();
     }
-    Ok((Endpoint::bind(config).or_exit(Exit::Failed)?, wan))
+    Ok((Endpoint::bind(config).or_kind(ErrorKind::Other)?, wan))
 }
 
 /// A client for tools: paths and placement, no file contents.
@@ -262,7 +262,7 @@ fn store_with(
         Some((folder, size)) if size.0 > 0 => {
             let config = CacheConfig { bytes_max: size.0, ..CacheConfig::new(folder) };
             let cache = Cache::open(config);
-            Some(cache.or_exit_with(Exit::Config, || format!("cache folder {}", folder.display()))?)
+            Some(cache.or_kind_with(ErrorKind::Config, || format!("cache folder {}", folder.display()))?)
         }
         Some(_) => None,
         None => client_options.default_cache.as_ref().and_then(|(place, size)| {
@@ -288,19 +288,19 @@ fn store_with(
         ..StoreLimits::default()
     };
     let local = Region(cluster.region_number(&client_options.region));
-    let store = BlobStore::with_outage((local, outage), buckets, cache, link, limits).or_exit(Exit::Config)?;
+    let store = BlobStore::with_outage((local, outage), buckets, cache, link, limits).or_kind(ErrorKind::Config)?;
     unusable.into_iter().for_each(|region| store.note_unusable(region));
     Ok((store, warnings))
 }
 
 /// Replaces an "unavailable" failure with a hint about the network if no node has ever answered the client.
 pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
-    if failure.exit != Exit::Unavailable || client.has_heard() {
+    if failure.kind != ErrorKind::Unavailable || client.has_heard() {
         return failure;
     }
     let problem = "no node can be reached from here: nothing has come back from any. Do they run, and does UDP pass \
                    to their ports, both ways? `globalfs status` lists them";
-    Failure::new(Exit::Unavailable, problem)
+    Failure::new(ErrorKind::Unavailable, problem)
 }
 
 /// Switches the store to the buckets that `region set` has given to regions.
@@ -351,17 +351,17 @@ fn configure(cluster: &Cluster, region: &config::Region) -> Result<datastore::Re
 /// Maps a client error to its exit code.
 pub fn client_failure(error: fs_client::Error) -> Failure {
     use fs_client::Error;
-    let exit = match &error {
-        Error::Timeout { .. } | Error::Unreachable { .. } => Exit::Unavailable,
-        Error::SessionLost { .. } | Error::Overtaken { .. } | Error::Net(_) | Error::Closing => Exit::Unavailable,
-        Error::Config(_) | Error::Refused { .. } | Error::Data(_) => Exit::Config,
+    let kind = match &error {
+        Error::Timeout { .. } | Error::Unreachable { .. } => ErrorKind::Unavailable,
+        Error::SessionLost { .. } | Error::Overtaken { .. } | Error::Net(_) | Error::Closing => ErrorKind::Unavailable,
+        Error::Config(_) | Error::Refused { .. } | Error::Data(_) => ErrorKind::Config,
         // An OS error means there is no such directory; otherwise the mount point is occupied.
-        Error::MountPoint { why, .. } if why.contains("os error") => Exit::Failed,
-        Error::MountPoint { .. } => Exit::Exists,
+        Error::MountPoint { why, .. } if why.contains("os error") => ErrorKind::Other,
+        Error::MountPoint { .. } => ErrorKind::Conflict,
         Error::Posix(errno) => return posix_failure(*errno, error),
         Error::Kernel { .. } | Error::AfterLoss => return Failure::from(error),
     };
-    Failure { exit, error: error.into() }
+    Failure { kind, error: error.into() }
 }
 
 /// A client's error about a path of the volume.
@@ -370,22 +370,22 @@ pub fn path_failure(path: &str, error: fs_client::Error) -> Failure {
         fs_client::Error::Posix(errno) if ![libc::ETIMEDOUT, libc::EHOSTUNREACH].contains(&errno.0) => *errno,
         _ => return client_failure(error),
     };
-    let exit = posix_failure(errno, error).exit;
+    let exit = posix_failure(errno, error).kind;
     Failure::new(exit, format!("{}: {}", crate::output::plain(path), std::io::Error::from_raw_os_error(errno.0)))
 }
 
 fn posix_failure(errno: fs_client::Errno, error: fs_client::Error) -> Failure {
-    let exit = match errno.0 {
-        libc::EPERM | libc::EACCES | libc::EROFS => Exit::NotPermitted,
-        libc::EEXIST | libc::EBUSY | libc::ENOTEMPTY => Exit::Exists,
+    let kind = match errno.0 {
+        libc::EPERM | libc::EACCES | libc::EROFS => ErrorKind::NotPermitted,
+        libc::EEXIST | libc::EBUSY | libc::ENOTEMPTY => ErrorKind::Conflict,
         libc::ETIMEDOUT | libc::EHOSTUNREACH => {
             let problem = "no answer before the deadline: the nodes that are needed cannot be reached, or a quorum \
                            of them is missing; `globalfs status` tells which";
-            return Failure::new(Exit::Unavailable, problem);
+            return Failure::new(ErrorKind::Unavailable, problem);
         }
-        _ => Exit::Failed,
+        _ => ErrorKind::Other,
     };
-    Failure { exit, error: error.into() }
+    Failure { kind, error: error.into() }
 }
 
 /// Applies the emulated network's delays and cuts to bucket requests.

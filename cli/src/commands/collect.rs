@@ -12,6 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cluster::config::topology::Topology;
+use cluster::config::{self, Cluster, Node};
+use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{BlobRef, BlobStore, Region};
 use fs_client::{Client, SessionResume};
 use metadata::copies::StoredBlob;
@@ -26,11 +29,9 @@ use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-pub use self::sweep::Sweep;
 use super::client::{self, ClientOptions};
-use crate::config::topology::Topology;
-use crate::config::{self, Cluster, Node};
-use crate::exit::{Exit, Failure, Result};
+
+pub use self::sweep::Sweep;
 
 /// Limit for one request to a group or a bucket.
 const DEADLINE: Duration = Duration::from_secs(15);
@@ -215,7 +216,7 @@ pub fn check_known(cluster: &Cluster, groups: impl IntoIterator<Item = GroupId>)
         "{}: the cluster has a group number {id} that is not in this file: get the cluster's present configuration",
         cluster.file.display()
     );
-    Err(Failure::new(Exit::Config, problem))
+    Err(Failure::new(ErrorKind::Config, problem))
 }
 
 /// Queries all groups for references to blobs.
@@ -331,7 +332,7 @@ impl<'a> Groups<'a> {
         let is_known = |group: &GroupId| self.all.contains(group) || self.cluster.deleted_groups.contains(group);
         let missed = self.client.clock().iter().map(|(group, _)| group).find(|group| !is_known(group));
         let problem = |group| format!("group {group} is new, and no node that answers knows who belongs to it");
-        missed.map_or(Ok(()), |group| Err(Failure::new(Exit::Unavailable, problem(group))))
+        missed.map_or(Ok(()), |group| Err(Failure::new(ErrorKind::Unavailable, problem(group))))
     }
 
     async fn ask(&self, garbage_of: Option<GroupId>, blobs: &[BlobId]) -> Result<Answers> {
@@ -347,7 +348,7 @@ impl<'a> Groups<'a> {
                     answers.moves.departed = answers.moves.departed.wrapping_add(moves.departed);
                     answers.moves.arrived = answers.moves.arrived.wrapping_add(moves.arrived);
                 }
-                other => return Err(Failure::new(Exit::Failed, format!("group {group} answered {other:?}"))),
+                other => return Err(Failure::new(ErrorKind::Other, format!("group {group} answered {other:?}"))),
             }
         }
         Ok(answers)
@@ -356,7 +357,7 @@ impl<'a> Groups<'a> {
     async fn log(&self, home: GroupId, blobs: Vec<BlobId>) -> Result {
         match self.client.update(FsOp::Collected { home, blobs }).await.map_err(client::client_failure)? {
             Ok(_) => Ok(()),
-            Err(error) => Err(Failure::new(Exit::Failed, format!("group {home} answered {error:?}"))),
+            Err(error) => Err(Failure::new(ErrorKind::Other, format!("group {home} answered {error:?}"))),
         }
     }
 }

@@ -2,9 +2,10 @@
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
+use cluster::error::Result;
 
 use crate::args::Cli;
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 use crate::output::say_all;
 
 /// Command-line arguments.

@@ -9,14 +9,16 @@ use std::time::SystemTime;
 
 use anyhow::Context;
 use clap::Args;
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, OrKind, Result};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::json;
 
 use super::{mount_host, observe, survey};
 use crate::args::Globals;
-use crate::config::{Cluster, find};
-use crate::exit::{Exit, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::{say, without_secrets};
 
 /// Of a longer log only the end is taken.
@@ -61,7 +63,7 @@ pub fn run(globals: &Globals, args: &DebugArgs) -> Result<Exit> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let path = args.output.clone().unwrap_or_else(|| format!("globalfs-debug-{now}.tar.gz").into());
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    let file = file.or_exit_with(Exit::Usage, || format!("--output {}", path.display()))?;
+    let file = file.or_kind_with(ErrorKind::InvalidInput, || format!("--output {}", path.display()))?;
     let parts = gather(&cluster, args)?;
     let write = || {
         let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));

@@ -5,6 +5,9 @@ mod cost;
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::config::Cluster;
+use cluster::error::Result;
+use cluster::units::TimeSpan;
 use fs_client::Explanation;
 use multicast::ids::GroupId;
 use net::wan;
@@ -17,10 +20,8 @@ use super::members::Members;
 use super::place::{self, Target};
 use super::service;
 use crate::args::Globals;
-use crate::config::Cluster;
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 use crate::output::{Table, bold, green, red, say, say_all};
-use crate::units::TimeSpan;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]

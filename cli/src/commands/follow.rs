@@ -2,16 +2,17 @@
 //! whenever the cluster changes if the region has `follow = true`.
 
 use clap::Args;
+use cluster::config::{Cluster, Group, Node, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
 use multicast::Membership;
 use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::group::operator::{Operator, TargetRole};
 use super::members::Members;
-use crate::config::{Cluster, Group, Node, Region};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
-use crate::units::TimeSpan;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -39,7 +40,7 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
     let nodes: Vec<&Node> = cluster.nodes.iter().filter(|node| node.region == *region).collect();
     if nodes.is_empty() {
         let problem = format!("region {region} has no node that could hold replicas: see `globalfs node add --help`");
-        return Err(Failure::new(Exit::Config, problem));
+        return Err(Failure::new(ErrorKind::Config, problem));
     }
     let is_chosen = |group: &&Group| named.is_empty() || named.contains(&group.id) || group.id == GroupId::GLOBAL;
     let (mut replicas, mut learners) = (Vec::new(), Vec::new());
@@ -166,7 +167,7 @@ fn lack(region: &Region, group: &Group, cause: &Failure) -> String {
 }
 
 fn silent(region: &str) -> Failure {
-    Failure::new(Exit::Unavailable, format!("no node of region {region} answers: see `globalfs status`"))
+    Failure::new(ErrorKind::Unavailable, format!("no node of region {region} answers: see `globalfs status`"))
 }
 
 /// The live node with the fewest replicas, unless an interrupted run has left a replica of the group on another.

@@ -2,7 +2,7 @@
 //!
 //! All state is in the certificate folder: `ca.crt` (the trusted authorities), `revoked`, `ROLE.NAME.crt` and `.key`,
 //! and `replaced/`, which keeps old certificates because they stay valid until revoked. Running nodes and mounts reload
-//! their files when these change. Revocations also travel in the topology; see [`crate::config::denied`].
+//! their files when these change. Revocations also travel in the topology; see [`cluster::config::denied`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,6 +11,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
+use cluster::config::Cluster;
+use cluster::config::topology::{REVOCATION_LEVEL, Topology};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use net::pki::describe;
 use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, Role, Serial, Trust};
 use serde_json::{Value, json};
@@ -18,9 +21,8 @@ use serde_json::{Value, json};
 use super::client::ClientOptions;
 use super::{place, service, topology};
 use crate::args::Globals;
-use crate::config::topology::{REVOCATION_LEVEL, Topology};
-use crate::config::{Cluster, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::{Table, green, red, say, say_all, tell, yellow};
 
 const REPLACED: &str = "replaced";
@@ -154,12 +156,12 @@ pub fn run(globals: &Globals, args: &IdentityArgs) -> Result<Exit> {
 }
 
 fn trust(cluster: &Cluster) -> Result<Trust> {
-    Trust::load(&cluster.authority_file()).or_exit(Exit::Config)
+    Trust::load(&cluster.authority_file()).or_kind(ErrorKind::Config)
 }
 
 fn authority(cluster: &Cluster) -> Result<ClusterCa> {
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
-    ca.or_exit_with(Exit::Config, || "certificates are made where ca.key is")
+    ca.or_kind_with(ErrorKind::Config, || "certificates are made where ca.key is")
 }
 
 /// All certificates in the folder, current ones before replaced ones.
@@ -167,7 +169,7 @@ fn found(cluster: &Cluster, trust: &Trust) -> Result<Vec<Certificate>> {
     let mut found = Vec::new();
     for (folder, is_replaced) in [(cluster.tls.clone(), false), (cluster.tls.join(REPLACED), true)] {
         for path in certificates(&folder)? {
-            let (peer, facts, standing) = describe(&path, trust).or_exit(Exit::Config)?;
+            let (peer, facts, standing) = describe(&path, trust).or_kind(ErrorKind::Config)?;
             found.push(Certificate { peer, facts, standing, is_replaced });
         }
     }
@@ -179,7 +181,7 @@ fn certificates(folder: &Path) -> Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(folder) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error).with_context(|| folder.display().to_string()).or_exit(Exit::Failed),
+        Err(error) => return Err(error).with_context(|| folder.display().to_string()).or_kind(ErrorKind::Other),
     };
     let mut paths = Vec::new();
     for entry in entries {
@@ -195,7 +197,7 @@ fn certificates(folder: &Path) -> Result<Vec<PathBuf>> {
 
 fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
     let trust = trust(cluster)?;
-    let (authorities, found) = (trust.authorities().or_exit(Exit::Config)?, found(cluster, &trust)?);
+    let (authorities, found) = (trust.authorities().or_kind(ErrorKind::Config)?, found(cluster, &trust)?);
     let is_well = found.iter().all(|found| found.is_replaced || found.standing == CertificateStatus::Valid);
     let exit = if is_well { Exit::Done } else { Exit::Problems };
     if json {
@@ -261,13 +263,13 @@ fn issue(cluster: &Cluster, name: &str, json: bool) -> Result<Exit> {
     if certificate.exists() || key.exists() {
         let problem =
             format!("{} exists already; `globalfs identity renew client.{name}` replaces it", certificate.display());
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    let identity = authority(cluster)?.issue(Role::Client, name).or_exit(Exit::Usage)?;
-    identity.save(&certificate, &key).or_exit(Exit::Failed)?;
+    let identity = authority(cluster)?.issue(Role::Client, name).or_kind(ErrorKind::InvalidInput)?;
+    identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
     match json {
         true => {
-            let serial = identity.facts().or_exit(Exit::Failed)?.serial.to_string();
+            let serial = identity.facts().or_kind(ErrorKind::Other)?.serial.to_string();
             say!("{}", json!({ "schema": 1, "certificate": certificate, "key": key, "serial": serial }));
         }
         false => {
@@ -284,11 +286,14 @@ fn member(text: &str) -> Result<(Role, String)> {
         Some(("client", name)) => (Role::Client, name),
         Some(("node", name)) => (Role::Node, name),
         Some(_) => {
-            return Err(Failure::new(Exit::Usage, format!("{text:?} is no member: say client.NAME or node.NAME")));
+            return Err(Failure::new(
+                ErrorKind::InvalidInput,
+                format!("{text:?} is no member: say client.NAME or node.NAME"),
+            ));
         }
         None => (Role::Client, text),
     };
-    net::pki::check_name(name).or_exit(Exit::Usage)?;
+    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
     Ok((role, name.to_owned()))
 }
 
@@ -299,7 +304,7 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
     let wanted = members.iter().map(|text| member(text)).collect::<Result<Vec<_>>>()?;
     if let Some((role, name)) = wanted.iter().find(|(role, name)| !present.iter().any(|found| found.is(*role, name))) {
         let (certificate, _) = cluster.identity_files(*role, name);
-        return Err(Failure::new(Exit::Config, format!("there is no {}", certificate.display())));
+        return Err(Failure::new(ErrorKind::Config, format!("there is no {}", certificate.display())));
     }
     let mut made = Vec::new();
     for found in present.iter().filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name))) {
@@ -328,9 +333,9 @@ fn replace(cluster: &Cluster, ca: &ClusterCa, old: &Certificate) -> Result<Seria
     fs::create_dir_all(&replaced).with_context(|| replaced.display().to_string())?;
     let kept = replaced.join(format!("{}.{}.crt", old.member(), old.facts.serial));
     fs::copy(&certificate, &kept).with_context(|| kept.display().to_string())?;
-    let identity = ca.issue(old.peer.role, &old.peer.name).or_exit(Exit::Failed)?;
-    identity.save(&certificate, &key).or_exit(Exit::Failed)?;
-    Ok(identity.facts().or_exit(Exit::Failed)?.serial)
+    let identity = ca.issue(old.peer.role, &old.peer.name).or_kind(ErrorKind::Other)?;
+    identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
+    Ok(identity.facts().or_kind(ErrorKind::Other)?.serial)
 }
 
 /// Makes the name of a removed cache node usable again: issues a new certificate, and revokes the earlier ones in
@@ -345,10 +350,10 @@ pub fn readmit(cluster: &Cluster, ca: &ClusterCa, name: &str, topology: &mut Top
              missing: choose another name",
             certificate.display()
         );
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     };
     if !topology.revoke(earlier.iter().map(|found| &found.facts.serial)) {
-        return Err(Failure::new(Exit::Exists, format!("{LIST_IS_FULL}: choose another name than {name:?}")));
+        return Err(Failure::new(ErrorKind::Conflict, format!("{LIST_IS_FULL}: choose another name than {name:?}")));
     }
     topology.removed_caches.remove(name);
     replace(cluster, ca, last).map(drop)
@@ -383,7 +388,7 @@ fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec
         revoked.extend(of_it.map(|found| (found.facts.serial.clone(), found.member())));
         if revoked.len() == before {
             let problem = format!("no such certificate of {role}.{name} is here: give its serial number");
-            return Err(Failure::new(Exit::Config, problem));
+            return Err(Failure::new(ErrorKind::Config, problem));
         }
     }
     Ok(revoked)
@@ -395,7 +400,7 @@ fn record(cluster: &Cluster, revoked: &[(Serial, String)]) -> Result<PathBuf> {
     for (serial, whose) in revoked {
         trust.revoke(serial.clone(), whose);
     }
-    trust.save_revoked(&cluster.authority_file()).or_exit(Exit::Failed)
+    trust.save_revoked(&cluster.authority_file()).or_kind(ErrorKind::Other)
 }
 
 /// Adds a member's replaced certificates to this machine's file `revoked`.
@@ -410,11 +415,11 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)]) -> Result {
     let add = |next: &mut Topology, level| {
         if level < REVOCATION_LEVEL {
             let problem = format!("that needs level {REVOCATION_LEVEL}, see `globalfs upgrade status`");
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         match next.revoke(serials.iter().copied()) {
             true => Ok(()),
-            false => Err(Failure::new(Exit::Failed, LIST_IS_FULL)),
+            false => Err(Failure::new(ErrorKind::Other, LIST_IS_FULL)),
         }
     };
     let cluster = topology::current(file.clone());
@@ -455,10 +460,10 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
 
 fn new_authority(cluster: &Cluster) -> Result<Exit> {
     let file = cluster.authority_file();
-    let ca = ClusterCa::succeed(trust(cluster)?).or_exit(Exit::Failed)?;
+    let ca = ClusterCa::succeed(trust(cluster)?).or_kind(ErrorKind::Other)?;
     // Save the authorities first: the new key could issue nothing without its certificate.
-    ca.trust().save_authorities(&file).or_exit(Exit::Failed)?;
-    ca.replace_key(&cluster.tls.join("ca.key")).or_exit(Exit::Failed)?;
+    ca.trust().save_authorities(&file).or_kind(ErrorKind::Other)?;
+    ca.replace_key(&cluster.tls.join("ca.key")).or_kind(ErrorKind::Other)?;
     say!("{} has a new authority, beside the old one. Now:", file.display());
     say!("  1. copy it to every machine");
     say!("  2. globalfs identity renew --all, and copy the new certificates and keys");
@@ -468,14 +473,14 @@ fn new_authority(cluster: &Cluster) -> Result<Exit> {
 
 fn drop_authority(cluster: &Cluster) -> Result<Exit> {
     let (file, mut trust) = (cluster.authority_file(), trust(cluster)?);
-    let authorities = trust.authorities().or_exit(Exit::Config)?;
+    let authorities = trust.authorities().or_kind(ErrorKind::Config)?;
     let Some(((newest, _), old)) = authorities.split_last().filter(|(_, old)| !old.is_empty()) else {
         let problem =
             format!("{} has one authority only: `globalfs identity authority new` makes another", file.display());
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     };
     for (hash, _) in old {
-        trust.drop_authority(*hash).or_exit(Exit::Failed)?;
+        trust.drop_authority(*hash).or_kind(ErrorKind::Other)?;
     }
     let is_left_out = |found: &Certificate| !found.is_replaced && found.standing == CertificateStatus::Unknown;
     let left_out: Vec<String> =
@@ -485,9 +490,9 @@ fn drop_authority(cluster: &Cluster) -> Result<Exit> {
             "{} would count no more: `globalfs identity renew --all` first, and copy the new ones; nothing was changed",
             left_out.join(", ")
         );
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    trust.save_authorities(&file).or_exit(Exit::Failed)?;
+    trust.save_authorities(&file).or_kind(ErrorKind::Other)?;
     say!("only authority {} is believed from now on; copy {} to every machine", short(*newest), file.display());
     Ok(Exit::Done)
 }
@@ -510,7 +515,7 @@ mod tests {
         let cluster = init::create(folder.path(), &plan, false).unwrap();
         let before = cluster.identity(Role::Node, "us-1").unwrap().fingerprint();
         issue(&cluster, "laptop", true).unwrap();
-        assert_eq!(issue(&cluster, "laptop", true).unwrap_err().exit, Exit::Exists);
+        assert_eq!(issue(&cluster, "laptop", true).unwrap_err().kind, ErrorKind::Conflict);
         cluster.identity(Role::Client, "laptop").unwrap();
 
         renew(&cluster, &["client.laptop".into()], false, true).unwrap();
@@ -524,11 +529,11 @@ mod tests {
         renew(&cluster, &["laptop".into()], false, true).unwrap();
         assert_eq!(list(&cluster, true).unwrap(), Exit::Done);
 
-        assert_eq!(drop_authority(&cluster).unwrap_err().exit, Exit::Exists, "there is no other one");
+        assert_eq!(drop_authority(&cluster).unwrap_err().kind, ErrorKind::Conflict, "there is no other one");
         new_authority(&cluster).unwrap();
         assert_eq!(
-            drop_authority(&cluster).unwrap_err().exit,
-            Exit::Exists,
+            drop_authority(&cluster).unwrap_err().kind,
+            ErrorKind::Conflict,
             "members have only certificates of the old one"
         );
         renew(&cluster, &[], true, true).unwrap();
@@ -541,8 +546,8 @@ mod tests {
             );
         }
         assert_eq!(states(&cluster, "us-1"), [(CertificateStatus::Valid, false), (CertificateStatus::Unknown, true)]);
-        assert_eq!(renew(&cluster, &["client.nobody".into()], false, true).unwrap_err().exit, Exit::Config);
-        assert_eq!(revoke(&cluster, &["phone".into()], false, true).unwrap_err().exit, Exit::Config);
+        assert_eq!(renew(&cluster, &["client.nobody".into()], false, true).unwrap_err().kind, ErrorKind::Config);
+        assert_eq!(revoke(&cluster, &["phone".into()], false, true).unwrap_err().kind, ErrorKind::Config);
     }
 
     #[test]

@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
 use fs_client::Client;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{Attr, BlobId, Content, FileKind};
@@ -15,10 +18,8 @@ use super::members::Members;
 use super::place::{self, Target};
 use super::{collect, service};
 use crate::args::Globals;
-use crate::config::Cluster;
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{Table, bold, plain, say, say_all};
-use crate::units::TimeSpan;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -108,7 +109,7 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
         let Ok(ReadAnswer::Content { content, .. }) =
             client.query(attr.home, question).await.map_err(client::client_failure)?
         else {
-            return Err(Failure::new(Exit::Failed, "the file was moved or removed meanwhile: try again"));
+            return Err(Failure::new(ErrorKind::Other, "the file was moved or removed meanwhile: try again"));
         };
         let (extents, inline, more) = match content {
             Content::Inline(bytes) => (Vec::new(), vec![(0, bytes)], false),

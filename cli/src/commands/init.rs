@@ -11,14 +11,16 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use clap::Args;
+use cluster::config::template::{self, Plan};
+use cluster::config::{self, Cluster, Limits, TOOL_CLIENT, Volume};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BucketConfig;
 use multicast::Level;
 use net::{ClusterCa, Role};
 use serde_json::json;
 
-use crate::config::template::{self, Plan};
-use crate::config::{self, Cluster, Limits, TOOL_CLIENT, Volume, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::say;
 
 const NODES_PER_REGION_MAX: u16 = 99;
@@ -105,7 +107,7 @@ fn addresses(args: &InitArgs) -> Result<Vec<(String, Vec<String>)>> {
     if ![1, regions, regions * per_region].contains(&hosts) {
         let problem =
             format!("{hosts} hosts with --listen for {regions} regions: give one, or one for each region or node");
-        return Err(Failure::new(Exit::Usage, problem));
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let mut used = std::collections::BTreeMap::<String, u32>::new();
     let mut planned = Vec::new();
@@ -115,8 +117,9 @@ fn addresses(args: &InitArgs) -> Result<Vec<(String, Vec<String>)>> {
             let host = &args.listen[if hosts > regions { at * per_region + number } else { at % hosts }];
             let host = host.replace("{region}", region).replace("{node}", &template::node_name(region, number + 1));
             let taken = used.entry(host.clone()).or_default();
-            let port = u16::try_from(u32::from(args.port) + *taken)
-                .map_err(|_| Failure::new(Exit::Usage, format!("--port {}: too high for all nodes", args.port)))?;
+            let port = u16::try_from(u32::from(args.port) + *taken).map_err(|_| {
+                Failure::new(ErrorKind::InvalidInput, format!("--port {}: too high for all nodes", args.port))
+            })?;
             *taken += 1;
             // An IPv6 host needs brackets.
             let literal_v6 = host.contains(':') && !host.starts_with('[');
@@ -133,7 +136,7 @@ fn buckets(args: &InitArgs) -> Result<Vec<BucketConfig>> {
     if given != 0 && given != regions && !is_pattern {
         let problem =
             format!("{given} --bucket for {regions} regions: give one for each, or one with {{region}} in it");
-        return Err(Failure::new(Exit::Usage, problem));
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let texts = args.bucket.iter().cycle().zip(&args.regions).map(|(text, region)| text.replace("{region}", region));
     texts.map(|text| config::bucket_option(&text)).collect()
@@ -150,7 +153,7 @@ pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
     for path in [file.clone(), tls.clone()].into_iter().chain(stamps) {
         if path.symlink_metadata().is_ok() {
             let problem = format!("{} exists already; nothing was changed", path.display());
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
     }
     let text = template::render(plan);
@@ -160,7 +163,7 @@ pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
         let problem = message.split_once(": ").map_or(message.as_str(), |(_, problem)| problem);
         // Lines of a file that is never written help nobody.
         let problem = problem.split_once("; the other is in line").map_or(problem, |(problem, _)| problem);
-        Failure::new(Exit::Usage, problem)
+        Failure::new(ErrorKind::InvalidInput, problem)
     })?;
     fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     if new_tls.exists() {
@@ -199,14 +202,14 @@ pub fn finish(dir: &Path) -> Result {
 fn certificates(tls: &Path, plan: &Plan) -> Result {
     let mut builder = fs::DirBuilder::new();
     builder.mode(0o700).create(tls).with_context(|| tls.display().to_string())?;
-    let ca = ClusterCa::create(&plan.cluster).or_exit(Exit::Usage)?;
-    ca.save(&tls.join("ca.crt"), &tls.join("ca.key")).or_exit(Exit::Failed)?;
+    let ca = ClusterCa::create(&plan.cluster).or_kind(ErrorKind::InvalidInput)?;
+    ca.save(&tls.join("ca.crt"), &tls.join("ca.key")).or_kind(ErrorKind::Other)?;
     let nodes = plan.nodes().into_iter().map(|(name, _)| (Role::Node, name));
     let mounts = plan.regions.iter().map(|(region, _)| (Role::Client, region.clone()));
     for (role, name) in nodes.chain(mounts).chain([(Role::Client, TOOL_CLIENT.to_owned())]) {
-        let identity = ca.issue(role, &name).or_exit(Exit::Usage)?;
+        let identity = ca.issue(role, &name).or_kind(ErrorKind::InvalidInput)?;
         let (certificate, key) = (tls.join(format!("{role}.{name}.crt")), tls.join(format!("{role}.{name}.key")));
-        identity.save(&certificate, &key).or_exit(Exit::Failed)?;
+        identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
     }
     Ok(())
 }
@@ -233,7 +236,7 @@ pub fn free_addresses(count: usize) -> Result<Vec<String>> {
         }
     }
     if held.len() < count {
-        return Err(Failure::new(Exit::Unavailable, format!("no {count} free UDP ports in {FREE_PORTS:?}")));
+        return Err(Failure::new(ErrorKind::Unavailable, format!("no {count} free UDP ports in {FREE_PORTS:?}")));
     }
     Ok(held.iter().map(|(_, port)| format!("127.0.0.1:{port}")).collect())
 }
@@ -249,7 +252,7 @@ fn new_volume() -> Volume {
 pub fn plan_of_one_machine(regions: &[String], nodes_per_region: u16) -> Result<Plan> {
     if nodes_per_region == 0 || nodes_per_region > NODES_PER_REGION_MAX {
         let problem = format!("--nodes-per-region must be 1 to {NODES_PER_REGION_MAX}");
-        return Err(Failure::new(Exit::Usage, problem));
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let per_region = usize::from(nodes_per_region);
     let addresses = free_addresses(per_region * regions.len())?;
@@ -283,7 +286,7 @@ mod tests {
             cluster.identity(Role::Client, client).unwrap();
         }
         let before = fs::read(&cluster.file).unwrap();
-        assert_eq!(create(folder.path(), &plan, true).unwrap_err().exit, Exit::Exists);
+        assert_eq!(create(folder.path(), &plan, true).unwrap_err().kind, ErrorKind::Conflict);
         assert_eq!(fs::read(&cluster.file).unwrap(), before);
         assert!(
             !folder.path().join("nodes").exists(),
@@ -300,7 +303,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, "mine").unwrap();
             finish(folder.path()).unwrap();
-            assert_eq!(create(folder.path(), &plan, true).unwrap_err().exit, Exit::Exists);
+            assert_eq!(create(folder.path(), &plan, true).unwrap_err().kind, ErrorKind::Conflict);
             assert_eq!(fs::read(&path).unwrap(), b"mine");
         }
     }
@@ -324,7 +327,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("new");
         let plan = plan_of_one_machine(&["US".into()], 1).unwrap();
-        assert_eq!(create(&dir, &plan, true).unwrap_err().exit, Exit::Usage);
+        assert_eq!(create(&dir, &plan, true).unwrap_err().kind, ErrorKind::InvalidInput);
         assert!(!dir.exists());
     }
 
@@ -352,7 +355,7 @@ mod tests {
         assert_eq!(cluster.regions[1].bucket.url, "/y\"z");
 
         for wrong in [&listed[..3], &["--bucket=s3://same"], &["--bucket={ {region}"]] {
-            assert_eq!(init(&folder.path().join("c"), wrong).unwrap_err().exit, Exit::Usage);
+            assert_eq!(init(&folder.path().join("c"), wrong).unwrap_err().kind, ErrorKind::InvalidInput);
             assert!(!folder.path().join("c").exists());
         }
     }

@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{Args, CommandFactory};
+use cluster::error::Result;
 
 use crate::args::Cli;
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cluster::config::{Cluster, Node};
 use fs_client::OrphanHolder;
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
@@ -9,7 +10,6 @@ use net::Endpoint;
 use tokio::sync::watch;
 
 use super::client::{self, ClientOptions};
-use crate::config::{Cluster, Node};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 

@@ -54,13 +54,15 @@ pub mod version;
 pub mod wan;
 pub mod warmup;
 
+use cluster::error::Result;
+
 use crate::args::{Cli, Command};
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 use crate::telemetry;
 
 /// Default log levels: services log their activity, tools print their own messages.
 const LOG_SERVICE: &str = "info";
-const LOG_TOOL: &str = "error";
+const LOG_TOOL: &str = "error,cluster=warn";
 
 /// Runs a command. An error has a code of its own; a command that worked may still have found problems.
 pub fn run(cli: Cli) -> Result<Exit> {

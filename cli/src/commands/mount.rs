@@ -11,6 +11,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use cluster::config::Cluster;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::ByteSize;
 use datastore::{BlobStore, BucketConfig};
 use fs_client::{Cause, Client, Mount, MountConfig, MountOptions};
 use serde_json::json;
@@ -25,14 +30,10 @@ use super::renewal::CertificateWatcher;
 use super::service::{self, Parent};
 use super::{mount_end, remount, topology};
 use crate::args::{Globals, LogFormat};
-use crate::config::live::LiveConfig;
-use crate::config::topology::Topology;
-use crate::config::{Cluster, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 use crate::http::{Address, Server};
 use crate::output::tell;
-use crate::units::ByteSize;
-use crate::{mounts, telemetry};
+use crate::{find, mounts, telemetry};
 
 /// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -150,7 +151,7 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
 fn all_options(args: &MountArgs, flags: OptionList) -> Result<OptionList> {
     let mut list = OptionList { settings: args.settings.parsed.clone(), ..flags };
     for options in &args.options {
-        list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
+        list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     Ok(list)
 }
@@ -162,7 +163,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let file = find::cluster(config.as_deref(), None)?;
     let Some(region) = settings.region else {
         let regions = file.region_names().join(", ");
-        return Err(Failure::new(Exit::Usage, format!("--region is missing; there are {regions}")));
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; there are {regions}")));
     };
     telemetry::set_region(&region);
     // The region may have been added after this file was written, or from another machine.
@@ -170,7 +171,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     // The process that serves must also know whether the region is a mirror.
     let present = match file.region(&region) {
         Ok(_) if !is_in_file => topology::required(&file).map_err(|failure| {
-            Failure::new(failure.exit, format!("no bucket is configured for region {region}: {}", failure.message()))
+            Failure::new(failure.kind, format!("no bucket is configured for region {region}: {}", failure.message()))
         })?,
         Ok(_) if !args.foreground && !args.detached => file.clone(),
         _ => topology::current(file.clone()),
@@ -179,18 +180,21 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let own = present.region(&region).or_else(|_| cluster.region(&region))?;
     if own.lost.is_some() {
         return Err(Failure::new(
-            Exit::Exists,
+            ErrorKind::Conflict,
             format!("region {region} was given up: mount from another one, or see `globalfs region return`"),
         ));
     }
     let is_mirror = own.is_read_only();
     let read_only = list.read_only || is_mirror;
-    let point = mounts::absolute(&args.mountpoint);
+    let point = cluster::paths::absolute(&args.mountpoint);
     let cache_size = settings.cache_size.unwrap_or(cluster.limits.cache);
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let deadline = settings.deadline.map_or(cluster.timeouts.deadline, |span| span.0);
     if deadline < DEADLINE_MIN {
-        return Err(Failure::new(Exit::Usage, format!("a deadline of at least {DEADLINE_MIN:?} is required")));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("a deadline of at least {DEADLINE_MIN:?} is required"),
+        ));
     }
     let durability = settings.durability.map(Into::into).unwrap_or_default();
     let consistency = settings.consistency.map(Into::into).unwrap_or_default();
@@ -198,7 +202,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     if durability == fs_client::Durability::Fsync && waits_always {
         let problem = "durability=fsync answers changes before they are committed, which sync, dirsync and \
                        consistency=linearizable forbid: leave out one of the two options";
-        return Err(Failure::new(Exit::Usage, problem));
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let client_options = ClientOptions {
         role: net::Role::Client,
@@ -241,9 +245,9 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         inode_bytes_max: usize::try_from((client_options.memory.0 / 8).max(1 << 20)).unwrap_or(usize::MAX),
     };
     let Settings { log, replicate, metrics, access_log, .. } = settings;
-    let access_log = access_log.as_deref().map(mounts::absolute);
+    let access_log = access_log.as_deref().map(cluster::paths::absolute);
     if access_log.as_ref().is_some_and(|log| log.starts_with(&point)) {
-        return Err(Failure::new(Exit::Usage, "the access log would log itself: put it outside the mount"));
+        return Err(Failure::new(ErrorKind::InvalidInput, "the access log would log itself: put it outside the mount"));
     }
     Ok(Plan {
         file,
@@ -290,7 +294,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
         }
         let (mount, store, ring, mut warnings) = tokio::select! {
             started = start(&plan) => started?,
-            signal = ended() => return Err(Failure::new(Exit::Interrupted, format!("{signal} while mounting"))),
+            signal = ended() => return Err(Failure::new(ErrorKind::Interrupted, format!("{signal} while mounting"))),
         };
         let _listed = has_journals.then(|| UtabEntry::add(&plan.options.source, &plan.point));
         let point = plan.point.display().to_string();
@@ -505,7 +509,7 @@ fn await_ready(mut command: Command, timeout: Duration) -> Result<Exit> {
         Err(_) => {
             let _ = child.kill();
             let _ = child.wait();
-            Err(Failure::new(Exit::TimedOut, format!("no answer within {timeout:?}")))
+            Err(Failure::new(ErrorKind::TimedOut, format!("no answer within {timeout:?}")))
         }
         Ok(_) => {
             let mut last_error = String::new();
@@ -519,8 +523,8 @@ fn await_ready(mut command: Command, timeout: Duration) -> Result<Exit> {
                 .last()
                 .unwrap_or("the mount's process has ended")
                 .trim_start_matches("globalfs: ");
-            let exit = status.code().and_then(Exit::from_code).filter(|exit| *exit != Exit::Done);
-            Err(Failure::new(exit.unwrap_or(Exit::Failed), last))
+            let kind = status.code().and_then(Exit::from_code).and_then(Exit::kind);
+            Err(Failure::new(kind.unwrap_or(ErrorKind::Other), last))
         }
     }
 }
@@ -567,10 +571,10 @@ pub fn helper(arguments: &[OsString]) -> ExitCode {
         Ok(_) => ExitCode::SUCCESS,
         Err(failure) => {
             tell!("mount.globalfs: {}", failure.message());
-            ExitCode::from(match failure.exit {
-                Exit::Usage => helper_code::USAGE,
-                Exit::Interrupted => helper_code::INTERRUPTED,
-                Exit::Failed => helper_code::SYSTEM,
+            ExitCode::from(match failure.kind {
+                ErrorKind::InvalidInput => helper_code::USAGE,
+                ErrorKind::Interrupted => helper_code::INTERRUPTED,
+                ErrorKind::Other => helper_code::SYSTEM,
                 _ => helper_code::MOUNT,
             })
         }
@@ -612,7 +616,7 @@ fn parse_helper(arguments: &[OsString]) -> std::result::Result<HelperCall, Strin
 fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
     let mut list = OptionList::default();
     for options in &call.options {
-        list.add(options, call.sloppy).map_err(|problem| Failure::new(Exit::Usage, problem))?;
+        list.add(options, call.sloppy).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     let (region, config) = match mounts::parse_source(&call.spec) {
         Some((region, config)) => (Some(region), config),
@@ -636,7 +640,7 @@ fn mount_for_helper(call: &HelperCall) -> Result<Exit> {
         detached: false,
         parent: Parent::default(),
     };
-    run(&globals, &args).or_else(|failure| Err(failure.error).or_exit(failure.exit))
+    run(&globals, &args).or_else(|failure| Err(failure.error).or_kind(failure.kind))
 }
 
 /// Drops the unknown options that a sloppy call (`-s`) may contain.
@@ -657,7 +661,7 @@ mod tests {
     use super::*;
     use crate::args::{self, Cli};
     use crate::commands::init;
-    use crate::units::ByteSize;
+    use cluster::units::ByteSize;
 
     fn parse<'a>(words: impl Iterator<Item = &'a OsStr>) -> (Globals, MountArgs) {
         let cli = Cli::try_parse_from([OsStr::new("globalfs")].into_iter().chain(words)).unwrap();

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use cluster::error::{ErrorKind, Failure};
 use fs_client::{Cause, CommitReport, Control, Mount, Uncommitted};
 use rustix::io::Errno;
 
-use crate::exit::{Exit, Failure};
 use crate::mounts::MountEntry;
 use crate::output::{plain, tell};
 
@@ -91,20 +91,20 @@ pub fn last_words(point: &Path, left: &Uncommitted) -> Failure {
     Failure::new(exit, format!("{} is unmounted, but {what}", point.display()))
 }
 
-/// The exit code, and what has happened and what to do about it.
-pub fn describe(left: &Uncommitted) -> (Exit, String) {
+/// The kind of failure, and what has happened and what to do about it.
+pub fn describe(left: &Uncommitted) -> (ErrorKind, String) {
     let changes = changes(left);
     let why = match left.cause {
         Cause::Lost => {
             let remedy = "repeat the work that made them; the mount's log has the reason";
-            return (Exit::Failed, format!("{changes} are lost: {remedy}"));
+            return (ErrorKind::Other, format!("{changes} are lost: {remedy}"));
         }
         Cause::BucketFull => "the bucket is full. Make room in it",
         Cause::Waiting | Cause::Unavailable => {
             "nodes or bucket do not answer. Restore them (`globalfs status` shows which)"
         }
     };
-    (Exit::Unavailable, format!("{changes} are not committed, because {why}"))
+    (ErrorKind::Unavailable, format!("{changes} are not committed, because {why}"))
 }
 
 fn changes(Uncommitted { count, paths, .. }: &Uncommitted) -> String {

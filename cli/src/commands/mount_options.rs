@@ -7,9 +7,8 @@ use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum};
-
-use crate::hint;
-use crate::units::{ByteSize, TimeSpan};
+use cluster::hint;
+use cluster::units::{ByteSize, TimeSpan};
 
 const THREADS_MAX: usize = 64;
 

@@ -8,6 +8,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::config::{self, Cluster, denied};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::ByteSize;
 use datastore::BucketConfig;
 use fs_client::Client;
 use metadata::namespace::Genesis;
@@ -29,12 +34,9 @@ use super::scrub_schedule::Schedule;
 use super::service::{self, Parent};
 use super::{bucket_watch, console, mirror, status, topology};
 use crate::args::Globals;
-use crate::config::live::LiveConfig;
-use crate::config::topology::Topology;
-use crate::config::{self, Cluster, denied, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::http::{Address, Server};
-use crate::units::ByteSize;
 
 /// How often the node is asked whether it has failed, and which copies its groups lack.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -104,7 +106,7 @@ impl NodeArgs {
     }
 
     fn name(&self) -> Result<&str> {
-        self.name.as_deref().ok_or_else(|| Failure::new(Exit::Usage, "no node is named: give --name"))
+        self.name.as_deref().ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "no node is named: give --name"))
     }
 }
 
@@ -200,7 +202,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     // Other threads wait on the runtime's timers until the process ends, and would panic without them.
     std::mem::forget(runtime);
     match failure {
-        Some(failure) => Err(Failure::new(Exit::Failed, format!("node {name} has stopped: {failure}"))),
+        Some(failure) => Err(Failure::new(ErrorKind::Other, format!("node {name} has stopped: {failure}"))),
         None => Ok(Exit::Done),
     }
 }
@@ -294,7 +296,7 @@ fn node_config(cluster: &Cluster, args: &NodeArgs) -> Result<NodeConfig> {
 }
 
 /// A node's settings from the configuration, without command-line overrides.
-pub fn config_of(cluster: &Cluster, node: &crate::config::Node) -> Result<NodeConfig> {
+pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<NodeConfig> {
     let memory = cluster.limits.node_memory;
     Ok(NodeConfig {
         number: node.id,
@@ -352,7 +354,7 @@ fn genesis(cluster: &Cluster) -> Genesis {
 
 /// The emulated network, if there is one.
 pub fn wan(cluster: &Cluster) -> Result<Option<Arc<Wan>>> {
-    cluster.wan.as_deref().map(Wan::watch).transpose().or_exit(Exit::Config)
+    cluster.wan.as_deref().map(Wan::watch).transpose().or_kind(ErrorKind::Config)
 }
 
 /// Memory that a node needs per entry of its log.

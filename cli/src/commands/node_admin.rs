@@ -7,6 +7,10 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use cluster::config::topology::{Topology, portable};
+use cluster::config::{Cluster, Group, Node, Region, denied, template};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::TimeSpan;
 use datastore::BucketConfig;
 use multicast::ids::ReplicaId;
 use multicast::{Member, MemberRole};
@@ -17,11 +21,9 @@ use super::client::ClientOptions;
 use super::group::operator::Operator;
 use super::{follow, place, service, topology};
 use crate::args::Globals;
-use crate::config::topology::{Topology, portable};
-use crate::config::{Cluster, Group, Node, Region, denied, find, template};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::{say, tell};
-use crate::units::TimeSpan;
 
 /// Limit for publishing a new node; `place apply` can do it later.
 const PUBLISH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
@@ -166,7 +168,7 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
         known.caches.iter().any(|cache| cache.name == args.node) || denied::is_removed_cache(known, &args.node);
     if all().any(|node| node.name == args.node) || is_cache {
         let problem = format!("{}: there is a node {:?} already, or was", cluster.file.display(), args.node);
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let region = known.region(&args.region).or_else(|_| cluster.region(&args.region))?;
     let number = all().map(|node| node.id.0).max().map_or(1, |most| most.saturating_add(1));
@@ -179,12 +181,12 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result<Exit> {
     check(cluster, &text)?;
     let (ca_certificate, ca_key) = (cluster.tls.join("ca.crt"), cluster.tls.join("ca.key"));
     let ca = ClusterCa::load(&ca_certificate, &ca_key);
-    let ca = ca.or_exit_with(Exit::Config, || "the cluster's authority, which signs the certificate")?;
-    let identity = ca.issue(Role::Node, &args.node).or_exit(Exit::Usage)?;
+    let ca = ca.or_kind_with(ErrorKind::Config, || "the cluster's authority, which signs the certificate")?;
+    let identity = ca.issue(Role::Node, &args.node).or_kind(ErrorKind::InvalidInput)?;
     let (certificate, key) = cluster.identity_files(Role::Node, &args.node);
     // Keep the certificate of an earlier attempt: it may have been copied already.
     if !certificate.exists() || !key.exists() {
-        identity.save(&certificate, &key).or_exit(Exit::Failed)?;
+        identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
     }
     replace(&cluster.file, &text)?;
     match args.json {
@@ -250,7 +252,7 @@ async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
             Err(failure) if moved.is_empty() => return Err(failure),
             Err(failure) => {
                 let problem = format!("{}; the groups before that are done", failure.message());
-                return Err(Failure::new(Exit::Partly, problem));
+                return Err(Failure::new(ErrorKind::Incomplete, problem));
             }
         }
     }
@@ -316,7 +318,7 @@ async fn drain_group(
              voters with --shrink",
             group.name, node.name
         );
-        return Err(Failure::new(Exit::Unavailable, problem));
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
     operator.replace(group, node.id, target).await?;
     Ok(Some(format!("{}: {} votes in place of {}", group.name, target.name, node.name)))
@@ -355,7 +357,7 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
             Some(member) if follows && member.role == MemberRole::Learner => followed.push(group),
             Some(_) => {
                 let problem = format!("{} is a member of group {}: drain it first", node.name, group.name);
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             None => {}
         }
@@ -366,7 +368,7 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
             let names: Vec<&str> = others.map(|hosted| hosted.name.as_str()).collect();
             if !names.is_empty() {
                 let problem = format!("{} hosts replicas of {}: drain it first", node.name, names.join(", "));
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
         }
         None if args.lost => {}
@@ -376,7 +378,7 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
                  never comes back",
                 node.name
             );
-            return Err(Failure::new(Exit::Unavailable, problem));
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
     }
     for group in followed {
@@ -398,7 +400,7 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
         let text = text.filter(|text| check(file, text).is_ok_and(|after| after.node(&node.name).is_err()));
         let Some(text) = text else {
             let problem = format!("{}: add `removed = true` to node {:?} by hand", file.file.display(), node.name);
-            return Err(Failure::new(Exit::Config, problem));
+            return Err(Failure::new(ErrorKind::Config, problem));
         };
         replace(&file.file, &text)?;
     }
@@ -434,16 +436,16 @@ fn lock(file: &Path) -> Result<File> {
         rustix::fs::flock(&folder, rustix::fs::FlockOperation::LockExclusive)?;
         Ok::<_, std::io::Error>(folder)
     };
-    lock().or_exit_with(Exit::Failed, || file.display().to_string())
+    lock().or_kind_with(ErrorKind::Other, || file.display().to_string())
 }
 
 fn read(file: &Path) -> Result<String> {
-    fs::read_to_string(file).or_exit_with(Exit::Config, || file.display().to_string())
+    fs::read_to_string(file).or_kind_with(ErrorKind::Config, || file.display().to_string())
 }
 
 /// Checks that a new text parses before it is written.
 fn check(cluster: &Cluster, text: &str) -> Result<Cluster> {
-    Cluster::parse(&cluster.file, text).map_err(|error| Failure::new(Exit::Usage, error))
+    Cluster::parse(&cluster.file, text).map_err(|error| Failure::new(ErrorKind::InvalidInput, error))
 }
 
 /// Replaces the file atomically and durably. Preserves its permissions and any symbolic link to it.
@@ -458,7 +460,7 @@ fn replace(file: &Path, text: &str) -> Result {
         fs::rename(&unfinished, &file)?;
         file.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
     };
-    write().or_exit_with(Exit::Failed, || file.display().to_string())
+    write().or_kind_with(ErrorKind::Other, || file.display().to_string())
 }
 
 #[cfg(test)]
@@ -487,14 +489,14 @@ mod tests {
         let node = after.node("eu-3").unwrap();
         assert_eq!((node.id.0, node.region.as_str()), (5, "eu"));
         after.identity(Role::Node, "eu-3").unwrap();
-        assert_eq!(add(&after, &after, &args("eu-3")).unwrap_err().exit, Exit::Exists);
-        assert_eq!(add(&after, &after, &args("EU")).unwrap_err().exit, Exit::Usage);
+        assert_eq!(add(&after, &after, &args("eu-3")).unwrap_err().kind, ErrorKind::Conflict);
+        assert_eq!(add(&after, &after, &args("EU")).unwrap_err().kind, ErrorKind::InvalidInput);
         assert_eq!(
-            add(&after, &after, &AddArgs { region: "mars".into(), ..args("eu-4") }).unwrap_err().exit,
-            Exit::Config
+            add(&after, &after, &AddArgs { region: "mars".into(), ..args("eu-4") }).unwrap_err().kind,
+            ErrorKind::Config
         );
         // Another address than that of a node that there is.
-        assert_eq!(add(&after, &after, &args("eu-4")).unwrap_err().exit, Exit::Usage);
+        assert_eq!(add(&after, &after, &args("eu-4")).unwrap_err().kind, ErrorKind::InvalidInput);
         assert_eq!(Cluster::load(&cluster.file).unwrap().nodes.len(), 5);
     }
 
@@ -535,7 +537,7 @@ mod tests {
         replace(&cluster.file, &text).unwrap();
         let after = Cluster::load(&cluster.file).unwrap();
         assert!(after.node("eu-2").is_err() && after.node("eu-1").is_ok());
-        assert_eq!(add(&after, &after, &args("eu-2")).unwrap_err().exit, Exit::Exists);
+        assert_eq!(add(&after, &after, &args("eu-2")).unwrap_err().kind, ErrorKind::Conflict);
         add(&after, &after, &args("eu-3")).unwrap();
         assert_eq!(Cluster::load(&cluster.file).unwrap().node("eu-3").unwrap().id.0, 5);
         assert_eq!(marked("[[region]]\nname = \"eu-2\"\n", "eu-2"), None);

@@ -9,11 +9,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use cluster::error::{ErrorKind, OrKind, Result};
 use fs_client::Observer;
 use fs_client::activity::{ATTRIBUTE_BYTES_MAX, BucketReport, MountReport, REPORT_ATTRIBUTE};
 use rustix::io::Errno;
 
-use crate::exit::{Exit, OrExit, Result};
 use crate::metrics::{Sample, put, put_histogram};
 use crate::mounts::{self, MountEntry};
 
@@ -70,7 +70,7 @@ fn append_to(path: &Path) -> std::io::Result<File> {
 impl AccessFile {
     /// Fails if the file cannot be written.
     pub fn check(path: &Path) -> Result {
-        append_to(path).map(drop).or_exit_with(Exit::Usage, || format!("access_log={}", path.display()))
+        append_to(path).map(drop).or_kind_with(ErrorKind::InvalidInput, || format!("access_log={}", path.display()))
     }
 
     /// The file is opened for each batch, so it can be rotated by a rename.

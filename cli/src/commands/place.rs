@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use cluster::config::{Cluster, Group, Placement, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
 use fs_client::{Client, Errno, Error, MoveProgress};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
@@ -16,11 +19,9 @@ use super::members::Members;
 use super::service::{self, Parent};
 use super::{data, follow, topology};
 use crate::args::Globals;
-use crate::config::{Cluster, Group, Placement, Region, find};
-use crate::exit::{Exit, Failure, Result};
-use crate::mounts;
+use crate::exit::Exit;
 use crate::output::{Table, plain, say, say_all, tell};
-use crate::units::TimeSpan;
+use crate::{find, mounts};
 
 const DIRECTORY_MODE: u16 = 0o755;
 /// How long to wait for a path just created in a mount to reach the replica that this tool reads.
@@ -97,13 +98,13 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let target = Target::find(globals, path)?;
             let group = target.cluster.group(group)?.clone();
             if group.is_closing {
-                return Err(Failure::new(Exit::Exists, format!("group {} is about to be deleted", group.name)));
+                return Err(Failure::new(ErrorKind::Conflict, format!("group {} is about to be deleted", group.name)));
             }
             let is_root = target.path.split('/').all(|name| matches!(name, "" | "."));
             if is_root && !no_move {
                 let problem = "the root stays where it is, and so do the subtrees placed below it; with --no-move \
                                what is created in it from now on lives on that group";
-                return Err(Failure::new(Exit::Usage, problem));
+                return Err(Failure::new(ErrorKind::InvalidInput, problem));
             }
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
             runtime.block_on(with_client(&target.cluster, &client_options, async |client| {
@@ -178,7 +179,7 @@ impl Target {
         if let Some(entry) = mounts::holding(path)? {
             let (region, config) = entry
                 .origin()
-                .ok_or_else(|| Failure::new(Exit::Config, "the mount does not name its configuration"))?;
+                .ok_or_else(|| Failure::new(ErrorKind::Config, "the mount does not name its configuration"))?;
             // `GLOBALFS_CONFIG` may name another cluster in which the same path exists.
             let recorded = fs::canonicalize(&config).ok();
             let is_other = |given: &Path| recorded.is_some() && fs::canonicalize(given).ok() != recorded;
@@ -190,7 +191,7 @@ impl Target {
                     config.display(),
                     given.display()
                 );
-                return Err(Failure::new(Exit::Usage, problem));
+                return Err(Failure::new(ErrorKind::InvalidInput, problem));
             }
             let cluster = topology::current(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
             let seen_in_mount = path.symlink_metadata().is_ok();
@@ -200,7 +201,7 @@ impl Target {
         let text = path.to_str().filter(|text| text.starts_with('/'));
         let Some(text) = text else {
             let problem = format!("{} is neither in a mount nor an absolute path in the volume", path.display());
-            return Err(Failure::new(Exit::Usage, problem));
+            return Err(Failure::new(ErrorKind::InvalidInput, problem));
         };
         let (cluster, region) = topology::find(globals)?;
         Ok(Target { cluster, region, path: text.into(), seen_in_mount: false })
@@ -279,7 +280,7 @@ async fn add_learners(client: &Client, cluster: &Cluster, deadline: Duration) ->
     for (group, node) in &completion.added {
         say!("{} is a learner of group {}", node.name, group.name);
     }
-    completion.problem.map_or(Ok(Exit::Done), |problem| Err(Failure::new(Exit::Partly, problem)))
+    completion.problem.map_or(Ok(Exit::Done), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
 }
 
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {

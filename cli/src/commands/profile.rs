@@ -8,16 +8,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::TimeSpan;
 use fs_client::activity::{ACCESSES_ATTRIBUTE, ATTRIBUTE_BYTES_MAX, Access, WATCH_LASTS};
 use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
 use serde_json::json;
 
 use super::{observe, service};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 use crate::mounts;
 use crate::output::{CLEAR, Table, plain, say, say_all};
-use crate::units::TimeSpan;
 
 /// Further paths or processes are counted together.
 const KEYS_MAX: usize = 200_000;
@@ -80,9 +81,8 @@ struct Profile {
 pub fn run(args: &ProfileArgs) -> Result<Exit> {
     let mut profile = Profile::default();
     match (&args.log, &args.mount) {
-        (Some(log), _) => {
-            read_log(&mut profile, log, args).or_exit_with(Exit::Usage, || format!("--log {}", log.display()))?
-        }
+        (Some(log), _) => read_log(&mut profile, log, args)
+            .or_kind_with(ErrorKind::InvalidInput, || format!("--log {}", log.display()))?,
         (None, path) => {
             service::runtime()?.block_on(watch(&mut profile, path.as_deref().unwrap_or(Path::new(".")), args))?
         }
@@ -117,8 +117,9 @@ fn read_log(profile: &mut Profile, log: &Path, args: &ProfileArgs) -> anyhow::Re
 
 async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result {
     let entry = mounts::holding(path)?;
-    let point =
-        entry.ok_or_else(|| Failure::new(Exit::Usage, format!("{} is in no mount of GlobalFS", path.display())))?.point;
+    let point = entry
+        .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, format!("{} is in no mount of GlobalFS", path.display())))?
+        .point;
     let (mut signals, mut after) = (service::signals()?, String::new());
     let (began, mut drawn, is_live) = (Instant::now(), Instant::now(), !args.json && std::io::stdout().is_terminal());
     let mut asked = began;

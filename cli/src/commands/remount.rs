@@ -1,12 +1,13 @@
 //! `mount -o remount`: changes the flags that the kernel enforces.
 
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::{CommitReport, Control};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
 
 use super::mount_end::{self, Answer, Wait};
 use super::mount_options::{OptionList, Settings};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::mounts::MountEntry;
 use crate::output::tell;
 
@@ -33,7 +34,7 @@ pub fn run(entry: &MountEntry, list: &OptionList) -> Result<Exit> {
     if entry.ask(Control::Remounted { is_read_only: list.read_only }, Wait::Fully.grace()) == Err(Errno::ROFS) {
         set_flags(entry, &flags_of(entry))?;
         let problem = format!("{shown} cannot be made writable: its region is read-only; see `globalfs region set`");
-        return Err(Failure::new(Exit::NotPermitted, problem));
+        return Err(Failure::new(ErrorKind::NotPermitted, problem));
     }
     if !list.read_only {
         return Ok(Exit::Done);
@@ -42,7 +43,7 @@ pub fn run(entry: &MountEntry, list: &OptionList) -> Result<Exit> {
         Answer::Report(CommitReport { uncommitted: None, .. }) => return Ok(Exit::Done),
         Answer::Report(CommitReport { uncommitted: Some(left), .. }) => mount_end::describe(&left),
         Answer::Unable | Answer::Silence => {
-            (Exit::Failed, "its process has not confirmed that everything is committed: run `globalfs sync`".into())
+            (ErrorKind::Other, "its process has not confirmed that everything is committed: run `globalfs sync`".into())
         }
     };
     Err(Failure::new(exit, format!("{shown} is read-only, but {what}")))
@@ -58,8 +59,10 @@ fn set_flags(entry: &MountEntry, list: &OptionList) -> Result {
     flags.set(MountFlags::NOSYMFOLLOW, list.no_symlinks);
     let shown = entry.point.display();
     mount_remount(&entry.point, flags, "").map_err(|error| match error {
-        Errno::BUSY => Failure::new(Exit::Exists, format!("{shown} has files open for writing: close them first")),
-        Errno::PERM => Failure::new(Exit::NotPermitted, format!("only root can remount {shown}")),
+        Errno::BUSY => {
+            Failure::new(ErrorKind::Conflict, format!("{shown} has files open for writing: close them first"))
+        }
+        Errno::PERM => Failure::new(ErrorKind::NotPermitted, format!("only root can remount {shown}")),
         _ => anyhow::Error::from(error).context(format!("remount {shown}")).into(),
     })
 }

@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
+use cluster::config::Cluster;
+use cluster::error::Result;
 use net::{Endpoint, Identity, Role};
-
-use crate::config::Cluster;
-use crate::exit::Result;
 
 /// How often a mount checks the files.
 const INTERVAL: Duration = Duration::from_millis(500);

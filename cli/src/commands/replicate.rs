@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, REPLICATE_MIN};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::ByteSize;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -11,11 +16,8 @@ use super::replicator::Replicator;
 use super::service::{self, Parent};
 use super::topology;
 use crate::args::Globals;
-use crate::config::live::LiveConfig;
-use crate::config::topology::Topology;
-use crate::config::{Cluster, REPLICATE_MIN, find};
-use crate::exit::{Exit, Failure, Result};
-use crate::units::ByteSize;
+use crate::exit::Exit;
+use crate::find;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A group that takes longer is asked again in the next round.
@@ -65,7 +67,7 @@ pub fn run(globals: &Globals, args: &ReplicateArgs) -> Result<Exit> {
         let serving = start(file, cluster, client_options, args.rate)?;
         service::announce(&json!({ "replicator": args.region, "pid": std::process::id() }));
         tokio::select! {
-            () = serving => Err(Failure::new(Exit::Failed, "the replicator has stopped; please report this bug")),
+            () = serving => Err(Failure::new(ErrorKind::Other, "the replicator has stopped; please report this bug")),
             _ = signals.recv() => Ok(Exit::Done),
         }
     })

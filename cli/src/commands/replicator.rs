@@ -8,6 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::ByteSize;
 use datastore::{BlobStore, Region};
 use fs_client::Client;
 use futures::StreamExt;
@@ -22,9 +25,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::{self, ClientOptions};
 use super::{collect, node};
-use crate::config::Cluster;
-use crate::exit::{Exit, Failure, Result};
-use crate::units::ByteSize;
 
 /// Copies under way per worker, and their bytes per direction.
 const BLOBS_AT_ONCE: usize = 64;
@@ -167,7 +167,7 @@ impl Replicator {
             let op = FsOp::Replicate { home, direction, reports: std::mem::take(&mut reports), claim };
             let tasks = match client.update(op).await.map_err(client::client_failure)? {
                 Ok(Done::Claimed(tasks)) => tasks,
-                other => return Err(Failure::new(Exit::Failed, format!("the group answered {other:?}"))),
+                other => return Err(Failure::new(ErrorKind::Other, format!("the group answered {other:?}"))),
             };
             if let Some(problem) = failure {
                 tracing::warn!(group = cluster.group_name(home), problem, "copies fail; see `globalfs data status`");

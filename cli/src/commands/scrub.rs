@@ -7,6 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
+use cluster::config::{Cluster, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, ListedObject};
 use fs_client::Client;
 use futures::{StreamExt, TryStreamExt};
@@ -25,8 +27,6 @@ use super::collect::{self, blob_ref};
 use super::fsck::spill::Spill;
 use super::members::Members;
 use super::survey;
-use crate::config::{Cluster, Region};
-use crate::exit::{Exit, Failure, OrExit, Result};
 
 /// The shards of a bucket.
 pub const SHARDS: u16 = 256;
@@ -100,11 +100,11 @@ impl Scrub<'_> {
         for group in &self.cluster.groups {
             if self.client.level(group.id).await.map_err(client_failure)? < COPIES_LEVEL {
                 let problem = format!("a scrub needs level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
         }
         // In an unmounted disk or another region's bucket everything would look lost.
-        self.store.confirm(self.bucket()).await.or_exit(Exit::Unavailable)?;
+        self.store.confirm(self.bucket()).await.or_kind(ErrorKind::Unavailable)?;
         let mut spill = self.expected().await?;
         self.bar.set_message(format!("bucket of {}", self.region.name));
         self.bar.set_length(SHARDS.into());
@@ -140,7 +140,7 @@ impl Scrub<'_> {
             nodes.sort_by_key(|node| {
                 (is_node && node.region != self.client_options.region, voters.iter().all(|voter| voter.id != node.id))
             });
-            let mut done = Err(Failure::new(Exit::Unavailable, format!("group {} has no replica", group.name)));
+            let mut done = Err(Failure::new(ErrorKind::Unavailable, format!("group {} has no replica", group.name)));
             for node in nodes {
                 let see = |fact| match fact {
                     ScanFact::Held { blob, places, .. } if self.expects(&places) => {
@@ -165,7 +165,7 @@ impl Scrub<'_> {
     async fn compare(&self, shard: u8, expected: BTreeSet<StoredBlob>, findings: &mut Findings) -> Result {
         let mut listed = Listing::new();
         let mut objects = self.store.list(self.bucket(), Some(shard));
-        while let Some(object) = objects.try_next().await.or_exit(Exit::Unavailable)? {
+        while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
             match object {
                 ListedObject::Blob { id, len_bytes, modified } => {
                     _ = listed.insert(collect::blob_id(id), (len_bytes, modified))
@@ -193,7 +193,7 @@ impl Scrub<'_> {
             self.store.verify(&blob_ref(blob), self.bucket()).await.map(|is_sound| (!is_sound).then_some(blob))
         };
         let verified = futures::stream::iter(suspects.iter().copied()).map(verify).buffered(READS_AT_ONCE);
-        let bad: Vec<Option<StoredBlob>> = verified.try_collect().await.or_exit(Exit::Unavailable)?;
+        let bad: Vec<Option<StoredBlob>> = verified.try_collect().await.or_kind(ErrorKind::Unavailable)?;
         let bad: Vec<StoredBlob> = bad.into_iter().flatten().collect();
         let known = self.places(&bad.iter().map(|blob| blob.id).collect::<Vec<_>>()).await?;
         let counts = |places: &Places| self.expects(places);
@@ -222,7 +222,7 @@ impl Scrub<'_> {
         outcome
             .map_err(client_failure)?
             .map(drop)
-            .map_err(|error| Failure::new(Exit::Failed, format!("group {home} answered {error:?}")))
+            .map_err(|error| Failure::new(ErrorKind::Other, format!("group {home} answered {error:?}")))
     }
 
     /// Decides on objects that the rows did not expect.
@@ -245,7 +245,7 @@ impl Scrub<'_> {
             }
             let answer = self.client.query(group.id, ReadOp::BlobsInUse { blobs: unknown.clone() }).await;
             let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) = answer.map_err(client_failure)? else {
-                return Err(Failure::new(Exit::Failed, format!("group {} does not tell its blobs", group.name)));
+                return Err(Failure::new(ErrorKind::Other, format!("group {} does not tell its blobs", group.name)));
             };
             unknown.retain(|blob| !used.contains(blob) && !garbage.contains(blob));
         }
@@ -258,7 +258,7 @@ impl Scrub<'_> {
     async fn trim(&self, id: BlobId, len: u64, known: &BTreeMap<GroupId, Places>) -> Result<bool> {
         let Ok(len) = u32::try_from(len) else { return Ok(false) };
         let Some(here) =
-            self.store.describe_stored(collect::name(id), len, self.bucket()).await.or_exit(Exit::Unavailable)?
+            self.store.describe_stored(collect::name(id), len, self.bucket()).await.or_kind(ErrorKind::Unavailable)?
         else {
             return Ok(false);
         };
@@ -275,7 +275,7 @@ impl Scrub<'_> {
         if let Some((_, error)) =
             self.store.delete_fenced(&[here.id], Some(self.bucket()), self.cluster.epoch).await.pop()
         {
-            return Err(Failure::new(Exit::Failed, error));
+            return Err(Failure::new(ErrorKind::Other, error));
         }
         // A new policy may have taken the object for a seed just now.
         for (group, places) in self.places(&[id]).await?.into_values().flatten() {
@@ -304,11 +304,11 @@ fn part_of(shard: u8) -> usize {
 }
 
 fn read_shard(spill: &mut Spill, shard: u8) -> Result<BTreeSet<StoredBlob>> {
-    let bytes = spill.part(part_of(shard)).or_exit(Exit::Failed)?;
+    let bytes = spill.part(part_of(shard)).or_kind(ErrorKind::Other)?;
     let (mut rest, mut blobs) = (&bytes[..], BTreeSet::new());
     while !rest.is_empty() {
         let (blob, left): (StoredBlob, _) =
-            postcard::take_from_bytes(rest).or_exit_with(Exit::Failed, || "a temporary file")?;
+            postcard::take_from_bytes(rest).or_kind_with(ErrorKind::Other, || "a temporary file")?;
         blobs.extend((collect::name(blob.id).shard() == shard).then_some(blob));
         rest = left;
     }

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::Result;
 use fs_client::Consistency;
 use indicatif::ProgressBar;
 use partition_replica::status::ScrubStatus;
@@ -14,8 +16,7 @@ use tokio::sync::watch;
 use super::client::{self, ClientOptions};
 use super::scrub::{Findings, Scrub};
 use super::{node, place};
-use crate::config::{Cluster, Node, Region};
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 
 /// The longest pause between looks at the schedule, and after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(600);

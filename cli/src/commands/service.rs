@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, Result};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
 use sd_notify::NotifyState;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 
 /// The first word of the line that announces a usable service.
 pub const READY: &str = "ready";
@@ -37,7 +38,7 @@ impl Parent {
         set_parent_process_death_signal(Some(Signal::TERM)).context("setting the parent-death signal")?;
         // The parent may have died before the call.
         if getppid().map(Pid::as_raw_pid) != Some(parent) {
-            return Err(Failure::new(Exit::Interrupted, "the process that started this one has ended"));
+            return Err(Failure::new(ErrorKind::Interrupted, "the process that started this one has ended"));
         }
         Ok(())
     }

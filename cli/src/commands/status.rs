@@ -14,6 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
+use cluster::config::{Cluster, Group};
+use cluster::error::Result;
+use cluster::units::{ByteSize, TimeSpan};
 use fs_client::{Client, Error};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
@@ -24,10 +27,8 @@ use super::client::ClientOptions;
 use super::group::operator::Operator;
 use super::{place, service, topology, usage};
 use crate::args::Globals;
-use crate::config::{Cluster, Group};
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 use crate::output::{Table, bold, green, red, say, say_all, yellow};
-use crate::units::{ByteSize, TimeSpan};
 
 /// Command-line arguments.
 #[derive(Debug, Args)]

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
+use cluster::config::{Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use metadata::check::ScanFact;
 use metadata::survey::Survey;
 use net::Endpoint;
 use partition_replica::inspect;
-
-use crate::config::{Group, Node};
-use crate::exit::{Exit, Failure, Result};
 
 /// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,7 +30,7 @@ pub async fn ask(
     mut see: impl FnMut(ScanFact) -> std::result::Result<(), metadata::Error>,
 ) -> Result {
     let unread = |why: &dyn std::fmt::Display| {
-        Failure::new(Exit::Unavailable, format!("group {} cannot be read on {}: {why}", group.name, node.name))
+        Failure::new(ErrorKind::Unavailable, format!("group {} cannot be read on {}: {why}", group.name, node.name))
     };
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
     let connection = connecting.map_err(|_| unread(&"no answer"))?.map_err(|error| unread(&error))?;

@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, Result};
 use rustix::io::Errno;
 
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::mounts;
 
 /// Command-line arguments.
@@ -26,18 +27,18 @@ pub struct SyncArgs {
 pub fn run(args: &SyncArgs) -> Result<Exit> {
     let shown = args.path.display();
     if mounts::holding(&args.path)?.is_none() {
-        return Err(Failure::new(Exit::Failed, format!("{shown} is in no mount of GlobalFS")));
+        return Err(Failure::new(ErrorKind::Other, format!("{shown} is in no mount of GlobalFS")));
     }
     match rustix::fs::getxattr(&args.path, fs_client::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]) {
         Ok(_) => Ok(Exit::Done),
         Err(Errno::NODATA) => {
             let problem = format!("the program that serves {shown} is older than this one: unmount and mount again");
-            Err(Failure::new(Exit::Failed, problem))
+            Err(Failure::new(ErrorKind::Other, problem))
         }
         Err(Errno::TIMEDOUT | Errno::HOSTUNREACH) => {
             let problem = "not every group has answered, so what was done there may not be seen yet; `globalfs \
                            status` tells which have no quorum";
-            Err(Failure::new(Exit::Unavailable, problem))
+            Err(Failure::new(ErrorKind::Unavailable, problem))
         }
         Err(error) => Err(anyhow::Error::from(error).context(format!("sync {shown}")).into()),
     }

@@ -4,6 +4,9 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
 use fs_client::Client;
 use fs_client::activity::MountReport;
 use indicatif::HumanBytes;
@@ -13,10 +16,8 @@ use serde_json::Value;
 use super::client::ClientOptions;
 use super::{observe, place, service, status, topology};
 use crate::args::Globals;
-use crate::config::Cluster;
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{self, CLEAR, Table, bold, plain, red, say, say_all, yellow};
-use crate::units::TimeSpan;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -100,7 +101,10 @@ struct OperationRow {
 /// Shows rates until Ctrl-C.
 pub fn run(globals: &Globals, args: &TopArgs) -> Result<Exit> {
     if args.interval.0 < INTERVAL_MIN {
-        return Err(Failure::new(Exit::Usage, format!("--interval must be at least {}", TimeSpan(INTERVAL_MIN))));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("--interval must be at least {}", TimeSpan(INTERVAL_MIN)),
+        ));
     }
     let (cluster, region) = topology::find(globals)?;
     let options =

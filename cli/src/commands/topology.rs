@@ -4,6 +4,10 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::{REVOCATION_LEVEL, Topology};
+use cluster::config::{Cluster, denied};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use fs_client::Client;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -17,10 +21,8 @@ use tokio::time::sleep;
 
 use super::client::{self, ClientOptions};
 use super::{place, service};
-use crate::config::live::LiveConfig;
-use crate::config::topology::{REVOCATION_LEVEL, Topology};
-use crate::config::{Cluster, denied, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 
 /// A read of the topology gives up after this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,7 +59,7 @@ pub fn current(file: Cluster) -> Cluster {
 pub fn required(file: &Cluster) -> Result<Cluster> {
     match ask(file, REQUIRED_TIMEOUT) {
         Ok(topology) => Ok(file.clone().with_topology(&topology)),
-        Err(failure) => Err(Failure::new(failure.exit, format!("{}: {}", unknown(file), failure.message()))),
+        Err(failure) => Err(Failure::new(failure.kind, format!("{}: {}", unknown(file), failure.message()))),
     }
 }
 
@@ -95,7 +97,7 @@ pub async fn newest(client: &Client, file: &Cluster, timeout: Duration) -> Resul
         Some(found) = answers.next() => found?,
         // This read also finds replicas on nodes that the file lacks.
         Ok(found) = client.topology(0) => parse(found)?.unwrap_or_default(),
-        () = sleep(timeout) => return Err(Failure::new(Exit::Unavailable, silent)),
+        () = sleep(timeout) => return Err(Failure::new(ErrorKind::Unavailable, silent)),
     };
     let mut others = pin!(answers.take_until(sleep(STRAGGLER_TIMEOUT)));
     while let Some(found) = others.next().await {
@@ -118,7 +120,7 @@ async fn topology_at(client: &Client, node: ReplicaId) -> Option<Result<Topology
 /// Reads the topology within [`FETCH_TIMEOUT`].
 pub async fn fetch(client: &Client) -> Result<Topology> {
     let asked = tokio::time::timeout(FETCH_TIMEOUT, latest(client, 0)).await;
-    Ok(asked.map_err(|_| Failure::new(Exit::Unavailable, "no answer"))??.unwrap_or_default())
+    Ok(asked.map_err(|_| Failure::new(ErrorKind::Unavailable, "no answer"))??.unwrap_or_default())
 }
 
 /// Reads the topology if its version is newer than `known`.
@@ -128,7 +130,7 @@ async fn latest(client: &Client, known: u64) -> Result<Option<Topology>> {
 
 fn parse(found: Option<rows::Topology>) -> Result<Option<Topology>> {
     let parsed = found.map(|found| Topology::parse(&found)).transpose();
-    parsed.map_err(|problem| Failure::new(Exit::Config, problem))
+    parsed.map_err(|problem| Failure::new(ErrorKind::Config, problem))
 }
 
 /// Polls the configuration file and the topology for ever. After each change, enforces its revocations and removals,
@@ -143,7 +145,7 @@ pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mu
             match tokio::time::timeout(interval.max(FETCH_TIMEOUT), latest(&client, live.topology().version)).await {
                 Ok(Ok(Some(topology))) => is_new |= live.learn(topology),
                 // Warn only once: the error persists until an operator acts.
-                Ok(Err(failure)) if failure.exit == Exit::Config && failure.message() != warned => {
+                Ok(Err(failure)) if failure.kind == ErrorKind::Config && failure.message() != warned => {
                     warned = failure.message();
                     tracing::warn!("{warned}");
                 }
@@ -176,16 +178,16 @@ pub async fn change(
     let level = client.level(GroupId::GLOBAL).await.map_err(client::client_failure)?;
     if level < LEVEL {
         let problem = "the cluster still works as with an older program: run `globalfs upgrade finish` first";
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     loop {
         let present = latest(client, 0).await?.unwrap_or_default();
-        let mut next = present.with_file(file, level).map_err(|problem| Failure::new(Exit::Config, problem))?;
+        let mut next = present.with_file(file, level).map_err(|problem| Failure::new(ErrorKind::Config, problem))?;
         change(&mut next, level)?;
         if level >= REVOCATION_LEVEL {
             next.note_removed_caches(&present);
             // This restores revocations that a failover has lost. `identity revoke` reports a full list.
-            next.revoke(Trust::load(&file.authority_file()).or_exit(Exit::Config)?.revoked());
+            next.revoke(Trust::load(&file.authority_file()).or_kind(ErrorKind::Config)?.revoked());
         }
         if next == present {
             return Ok(present);
@@ -197,10 +199,10 @@ pub async fn change(
             Ok(_) => return Ok(next),
             Err(OpError::Errno(Errno::Exists)) => {}
             Err(OpError::Errno(Errno::NotPermitted)) => {
-                return Err(Failure::new(Exit::NotPermitted, metadata::operate::Refusal::NotPermitted));
+                return Err(Failure::new(ErrorKind::NotPermitted, metadata::operate::Refusal::NotPermitted));
             }
             Err(error) => {
-                return Err(Failure::new(Exit::Failed, format!("the cluster has refused the change: {error:?}")));
+                return Err(Failure::new(ErrorKind::Other, format!("the cluster has refused the change: {error:?}")));
             }
         }
     }

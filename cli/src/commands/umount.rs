@@ -1,7 +1,7 @@
 //! `globalfs umount` and `umount.fuse.globalfs`.
 
 use std::ffi::OsString;
-use std::io::ErrorKind;
+use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{Args, Parser};
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::{Cause, CommitReport, UNMOUNT_WINDOW};
 use rustix::mount::UnmountFlags;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -16,7 +17,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use super::mount::helper_code;
 use super::mount_end::{self, Answer, Wait};
 use super::mount_options::OptionList;
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::mounts::{self, MountEntry};
 use crate::output::tell;
 
@@ -126,7 +127,7 @@ fn unmount(point: &Path, mode: Mode, or_read_only: bool) -> Result<Exit> {
                 "{shown} stays mounted: its process does not answer, and may have uncommitted changes; `globalfs \
                  umount --force` unmounts it nevertheless"
             );
-            return Err(Failure::new(Exit::TimedOut, problem));
+            return Err(Failure::new(ErrorKind::TimedOut, problem));
         }
         Answer::Silence | Answer::Unable => None,
     };
@@ -146,7 +147,7 @@ fn unmount(point: &Path, mode: Mode, or_read_only: bool) -> Result<Exit> {
         return Err(Failure::new(exit, problem));
     }
     match detach(&entry, mode) {
-        Err(failure) if failure.exit == Exit::Exists && or_read_only => {
+        Err(failure) if failure.kind == ErrorKind::Conflict && or_read_only => {
             tell!("umount.fuse.globalfs: {shown} is in use; making it read-only");
             return super::remount::run(&entry, &OptionList { read_only: true, ..super::remount::flags_of(&entry) });
         }
@@ -165,7 +166,7 @@ fn unmount(point: &Path, mode: Mode, or_read_only: bool) -> Result<Exit> {
         "{shown} is unmounted, but its process still runs and may have uncommitted changes: keep the machine running \
          until it ends, and check its log"
     );
-    Err(Failure::new(Exit::TimedOut, problem))
+    Err(Failure::new(ErrorKind::TimedOut, problem))
 }
 
 fn detach(entry: &MountEntry, mode: Mode) -> Result {
@@ -176,9 +177,10 @@ fn detach(entry: &MountEntry, mode: Mode) -> Result {
     };
     let shown = entry.point.display();
     fs_client::unmount(&entry.point, flags).map_err(|error| match error.kind() {
-        ErrorKind::ResourceBusy => {
-            Failure::new(Exit::Exists, format!("{shown} is in use; `globalfs umount --force` unmounts it nevertheless"))
-        }
+        io::ErrorKind::ResourceBusy => Failure::new(
+            ErrorKind::Conflict,
+            format!("{shown} is in use; `globalfs umount --force` unmounts it nevertheless"),
+        ),
         _ => anyhow::Error::from(error).context(format!("unmount {shown}")).into(),
     })
 }

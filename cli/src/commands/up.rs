@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use cluster::config::template::Plan;
+use cluster::config::{Cluster, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BucketConfig;
 use net::wan::{self, Matrix};
 use serde_json::json;
@@ -15,18 +18,16 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::mount_options::{Durability, OptionList};
-use super::service::Parent;
-use super::{client, init, service};
+use super::service::{self, Parent};
+use super::{client, init};
 use crate::args::{Globals, LogFormat};
-use crate::config::template::Plan;
-use crate::config::{Cluster, Region, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
-use crate::mounts;
+use crate::exit::Exit;
 use crate::output::{Table, bold, green, say, tell};
 use crate::supervise::child::{self, Kind, Spec};
 use crate::supervise::layout::Layout;
 use crate::supervise::lock::DataLock;
 use crate::supervise::{NotRestartable, Supervisor, leftovers};
+use crate::{find, mounts};
 
 const REGIONS_DEFAULT: &str = "us,eu,ap";
 /// Mounts wait for all nodes, but not for ever: a majority is enough to work.
@@ -118,10 +119,13 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
 fn check_options(options: &[String]) -> Result<OptionList> {
     let mut list = OptionList::default();
     for options in options {
-        list.add(options, false).map_err(|problem| Failure::new(Exit::Usage, problem))?;
+        list.add(options, false).map_err(|problem| Failure::new(ErrorKind::InvalidInput, problem))?;
     }
     if list.remount {
-        return Err(Failure::new(Exit::Usage, "-o remount changes a running mount; it is for `globalfs mount`"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "-o remount changes a running mount; it is for `globalfs mount`",
+        ));
     }
     let settings = &list.settings;
     let own = [
@@ -132,9 +136,10 @@ fn check_options(options: &[String]) -> Result<OptionList> {
         ("log", settings.log.is_some()),
     ];
     match own.into_iter().find(|(_, is_said)| *is_said) {
-        Some((option, _)) => {
-            Err(Failure::new(Exit::Usage, format!("-o {option}=: each mount has its own; it is for `globalfs mount`")))
-        }
+        Some((option, _)) => Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("-o {option}=: each mount has its own; it is for `globalfs mount`"),
+        )),
         None => Ok(list),
     }
 }
@@ -160,7 +165,7 @@ fn cluster(layout: &Layout, args: &UpArgs) -> Result<Cluster> {
     let known = cluster.region_names();
     let conflict = |option: &str, has: String| {
         let problem = format!("{} has {has}; {option} is for new clusters: choose another --data", file.display());
-        Err(Failure::new(Exit::Exists, problem))
+        Err(Failure::new(ErrorKind::Conflict, problem))
     };
     if args.regions.as_ref().is_some_and(|regions| *regions != known) {
         return conflict("--regions", format!("the regions {}", known.join(",")));
@@ -185,7 +190,7 @@ fn matrix(wanted: &str, regions: &[String]) -> Result<Matrix> {
         "none" => Matrix::flat(regions),
         name => Matrix::load(name, regions),
     };
-    matrix.or_exit_with(Exit::Usage, || "--wan")
+    matrix.or_kind_with(ErrorKind::InvalidInput, || "--wan")
 }
 
 /// Writes the description of the emulated network: a new one, or the old one with its cuts mended.
@@ -194,31 +199,34 @@ fn emulate(cluster: &Cluster, wanted: Option<&str>) -> Result {
         return match wanted {
             None | Some("none") => Ok(()),
             Some(_) => {
-                Err(Failure::new(Exit::Config, format!("{}: --wan needs a [wan] section", cluster.file.display())))
+                Err(Failure::new(ErrorKind::Config, format!("{}: --wan needs a [wan] section", cluster.file.display())))
             }
         };
     };
     let regions = cluster.region_names();
     let mut matrix = match wanted {
         Some(name) => matrix(name, &regions)?,
-        None if file.exists() => wan::read_file(file).or_exit_with(Exit::Config, || "emulated network")?,
+        None if file.exists() => wan::read_file(file).or_kind_with(ErrorKind::Config, || "emulated network")?,
         None => matrix("none", &regions)?,
     };
-    matrix.include(&regions).or_exit(Exit::Config)?;
+    matrix.include(&regions).or_kind(ErrorKind::Config)?;
     if wanted.is_none() && !matrix.cuts().is_empty() {
         tell!("globalfs: mending the links that were cut: {:?}", matrix.cuts());
         matrix.heal();
     }
-    wan::write_file(file, &matrix).or_exit(Exit::Config)
+    wan::write_file(file, &matrix).or_kind(ErrorKind::Config)
 }
 
 /// Checks FUSE, buckets, certificates and mount points before any child starts.
 async fn check(layout: &Layout, cluster: &Cluster) -> Result {
     if let Err(error) = fs::OpenOptions::new().read(true).write(true).open("/dev/fuse") {
-        let exit =
-            if error.kind() == std::io::ErrorKind::PermissionDenied { Exit::NotPermitted } else { Exit::Unavailable };
+        let exit = if error.kind() == std::io::ErrorKind::PermissionDenied {
+            ErrorKind::NotPermitted
+        } else {
+            ErrorKind::Unavailable
+        };
         return Err(anyhow::Error::from(error).context("/dev/fuse, without which nothing can be mounted"))
-            .or_exit(exit);
+            .or_kind(exit);
     }
     for region in &cluster.regions {
         client::open_bucket(cluster, region).await?;
@@ -226,11 +234,11 @@ async fn check(layout: &Layout, cluster: &Cluster) -> Result {
         let point = layout.mount_point(&region.name);
         if let Some(entry) = mounts::mounted_at(&point)? {
             let problem = format!("mount point {}: {} is mounted there already", point.display(), entry.fs_type);
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         fs::create_dir_all(&point).with_context(|| format!("mount point {}", point.display()))?;
         if !mounts::is_empty(&point).with_context(|| format!("mount point {}", point.display()))? {
-            return Err(Failure::new(Exit::Exists, format!("mount point {} is not empty", point.display())));
+            return Err(Failure::new(ErrorKind::Conflict, format!("mount point {} is not empty", point.display())));
         }
     }
     for node in &cluster.nodes {
@@ -259,7 +267,7 @@ async fn supervise(globals: &Globals, args: &UpArgs, layout: &Layout, cluster: &
     if has_journals && !failed.is_empty() {
         let logs = failed.iter().map(|log| log.display().to_string()).collect::<Vec<_>>().join(" and ");
         let problem = format!("not every mount has committed its changes: repeat the work that is named in {logs}");
-        return Err(Failure::new(Exit::Failed, problem));
+        return Err(Failure::new(ErrorKind::Other, problem));
     }
     Ok(())
 }
@@ -305,7 +313,7 @@ async fn bring_up_and_keep(
 }
 
 fn not_restartable(child: NotRestartable) -> Result {
-    Err(Failure::new(child.exit, format!("{}: {}", child.name, child.last_error)))
+    Err(Failure::new(child.exit.kind().unwrap_or(ErrorKind::Other), format!("{}: {}", child.name, child.last_error)))
 }
 
 /// Waits for the children of a kind. Returns whether they became ready in time.

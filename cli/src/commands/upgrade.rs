@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use cluster::config::Group;
+use cluster::error::{ErrorKind, Failure, Result};
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::Level;
@@ -16,8 +18,7 @@ use super::client::ClientOptions;
 use super::group::operator::{Operator, is_transient, primary_of};
 use super::{place, service, topology};
 use crate::args::Globals;
-use crate::config::Group;
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{Table, red, say, say_all, yellow};
 
 /// Limit for one request to a node.
@@ -104,12 +105,12 @@ impl<'a> Survey<'a> {
                      the cluster",
                     node.name
                 );
-                Some(Failure::new(Exit::Unavailable, problem))
+                Some(Failure::new(ErrorKind::Unavailable, problem))
             }
             Some(known) if known < Level::NEWEST.0 => {
                 let problem =
                     format!("node {} still runs an older program: install the new one and restart it", node.name);
-                Some(Failure::new(Exit::Exists, problem))
+                Some(Failure::new(ErrorKind::Conflict, problem))
             }
             Some(_) => None,
         })
@@ -195,19 +196,19 @@ async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
         if Instant::now() >= until {
             let problem =
                 format!("group {} is still at level {}: {problem}; try again", group.name, primary.status.level);
-            return Err(Failure::new(Exit::Unavailable, problem));
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
         let operation = Operation::RaiseLevel { group: group.id, level: Level::NEWEST };
         match operator.client.operate(primary.node, operation).await {
             Ok(Reply::Operated(Operated::Logged(_))) => "its log has not been committed".clone_into(&mut problem),
             Ok(Reply::Operated(Operated::Refused(Refusal::NotPermitted))) => {
-                return Err(Failure::new(Exit::NotPermitted, Refusal::NotPermitted));
+                return Err(Failure::new(ErrorKind::NotPermitted, Refusal::NotPermitted));
             }
             Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
                 problem = refused.to_string();
             }
             Ok(Reply::Operated(Operated::Refused(refusal))) => {
-                return Err(Failure::new(Exit::Unavailable, format!("group {}: {refusal}", group.name)));
+                return Err(Failure::new(ErrorKind::Unavailable, format!("group {}: {refusal}", group.name)));
             }
             Ok(_) => "its primary has changed".clone_into(&mut problem),
             Err(error) => problem = error.to_string(),

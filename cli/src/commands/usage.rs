@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster::error::{ErrorKind, Failure, Result};
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
@@ -11,7 +12,6 @@ use partition_replica::inspect;
 use super::client::{self, ClientOptions};
 use super::fsck::spill::Spill;
 use super::group::operator::Operator;
-use crate::exit::{Exit, Failure, Result};
 use crate::output::{plain, say, tell};
 
 /// A node that accepts no connection within this time counts as down.
@@ -51,7 +51,7 @@ impl Usage {
             _ => format!(", such as {some}"),
         };
         Failure::new(
-            Exit::Exists,
+            ErrorKind::Conflict,
             format!("{what} {} files and directories{such_as}: {remedy}; nothing was removed", self.count),
         )
     }
@@ -88,7 +88,7 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
                     group.name
                 ),
             };
-            Failure::new(Exit::Unavailable, problem)
+            Failure::new(ErrorKind::Unavailable, problem)
         };
         let primary = operator.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
         let node = operator.cluster.nodes.iter().find(|node| node.id == primary.node);
@@ -118,7 +118,7 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
         looked.map_err(|failed| unseen(&failed.why))?;
     }
     endpoint.close().await;
-    let paths = cross.paths(&found).map_err(|error| Failure::new(Exit::Failed, error))?;
+    let paths = cross.paths(&found).map_err(|error| Failure::new(ErrorKind::Other, error))?;
     let mut by_blob: BTreeMap<BlobId, Vec<String>> = BTreeMap::new();
     for (blob, ino) in references {
         by_blob.entry(blob).or_default().extend(paths.get(&ino).cloned());

@@ -1,9 +1,10 @@
 //! `globalfs version`.
 
 use clap::Args;
+use cluster::error::Result;
 use serde_json::json;
 
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 use crate::output::say;
 
 /// Command-line arguments.

@@ -4,14 +4,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::TimeSpan;
 use net::wan::{self, Matrix};
 use serde_json::json;
 
 use crate::args::Globals;
-use crate::config::find;
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::{Table, red, say, say_all};
-use crate::units::TimeSpan;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -109,10 +110,10 @@ pub fn run(globals: &Globals, args: &WanArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
     let Some(file) = cluster.wan else {
         let problem = format!("{}: no emulated network; add a [wan] section with a `file`", cluster.file.display());
-        return Err(Failure::new(Exit::Config, problem));
+        return Err(Failure::new(ErrorKind::Config, problem));
     };
     if let Action::Show { json } = &args.action {
-        show(&wan::read_file(&file).or_exit(Exit::Config)?, *json);
+        show(&wan::read_file(&file).or_kind(ErrorKind::Config)?, *json);
         return Ok(Exit::Done);
     }
     change(&file, &args.action)?;
@@ -137,8 +138,8 @@ fn change(file: &Path, action: &Action) -> Result {
     });
     // Apart from file errors, the cause is a wrong region or value on the command line.
     changed.map(drop).map_err(|error| match error {
-        net::Error::Invalid(problem) => Failure::new(Exit::Usage, problem),
-        error => Failure { exit: Exit::Config, error: error.into() },
+        net::Error::Invalid(problem) => Failure::new(ErrorKind::InvalidInput, problem),
+        error => Failure { kind: ErrorKind::Config, error: error.into() },
     })
 }
 
@@ -227,8 +228,8 @@ mod tests {
     fn unknown_region_or_loss_is_wrong_usage() {
         let (_folder, file) = file();
         let cut = Action::Cut { a: "us".into(), b: "mars".into(), one_way: false };
-        assert_eq!(change(&file, &cut).unwrap_err().exit, Exit::Usage);
+        assert_eq!(change(&file, &cut).unwrap_err().kind, ErrorKind::InvalidInput);
         let loss = Action::Loss { a: "us".into(), b: "eu".into(), percent: "lots".into() };
-        assert_eq!(change(&file, &loss).unwrap_err().exit, Exit::Usage);
+        assert_eq!(change(&file, &loss).unwrap_err().kind, ErrorKind::InvalidInput);
     }
 }

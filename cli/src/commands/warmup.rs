@@ -2,13 +2,14 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{ErrorKind, Read};
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::Warm;
 use fs_client::{WARMED_BYTES_MAX, Warmed};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde_json::json;
 
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 use crate::mounts;
 use crate::output::{say, tell};
 
@@ -75,7 +76,9 @@ impl Tally {
 pub fn run(args: &WarmupArgs) -> Result<Exit> {
     let mut paths = args.paths.clone();
     if let Some(list) = &args.from_list {
-        paths.append(&mut read_list(list).or_exit_with(Exit::Usage, || format!("--from-list {}", list.display()))?);
+        paths.append(
+            &mut read_list(list).or_kind_with(ErrorKind::InvalidInput, || format!("--from-list {}", list.display()))?,
+        );
     }
     let mut walked = Tally::default();
     let files = walk(&paths, &mut walked)?;
@@ -103,9 +106,10 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
     }
     match action {
         _ if !problems.is_empty() => Ok(Exit::Partly),
-        Warm::Load if cached < bytes => {
-            Err(Failure::new(Exit::Partly, "the cache has pushed out some again: it is too small for these files"))
-        }
+        Warm::Load if cached < bytes => Err(Failure::new(
+            ErrorKind::Incomplete,
+            "the cache has pushed out some again: it is too small for these files",
+        )),
         Warm::Check if cached < bytes => Ok(Exit::Problems),
         Warm::Load | Warm::Check | Warm::Evict => Ok(Exit::Done),
     }
@@ -144,9 +148,10 @@ fn walk(paths: &[PathBuf], tally: &mut Tally) -> Result<Vec<(PathBuf, u64)>> {
             }
         };
         if !devices.contains(&found.dev()) {
-            let real = fs::canonicalize(top).or_exit_with(Exit::Usage, || top.display().to_string())?;
-            mounts::holding(&real)?
-                .ok_or_else(|| Failure::new(Exit::Usage, format!("{} is in no mount of GlobalFS", top.display())))?;
+            let real = fs::canonicalize(top).or_kind_with(ErrorKind::InvalidInput, || top.display().to_string())?;
+            mounts::holding(&real)?.ok_or_else(|| {
+                Failure::new(ErrorKind::InvalidInput, format!("{} is in no mount of GlobalFS", top.display()))
+            })?;
             devices.push(found.dev());
         }
         let (device, mut waiting) = (found.dev(), vec![(top.clone(), found)]);
@@ -161,7 +166,7 @@ fn walk(paths: &[PathBuf], tally: &mut Tally) -> Result<Vec<(PathBuf, u64)>> {
                 for entry in entries {
                     match entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))) {
                         Ok(entry) => waiting.push(entry),
-                        Err(error) if error.kind() == ErrorKind::NotFound => {}
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => tally.note(&path, error),
                     }
                 }

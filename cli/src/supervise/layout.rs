@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use cluster::error::Result;
 
-use crate::config::find;
-use crate::exit::Result;
+use crate::find;
 
 /// The folders of `globalfs up`.
 #[derive(Clone, Debug)]

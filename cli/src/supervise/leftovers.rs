@@ -8,9 +8,9 @@ use rustix::fs::statfs;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
+use crate::mounts;
 use crate::mounts::MountEntry;
 use crate::output::tell;
-use crate::{exit, mounts};
 
 /// How long to wait before SIGKILL. Children of a dead supervisor have had SIGTERM and are exiting already.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -52,7 +52,7 @@ pub fn clear(run: &Path, points: &[PathBuf], config: &Path) {
 /// Unmounts all GlobalFS mounts at this point, and prints any error.
 pub fn detach(point: &Path) {
     if let Err(error) = mounts::detach_all(point) {
-        tell!("globalfs: {}", exit::message(&error));
+        tell!("globalfs: {}", cluster::error::message(&error));
     }
 }
 

@@ -5,10 +5,9 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use anyhow::Context;
+use cluster::error::{ErrorKind, Failure, Result};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
-
-use crate::exit::{Exit, Failure, Result};
 
 /// Held while the supervisor lives, however it ends.
 #[derive(Debug)]
@@ -31,7 +30,7 @@ impl DataLock {
                 let holder = holder.trim();
                 let who = if holder.is_empty() { String::new() } else { format!(" (pid {holder})") };
                 let problem = format!("another `globalfs up` runs on {}{who}", data.display());
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             Err(error) => return Err(anyhow::Error::from(error).context(path.display().to_string()).into()),
         }
@@ -52,7 +51,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let first = DataLock::take(folder.path(), folder.path()).unwrap();
         let refused = DataLock::take(folder.path(), folder.path()).unwrap_err();
-        assert_eq!(refused.exit, Exit::Exists);
+        assert_eq!(refused.kind, ErrorKind::Conflict);
         assert!(refused.error.to_string().contains(&std::process::id().to_string()));
         drop(first);
         DataLock::take(folder.path(), folder.path()).unwrap();

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::InodeId;
-use multicast::Level;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
-use partition_replica::{Error, ErrorClass, FirstStart, Founded, GroupInfo, Node, NodeConfig, Timeouts};
+use multicast::{Founded, Level};
+use partition_replica::{Error, ErrorClass, FirstStart, GroupInfo, Node, NodeConfig, Timeouts};
 
 use crate::client::Client;
 use crate::cluster::{Cluster, GROUPS, wait_until};

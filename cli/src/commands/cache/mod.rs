@@ -9,6 +9,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use cluster::config::topology::{CacheEntry, Topology};
+use cluster::config::{self, Cluster};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::ByteSize;
 use fs_client::Client;
 use indicatif::HumanBytes;
 use metadata::copies::COPIES_LEVEL;
@@ -21,11 +25,9 @@ use super::client::{self, ClientOptions};
 use super::service::{self, Parent};
 use super::{identity, place, topology};
 use crate::args::Globals;
-use crate::config::topology::{CacheEntry, Topology};
-use crate::config::{self, Cluster, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::{Table, green, red, say, say_all};
-use crate::units::ByteSize;
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A smaller cache holds too few blobs to be of use.
@@ -118,10 +120,12 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
     let Some(action) = &args.action else {
         args.parent.bind()?;
-        let name =
-            args.name.as_deref().ok_or_else(|| Failure::new(Exit::Usage, "no cache node is named: give --name"))?;
+        let name = args
+            .name
+            .as_deref()
+            .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "no cache node is named: give --name"))?;
         if args.size.0 < SIZE_MIN.0 {
-            return Err(Failure::new(Exit::Usage, format!("--size must be at least {SIZE_MIN}")));
+            return Err(Failure::new(ErrorKind::InvalidInput, format!("--size must be at least {SIZE_MIN}")));
         }
         let folder = args.dir.clone().unwrap_or_else(|| file.file.with_file_name("cache").join(name));
         return server::run(file, name, (&folder, args.size), args.listen);
@@ -146,18 +150,18 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
 
 async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &CacheEntry, json: bool) -> Result<Exit> {
     let name = &entry.name;
-    net::pki::check_name(name).or_exit(Exit::Usage)?;
+    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
     config::check_address(&entry.address)
-        .map_err(|problem| Failure::new(Exit::Usage, format!("--address: {problem}")))?;
+        .map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--address: {problem}")))?;
     cluster.region(&entry.region)?;
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
-    let ca = ca.or_exit_with(Exit::Config, || "the cluster's authority, which signs the certificate")?;
+    let ca = ca.or_kind_with(ErrorKind::Config, || "the cluster's authority, which signs the certificate")?;
     let (certificate, key) = cluster.identity_files(Role::Node, name);
     let mut is_readmitted = false;
     let add = |next: &mut Topology, level| {
         if level < COPIES_LEVEL {
             return Err(Failure::new(
-                Exit::Exists,
+                ErrorKind::Conflict,
                 format!("cache nodes need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
             ));
         }
@@ -165,19 +169,21 @@ async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &Cac
         let mut names = next.nodes.iter().map(|node| &node.name).chain(next.caches.iter().map(|cache| &cache.name));
         if names.any(|known| known == name) {
             return Err(Failure::new(
-                Exit::Exists,
+                ErrorKind::Conflict,
                 format!("there is a node {name:?} already, or was: choose another name"),
             ));
         }
         if let Some(other) = next.caches.iter().find(|cache| cache.address == entry.address) {
-            return Err(Failure::new(Exit::Exists, format!("--address: {} has it already", other.name)));
+            return Err(Failure::new(ErrorKind::Conflict, format!("--address: {} has it already", other.name)));
         }
         is_readmitted = next.removed_caches.contains(name);
         if is_readmitted {
             identity::readmit(cluster, &ca, name, next)?;
         } else if !certificate.exists() || !key.exists() {
             // The certificate of an earlier attempt is kept: it may have been copied already.
-            ca.issue(Role::Node, name).and_then(|identity| identity.save(&certificate, &key)).or_exit(Exit::Failed)?;
+            ca.issue(Role::Node, name)
+                .and_then(|identity| identity.save(&certificate, &key))
+                .or_kind(ErrorKind::Other)?;
         }
         next.caches.push(entry.clone());
         Ok(())
@@ -199,7 +205,9 @@ async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &Cac
 
 async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Result<Exit> {
     let remove = |next: &mut Topology, _| match next.caches.extract_if(.., |cache| cache.name == name).count() {
-        0 => Err(Failure::new(Exit::Config, format!("there is no cache node {name:?}: see `globalfs cache list`"))),
+        0 => {
+            Err(Failure::new(ErrorKind::Config, format!("there is no cache node {name:?}: see `globalfs cache list`")))
+        }
         _ => Ok(()),
     };
     topology::change(client, file, remove).await?;

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use cluster::config::Cluster;
+use cluster::config::topology::CacheEntry;
 use datastore::{BlobId, BlobRef, SharedCache, Warm};
 use net::{Connection, Endpoint, codec};
 use parking_lot::{Mutex, RwLock};
@@ -16,8 +18,6 @@ use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::protocol::{CACHE_CHANNEL, REPLY_BYTES_MAX, Reply, Request, VERSION};
-use crate::config::Cluster;
-use crate::config::topology::CacheEntry;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that is down is dialled again so often, in the background.

@@ -5,6 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::config::{self, Cluster, denied};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::units::ByteSize;
 use datastore::BlobStore;
 use net::{Endpoint, EndpointConfig, Incoming, Role, codec};
 use parking_lot::Mutex;
@@ -17,11 +22,7 @@ use super::ring::{Asker, Ring};
 use crate::commands::client::{self, ClientOptions};
 use crate::commands::renewal::CertificateWatcher;
 use crate::commands::{service, topology};
-use crate::config::live::LiveConfig;
-use crate::config::topology::Topology;
-use crate::config::{self, Cluster, denied};
-use crate::exit::{Exit, Failure, OrExit, Result};
-use crate::units::ByteSize;
+use crate::exit::Exit;
 
 /// Blobs in memory on their way to mounts, and again to other cache nodes, which must not wait behind mounts that wait
 /// for them.
@@ -57,9 +58,9 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
     let cluster = file.clone().with_topology(&known);
     let Some(entry) = cluster.caches.iter().find(|entry| entry.name == name) else {
         let problem = format!("the cluster does not answer, or has no cache node {name:?}: see `globalfs cache list`");
-        return Err(Failure::new(Exit::Config, problem));
+        return Err(Failure::new(ErrorKind::Config, problem));
     };
-    let listen = listen.map_or_else(|| config::resolve(&entry.address), Ok).or_exit(Exit::Config)?;
+    let listen = listen.map_or_else(|| config::resolve(&entry.address), Ok).or_kind(ErrorKind::Config)?;
     let (region, cache) = (entry.region.clone(), Some((folder.to_owned(), size)));
     let client_options =
         ClientOptions { region: region.clone(), cache, memory: ByteSize(1 << 30), emulated: true, ..asking };
@@ -67,7 +68,7 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
         let mut signals = service::signals()?;
         let (dialling, wan) = client::endpoint(&cluster, &client_options)?;
         let store = client::store_unchecked(&cluster, &client_options, wan)?;
-        let endpoint = Endpoint::bind(EndpointConfig::node(listen, identity)).or_exit(Exit::Exists)?;
+        let endpoint = Endpoint::bind(EndpointConfig::node(listen, identity)).or_kind(ErrorKind::Conflict)?;
         for endpoint in [&endpoint, &dialling] {
             CertificateWatcher::watch(&cluster, Role::Node, name).follow(endpoint.clone())?;
         }
@@ -95,7 +96,7 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
         };
         service::announce(&json!({ "cache": name, "listen": listen, "pid": std::process::id() }));
         let ended = tokio::select! {
-            () = accept => Err(Failure::new(Exit::Failed, "the cache node's socket was closed")),
+            () = accept => Err(Failure::new(ErrorKind::Other, "the cache node's socket was closed")),
             () = topology::follow(live, client, TOPOLOGY_INTERVAL, learn) => Ok(Exit::Failed),
             () = keep_saved(&latest, folder) => Ok(Exit::Failed),
             _ = signals.recv() => Ok(Exit::Done),

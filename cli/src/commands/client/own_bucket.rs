@@ -4,6 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Context;
+use cluster::config::{self, Cluster, place_of};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, Bucket, BucketConfig, ErrorClass, Region};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -11,8 +13,6 @@ use metadata::copies::CopyStatus;
 use tokio::time::timeout;
 
 use super::ClientOptions;
-use crate::config::{self, Cluster, place_of};
-use crate::exit::{Exit, Failure, OrExit, Result};
 
 /// A bucket that takes longer counts as down, where a mount can do without it.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -29,9 +29,9 @@ pub enum OwnBucket {
 
 /// Checks that a region's bucket works and is the region's. Also returns warnings for the user.
 pub async fn open(cluster: &Cluster, region: &config::Region, may_be_full: bool) -> Result<(Bucket, Vec<String>)> {
-    let bucket = super::configure(cluster, region)?.or_exit_with(Exit::Config, || doing(cluster, region))?;
+    let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let mut warnings = Vec::from_iter(compare_with_topology(cluster, region, &bucket).await?);
-    warnings.extend(bucket.inspect(may_be_full).await.or_exit_with(Exit::Config, || doing(cluster, region))?);
+    warnings.extend(bucket.inspect(may_be_full).await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?);
     Ok((bucket, warnings))
 }
 
@@ -83,11 +83,11 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
 
 /// A mirror that shares its source's bucket must mount while that is away, and read what its caches have.
 async fn open_for_mirror(cluster: &Cluster, region: &config::Region) -> Result<OwnBucket> {
-    let bucket = super::configure(cluster, region)?.or_exit_with(Exit::Config, || doing(cluster, region))?;
+    let bucket = super::configure(cluster, region)?.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let warnings = match timeout(PATIENCE, bucket.check_readable()).await {
         Ok(Ok(())) => Vec::new(),
         Ok(Err(error)) if error.class() != ErrorClass::Retry => {
-            return Err(error).or_exit_with(Exit::Config, || doing(cluster, region));
+            return Err(error).or_kind_with(ErrorKind::Config, || doing(cluster, region));
         }
         Ok(Err(error)) => vec![error.to_string()],
         Err(_) => vec![format!("bucket {} has not answered within {PATIENCE:?}; check its server", bucket.url())],
@@ -120,7 +120,7 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
         Ok::<_, datastore::Error>((theirs.stamp().await?, theirs.has_blobs().await?))
     };
     let theirs = timeout(PATIENCE / 2, examine).await.ok().and_then(datastore::Result::ok);
-    let ours = bucket.stamp().await.or_exit_with(Exit::Config, || doing(cluster, region))?;
+    let ours = bucket.stamp().await.or_kind_with(ErrorKind::Config, || doing(cluster, region))?;
     let (file, name) = (cluster.file.display(), &region.name);
     let (here, there) = (describe(&region.bucket), describe(recorded));
     let difference = format!("{file} gives region {name:?} the bucket {here}, but the cluster has {there}");
@@ -130,7 +130,7 @@ async fn compare_with_topology(cluster: &Cluster, region: &config::Region, bucke
         (Some(_), None | Some((None, _) | (_, false))) if bucket.check_readable().await.is_ok() => Ok(Some(format!(
             "{difference}. If these are two buckets, other machines miss what is written here: {remedy}"
         ))),
-        _ => Err(Failure::new(Exit::Config, format!("{difference}, where other machines would look: {remedy}"))),
+        _ => Err(Failure::new(ErrorKind::Config, format!("{difference}, where other machines would look: {remedy}"))),
     }
 }
 

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
+use cluster::config::{self, Cluster, Node};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, ListedObject, Region};
 use futures::StreamExt;
 use futures::future::join_all;
@@ -14,8 +16,6 @@ use tokio::time::{sleep, timeout};
 
 use super::{Deleter, Outcome, STATUS_TIMEOUT, blob_id};
 use crate::commands::{client, node};
-use crate::config::{self, Cluster, Node};
-use crate::exit::{Exit, Failure, OrExit, Result};
 
 /// Objects that are checked in one batch.
 const BATCH: u32 = 256;
@@ -106,7 +106,7 @@ impl Sweep {
         let (mut old, mut looked_at) = (Vec::new(), 0_u32);
         while let Some(listed) = listing.next().await {
             looked_at += 1;
-            match listed.or_exit(Exit::Failed)? {
+            match listed.or_kind(ErrorKind::Other)? {
                 ListedObject::Blob { id, modified, .. } if self.is_old(modified) => old.push(blob_id(id)),
                 ListedObject::Blob { .. } => {}
                 ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
@@ -133,13 +133,13 @@ impl Sweep {
             return Ok(());
         }
         // All blobs of another cluster would look like strays.
-        store.confirm(region).await.or_exit(Exit::Config)?;
+        store.confirm(region).await.or_kind(ErrorKind::Config)?;
         let Outcome { gone, problem, .. } = self.deleter.delete_free(None, &blobs).await?;
         if !gone.is_empty() {
             self.deleter.strays.fetch_add(gone.len() as u64, Ordering::Relaxed);
             tracing::info!(count = gone.len(), "the sweep deleted blobs that were never referenced");
         }
-        problem.map_or(Ok(()), |problem| Err(Failure::new(Exit::Failed, problem)))
+        problem.map_or(Ok(()), |problem| Err(Failure::new(ErrorKind::Other, problem)))
     }
 }
 

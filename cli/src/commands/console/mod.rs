@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::Result;
 use fs_client::Client;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
@@ -12,8 +14,6 @@ use super::client::{self, ClientOptions};
 use super::members::Members;
 use super::renewal::{CertificateWatcher, Stamps};
 use super::{explain, status};
-use crate::config::{Cluster, Node, Region};
-use crate::exit::Result;
 use crate::http::{Identities, Page, Server};
 use crate::output::without_secrets;
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -21,7 +22,7 @@ use tonic::body::Body;
 use self::messages::{Capabilities, Capability, Empty, Enumerated, NodeInfo, PluginInfo};
 use self::volumes::Volumes;
 use super::service;
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 
 const DRIVER: &str = "csi.globalfs.io";
 
@@ -53,7 +54,7 @@ struct Driver {
 pub fn run(args: &CsiArgs) -> Result<Exit> {
     let socket = Path::new(args.endpoint.strip_prefix("unix://").unwrap_or(&args.endpoint));
     if !socket.is_absolute() {
-        return Err(Failure::new(Exit::Usage, "--endpoint must be a socket, such as unix:///csi/csi.sock"));
+        return Err(Failure::new(ErrorKind::InvalidInput, "--endpoint must be a socket, such as unix:///csi/csi.sock"));
     }
     let node_id =
         args.node_id.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
@@ -64,12 +65,12 @@ pub fn run(args: &CsiArgs) -> Result<Exit> {
         if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
             let _ = std::fs::remove_file(socket);
         }
-        let listener =
-            UnixListener::bind(socket).or_exit_with(Exit::Exists, || format!("--endpoint {}", socket.display()))?;
+        let listener = UnixListener::bind(socket)
+            .or_kind_with(ErrorKind::Conflict, || format!("--endpoint {}", socket.display()))?;
         service::announce(&json!({ "csi": DRIVER, "endpoint": args.endpoint, "pid": std::process::id() }));
         loop {
             let (stream, _) = tokio::select! {
-                accepted = listener.accept() => accepted.or_exit(Exit::Failed)?,
+                accepted = listener.accept() => accepted.or_kind(ErrorKind::Other)?,
                 _ = signals.recv() => return Ok(Exit::Done),
             };
             let driver = driver.clone();

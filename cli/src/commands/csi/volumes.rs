@@ -78,7 +78,7 @@ fn capacity(directory: &OwnedFd) -> Result<Option<i64>> {
 
 impl Volumes {
     pub fn new(mount: &Path) -> Volumes {
-        Volumes { mount: mounts::absolute(mount), busy: Mutex::default() }
+        Volumes { mount: cluster::paths::absolute(mount), busy: Mutex::default() }
     }
 
     fn turn(&self, key: &str) -> Result<Turn<'_>> {

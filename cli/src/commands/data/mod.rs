@@ -5,6 +5,9 @@ mod set;
 mod status;
 
 use clap::{Args, Subcommand};
+use cluster::config::{Cluster, Group, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
 use fs_client::{Client, Consistency};
 use metadata::copies::CopyStatus;
 use metadata::op::FsOp;
@@ -14,10 +17,8 @@ use super::client::{self, ClientOptions};
 use super::place::{Target, with_client};
 use super::{service, topology};
 use crate::args::Globals;
-use crate::config::{Cluster, Group, Region};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
-use crate::units::TimeSpan;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -136,7 +137,9 @@ pub fn region_name(cluster: &Cluster, number: u16) -> String {
 async fn set_policy(client: &Client, group: &Group, regions: &[u16]) -> Result {
     let op = FsOp::SetData { home: group.id, regions: regions.to_vec() };
     let outcome = client.update(op).await.map_err(client::client_failure)?;
-    outcome.map(drop).map_err(|error| Failure::new(Exit::Failed, format!("group {} answered {error:?}", group.name)))
+    outcome
+        .map(drop)
+        .map_err(|error| Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name)))
 }
 
 /// Gives the root's policy to a group that has never had one.

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use cluster::config::{Cluster, Region};
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use indicatif::HumanBytes;
 use metadata::types::BlobId;
@@ -12,8 +14,7 @@ use crate::commands::client::{self, ClientOptions};
 use crate::commands::group::operator::Operator;
 use crate::commands::scrub::{Finding, Findings, SHARDS, Scrub};
 use crate::commands::{collect, survey, usage};
-use crate::config::{Cluster, Region};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 
 /// Findings that the text names.
@@ -55,7 +56,7 @@ impl Run<'_> {
             regions.extend(cluster.regions.iter().filter(|region| region.is_in_use()));
         }
         if let Some(why) = collect::pause(cluster).filter(|_| trims) {
-            return Err(Failure::new(Exit::Exists, why));
+            return Err(Failure::new(ErrorKind::Conflict, why));
         }
         let (store, mut all) = (&client::store_unchecked(cluster, client_options, None)?, Vec::new());
         for region in regions {
@@ -66,7 +67,7 @@ impl Run<'_> {
             let done = scrub.run(&mut findings, |_| ()).await;
             scrub.bar.finish_and_clear();
             let problem = match done {
-                Err(failure) if failure.exit == Exit::Exists => return Err(failure),
+                Err(failure) if failure.kind == ErrorKind::Conflict => return Err(failure),
                 done => done.err().map(|failure| failure.message()),
             };
             all.push(Scrubbed { region, findings, problem });
@@ -91,7 +92,7 @@ impl Run<'_> {
             ))
         });
         match stopped.collect::<Vec<_>>().join("; ") {
-            stopped if !stopped.is_empty() => Err(Failure::new(Exit::Partly, stopped)),
+            stopped if !stopped.is_empty() => Err(Failure::new(ErrorKind::Incomplete, stopped)),
             _ if all.iter().any(|one| one.findings.lost + one.findings.damaged + one.findings.unknown > 0) => {
                 Ok(Exit::Problems)
             }

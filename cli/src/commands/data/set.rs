@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
+use cluster::config::{Cluster, Group, Region};
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use metadata::copies::{COPIES_LEVEL, InodePolicy};
 use metadata::types::{Attr, FileKind};
@@ -15,8 +17,7 @@ use super::{copies, region_name, set_policy};
 use crate::commands::members::Members;
 use crate::commands::place::Target;
 use crate::commands::{client, survey};
-use crate::config::{Cluster, Group, Region};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::say;
 
 #[derive(Debug, Args)]
@@ -69,7 +70,10 @@ impl Change {
             return Ok(Change::Replace { regions: numbers(&args.regions)?, sync: args.sync });
         }
         if let Some(both) = args.add.iter().find(|name| args.remove.contains(name)) {
-            return Err(Failure::new(Exit::Usage, format!("region {both} is given with both --add and --remove")));
+            return Err(Failure::new(
+                ErrorKind::InvalidInput,
+                format!("region {both} is given with both --add and --remove"),
+            ));
         }
         Ok(Change::Edit { add: numbers(&args.add)?, remove: numbers(&args.remove)? })
     }
@@ -122,7 +126,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     let of_path = |error| client::path_failure(path, error);
     let attr = client.stat(path).await.map_err(of_path)?;
     if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
-        return Err(Failure::new(Exit::Usage, format!("{path} is neither a directory nor a file")));
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("{path} is neither a directory nor a file")));
     }
     let groups = whole_groups(client, target, &attr).await?;
     let (is_whole, old) = (!groups.is_empty(), client.policy(path).await.map_err(of_path)?);
@@ -132,7 +136,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     for group in cluster.groups.iter().filter(|group| walks || groups.iter().any(|whole| whole.id == group.id)) {
         if client.level(group.id).await.map_err(client::client_failure)? < COPIES_LEVEL {
             let problem = format!("copies need level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
     }
     let concerned: Vec<GroupId> = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
@@ -141,7 +145,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     let buckets = check_sync(client, cluster, &waited, &concerned, sync).await?;
     for region in cluster.regions.iter().filter(|region| change.targets().contains(&region.number)) {
         if !region.is_in_use() {
-            return Err(Failure::new(Exit::Exists, format!("region {} is lost or being removed", region.name)));
+            return Err(Failure::new(ErrorKind::Conflict, format!("region {} is lost or being removed", region.name)));
         }
         // This also stamps a new bucket; replicators write to no other.
         if !args.no_check {
@@ -241,7 +245,7 @@ async fn set_tree(
     bar.finish_and_clear();
     set.map_err(|error| {
         let failure = client::path_failure(path, error);
-        Failure::new(failure.exit, format!("{}; the same command sets the rest", failure.message()))
+        Failure::new(failure.kind, format!("{}; the same command sets the rest", failure.message()))
     })
 }
 
@@ -266,7 +270,7 @@ async fn check_sync(
     let buckets = regions.iter().map(|region| cluster.sharing_bucket(region)).collect::<BTreeSet<_>>().len();
     if usize::from(sync) > buckets {
         return Err(Failure::new(
-            Exit::Usage,
+            ErrorKind::InvalidInput,
             format!("--sync {sync} needs so many buckets, and these regions have {buckets}"),
         ));
     }
@@ -281,7 +285,7 @@ async fn check_sync(
                  `globalfs region follow {region}` first",
                 cluster.group_name(group)
             );
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
     }
     Ok(buckets)

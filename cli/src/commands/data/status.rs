@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
+use cluster::config::{Cluster, Group};
+use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use metadata::copies::{CopyStatus, PendingCopy, Queue};
@@ -17,8 +19,7 @@ use crate::commands::client::{self, ClientOptions};
 use crate::commands::group::operator::Operator;
 use crate::commands::replicator::age;
 use crate::commands::usage;
-use crate::config::{Cluster, Group};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -113,7 +114,7 @@ pub async fn run(
         false => report.show(),
     }
     if !report.problems.is_empty() {
-        return Err(Failure::new(Exit::Unavailable, report.problems.join("; ")));
+        return Err(Failure::new(ErrorKind::Unavailable, report.problems.join("; ")));
     }
     Ok(if report.sum(|row| row.failed) > 0 { Exit::Problems } else { Exit::Done })
 }
@@ -154,7 +155,7 @@ impl Report {
                 for queue in Queue::ALL.into_iter().filter(|queue| backlog.queue(*queue).count > 0) {
                     let answer = client.query(group.id, ReadOp::PendingCopies { direction, queue }).await;
                     let Ok(ReadAnswer::PendingCopies(first)) = answer.map_err(client::client_failure)? else {
-                        return Err(Failure::new(Exit::Failed, "it does not list its pending copies"));
+                        return Err(Failure::new(ErrorKind::Other, "it does not list its pending copies"));
                     };
                     for PendingCopy { task, since, failures: attempts, reason } in first {
                         row.lag_s = row.lag_s.max(age(since).unwrap_or_default().as_secs_f64());

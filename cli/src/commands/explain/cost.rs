@@ -137,8 +137,8 @@ fn shorter(a: &Cost, b: &Cost) -> std::cmp::Ordering {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::config::template::{Plan, render};
-    use crate::config::{Cluster, Limits, Volume};
+    use cluster::config::template::{Plan, render};
+    use cluster::config::{Cluster, Limits, Volume};
     use multicast::{Member, MemberRole, Membership};
 
     fn cluster() -> Cluster {

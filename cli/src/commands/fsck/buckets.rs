@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use cluster::config::Cluster;
+use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
 use futures::StreamExt;
 use metadata::check::ScanFact;
@@ -10,8 +12,6 @@ use metadata::types::BlobId;
 use super::report::BucketSummary;
 use super::scan::Scan;
 use crate::commands::client::{self, ClientOptions};
-use crate::config::Cluster;
-use crate::exit::Result;
 
 /// Lists every region's bucket into `scan`. Returns a message for each bucket that cannot be listed.
 pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut Scan<'_>) -> Result<Vec<String>> {

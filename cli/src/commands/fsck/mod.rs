@@ -9,11 +9,12 @@ mod scan;
 pub mod spill;
 
 use clap::Args;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
 
 use crate::args::Globals;
 use crate::commands::topology;
-use crate::exit::{Exit, Failure, Result};
-use crate::units::TimeSpan;
+use crate::exit::Exit;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -76,5 +77,5 @@ pub fn run(globals: &Globals, args: &FsckArgs) -> Result<Exit> {
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {
-    Failure::new(Exit::Failed, error)
+    Failure::new(ErrorKind::Other, error)
 }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::Duration;
 
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use multicast::ids::GroupId;
 use partition_replica::inspect::{StoppedNode, StoppedReplica};
@@ -13,8 +15,6 @@ use super::report::{Problem, Report};
 use super::scan::Scan;
 use crate::commands::client::ClientOptions;
 use crate::commands::{node, service};
-use crate::config::Cluster;
-use crate::exit::{Exit, Failure, Result};
 
 /// Limit for one page of a bucket's listing.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,13 +33,16 @@ pub fn run(cluster: &Cluster, names: &[String]) -> Result<Report> {
         match StoppedNode::open(config) {
             Ok(stopped) => nodes.push((node.name.as_str(), stopped)),
             Err(error @ partition_replica::Error::Locked { .. }) => {
-                return Err(Failure::new(Exit::Exists, format!("{error}; look at a cluster that runs with --online")));
+                return Err(Failure::new(
+                    ErrorKind::Conflict,
+                    format!("{error}; look at a cluster that runs with --online"),
+                ));
             }
             Err(error) => report.problems.push(Problem::new(format!("node {}: {error}", node.name))),
         }
     }
     if nodes.is_empty() && report.problems.is_empty() {
-        return Err(Failure::new(Exit::Config, "none of the nodes' folders is on this machine"));
+        return Err(Failure::new(ErrorKind::Config, "none of the nodes' folders is on this machine"));
     }
     let mut replicas = Vec::new();
     for (name, stopped) in &mut nodes {

@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use cluster::config::{Cluster, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::{ByteSize, TimeSpan};
 use fs_client::Client;
 use futures::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -23,9 +26,7 @@ use super::{FsckArgs, buckets};
 use crate::commands::client::{self, ClientOptions};
 use crate::commands::collect::{self, Deleter};
 use crate::commands::{place, service};
-use crate::config::{Cluster, Node};
-use crate::exit::{Exit, Failure, Result};
-use crate::units::{ByteSize, TimeSpan};
+use crate::exit::Exit;
 
 const SCANS_MAX: u32 = 5;
 /// Pause between scans.
@@ -71,7 +72,7 @@ impl Check<'_> {
         let (statuses, silent) = self.statuses().await;
         report.missing.extend(silent);
         if statuses.is_empty() {
-            return Err(Failure::new(Exit::Unavailable, "no node answers"));
+            return Err(Failure::new(ErrorKind::Unavailable, "no node answers"));
         }
         let hosted = statuses.values().flat_map(|status| &status.groups).map(|replica| GroupId(replica.group));
         collect::check_known(self.cluster, hosted)?;

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use cluster::config::{Group, Node};
 use indicatif::{ProgressBar, ProgressStyle};
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
@@ -15,7 +16,6 @@ use tokio::time::Instant;
 use super::online::{Check, replicas};
 use super::report::Report;
 use crate::commands::rebuild::LAG_MAX;
-use crate::config::{Group, Node};
 
 /// How long a primary may take to hand over before it is rebuilt.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);

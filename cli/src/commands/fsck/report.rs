@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use cluster::units::ByteSize;
 use metadata::check::{Orphan, Subject};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
@@ -9,7 +10,6 @@ use serde_json::{Value, json};
 
 use crate::exit::Exit;
 use crate::output::{bold, green, red, say, yellow};
-use crate::units::ByteSize;
 
 /// Problems shown on a terminal; JSON has all.
 const SHOWN_MAX: usize = 100;

@@ -2,15 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::config::Cluster;
+use cluster::error::Result;
 use metadata::check::{CrossCheck, ScanFact, Subject, Violation};
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use partition_replica::inspect::StatePosition;
 
+use super::failed;
 use super::report::{BucketSummary, Problem, ScanResult};
-use super::{failed, spill::Spill};
-use crate::config::Cluster;
-use crate::exit::Result;
+use super::spill::Spill;
 
 /// Most inodes whose paths are resolved for the report.
 const PATHS_MAX: usize = 1000;

@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
+use cluster::config::topology::{GroupEntry, Topology};
+use cluster::config::{Cluster, Group, Node};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use partition_replica::status::GroupStatus;
 use serde_json::json;
 use tokio::time::Instant;
@@ -12,9 +15,7 @@ use super::{ChangeOptions, conclude};
 use crate::commands::client::{ClientOptions, client_failure};
 use crate::commands::usage::{self, Location};
 use crate::commands::{data, follow, topology};
-use crate::config::topology::{GroupEntry, Topology};
-use crate::config::{Cluster, Group, Node};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 use crate::output::{say, tell};
 
 /// Running nodes learn of a deleted group within this time.
@@ -46,12 +47,12 @@ pub struct DeleteArgs {
 /// Founds the group on the first node, then adds the others and the learners that regions lack. Resumes if run again
 /// after an interruption.
 pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
-    net::pki::check_name(&args.group).or_exit(Exit::Usage)?;
+    net::pki::check_name(&args.group).or_kind(ErrorKind::InvalidInput)?;
     let nodes = args.on.iter().map(|name| operator.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
     let founder = nodes[0];
     let Some(status) = operator.node_status(founder.id).await else {
         let problem = format!("node {} does not answer, and the group is to begin there", founder.name);
-        return Err(Failure::new(Exit::Unavailable, problem));
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
     let disk = status.disk.filter(|disk| disk != "0");
     let add = |next: &mut Topology, level: multicast::Level| match next
@@ -66,7 +67,7 @@ pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) 
         }
         Some(_) => {
             let problem = format!("there is a group {:?} already, or was: choose another name", args.group);
-            Err(Failure::new(Exit::Exists, problem))
+            Err(Failure::new(ErrorKind::Conflict, problem))
         }
         None => {
             let (name, voters) = (args.group.clone(), vec![founder.name.clone()]);
@@ -113,7 +114,10 @@ pub async fn delete(
 ) -> Result<Exit> {
     let group = operator.cluster.group(&args.group)?;
     if group.id == multicast::ids::GroupId::GLOBAL {
-        return Err(Failure::new(Exit::Usage, "the group global holds the root, and what is common to the cluster"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "the group global holds the root, and what is common to the cluster",
+        ));
     }
     let mark = async |closing: bool, removed: bool| {
         let mark = |next: &mut Topology, _| {
@@ -156,7 +160,7 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
             "{} is placed on group {}: `globalfs place set` moves it to another one; nothing was removed",
             placed.path, group.name
         );
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let usage = usage::scan(operator, client_options, Location::Group(group.id)).await?;
     if usage.count > 0 {
@@ -168,7 +172,7 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
     if unfinished.flat_map(|command| &command.destinations).any(|destination| *destination == group.id.0) {
         let problem =
             format!("group {} takes part in updates that are not finished: try again; nothing was removed", group.name);
-        return Err(Failure::new(Exit::Unavailable, problem));
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     Ok(())
 }

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use cluster::config::Group;
+use cluster::error::Result;
 use multicast::ids::ReplicaId;
 use multicast::{MemberRole, Membership};
 use partition_replica::status::{GroupStatus, NodeStatus};
 use serde_json::{Value, json};
 
 use super::operator::Operator;
-use crate::config::Group;
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 use crate::output::{Table, red, say, say_all, yellow};
 
 /// A member, or a leftover replica of a non-member.

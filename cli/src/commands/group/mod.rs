@@ -7,16 +7,18 @@ pub mod recover;
 mod skip;
 
 use clap::{Args, Subcommand};
+use cluster::config::{Cluster, Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::TimeSpan;
 use multicast::MemberRole;
 use serde_json::json;
 
 use super::client::ClientOptions;
 use super::{place, service, topology};
 use crate::args::Globals;
-use crate::config::{Cluster, Group, Node, find};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::{say, tell};
-use crate::units::TimeSpan;
 use operator::{Operator, TargetRole};
 
 /// Limit for one request to a node.
@@ -185,14 +187,14 @@ async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
     match members.member(node.id).map(|member| member.role) {
         Some(MemberRole::Learner | MemberRole::Joining) => add(operator, change, TargetRole::Voter).await,
         Some(MemberRole::Voter) => {
-            Err(Failure::new(Exit::Exists, format!("{} is a voter of group {} already", node.name, group.name)))
+            Err(Failure::new(ErrorKind::Conflict, format!("{} is a voter of group {} already", node.name, group.name)))
         }
         None => {
             let problem = format!(
                 "{} is no learner of group {}; `globalfs group add-voter` makes a voter of a node that is no member",
                 node.name, group.name
             );
-            Err(Failure::new(Exit::Exists, problem))
+            Err(Failure::new(ErrorKind::Conflict, problem))
         }
     }
 }
@@ -203,18 +205,18 @@ async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> R
     match (members.member(node.id).map(|member| member.role), kind) {
         (Some(MemberRole::Voter), TargetRole::Learner) => {
             let problem = format!("{} is a voter of group {}: see remove-voter", node.name, group.name);
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         (Some(MemberRole::Learner), TargetRole::Voter) => {
             let problem = format!("{} is a learner of group {}: see remove-learner", node.name, group.name);
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         (Some(_), _) => {}
         (None, _) => {
             // An earlier command may have left a replica behind.
             if operator.replica(group.id, node.id).await.is_none() {
                 let problem = format!("{} is no member of group {}", node.name, group.name);
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
         }
     }
@@ -243,7 +245,7 @@ async fn replace(
 ) -> Result<Exit> {
     let (group, old, new) = (cluster.group(group)?, cluster.node(old)?, cluster.node(new)?);
     if old.id == new.id {
-        return Err(Failure::new(Exit::Usage, "a node cannot take its own place"));
+        return Err(Failure::new(ErrorKind::InvalidInput, "a node cannot take its own place"));
     }
     let members = operator.members(group).await?;
     // An interrupted run may have done half of the work.
@@ -252,7 +254,7 @@ async fn replace(
     let has_room_for_one = members.voters().count() + 1 == multicast::membership::VOTERS_MAX;
     let is_begun = known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
     if members.member(old.id).is_none() && !is_begun {
-        return Err(Failure::new(Exit::Exists, format!("{} is no member of group {}", old.name, group.name)));
+        return Err(Failure::new(ErrorKind::Conflict, format!("{} is no member of group {}", old.name, group.name)));
     }
     if options.no_wait && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
         let problem = format!(
@@ -260,7 +262,7 @@ async fn replace(
              and left; nothing was changed",
             group.name, old.name, new.name
         );
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     if options.no_wait {
         if known.is_none_or(|known| !known.is_voter()) {

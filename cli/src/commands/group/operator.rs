@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use cluster::config::{Cluster, Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::units::ByteSize;
 use fs_client::Client;
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
@@ -11,10 +14,7 @@ use partition_replica::status::{GroupStatus, NodeStatus};
 use tokio::time::Instant;
 
 use crate::commands::client::client_failure;
-use crate::config::{Cluster, Group, Node};
-use crate::exit::{Exit, Failure, Result};
 use crate::output::tell;
-use crate::units::ByteSize;
 
 const PAUSE: Duration = Duration::from_millis(200);
 /// A node that does not report its status within this time counts as down.
@@ -106,7 +106,7 @@ impl Operator<'_> {
             if heard.elapsed() >= SILENCE_MAX {
                 // This says nothing about the group itself.
                 let problem = "no node answers: they cannot be reached from here, or none runs; see `globalfs status`";
-                return Err(Failure::new(Exit::Unavailable, problem));
+                return Err(Failure::new(ErrorKind::Unavailable, problem));
             }
             if Instant::now() >= until {
                 let problem = format!(
@@ -114,7 +114,7 @@ impl Operator<'_> {
                      `globalfs group recover --help`",
                     group.name
                 );
-                return Err(Failure::new(Exit::Unavailable, problem));
+                return Err(Failure::new(ErrorKind::Unavailable, problem));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -133,7 +133,7 @@ impl Operator<'_> {
                 Ok(None) if Instant::now() >= until => {
                     let problem =
                         format!("the primary of group {} reports no members: see `globalfs status`", group.name);
-                    return Err(Failure::new(Exit::Unavailable, problem));
+                    return Err(Failure::new(ErrorKind::Unavailable, problem));
                 }
                 _ => tokio::time::sleep(PAUSE).await,
             }
@@ -171,7 +171,7 @@ impl Operator<'_> {
             };
             if Instant::now() >= until {
                 let problem = format!("the members of group {} were not changed: {problem}", group.name);
-                return Err(Failure::new(Exit::Unavailable, problem));
+                return Err(Failure::new(ErrorKind::Unavailable, problem));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -193,12 +193,12 @@ impl Operator<'_> {
     fn refused(&self, group: &Group, change: MemberChange, refusal: &Refusal) -> Failure {
         let (name, group) = (self.name(change.replica()), &group.name);
         let exit = match refusal {
-            Refusal::NotPermitted => Exit::NotPermitted,
-            Refusal::UnknownGroup => Exit::Config,
+            Refusal::NotPermitted => ErrorKind::NotPermitted,
+            Refusal::UnknownGroup => ErrorKind::Config,
             Refusal::Change(ChangeRefused::NoQuorumLeft | ChangeRefused::Silent(_) | ChangeRefused::Lagging { .. })
             | Refusal::Quarantined
-            | Refusal::Failed(_) => Exit::Unavailable,
-            Refusal::Change(_) | Refusal::StillMember | Refusal::Force(_) => Exit::Exists,
+            | Refusal::Failed(_) => ErrorKind::Unavailable,
+            Refusal::Change(_) | Refusal::StillMember | Refusal::Force(_) => ErrorKind::Conflict,
         };
         let problem = match refusal {
             Refusal::Change(ChangeRefused::NoQuorumLeft) => {
@@ -233,25 +233,25 @@ impl Operator<'_> {
         match self.client.operate(node, Operation::Unhost { group: group.id, members }).await {
             Ok(Reply::Operated(Operated::Unhosted)) => Ok(true),
             Ok(Reply::Operated(Operated::Refused(refusal))) => {
-                Err(Failure::new(Exit::Exists, format!("{}: group {}: {refusal}", self.name(node), group.name)))
+                Err(Failure::new(ErrorKind::Conflict, format!("{}: group {}: {refusal}", self.name(node), group.name)))
             }
             Ok(_) | Err(_) => Ok(false),
         }
     }
 
     fn unreachable(&self, node: &Node, error: &fs_client::Error) -> Failure {
-        Failure::new(Exit::Unavailable, format!("node {} does not answer: {error}", node.name))
+        Failure::new(ErrorKind::Unavailable, format!("node {} does not answer: {error}", node.name))
     }
 
     fn not_done(&self, node: &Node, reply: Reply) -> Failure {
         match reply {
             Reply::Operated(Operated::Refused(Refusal::NotPermitted)) => {
-                Failure::new(Exit::NotPermitted, format!("{}: {}", node.name, Refusal::NotPermitted))
+                Failure::new(ErrorKind::NotPermitted, format!("{}: {}", node.name, Refusal::NotPermitted))
             }
             Reply::Operated(Operated::Refused(refusal)) => {
-                Failure::new(Exit::Failed, format!("{}: {refusal}", node.name))
+                Failure::new(ErrorKind::Other, format!("{}: {refusal}", node.name))
             }
-            other => Failure::new(Exit::Failed, format!("{}: an answer of the wrong kind: {other:?}", node.name)),
+            other => Failure::new(ErrorKind::Other, format!("{}: an answer of the wrong kind: {other:?}", node.name)),
         }
     }
 
@@ -265,7 +265,7 @@ impl Operator<'_> {
             (Some((MemberRole::Voter, true)), _) | (Some((MemberRole::Learner, true)), TargetRole::Learner) => {
                 let role = if known.is_some_and(|member| member.is_voter()) { "voter" } else { "learner" };
                 let problem = format!("{} is a {role} of group {} already", node.name, group.name);
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             (Some((MemberRole::Joining, true)), TargetRole::Voter) => return Ok(()),
             (Some((_, false)), _) => MemberChange::Replace { replica, incarnation },
@@ -319,7 +319,7 @@ impl Operator<'_> {
                      how far",
                     node.name, group.name
                 );
-                return Err(Failure::new(Exit::TimedOut, problem));
+                return Err(Failure::new(ErrorKind::TimedOut, problem));
             }
             let progress = progress(&node.name, own.as_ref(), primary.status.committed_index);
             if self.shows_progress && progress != printed {

@@ -4,6 +4,8 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use clap::Args;
+use cluster::config::{Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ForceRefused;
@@ -14,8 +16,7 @@ use tokio::time::Instant;
 
 use super::operator::{Operator, primary_of};
 use crate::commands::client::client_failure;
-use crate::config::{Group, Node};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{say, tell};
 
 pub const HELP: &str = "Examples:
@@ -64,7 +65,7 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
              changed",
             group.name
         );
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     tell!("{warning}");
     confirm(group, args.yes)?;
@@ -89,7 +90,7 @@ pub async fn force(
     keep: &[&Node],
 ) -> Result {
     let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
-    let incarnation = incarnation.map_err(|_| Failure::new(Exit::Failed, "the node names no incarnation"))?;
+    let incarnation = incarnation.map_err(|_| Failure::new(ErrorKind::Other, "the node names no incarnation"))?;
     let force =
         Operation::Force { group: group.id, replica: from.id, incarnation, keep: keep.iter().map(|n| n.id).collect() };
     // A replica counts on its primary for an election timeout after the last message.
@@ -106,9 +107,12 @@ pub async fn force(
     match reply {
         Reply::Operated(Operated::Logged(_)) => {}
         Reply::Operated(Operated::Refused(refusal)) => {
-            return Err(Failure::new(Exit::Exists, format!("group {}: {refusal}; nothing was changed", group.name)));
+            return Err(Failure::new(
+                ErrorKind::Conflict,
+                format!("group {}: {refusal}; nothing was changed", group.name),
+            ));
         }
-        other => return Err(Failure::new(Exit::Failed, format!("an answer of the wrong kind: {other:?}"))),
+        other => return Err(Failure::new(ErrorKind::Other, format!("an answer of the wrong kind: {other:?}"))),
     }
     await_primary(operator, group, from).await
 }
@@ -131,7 +135,7 @@ pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result
                 operator.name(late),
                 group.name
             );
-            return Err(Failure::new(Exit::Unavailable, problem));
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
         tokio::time::sleep(PAUSE).await;
     }
@@ -139,11 +143,11 @@ pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result
 
 fn survivor(group: &Group, from: &Node, statuses: &[(ReplicaId, NodeStatus)]) -> Result<GroupStatus> {
     let Some((_, status)) = statuses.iter().find(|(id, _)| *id == from.id) else {
-        return Err(Failure::new(Exit::Unavailable, format!("node {} does not answer", from.name)));
+        return Err(Failure::new(ErrorKind::Unavailable, format!("node {} does not answer", from.name)));
     };
     let found = status.groups.iter().find(|found| found.group == group.id.0);
     let problem = || format!("{} has no replica of group {}", from.name, group.name);
-    found.cloned().ok_or_else(|| Failure::new(Exit::Exists, problem()))
+    found.cloned().ok_or_else(|| Failure::new(ErrorKind::Conflict, problem()))
 }
 
 fn keep<'a>(
@@ -163,7 +167,7 @@ fn keep<'a>(
                     "{name} is no member of group {}: it can be added once the group goes on; nothing was changed",
                     group.name
                 );
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             keep.push(node);
         }
@@ -231,14 +235,14 @@ pub fn confirm(group: &Group, yes: bool) -> Result {
     }
     if !std::io::stdin().is_terminal() {
         let problem = "nothing was changed: nobody is there to confirm it; give --yes if you mean it";
-        return Err(Failure::new(Exit::Usage, problem));
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let mut stderr = std::io::stderr();
     let _ = write!(stderr, "Type the group's name to go on: ").and_then(|()| stderr.flush());
     let mut typed = String::new();
     std::io::stdin().read_line(&mut typed)?;
     if typed.trim() != group.name {
-        return Err(Failure::new(Exit::Interrupted, "nothing was changed"));
+        return Err(Failure::new(ErrorKind::Interrupted, "nothing was changed"));
     }
     Ok(())
 }
@@ -252,7 +256,7 @@ async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> R
         tokio::time::sleep(PAUSE).await;
     }
     let problem = format!("group {} was told to go on from {}, but has no primary yet", group.name, from.name);
-    Err(Failure::new(Exit::Unavailable, problem))
+    Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
 #[cfg(test)]

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
+use cluster::config::Group;
+use cluster::error::{ErrorKind, Failure, Result};
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ids::{LogIndex, ReplicaId};
@@ -13,8 +15,7 @@ use tokio::time::Instant;
 
 use super::operator::Operator;
 use super::recover::{complete_statuses, confirm, log_end};
-use crate::config::Group;
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{say, tell};
 
 pub const HELP: &str = "Examples:
@@ -83,7 +84,7 @@ async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<Opti
             let (node, ..) = candidate(operator, group, &replicas, entry)?;
             match operator.client.operate(node, Operation::Skip { group: group.id, index: LogIndex(entry) }).await {
                 Ok(Reply::Operated(Operated::Refused(refusal @ Refusal::NotPermitted))) => {
-                    return Err(Failure::new(Exit::NotPermitted, refusal.to_string()));
+                    return Err(Failure::new(ErrorKind::NotPermitted, refusal.to_string()));
                 }
                 Ok(Reply::Operated(Operated::Refused(why))) => obstacle = format!("{}: {why}", operator.name(node)),
                 Err(error) => obstacle = format!("{}: {error}", operator.name(node)),
@@ -93,13 +94,13 @@ async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<Opti
         tokio::time::sleep(PAUSE).await;
     }
     let problem = format!("group {} has not gone past entry {entry}: {obstacle}; then repeat this command", group.name);
-    Err(Failure::new(Exit::Unavailable, problem))
+    Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
 async fn replicas(operator: &Operator<'_>, group: &Group) -> Result<Replicas> {
     let statuses = complete_statuses(operator, group).await?;
     if statuses.is_empty() {
-        return Err(Failure::new(Exit::Unavailable, "no node answers: see `globalfs status`"));
+        return Err(Failure::new(ErrorKind::Unavailable, "no node answers: see `globalfs status`"));
     }
     let replicas =
         statuses.into_iter().flat_map(|(node, status)| status.groups.into_iter().map(move |one| (node, one)));
@@ -125,7 +126,7 @@ fn candidate<'a>(
     entry: u64,
 ) -> Result<(ReplicaId, &'a GroupStatus, &'a HaltStatus)> {
     let name = &group.name;
-    let refuse = |problem: String| Err(Failure::new(Exit::Exists, format!("{problem}; nothing was changed")));
+    let refuse = |problem: String| Err(Failure::new(ErrorKind::Conflict, format!("{problem}; nothing was changed")));
     let Some(voter) = halted_voter(replicas, entry) else {
         return refuse(format!("no voter of group {name} is halted at entry {entry}: see `globalfs status`"));
     };

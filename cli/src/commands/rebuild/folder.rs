@@ -8,15 +8,15 @@
 //! 3. The phase file is removed. The moved files remain for inspection.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
+use cluster::error::{ErrorKind, Failure, Result};
 use serde::{Deserialize, Serialize};
 
 use super::MARKER;
-use crate::exit::{Exit, Failure, Result};
 
 /// Name of the phase file.
 const NAME: &str = "anew";
@@ -40,7 +40,7 @@ pub fn phase(data: &Path) -> Result<Option<Phase>> {
     let path = data.join(NAME);
     let text = match fs::read(&path) {
         Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(Failure::from(anyhow::Error::from(error).context(path.display().to_string()))),
     };
     let phase: Option<Phase> = serde_json::from_slice(&text).ok();
@@ -51,7 +51,7 @@ pub fn phase(data: &Path) -> Result<Option<Phase>> {
     phase.filter(is_sane).map(Some).ok_or_else(|| {
         let problem = "this file says how far the node has come that begins anew; it is damaged. Start the node \
                        with an empty folder and --initialise";
-        Failure::new(Exit::Problems, format!("{}: {problem}", path.display()))
+        Failure::new(ErrorKind::Damaged, format!("{}: {problem}", path.display()))
     })
 }
 
@@ -185,7 +185,7 @@ mod tests {
         let folder = folder(&MOVED);
         for text in ["", "\"old_disk\"", "{\"set_aside\":\"../x\"}", "{\"set_aside\":\"damaged-1/../..\"}", "\0\0"] {
             fs::write(folder.path().join(NAME), text).unwrap();
-            assert_eq!(phase(folder.path()).unwrap_err().exit, Exit::Problems, "{text}");
+            assert_eq!(phase(folder.path()).unwrap_err().kind, ErrorKind::Damaged, "{text}");
         }
     }
 }

@@ -17,6 +17,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use cluster::config::{Cluster, Node};
+use cluster::error::{ErrorKind, Failure, Result};
 use metadata::check::ScanFact;
 use partition_replica::inspect::StoppedNode;
 use partition_replica::status::GroupStatus;
@@ -24,12 +26,12 @@ use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock
 use tokio::runtime::Runtime;
 
 use super::place;
-use crate::config::{Cluster, Node};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::tell;
 use folder::Phase;
-pub use rejoin::{LAG_MAX, Rejoin};
 use rejoin::{PeerReport, ask, replicas};
+
+pub use rejoin::{LAG_MAX, Rejoin};
 
 /// The file in which a running node records that its state is damaged, and how.
 const MARKER: &str = "damaged";
@@ -127,11 +129,11 @@ fn discard_state(
     // Hold the lock until the folder is empty: another process would decide the same, and discard the new replicas.
     let _lock = FolderLock::take(data).map_err(start_failure)?;
     if folder::phase(data)? != phase {
-        return Err(Failure::new(Exit::Exists, "another process has begun the node anew"));
+        return Err(Failure::new(ErrorKind::Conflict, "another process has begun the node anew"));
     }
     runtime.block_on(wait_until_dispensable(cluster, me, config)).map_err(|why| {
         let what = format!("{problem}. The node does not begin anew by itself: {why}");
-        Failure::new(Exit::Problems, what)
+        Failure::new(ErrorKind::Damaged, what)
     })?;
     let into = folder::begin_set_aside(data)?;
     let aside = folder::set_aside(data, &into)?;
@@ -163,13 +165,13 @@ fn is_damage(error: &Error) -> bool {
 
 /// Maps a node's start error to its exit code.
 pub fn start_failure(error: Error) -> Failure {
-    let exit = match error.class() {
-        ErrorClass::Caller => Exit::Config,
-        ErrorClass::Retry => Exit::Exists,
-        ErrorClass::Corrupt => Exit::Problems,
-        ErrorClass::Fatal => Exit::Failed,
+    let kind = match error.class() {
+        ErrorClass::Caller => ErrorKind::Config,
+        ErrorClass::Retry => ErrorKind::Conflict,
+        ErrorClass::Corrupt => ErrorKind::Damaged,
+        ErrorClass::Fatal => ErrorKind::Other,
     };
-    Failure { exit, error: error.into() }
+    Failure { kind, error: error.into() }
 }
 
 /// Waits until each of the node's groups works without it. On timeout, returns the obstacle.

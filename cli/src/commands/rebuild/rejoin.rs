@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use cluster::config::{Cluster, Node};
+use cluster::error::Result;
 use fs_client::Client;
 use metadata::operate::Directory;
 use multicast::Membership;
@@ -15,8 +17,7 @@ use tokio::runtime::Handle;
 use super::folder;
 use crate::commands::client::ClientOptions;
 use crate::commands::place;
-use crate::config::{Cluster, Node};
-use crate::exit::{Exit, Result};
+use crate::exit::Exit;
 use crate::output::tell;
 
 /// Limit for one node's answer.

@@ -6,6 +6,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::config::topology::{KnownLog, Lost, Topology};
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use fs_client::Errno;
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::outcome::OpError;
@@ -23,9 +26,7 @@ use crate::commands::fsck::spill::Spill;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover::log_end;
 use crate::commands::{follow, survey, topology};
-use crate::config::topology::{KnownLog, Lost, Topology};
-use crate::config::{Cluster, Node, Region};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 use crate::output::{escaped, say, tell};
 
 #[derive(Debug, Args)]
@@ -68,7 +69,7 @@ pub async fn run(
     let lost = region
         .lost
         .as_ref()
-        .ok_or_else(|| Failure::new(Exit::Exists, format!("region {} was not given up", region.name)))?;
+        .ok_or_else(|| Failure::new(ErrorKind::Conflict, format!("region {} was not given up", region.name)))?;
     let (standings, members) = replicas(operator, region).await?;
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = client::store_unchecked(cluster, client_options, None)?;
@@ -136,9 +137,9 @@ pub async fn run(
             }
             (_, Some(_)) => format!("{unsaved} files are not saved, so nothing was changed: --discard gives them up"),
         };
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
-    unfinished.map_or(Ok(Exit::Done), |problem| Err(Failure::new(Exit::Partly, problem)))
+    unfinished.map_or(Ok(Exit::Done), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
 }
 
 /// The old replica with the newest state, unless the survivor had all of that.
@@ -175,7 +176,7 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
     for node in operator.cluster.nodes.iter().filter(|node| node.region == region.name) {
         if operator.node_status(node.id).await.is_none() {
             let problem = format!("{0} does not answer: start it, or run `globalfs node remove {0} --lost`", node.name);
-            return Err(Failure::new(Exit::Unavailable, problem));
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
     }
     let (mut standings, mut all) = (risk::standings(operator, region).await, Vec::new());
@@ -188,7 +189,7 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
                 "{} may still take updates of group {}: connect it to the others, and try again",
                 node.name, group.name
             );
-            return Err(Failure::new(Exit::Unavailable, problem));
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
         }
         all.push(members);
     }
@@ -236,7 +237,7 @@ async fn changed(
         let is_known = present(operator, &inode.attr).await?.is_some_and(|now| state(&now) == state(&inode.attr));
         new.extend((!is_known).then_some(*ino));
     }
-    let mut paths = names.all_paths(&new).or_exit(Exit::Failed)?;
+    let mut paths = names.all_paths(&new).or_kind(ErrorKind::Other)?;
     let named = |(ino, inode): (InodeId, Changed)| {
         let path = paths.remove(&ino).and_then(|all| all.into_iter().min());
         (path.unwrap_or_else(|| format!("/inode-{ino}").into()), inode)
@@ -283,7 +284,7 @@ async fn rejoin<'a>(
         for (node, _) in inside {
             if !operator.unhost(group, node.id, members.clone()).await? {
                 return Err(Failure::new(
-                    Exit::Unavailable,
+                    ErrorKind::Unavailable,
                     format!("{} does not answer: run the command again", node.name),
                 ));
             }

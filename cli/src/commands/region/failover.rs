@@ -6,6 +6,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cluster::config::topology::{KnownLog, Topology};
+use cluster::config::{Cluster, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BlobStore;
 use futures::StreamExt;
 use metadata::copies::{COPIES_LEVEL, StoredBlob};
@@ -19,9 +22,7 @@ use crate::commands::collect::blob_ref;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover;
 use crate::commands::{survey, topology};
-use crate::config::topology::{KnownLog, Topology};
-use crate::config::{Cluster, Region};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
 use crate::output::{say, tell};
 
 const COPIES_AT_ONCE: usize = 16;
@@ -84,7 +85,7 @@ pub async fn run(
     let list = args.list.clone().unwrap_or_else(|| format!("failover-{}.json", region.name).into());
     let keep = |document: &serde_json::Value| {
         std::fs::write(&list, format!("{document:#}\n"))
-            .or_exit_with(Exit::Failed, || format!("--list {}", list.display()))
+            .or_kind_with(ErrorKind::Other, || format!("--list {}", list.display()))
     };
     keep(&plan)?;
     let store = client::store_unchecked(cluster, client_options, None)?;
@@ -164,7 +165,10 @@ fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Resul
             .or_else(|| cluster.regions.iter().find(|other| other.number != lost.number)),
     };
     found.ok_or_else(|| {
-        Failure::new(Exit::Usage, format!("name another region than {}, with a bucket of its own", lost.name))
+        Failure::new(
+            ErrorKind::InvalidInput,
+            format!("name another region than {}, with a bucket of its own", lost.name),
+        )
     })
 }
 
@@ -181,7 +185,7 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
         let Some((node, best)) = outside.first() else {
             if group.id == GroupId::GLOBAL {
                 return refuse(
-                    Exit::Unavailable,
+                    ErrorKind::Unavailable,
                     format!("no replica of group {name} answers outside {}", region.name),
                 );
             }
@@ -189,24 +193,30 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
         };
         if let Some((busy, _)) = outside.iter().find(|(_, replica)| replica.role == "late") {
             return refuse(
-                Exit::Unavailable,
+                ErrorKind::Unavailable,
                 format!("{} does not say how long its log of group {name} is: try again", busy.name),
             );
         }
         if group.id == GroupId::GLOBAL && *has_quorum && !goes_on {
             let remedy = "start them, or run `globalfs group recover` if they are lost too";
-            return refuse(Exit::Unavailable, format!("group {name} needs voters elsewhere that are down: {remedy}"));
+            return refuse(
+                ErrorKind::Unavailable,
+                format!("group {name} needs voters elsewhere that are down: {remedy}"),
+            );
         }
         if best.level < COPIES_LEVEL.0 {
             return refuse(
-                Exit::Exists,
+                ErrorKind::Conflict,
                 format!("a failover needs level {COPIES_LEVEL}: use `globalfs group recover`"),
             );
         }
         if hears_lost_primary(standing) {
             let remedy =
                 "if it has just failed, try again; else `globalfs node drain` moves its replicas without any loss";
-            return refuse(Exit::Exists, format!("{} still hears the primary of group {name}: {remedy}", node.name));
+            return refuse(
+                ErrorKind::Conflict,
+                format!("{} still hears the primary of group {name}: {remedy}", node.name),
+            );
         }
     }
     Ok(())
@@ -219,7 +229,7 @@ async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<S
     let unfenced: Vec<String> = raised.into_iter().filter_map(|raised| Some(raised.err()?.to_string())).collect();
     if unfenced.len() == cluster.regions.len() {
         let problem = format!("no bucket can be written from here, so nothing was changed: {}", unfenced.join("; "));
-        return Err(Failure::new(Exit::Unavailable, problem));
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     Ok(unfenced)
 }

@@ -10,7 +10,11 @@ mod set;
 use std::path::Path;
 use std::time::Duration;
 
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use cluster::config::topology::{BucketHistory, RegionEntry, Topology, portable};
+use cluster::config::{self, Access, Cluster, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BucketConfig;
 use metadata::copies::COPIES_LEVEL;
 use multicast::Level;
@@ -20,9 +24,8 @@ use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
 use super::{follow, place, service, topology};
 use crate::args::Globals;
-use crate::config::topology::{BucketHistory, RegionEntry, Topology, portable};
-use crate::config::{self, Access, Cluster, Region, find};
-use crate::exit::{Exit, Failure, OrExit, Result};
+use crate::exit::Exit;
+use crate::find;
 use crate::output::{Table, say, say_all, tell};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +79,7 @@ their learners.")]
         #[arg(long, value_name = "REGION", conflicts_with = "bucket")]
         bucket_of: Option<String>,
         /// What the region's mounts may do
-        #[arg(long, value_enum, default_value_t)]
+        #[arg(long, value_parser = access_parser(), default_value = "write")]
         access: Access,
         /// Skip the bucket check, for example if this machine cannot reach the bucket
         #[arg(long)]
@@ -226,7 +229,7 @@ fn chosen_bucket(cluster: &Cluster, bucket: Option<&str>, other: Option<&str>) -
         return Ok(cluster.region(other)?.bucket.clone());
     }
     let located = config::located(base(cluster), config::bucket_option(bucket.unwrap_or_default())?);
-    located.map_err(|problem| Failure::new(Exit::Usage, format!("--bucket: {problem}")))
+    located.map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}")))
 }
 
 /// The folder from which relative paths count.
@@ -306,7 +309,7 @@ async fn add(
     is_checked: bool,
     json: bool,
 ) -> Result<Exit> {
-    net::pki::check_name(name).or_exit(Exit::Usage)?;
+    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
     let known = cluster.regions.iter().chain(&cluster.removed_regions);
     let number = known.clone().map(|region| region.number + 1).max().unwrap_or(0);
     if let Some(taken) = known.clone().find(|region| region.name == name) {
@@ -316,7 +319,7 @@ async fn add(
                 format!("there is a region {name:?} already; `globalfs region set {name} --bucket` changes its bucket")
             }
         };
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let region = Region {
         name: name.to_owned(),
@@ -346,14 +349,14 @@ async fn add(
         check_access(access, level)?;
         // The bucket is already marked with this region number.
         if next.regions.len() != usize::from(number) {
-            return Err(Failure::new(Exit::Exists, "other regions were added meanwhile: try again"));
+            return Err(Failure::new(ErrorKind::Conflict, "other regions were added meanwhile: try again"));
         }
         next.regions.push(entry.clone());
         Ok(())
     };
     topology::change(client, file, add).await?;
     if let Some(emulated) = cluster.wan.as_deref().filter(|emulated| emulated.exists()) {
-        net::wan::update_file(emulated, |matrix| matrix.include(&[name.to_owned()])).or_exit(Exit::Partly)?;
+        net::wan::update_file(emulated, |matrix| matrix.include(&[name.to_owned()])).or_kind(ErrorKind::Incomplete)?;
     }
     match json {
         true => say!(
@@ -375,10 +378,16 @@ async fn add(
 }
 
 /// Older nodes would let a mirror write.
+fn access_parser() -> impl TypedValueParser<Value = Access> {
+    let read = PossibleValue::new("read").help("Only read: the region is a read-only mirror");
+    PossibleValuesParser::new([read, PossibleValue::new("write").help("Read and write")])
+        .map(|word| if word == "read" { Access::Read } else { Access::Write })
+}
+
 fn check_access(access: Access, level: Level) -> Result {
     if access == Access::Read && level < COPIES_LEVEL {
         return Err(Failure::new(
-            Exit::Exists,
+            ErrorKind::Conflict,
             format!("mirrors need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
         ));
     }

@@ -1,5 +1,8 @@
 //! `globalfs region remove`: takes a region out of the cluster, provided that no file needs it.
 
+use cluster::config::Cluster;
+use cluster::config::topology::Topology;
+use cluster::error::{ErrorKind, Failure, Result};
 use metadata::copies::COPIES_LEVEL;
 use multicast::ids::GroupId;
 use serde_json::json;
@@ -9,9 +12,7 @@ use crate::commands::client::{self, ClientOptions};
 use crate::commands::group::operator::Operator;
 use crate::commands::usage::{self, Location, Usage};
 use crate::commands::{data, topology};
-use crate::config::Cluster;
-use crate::config::topology::Topology;
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{say, tell};
 
 pub async fn run(
@@ -26,10 +27,10 @@ pub async fn run(
         operator.cluster.nodes.iter().filter(|node| node.region == name).map(|node| &*node.name).collect();
     if !nodes.is_empty() {
         let problem = format!("region {name} has the nodes {}: drain and remove them first", nodes.join(", "));
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     if operator.cluster.regions.len() == 1 {
-        return Err(Failure::new(Exit::Exists, format!("{name} is the cluster's last region")));
+        return Err(Failure::new(ErrorKind::Conflict, format!("{name} is the cluster's last region")));
     }
     let host = operator.cluster.host_of_bucket(region);
     let is_needed = async || {
@@ -37,7 +38,7 @@ pub async fn run(
         let leave_out = format!("leave it out with `globalfs data set PATH --remove {name}`");
         if !groups.is_empty() {
             let problem = format!("region {name} keeps copies for the groups {groups}: {leave_out}");
-            return Err(Failure::new(Exit::Exists, problem));
+            return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
         // With copies, other regions may have its blobs, and it may have the last copy of theirs.
@@ -54,7 +55,7 @@ pub async fn run(
             // A bucket that could not be listed may have the copies, so nobody must be told to delete anything.
             if let Some(problem) = risk.problems.first().filter(|_| count > 0) {
                 let problem = format!("{count} files may need region {name}, but {problem}; nothing was removed");
-                return Err(Failure::new(Exit::Exists, problem));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
             }
         }
         let remedy = match host.lost {

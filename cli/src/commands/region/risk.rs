@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::config::{Group, Node, Region};
+use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::{BlobStore, ListedObject};
 use futures::TryStreamExt;
 use metadata::check::{CrossCheck, ScanFact};
@@ -19,8 +21,6 @@ use crate::commands::fsck::spill::Spill;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover::log_end;
 use crate::commands::{replicator, survey};
-use crate::config::{Group, Node, Region};
-use crate::exit::{Exit, OrExit, Result};
 use crate::output::{Table, escaped, say, tell};
 
 /// A group's replicas on both sides of a region's border, of those that answer.
@@ -194,7 +194,7 @@ async fn assess_with<'a>(
     bar.finish_and_clear();
     inodes.extend(blobs.values().flat_map(|(_, files)| files));
     let mut paths_of = |inodes| -> Result<BTreeSet<String>> {
-        Ok(names.all_paths(inodes).or_exit(Exit::Failed)?.values().flatten().map(|path| escaped(path)).collect())
+        Ok(names.all_paths(inodes).or_kind(ErrorKind::Other)?.values().flatten().map(|path| escaped(path)).collect())
     };
     let (paths, policies) = (paths_of(&inodes)?, paths_of(&policies)?);
     let is_top = |path: &&String| {

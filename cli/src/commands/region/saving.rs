@@ -3,20 +3,20 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
+use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::BlobStore;
 use metadata::rows::Source;
 use metadata::types::Attr;
 use tempfile::NamedTempFile;
 
 use crate::commands::collect::blob_ref;
-use crate::exit::{Exit, OrExit, Result};
 
 const PRIVATE: u32 = 0o700;
 
@@ -43,7 +43,7 @@ impl<'a> Folder<'a> {
             }
             File::open(path.join(".."))?.sync_all()
         };
-        open().or_exit_with(Exit::Usage, || format!("--save {}", path.display()))?;
+        open().or_kind_with(ErrorKind::InvalidInput, || format!("--save {}", path.display()))?;
         Ok(Folder { path, store })
     }
 
@@ -61,7 +61,7 @@ impl<'a> Folder<'a> {
         self.fill(unfinished.as_file(), inode).await?;
         // This file system may refuse the name, and an earlier attempt may have saved other contents under it.
         let own = self.create_parents(path, directory).await.ok().map(|()| self.place_of(path));
-        let mut refusal = io::Error::from(ErrorKind::AlreadyExists);
+        let mut refusal = io::Error::from(io::ErrorKind::AlreadyExists);
         for place in own.into_iter().chain([self.path.join(format!("inode-{}", inode.attr.ino))]) {
             if let Err(refused) = unfinished.persist_noclobber(&place) {
                 (unfinished, refusal) = (refused.file, refused.error);

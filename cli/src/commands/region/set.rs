@@ -6,6 +6,9 @@
 use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args};
+use cluster::config::topology::{Topology, portable};
+use cluster::config::{Access, Cluster, Region, located, place_of};
+use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{BlobStore, Bucket, BucketConfig};
 use metadata::types::BlobId;
 use multicast::Level;
@@ -18,9 +21,7 @@ use crate::commands::group::operator::Operator;
 use crate::commands::scrub::{Findings, Scrub};
 use crate::commands::usage::{self, Location};
 use crate::commands::{survey, topology};
-use crate::config::topology::{Topology, portable};
-use crate::config::{Access, Cluster, Region, located, place_of};
-use crate::exit::{Exit, Failure, Result};
+use crate::exit::Exit;
 use crate::output::{plain, say, tell};
 
 /// Older nodes would go on using the old bucket.
@@ -32,7 +33,7 @@ pub struct SetArgs {
     /// The region
     region: String,
     /// What its mounts may do
-    #[arg(long, value_enum)]
+    #[arg(long, value_parser = super::access_parser())]
     access: Option<Access>,
     /// Its new bucket, as for `region add`
     #[arg(long, value_name = "URL|TABLE")]
@@ -72,7 +73,7 @@ async fn set_access(
     if file.region(name).is_ok_and(|own| own.access.is_some_and(|own| own != access)) {
         let problem =
             format!("{} sets `access` of {name}: change it there, and run `globalfs place apply`", file.file.display());
-        return Err(Failure::new(Exit::Config, problem));
+        return Err(Failure::new(ErrorKind::Config, problem));
     }
     let set = |next: &mut Topology, level| {
         next.regions.iter_mut().filter(|known| known.name == *name).for_each(|known| known.access = access);
@@ -100,10 +101,10 @@ async fn set_bucket(
     if client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? < REPLACEMENT_LEVEL {
         let problem =
             format!("a change of bucket needs level {REPLACEMENT_LEVEL}: run `globalfs upgrade finish` first");
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     if !region.is_in_use() {
-        return Err(Failure::new(Exit::Exists, format!("region {name} is given up or being removed")));
+        return Err(Failure::new(ErrorKind::Conflict, format!("region {name} is given up or being removed")));
     }
     let bucket = chosen_bucket(cluster, args.bucket.as_deref(), args.bucket_of.as_deref())?;
     let moving = moving_with(cluster, region);
@@ -114,7 +115,7 @@ async fn set_bucket(
     };
     if is_borrowed && args.bucket.is_some() && !region.history.is_borrowed {
         let problem = format!("{} is another region's bucket: to share it, use --bucket-of", shown(&bucket));
-        return Err(Failure::new(Exit::Exists, problem));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let mut planned = cluster.clone();
     for other in planned.regions.iter_mut().filter(|other| is_moving(&other.name)) {
@@ -127,7 +128,10 @@ async fn set_bucket(
     let mut copied = BTreeSet::new();
     let left = copy_sole_blobs(operator, client_options, (&store, region), &mut copied).await?;
     if let Some(problem) = left.filter(|_| !args.force) {
-        return Err(Failure::new(Exit::Exists, format!("{problem}; nothing was changed, and --force gives them up")));
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("{problem}; nothing was changed, and --force gives them up"),
+        ));
     }
     let stored = portable(base(file), &bucket);
     let switch = |next: &mut Topology, _| {
@@ -145,11 +149,14 @@ async fn set_bucket(
     let finish = async {
         let left = copy_sole_blobs(operator, client_options, (&store, region), &mut copied).await?;
         let requested = request_copies(&Operator { cluster: &planned, ..*operator }, client_options, &moving).await?;
-        left.map_or(Ok(requested), |problem| Err(Failure::new(Exit::Partly, problem)))
+        left.map_or(Ok(requested), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
     };
     let requested = finish.await.map_err(|failure| {
         let problem = failure.message();
-        Failure::new(Exit::Partly, format!("{name} has its new bucket, but {problem}; the same command tries again"))
+        Failure::new(
+            ErrorKind::Incomplete,
+            format!("{name} has its new bucket, but {problem}; the same command tries again"),
+        )
     })?;
     let names: Vec<&str> = moving.iter().map(|region| region.name.as_str()).collect();
     if args.json {
@@ -205,7 +212,7 @@ async fn copy_sole_blobs(
     let mut risk = risk::assess_departure(operator, client_options, region).await?;
     if let Some(silent) = risk.standings.iter().find(|one| one.outside.is_empty() && one.inside.is_empty()) {
         let problem = format!("no replica of group {} answers, so its files are unknown", silent.group.name);
-        return Err(Failure::new(Exit::Unavailable, problem));
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     risk.blobs.retain(|blob| !copied.contains(&blob.id));
     let (done, failure) = failover::rescue(store, &risk.blobs, region, operator.shows_progress).await;

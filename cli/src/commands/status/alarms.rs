@@ -1,10 +1,10 @@
 //! What is wrong with a cluster, and what to do about it.
 
+use cluster::config::Cluster;
 use serde::Serialize;
 
 use super::{GroupView, NodeReport, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
 use crate::commands::data::region_name;
-use crate::config::Cluster;
 
 /// A multi-group command that has waited for so long is worth a look.
 const WAIT_MS_MAX: u64 = 10_000;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use cluster::units::TimeSpan;
 use multicast::node_clocks::SKEW_MS_MAX;
 
 use super::{GroupView, NodeReport};
 use crate::metrics::{Sample, put};
-use crate::units::TimeSpan;
 
 /// Each node may be ahead by the tolerated skew, so a group's time is wrong only well beyond that.
 const GROUP_AHEAD_MS_MAX: u64 = 3 * SKEW_MS_MAX;

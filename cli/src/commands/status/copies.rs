@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cluster::config::Cluster;
 use indicatif::HumanBytes;
 use metadata::types::{BlobId, TimeNs};
 use partition_replica::status::{MissingCopies, ScrubStatus};
@@ -10,7 +11,6 @@ use partition_replica::status::{MissingCopies, ScrubStatus};
 use super::{GroupView, NodeReport};
 use crate::commands::data::region_name;
 use crate::commands::replicator;
-use crate::config::Cluster;
 use crate::output::{red, yellow};
 
 /// Each group's name with what one region lacks of it. Nothing is copied to a removed region.

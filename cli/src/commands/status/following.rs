@@ -1,10 +1,10 @@
 //! The regions that are to have a replica of every group, and the replicas that they lack.
 
+use cluster::config::{Cluster, Group, Region};
 use serde_json::{Value, json};
 
 use super::GroupView;
 use crate::commands::follow;
-use crate::config::{Cluster, Group, Region};
 use crate::output::yellow;
 
 /// Names the following regions, and warns of each one that lacks a replica.

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use cluster::config::Cluster;
 use serde_json::{Value, json};
 
 use super::{GroupView, NodeReport};
-use crate::config::Cluster;
 use crate::output::{red, yellow};
 
 /// Shorter lags are not worth a line.

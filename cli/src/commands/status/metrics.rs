@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use cluster::config::Cluster;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, MissingCopies, NodeStatus, ScrubStatus};
 
 use super::{GroupView, NodeReport, clocks, copies, halts, lag};
 use crate::commands::data::region_name;
-use crate::config::Cluster;
 use crate::metrics::{Sample, labels, put, put_histogram};
 
 /// Renders all metrics.

@@ -1,10 +1,10 @@
 //! Groups with a single voter: they stop with its node, and lose their newest updates with its disk.
 
+use cluster::config::{Cluster, Group, Region};
 use multicast::ids::GroupId;
 
 use super::GroupView;
 use super::alarms::Alarm;
-use crate::config::{Cluster, Group, Region};
 use crate::output::{red, yellow};
 
 const ACTION: &str = "Give them three with `globalfs group add-voter`.";
@@ -57,8 +57,8 @@ mod tests {
 
     use super::*;
     use crate::commands::init;
-    use crate::config::template;
-    use crate::config::topology::Lost;
+    use cluster::config::template;
+    use cluster::config::topology::Lost;
 
     fn cluster(nodes_per_region: u16) -> Cluster {
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into(), "ap".into()], nodes_per_region).unwrap();

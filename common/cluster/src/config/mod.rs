@@ -4,7 +4,6 @@ mod check;
 pub mod denied;
 mod error;
 mod file;
-pub mod find;
 pub mod live;
 pub mod template;
 #[cfg(test)]
@@ -21,17 +20,16 @@ use std::time::Duration;
 
 use anyhow::Context;
 use datastore::{BucketConfig, Owner};
+use multicast::Founded;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::{Identity, PeerName, Role, Trust};
-use partition_replica::Founded;
+
+use crate::error::{ErrorKind, Failure, OrKind, Result};
+use crate::hint;
+use crate::units::ByteSize;
 
 pub use check::{check_address, located};
 pub use error::ConfigError;
-
-use crate::exit::{Exit, Failure, OrExit, Result};
-use crate::hint;
-use crate::output::tell;
-use crate::units::ByteSize;
 
 /// Longest `cluster.toml` that is read: a wrong path must not read a disk image.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -110,7 +108,7 @@ pub fn place_of(bucket: &BucketConfig) -> (String, Option<String>) {
 }
 
 /// What a region's mounts may do.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
     /// Only read: the region is a read-only mirror
@@ -255,17 +253,17 @@ impl Cluster {
     /// Reads and checks a file.
     pub fn load(path: &Path) -> Result<Cluster> {
         let shown = path.display().to_string();
-        let mut file = fs::canonicalize(path).or_exit_with(Exit::Config, || format!("configuration {shown}"))?;
+        let mut file = fs::canonicalize(path).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
         // Kubernetes links a secret's files into a folder `..TIME`, which differs by pod and goes with each update.
         if file.parent().and_then(Path::file_name).is_some_and(|name| name.as_encoded_bytes().starts_with(b"..")) {
-            file = crate::mounts::absolute(path);
+            file = crate::paths::absolute(path);
         }
         let length = fs::metadata(&file).map_or(0, |metadata| metadata.len());
         if length > FILE_BYTES_MAX {
-            return Err(Failure::new(Exit::Config, format!("configuration {shown} is too long to be one")));
+            return Err(Failure::new(ErrorKind::Config, format!("configuration {shown} is too long to be one")));
         }
-        let text = fs::read_to_string(&file).or_exit_with(Exit::Config, || format!("configuration {shown}"))?;
-        Cluster::parse(&file, &text).or_exit(Exit::Config)
+        let text = fs::read_to_string(&file).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
+        Cluster::parse(&file, &text).or_kind(ErrorKind::Config)
     }
 
     /// Checks a file's text. Relative paths in it count from the file's folder.
@@ -325,7 +323,7 @@ impl Cluster {
     /// The owner that a region's bucket must be marked with.
     pub fn owner_of_bucket(&self, region: &Region) -> Result<Owner> {
         // The fingerprint distinguishes clusters of the same name, even after the authority is replaced.
-        let trust = Trust::load(&self.tls.join("ca.crt")).or_exit_with(Exit::Config, || "the authority")?;
+        let trust = Trust::load(&self.tls.join("ca.crt")).or_kind_with(ErrorKind::Config, || "the authority")?;
         // The stamp keeps the name of a region that has been removed.
         let shared_with = self.ever_sharing(region).map(|other| other.number).filter(|other| *other != region.number);
         Ok(Owner {
@@ -388,9 +386,10 @@ impl Cluster {
         let identity = Identity::load(&certificate, &key, &self.authority_file());
         let is_missing = role == Role::Client && !certificate.exists();
         let remedy = if is_missing { "; where ca.key is, `globalfs identity issue` makes one" } else { "" };
-        let identity = identity.or_exit_with(Exit::Config, || format!("certificate of {role} {name:?}{remedy}"))?;
+        let identity =
+            identity.or_kind_with(ErrorKind::Config, || format!("certificate of {role} {name:?}{remedy}"))?;
         if fs::metadata(&key).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
-            tell!("globalfs: {} can be read by other users: chmod 600 it", key.display());
+            tracing::warn!("the key {} can be read by other users: chmod 600 it", key.display());
         }
         if identity.cluster() != self.name {
             let problem = format!(
@@ -400,7 +399,7 @@ impl Cluster {
                 self.file.display(),
                 self.name
             );
-            return Err(Failure::new(Exit::Config, problem));
+            return Err(Failure::new(ErrorKind::Config, problem));
         }
         Ok(identity.with_denylist(denied::list(self)))
     }
@@ -434,7 +433,7 @@ impl Cluster {
             hint = format!("; there are {}", known.join(", "));
         }
         let doubt = if self.is_topology_unknown { " (the cluster does not answer, and may have more)" } else { "" };
-        Failure::new(Exit::Config, format!("{}: no {kind} {name:?}{hint}{doubt}", self.file.display()))
+        Failure::new(ErrorKind::Config, format!("{}: no {kind} {name:?}{hint}{doubt}", self.file.display()))
     }
 }
 
@@ -458,13 +457,15 @@ impl Region {
 impl Node {
     /// Resolves the node's address.
     pub fn resolve(&self) -> Result<SocketAddr> {
-        resolve(&self.address).or_exit_with(Exit::Config, || format!("address of node {:?}", self.name))
+        resolve(&self.address).or_kind_with(ErrorKind::Config, || format!("address of node {:?}", self.name))
     }
 
     /// Resolves the node's listen address.
     pub fn resolve_listen(&self) -> Result<SocketAddr> {
         match &self.listen {
-            Some(listen) => resolve(listen).or_exit_with(Exit::Config, || format!("`listen` of node {:?}", self.name)),
+            Some(listen) => {
+                resolve(listen).or_kind_with(ErrorKind::Config, || format!("`listen` of node {:?}", self.name))
+            }
             None => self.resolve(),
         }
     }
@@ -479,7 +480,8 @@ pub fn bucket_option(text: &str) -> Result<BucketConfig> {
     if !text.trim_start().starts_with('{') {
         return Ok(BucketConfig { create: true, ..BucketConfig::new(text) });
     }
-    let parsed: Document = toml::from_str(&format!("bucket = {text}")).or_exit_with(Exit::Usage, || "--bucket")?;
+    let parsed: Document =
+        toml::from_str(&format!("bucket = {text}")).or_kind_with(ErrorKind::InvalidInput, || "--bucket")?;
     Ok(parsed.bucket)
 }
 

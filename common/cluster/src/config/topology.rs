@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use datastore::BucketConfig;
 use metadata::rows;
 use metadata::validate::TOPOLOGY_BYTES_MAX;
+use multicast::Founded;
 use multicast::ids::{GroupId, Incarnation, Level, ReplicaId};
 use net::Serial;
-use partition_replica::Founded;
 use serde::{Deserialize, Serialize};
 
 use super::check::{GROUPS_MAX, REGIONS_MAX};

@@ -194,7 +194,7 @@ fn missing_certificate_names_the_file() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::parse(&folder.path().join("cluster.toml"), &render(&plan(1))).unwrap();
     let failure = cluster.identity(Role::Node, "us-1").unwrap_err();
-    assert_eq!(failure.exit, Exit::Config);
+    assert_eq!(failure.kind, ErrorKind::Config);
     let message = format!("{:#}", failure.error);
     assert!(message.contains("node.us-1.crt") || message.contains("ca.crt"), "{message}");
 }
@@ -202,7 +202,7 @@ fn missing_certificate_names_the_file() {
 #[test]
 fn missing_file_is_a_configuration_error() {
     let failure = Cluster::load(Path::new("/no/such/cluster.toml")).unwrap_err();
-    assert_eq!(failure.exit, Exit::Config);
+    assert_eq!(failure.kind, ErrorKind::Config);
     assert!(format!("{:#}", failure.error).contains("/no/such/cluster.toml"));
 }
 
@@ -218,7 +218,7 @@ fn unknown_names_get_a_hint() {
 /// What the first release wrote is read as it was meant, and its groups stay what its programs know.
 #[test]
 fn released_configuration_is_understood() {
-    let cluster = parse(include_str!("../../tests/released/cluster.toml")).unwrap();
+    let cluster = parse(include_str!("../../../../cli/tests/released/cluster.toml")).unwrap();
     let names = |names: Vec<&String>| names.into_iter().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(names(cluster.regions.iter().map(|region| &region.name).collect()), "us eu");
     assert_eq!(names(cluster.nodes.iter().map(|node| &node.name).collect()), "us-1 eu-1");
@@ -236,5 +236,5 @@ fn bucket_is_a_place_or_a_table() {
     let table = bucket_option(" { url = \"s3://b\", region = \"sa-east-1\" }").unwrap();
     assert_eq!((table.url.as_str(), table.region.as_deref()), ("s3://b", Some("sa-east-1")));
     let failure = bucket_option("{ ulr = \"s3://b\" }").unwrap_err();
-    assert!(failure.exit == Exit::Usage && failure.message().contains("ulr"), "{failure:?}");
+    assert!(failure.kind == ErrorKind::InvalidInput && failure.message().contains("ulr"), "{failure:?}");
 }

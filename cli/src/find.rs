@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use super::Cluster;
-use crate::exit::{Exit, Failure, Result};
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+
 use crate::mounts;
 
 /// The default data folder of `globalfs up`.
@@ -32,7 +33,7 @@ pub fn cluster_and_region(config: Option<&Path>, path: Option<&Path>) -> Result<
         return Ok((Cluster::load(&default)?, None));
     }
     Err(Failure::new(
-        Exit::Config,
+        ErrorKind::Config,
         format!(
             "no cluster is named: give --config FILE or GLOBALFS_CONFIG, or run this inside a mount or beside {}",
             default.display()

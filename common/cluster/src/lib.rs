@@ -1,0 +1,7 @@
+//! What nodes, mounts and tools know about a cluster: `cluster.toml`, the topology, and the error that they share.
+
+pub mod config;
+pub mod error;
+pub mod hint;
+pub mod paths;
+pub mod units;
