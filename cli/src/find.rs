@@ -4,8 +4,10 @@ use std::path::Path;
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::topology;
+use fs_fuse::mounts;
 
-use crate::mounts;
+use crate::args::Globals;
 
 /// The default data folder of `globalfs up`.
 pub const DATA_DEFAULT: &str = "./globalfs-data";
@@ -39,4 +41,10 @@ pub fn cluster_and_region(config: Option<&Path>, path: Option<&Path>) -> Result<
             default.display()
         ),
     ))
+}
+
+/// As [`cluster_and_region`], with the current topology applied.
+pub fn current(globals: &Globals) -> Result<(Cluster, Option<String>)> {
+    let (file, region) = cluster_and_region(globals.config.as_deref(), None)?;
+    Ok((topology::current(file), region))
 }

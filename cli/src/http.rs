@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use cluster::error::{ErrorKind, OrKind, Result};
+use cluster::process;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -21,8 +22,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::timeout;
-
-use crate::commands::service;
 
 const CONNECTIONS_MAX: usize = 64;
 /// The time for a handshake, and for a request's head.
@@ -93,7 +92,7 @@ impl Server {
     where
         P: AsyncFn(&str) -> Option<Page> + 'static,
     {
-        let runtime = service::runtime()?;
+        let runtime = process::runtime()?;
         let listener = {
             let _inside = runtime.enter();
             TcpListener::from_std(self.listener).context("listening")?

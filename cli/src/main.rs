@@ -8,10 +8,11 @@ mod exit;
 mod find;
 mod http;
 mod metrics;
-mod mounts;
 mod output;
+mod progress;
 mod supervise;
 mod telemetry;
+mod tool;
 
 use std::ffi::OsString;
 use std::path::Path;

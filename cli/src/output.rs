@@ -72,35 +72,6 @@ pub fn colored() -> bool {
 /// Clears a terminal.
 pub const CLEAR: &str = "\x1b[H\x1b[J";
 
-/// A name that somebody else has chosen, with control characters escaped so that a terminal does not obey them.
-pub fn plain(text: &str) -> String {
-    text.chars().map(|one| if one.is_control() { one.escape_default().to_string() } else { one.to_string() }).collect()
-}
-
-/// A path as one line that `printf %b` turns back into its bytes.
-pub fn escaped(path: &[u8]) -> String {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>();
-    let one = |one: char| match one {
-        '\\' => "\\\\".to_owned(),
-        _ if one.is_control() => hex(one.to_string().as_bytes()),
-        _ => one.to_string(),
-    };
-    path.utf8_chunks().map(|chunk| chunk.valid().chars().map(one).collect::<String>() + &hex(chunk.invalid())).collect()
-}
-
-/// Removes user, password and query from each URL.
-pub fn without_secrets(text: &str) -> String {
-    let mut parts = text.split("://");
-    let mut clean = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let (url, rest) = part.split_at(part.find(|end: char| end.is_whitespace() || end == '"').unwrap_or(part.len()));
-        let (url, query) = url.split_once('?').map_or((url, ""), |(url, _)| (url, "?…"));
-        let (user, url) = url.rsplit_once('@').map_or(("", url), |(_, url)| ("…@", url));
-        clean.extend(["://", user, url, query, rest]);
-    }
-    clean
-}
-
 /// Styles an error.
 pub fn red(text: &str) -> String {
     paint("31", text)
@@ -197,12 +168,6 @@ fn width(cell: &str) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn urls_lose_their_passwords_and_queries() {
-        let text = "a = \"https://me:se/c'ret@host/x?sig=secret\" and s3://plain/y, me@example.org";
-        assert_eq!(without_secrets(text), "a = \"https://…@host/x?…\" and s3://plain/y, me@example.org");
-    }
 
     #[test]
     fn table_aligns_and_ignores_colours() {

@@ -8,6 +8,8 @@
 
 pub mod activity;
 pub mod config;
+#[doc(hidden)]
+pub mod connect;
 pub mod errno;
 pub mod error;
 

@@ -250,7 +250,7 @@ fn progress_bar(plan: &Plan) -> ProgressBar {
 
 /// Sets the flag on Ctrl-C and SIGTERM, so that what was made is removed.
 pub(crate) fn watch_interrupt(interrupted: Arc<AtomicBool>) -> Result<tokio::runtime::Runtime> {
-    let runtime = crate::commands::service::runtime()?;
+    let runtime = cluster::process::runtime()?;
     let inside = runtime.enter();
     let mut signals = crate::commands::service::signals()?;
     runtime.spawn(async move {

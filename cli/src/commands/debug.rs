@@ -11,15 +11,16 @@ use anyhow::Context;
 use clap::Args;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, OrKind, Result};
+use cluster::text::without_secrets;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::json;
 
-use super::{mount_host, observe, survey};
+use super::{mount_host, observe};
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;
-use crate::output::{say, without_secrets};
+use crate::output::say;
 
 /// Of a longer log only the end is taken.
 const LOG_BYTES_MAX: u64 = 4 << 20;
@@ -96,20 +97,20 @@ fn gather(cluster: &Cluster, args: &DebugArgs) -> Result<Vec<(String, String)>> 
         .ok()
         .and_then(|text| text.trim_start_matches('\u{feff}').parse::<toml::Table>().ok());
     let mut parts = vec![("cluster.toml".to_owned(), settings.unwrap_or_default().to_string())];
-    let bar = survey::bar(!args.json, "commands");
-    bar.set_length(COMMANDS.len() as u64);
+    let counter = crate::progress::on_terminal(!args.json).count("commands");
+    counter.set_total(COMMANDS.len() as u64);
     // Each waits for nodes that are down, so they run at once.
     std::thread::scope(|scope| {
         let run = |words: &str| {
             let text =
                 output_of(Command::new("/proc/self/exe").arg("--config").arg(&cluster.file).args(words.split(' ')));
-            bar.inc(1);
+            counter.advance(1);
             (format!("{}.txt", words.replace(" --", " ").replace(' ', "-")), text)
         };
         parts
             .extend(COMMANDS.map(|words| scope.spawn(move || run(words))).into_iter().flat_map(|thread| thread.join()));
     });
-    bar.finish_and_clear();
+    drop(counter);
     let mounts = observe::local_mounts(&cluster.file)?.into_iter().map(|(entry, report)| {
         let report = report.map_or_else(|error| json!(error.to_string()), |report| json!(report));
         json!({

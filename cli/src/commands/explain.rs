@@ -7,21 +7,22 @@ use std::path::PathBuf;
 use clap::Args;
 use cluster::config::Cluster;
 use cluster::error::Result;
+use cluster::process;
 use cluster::units::TimeSpan;
 use fs_client::Explanation;
+use fs_client::connect::members::Members;
+use fs_client::connect::{self, ClientOptions};
 use multicast::ids::GroupId;
 use net::wan;
 use serde_json::{Value, json};
 
 use self::cost::{Cost, Distances};
-use super::client::{self, ClientOptions};
 use super::data::region_name;
-use super::members::Members;
-use super::place::{self, Target};
-use super::service;
+use super::place::Target;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, bold, green, red, say, say_all};
+use crate::tool;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -46,10 +47,10 @@ pub struct ExplainArgs {
 pub fn run(globals: &Globals, args: &ExplainArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
     let client_options = ClientOptions::read_only(&target.cluster, target.region.as_deref(), args.deadline.0)?;
-    let runtime = service::runtime()?;
-    runtime.block_on(place::with_client(&target.cluster, &client_options, async |client| {
+    let runtime = process::runtime()?;
+    runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
         target.await_seen(client).await;
-        let facts = client.explain(&target.path).await.map_err(|error| client::path_failure(&target.path, error))?;
+        let facts = client.explain(&target.path).await.map_err(|error| connect::path_failure(&target.path, error))?;
         let members = Members::ask(client, &target.cluster).await;
         let report = Report::new(&target.cluster, &target.path, facts, members);
         match args.json {

@@ -5,12 +5,12 @@ use clap::Args;
 use cluster::config::{Cluster, Group, Node, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::TimeSpan;
+use fs_client::connect::members::Members;
 use multicast::Membership;
 use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::group::operator::{Operator, TargetRole};
-use super::members::Members;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
 

@@ -14,16 +14,16 @@ use clap::{Args, Subcommand};
 use cluster::config::Cluster;
 use cluster::config::topology::{REVOCATION_LEVEL, Topology};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
+use fs_client::connect::{ClientOptions, topology};
 use net::pki::describe;
 use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, Role, Serial, Trust};
 use serde_json::{Value, json};
 
-use super::client::ClientOptions;
-use super::{place, service, topology};
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::find;
 use crate::output::{Table, green, red, say, say_all, tell, yellow};
+use crate::{find, tool};
 
 const REPLACED: &str = "replaced";
 const LIST_IS_FULL: &str = "the cluster's list of revoked certificates is full";
@@ -424,10 +424,10 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)]) -> Result {
     };
     let cluster = topology::current(file.clone());
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, PUBLISH_TIMEOUT)? };
-    let publishing = place::with_client(&cluster, &client_options, async |client| {
+    let publishing = tool::with_client(&cluster, &client_options, async |client| {
         topology::change(client, file, add).await.map(|_| Exit::Done)
     });
-    service::runtime()?.block_on(publishing).map(drop)
+    process::runtime()?.block_on(publishing).map(drop)
 }
 
 fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -> Result<Exit> {

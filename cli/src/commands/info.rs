@@ -5,21 +5,24 @@ use std::path::PathBuf;
 use clap::Args;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use cluster::text::plain;
 use cluster::units::TimeSpan;
 use fs_client::Client;
+use fs_client::connect::members::Members;
+use fs_client::connect::{self, ClientOptions};
+use maintenance::collect;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{Attr, BlobId, Content, FileKind};
 use serde::Serialize;
 use serde_json::json;
 
-use super::client::{self, ClientOptions};
 use super::data::region_name;
-use super::members::Members;
-use super::place::{self, Target};
-use super::{collect, service};
+use super::place::Target;
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::{Table, bold, plain, say, say_all};
+use crate::output::{Table, bold, say, say_all};
+use crate::tool;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -58,10 +61,10 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
     let (cluster, path) = (&target.cluster, &target.path);
     let options = ClientOptions::read_only(cluster, target.region.as_deref(), args.deadline.0)?;
-    service::runtime()?.block_on(place::with_client(cluster, &options, async |client| {
+    process::runtime()?.block_on(tool::with_client(cluster, &options, async |client| {
         target.await_seen(client).await;
-        let attr = client.stat(path).await.map_err(|error| client::path_failure(path, error))?;
-        let policy = client.policy(path).await.map_err(|error| client::path_failure(path, error))?;
+        let attr = client.stat(path).await.map_err(|error| connect::path_failure(path, error))?;
+        let policy = client.policy(path).await.map_err(|error| connect::path_failure(path, error))?;
         let policy: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
         let (members, pieces) = (Members::ask(client, cluster).await, pieces(client, cluster, &attr).await?);
         let voters: Vec<&str> = members.voters(attr.home).iter().map(|node| node.name.as_str()).collect();
@@ -107,7 +110,7 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
     while let Some(offset) = next {
         let question = ReadOp::Content { ino: attr.ino, offset, len: attr.size - offset };
         let Ok(ReadAnswer::Content { content, .. }) =
-            client.query(attr.home, question).await.map_err(client::client_failure)?
+            client.query(attr.home, question).await.map_err(connect::client_failure)?
         else {
             return Err(Failure::new(ErrorKind::Other, "the file was moved or removed meanwhile: try again"));
         };
@@ -133,7 +136,7 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
     }
     all.sort_by_key(|piece| piece.offset);
     let blobs: Vec<BlobId> = all.iter().filter_map(|piece| piece.blob).collect();
-    let places = client.places(attr.home, &blobs).await.map_err(client::client_failure)?;
+    let places = client.places(attr.home, &blobs).await.map_err(connect::client_failure)?;
     for (piece, places) in all.iter_mut().filter(|piece| piece.blob.is_some()).zip(places) {
         let places = places.unwrap_or_default();
         piece.stored_in = places.stored.iter().map(|number| region_name(cluster, *number)).collect();

@@ -15,25 +15,27 @@ use cluster::config::Cluster;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
 use cluster::units::ByteSize;
 use datastore::{BlobStore, BucketConfig};
-use fs_client::{Cause, Client, Mount, MountConfig, MountOptions};
+use fs_client::connect::cache_ring::{Asker, Ring};
+use fs_client::connect::renewal::CertificateWatcher;
+use fs_client::connect::{self, ClientOptions, topology};
+use fs_client::{Cause, Client};
+use fs_fuse::{Mount, MountConfig, MountOptions, mounts};
 use serde_json::json;
 use tokio::sync::Notify;
 
-use super::cache::ring::{Asker, Ring};
-use super::client::{self, ClientOptions};
 use super::mount_host::{self, UtabEntry, default_log, open_log};
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
 use super::observe::{self, AccessFile};
-use super::renewal::CertificateWatcher;
 use super::service::{self, Parent};
-use super::{mount_end, remount, topology};
+use super::{mount_end, remount};
 use crate::args::{Globals, LogFormat};
 use crate::exit::Exit;
 use crate::http::{Address, Server};
 use crate::output::tell;
-use crate::{find, mounts, telemetry};
+use crate::{find, telemetry};
 
 /// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
@@ -140,7 +142,7 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
         return remount::run(&entry, &all_options(args, remount::flags_of(&entry))?);
     }
     let plan = plan(globals, args)?;
-    fs_client::check_mountpoint(&plan.point).map_err(client::client_failure)?;
+    fs_fuse::check_mountpoint(&plan.point).map_err(connect::client_failure)?;
     if args.foreground || args.detached {
         return serve(plan, args.detached);
     }
@@ -222,7 +224,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         prefetch: settings.prefetch != Some(Prefetch::Off),
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
-        default_cache: super::default_cache::place(&cluster.name, &region)
+        default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)
             .filter(|place| cache_size.0 > 0 && !place.starts_with(&point))
             .map(|place| (place, cache_size)),
         region,
@@ -267,7 +269,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
 fn serve(plan: Plan, detached: bool) -> Result<Exit> {
     let metrics = plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?;
     plan.access_log.as_deref().map(AccessFile::check).transpose()?;
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     runtime.block_on(async move {
         let mut signals = service::signals()?;
         let log = Log::of(&plan, detached)?;
@@ -369,7 +371,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
             return Err(mount_end::last_words(&plan.point, &left));
         }
         unmounted.transpose()?;
-        closed.map_err(client::client_failure)?;
+        closed.map_err(connect::client_failure)?;
         Ok(Exit::Done)
     })
 }
@@ -382,7 +384,7 @@ fn follow(plan: &Plan, client: Client, store: BlobStore, ring: Arc<Ring>) -> Arc
     let (own, follower) = (plan.client_options.region.clone(), client.clone());
     let changed = move |live: &LiveConfig| {
         let cluster = live.cluster();
-        client::learn_regions(&cluster, &store);
+        connect::learn_regions(&cluster, &store);
         client.forget_groups(&cluster.deleted_groups);
         ring.follow(&cluster, &own);
         for region in cluster.regions.iter().chain(&cluster.removed_regions).filter(|region| region.name == own) {
@@ -435,18 +437,18 @@ impl Log {
 async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>, Vec<String>)> {
     let certificates =
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
-    let (endpoint, wan) = client::endpoint(&plan.cluster, &plan.client_options)?;
+    let (endpoint, wan) = connect::endpoint(&plan.cluster, &plan.client_options)?;
     certificates.follow(endpoint.clone())?;
-    let (store, warnings) = client::store(&plan.cluster, &plan.client_options, wan).await?;
+    let (store, warnings) = connect::store(&plan.cluster, &plan.client_options, wan).await?;
     let ring = Ring::new(endpoint.clone(), Asker::Mount);
     store.share_cache(ring.clone());
     let config = MountConfig {
-        client: client::client_config(&plan.cluster, &plan.client_options),
+        client: connect::client_config(&plan.cluster, &plan.client_options),
         options: plan.options.clone(),
     };
-    let mount = Mount::start(config, endpoint, store.clone(), &plan.point).await.map_err(client::client_failure)?;
+    let mount = Mount::start(config, endpoint, store.clone(), &plan.point).await.map_err(connect::client_failure)?;
     if let Err(error) = mount.client().ready().await {
-        let failure = client::diagnose_silence(mount.client(), client::client_failure(error));
+        let failure = connect::diagnose_silence(mount.client(), connect::client_failure(error));
         let unmounted = mount.unmount().await;
         if let Err(error) = unmounted {
             tracing::warn!(%error, "cannot unmount after a failed start; run `globalfs umount --force`");
@@ -456,7 +458,7 @@ async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>, Vec<String>)
     // Contents may be in buckets of regions that the file does not have.
     if let Ok(topology) = topology::fetch(mount.client()).await {
         let cluster = plan.file.clone().with_topology(&topology);
-        client::learn_regions(&cluster, &store);
+        connect::learn_regions(&cluster, &store);
         ring.follow(&cluster, &plan.client_options.region);
     }
     Ok((mount, store, ring, warnings))

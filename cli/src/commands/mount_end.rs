@@ -4,11 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::error::{ErrorKind, Failure};
-use fs_client::{Cause, CommitReport, Control, Mount, Uncommitted};
+use cluster::text::plain;
+use fs_client::{Cause, Uncommitted};
+use fs_fuse::mounts::MountEntry;
+use fs_fuse::{CommitReport, Control, Mount};
 use rustix::io::Errno;
 
-use crate::mounts::MountEntry;
-use crate::output::{plain, tell};
+use crate::output::tell;
 
 /// A commit that takes longer is announced.
 const BRIEF: Duration = Duration::from_secs(2);

@@ -4,9 +4,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use fs_fuse::mounts::{self, FS_TYPE};
 use rustix::thread::CapabilitySet;
-
-use crate::mounts::{self, FS_TYPE};
 
 const UPDATEDB_CONF: &str = "/etc/updatedb.conf";
 const FUSE_CONF: &str = "/etc/fuse.conf";

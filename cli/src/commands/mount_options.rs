@@ -100,13 +100,13 @@ pub enum KernelCache {
     Attributes,
 }
 
-impl From<KernelCache> for fs_client::KernelCache {
-    fn from(cache: KernelCache) -> fs_client::KernelCache {
+impl From<KernelCache> for fs_fuse::KernelCache {
+    fn from(cache: KernelCache) -> fs_fuse::KernelCache {
         match cache {
-            KernelCache::On => fs_client::KernelCache::On,
-            KernelCache::Attributes => fs_client::KernelCache::Attributes,
-            KernelCache::Off => fs_client::KernelCache::Off,
-            KernelCache::Names => fs_client::KernelCache::Names,
+            KernelCache::On => fs_fuse::KernelCache::On,
+            KernelCache::Attributes => fs_fuse::KernelCache::Attributes,
+            KernelCache::Off => fs_fuse::KernelCache::Off,
+            KernelCache::Names => fs_fuse::KernelCache::Names,
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -11,28 +10,29 @@ use clap::Args;
 use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, denied};
-use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
 use cluster::units::ByteSize;
 use datastore::BucketConfig;
 use fs_client::Client;
+use fs_client::connect::renewal::{self, CertificateWatcher};
+use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::collect::{self, Deleter, Sweep};
+use maintenance::replicator::Replicator;
+use maintenance::scrub_schedule::Schedule;
+use maintenance::{bucket_watch, mirror};
 use metadata::namespace::Genesis;
 use metadata::types::TimeNs;
-use net::wan::Wan;
 use net::{Endpoint, Role};
 use partition_replica::{FirstStart, GroupInfo, Limits, Node, NodeConfig, NodeInfo, Timeouts};
 use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::client::{self, ClientOptions};
-use super::collect::{self, Deleter, Sweep};
 use super::node_admin::{self, NodeAction};
 use super::rebuild::{self, RunningNode};
-use super::renewal::{self, CertificateWatcher};
-use super::replicator::Replicator;
-use super::scrub_schedule::Schedule;
 use super::service::{self, Parent};
-use super::{bucket_watch, console, mirror, status, topology};
+use super::{console, status};
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;
@@ -125,7 +125,7 @@ pub fn run(globals: &Globals, args: &NodeArgs) -> Result<Exit> {
     let listen = config.listen;
     let metrics = args.metrics.map(|address| Server::bind(address, "--metrics")).transpose()?;
     let console = args.console.map(|address| Server::bind(address, "--console")).transpose()?;
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     let data = config.data_dir.clone();
     let RunningNode { mut node, mut rejoin } = rebuild::start(&cluster, cluster.node(args.name()?)?, config, &runtime)?;
     // The node may have stopped before it had removed the replicas of deleted groups.
@@ -243,9 +243,9 @@ fn follow(
 ) -> Result<(Receiver<(Cluster, Topology)>, Endpoint)> {
     let client_options = ClientOptions::of_node(me, "configuration", QUESTION_TIMEOUT);
     let _inside = runtime.enter();
-    let (endpoint, _) = client::endpoint(cluster, &client_options)?;
-    let config = client::client_config(cluster, &client_options);
-    let client = Client::connect(config, endpoint.clone(), None).map_err(client::client_failure)?;
+    let (endpoint, _) = connect::endpoint(cluster, &client_options)?;
+    let config = connect::client_config(cluster, &client_options);
+    let client = Client::connect(config, endpoint.clone(), None).map_err(connect::client_failure)?;
     let (sender, news) = channel();
     let changed = move |live: &LiveConfig| _ = sender.send((live.cluster(), live.topology().clone()));
     runtime.spawn(topology::follow(live, client, TOPOLOGY_INTERVAL, changed));
@@ -309,7 +309,7 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         genesis: genesis(cluster),
         founding_level: cluster.volume.level,
         identity: cluster.identity(Role::Node, &node.name)?,
-        wan: wan(cluster)?,
+        wan: cluster.watch_wan()?,
         limits: Limits { log_bytes_max: cluster.limits.node_log.0, ..limits(memory, cluster.groups.len()) },
         timeouts: Timeouts {
             election: cluster.timeouts.election,
@@ -350,11 +350,6 @@ fn genesis(cluster: &Cluster) -> Genesis {
         mode: volume.mode,
         time: TimeNs(volume.created_unix_s as i64 * 1_000_000_000),
     }
-}
-
-/// The emulated network, if there is one.
-pub fn wan(cluster: &Cluster) -> Result<Option<Arc<Wan>>> {
-    cluster.wan.as_deref().map(Wan::watch).transpose().or_kind(ErrorKind::Config)
 }
 
 /// Memory that a node needs per entry of its log.

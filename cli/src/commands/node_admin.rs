@@ -10,20 +10,21 @@ use clap::{Args, Subcommand};
 use cluster::config::topology::{Topology, portable};
 use cluster::config::{Cluster, Group, Node, Region, denied, template};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
 use cluster::units::TimeSpan;
 use datastore::BucketConfig;
+use fs_client::connect::{ClientOptions, topology};
 use multicast::ids::ReplicaId;
 use multicast::{Member, MemberRole};
 use net::{ClusterCa, Role};
 use serde_json::json;
 
-use super::client::ClientOptions;
+use super::follow;
 use super::group::operator::Operator;
-use super::{follow, place, service, topology};
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::find;
 use crate::output::{say, tell};
+use crate::{find, tool};
 
 /// Limit for publishing a new node; `place apply` can do it later.
 const PUBLISH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
@@ -134,8 +135,8 @@ fn with_operator(
     work: impl AsyncFnOnce(&Operator<'_>) -> Result<Exit>,
 ) -> Result<Exit> {
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, ANSWER_TIMEOUT)? };
-    let runtime = service::runtime()?;
-    runtime.block_on(place::with_client(cluster, &client_options, async |client| {
+    let runtime = process::runtime()?;
+    runtime.block_on(tool::with_client(cluster, &client_options, async |client| {
         work(&Operator { cluster, client, timeout: timeout.0, shows_progress }).await
     }))
 }
@@ -144,13 +145,13 @@ fn with_operator(
 fn publish_topology(file: &Cluster) -> Result {
     let file = Cluster::load(&file.file)?;
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)? };
-    let telling = place::with_client(&file, &client_options, async |client| {
+    let telling = tool::with_client(&file, &client_options, async |client| {
         if topology::is_supported(client).await? {
             topology::change(client, &file, |_, _| Ok(())).await?;
         }
         Ok(Exit::Done)
     });
-    if let Err(failure) = service::runtime()?.block_on(telling) {
+    if let Err(failure) = process::runtime()?.block_on(telling) {
         let problem = failure.message();
         tell!("the cluster does not know of it yet ({problem}): when it runs, `globalfs place apply` tells it");
     }

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use cluster::error::{ErrorKind, OrKind, Result};
-use fs_client::Observer;
 use fs_client::activity::{ATTRIBUTE_BYTES_MAX, BucketReport, MountReport, REPORT_ATTRIBUTE};
+use fs_fuse::Observer;
+use fs_fuse::mounts::{self, MountEntry};
 use rustix::io::Errno;
 
 use crate::metrics::{Sample, put, put_histogram};
-use crate::mounts::{self, MountEntry};
 
 /// How often new accesses are fetched.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -7,21 +7,24 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use cluster::config::{Cluster, Group, Placement, Region};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use cluster::text::plain;
 use cluster::units::TimeSpan;
+use fs_client::connect::members::Members;
+use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, MoveProgress};
+use fs_fuse::mounts;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::client::{self, ClientOptions};
 use super::group::operator::Operator;
-use super::members::Members;
-use super::service::{self, Parent};
-use super::{data, follow, topology};
+use super::service::Parent;
+use super::{data, follow};
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::{Table, plain, say, say_all, tell};
-use crate::{find, mounts};
+use crate::output::{Table, say, say_all, tell};
+use crate::{find, tool};
 
 const DIRECTORY_MODE: u16 = 0o755;
 /// How long to wait for a path just created in a mount to reach the replica that this tool reads.
@@ -92,7 +95,7 @@ learners could be added.")]
 
 /// Runs one action with a client of its own.
 pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     match &args.action {
         Action::Set { path, group, no_move, json } => {
             let target = Target::find(globals, path)?;
@@ -107,16 +110,16 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
                 return Err(Failure::new(ErrorKind::InvalidInput, problem));
             }
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
-            runtime.block_on(with_client(&target.cluster, &client_options, async |client| {
+            runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
                 target.await_seen(client).await;
                 data::inherit(client, &target.cluster, &group).await?;
                 set(client, &target.path, &group, !no_move, *json).await
             }))
         }
         Action::List { depth, json } => {
-            let (cluster, region) = topology::find(globals)?;
+            let (cluster, region) = find::current(globals)?;
             let client_options = ClientOptions::read_only(&cluster, region.as_deref(), args.deadline.0)?;
-            runtime.block_on(with_client(&cluster, &client_options, async |client| {
+            runtime.block_on(tool::with_client(&cluster, &client_options, async |client| {
                 list(client, &cluster, *depth, *json).await
             }))
         }
@@ -124,7 +127,7 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             parent.bind()?;
             let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
             let client_options = ClientOptions::tool(&file, region.as_deref(), args.deadline.0)?;
-            runtime.block_on(with_client(&file, &client_options, async |client| {
+            runtime.block_on(tool::with_client(&file, &client_options, async |client| {
                 let cluster = match topology::is_supported(client).await? {
                     true => file.clone().with_topology(&topology::change(client, &file, |_, _| Ok(())).await?),
                     false => file.clone(),
@@ -137,29 +140,13 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
                 }
                 // An emulated cut must not hide nodes from the operator.
                 let direct = ClientOptions { emulated: false, ..client_options.clone() };
-                with_client(&cluster, &direct, async |client| add_learners(client, &cluster, args.deadline.0).await)
-                    .await
+                tool::with_client(&cluster, &direct, async |client| {
+                    add_learners(client, &cluster, args.deadline.0).await
+                })
+                .await
             }))
         }
     }
-}
-
-/// Runs `work` with a new client and closes the client afterwards.
-pub async fn with_client(
-    cluster: &Cluster,
-    client_options: &ClientOptions,
-    work: impl AsyncFnOnce(&Client) -> Result<Exit>,
-) -> Result<Exit> {
-    let client = client::connect(cluster, client_options)?;
-    let done = work(&client).await.map_err(|failure| client::diagnose_silence(&client, failure));
-    if let Err(error) = client.close().await {
-        tracing::debug!(%error, "cannot close the client's sessions");
-    }
-    // A command that has reached no node says so itself.
-    if cluster.is_topology_unknown && done.as_ref().is_ok_and(|exit| *exit != Exit::Unavailable) {
-        tell!("globalfs: {}", topology::unknown(cluster));
-    }
-    done
 }
 
 /// A path argument, resolved to a cluster and a path in its volume.
@@ -203,7 +190,7 @@ impl Target {
             let problem = format!("{} is neither in a mount nor an absolute path in the volume", path.display());
             return Err(Failure::new(ErrorKind::InvalidInput, problem));
         };
-        let (cluster, region) = topology::find(globals)?;
+        let (cluster, region) = find::current(globals)?;
         Ok(Target { cluster, region, path: text.into(), seen_in_mount: false })
     }
 
@@ -241,7 +228,7 @@ async fn set(client: &Client, path: &str, group: &Group, moves: bool, json: bool
     if done.is_err() && bar.position() > 0 {
         tell!("globalfs: {path} has moved in part and stays usable; the same command moves the rest");
     }
-    let MoveProgress { moved, kept, .. } = done.map_err(|error| client::path_failure(path, error))?;
+    let MoveProgress { moved, kept, .. } = done.map_err(|error| connect::path_failure(path, error))?;
     if json {
         say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept }));
         return Ok(Exit::Done);
@@ -270,7 +257,7 @@ async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadli
         }
         // Leave an existing directory alone: its placement may have been changed on purpose.
         Err(Error::Posix(Errno::EEXIST)) => Ok(()),
-        Err(error) => Err(client::path_failure(&placement.path, error)),
+        Err(error) => Err(connect::path_failure(&placement.path, error)),
     }
 }
 
@@ -284,7 +271,7 @@ async fn add_learners(client: &Client, cluster: &Cluster, deadline: Duration) ->
 }
 
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {
-    let placed = client.placements(depth).await.map_err(client::client_failure)?;
+    let placed = client.placements(depth).await.map_err(connect::client_failure)?;
     if json {
         let rows: Vec<_> = placed
             .iter()

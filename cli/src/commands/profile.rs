@@ -9,16 +9,18 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
+use cluster::text::plain;
 use cluster::units::TimeSpan;
 use fs_client::activity::{ACCESSES_ATTRIBUTE, ATTRIBUTE_BYTES_MAX, Access, WATCH_LASTS};
+use fs_fuse::mounts;
 use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
 use serde_json::json;
 
 use super::{observe, service};
 use crate::exit::Exit;
-use crate::mounts;
-use crate::output::{CLEAR, Table, plain, say, say_all};
+use crate::output::{CLEAR, Table, say, say_all};
 
 /// Further paths or processes are counted together.
 const KEYS_MAX: usize = 200_000;
@@ -84,7 +86,7 @@ pub fn run(args: &ProfileArgs) -> Result<Exit> {
         (Some(log), _) => read_log(&mut profile, log, args)
             .or_kind_with(ErrorKind::InvalidInput, || format!("--log {}", log.display()))?,
         (None, path) => {
-            service::runtime()?.block_on(watch(&mut profile, path.as_deref().unwrap_or(Path::new(".")), args))?
+            process::runtime()?.block_on(watch(&mut profile, path.as_deref().unwrap_or(Path::new(".")), args))?
         }
     }
     if args.json {

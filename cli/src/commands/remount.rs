@@ -1,14 +1,14 @@
 //! `mount -o remount`: changes the flags that the kernel enforces.
 
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::{CommitReport, Control};
+use fs_fuse::mounts::MountEntry;
+use fs_fuse::{CommitReport, Control};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount_remount};
 
 use super::mount_end::{self, Answer, Wait};
 use super::mount_options::{OptionList, Settings};
 use crate::exit::Exit;
-use crate::mounts::MountEntry;
 use crate::output::tell;
 
 /// The flags that a mount has.

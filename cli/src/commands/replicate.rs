@@ -7,14 +7,14 @@ use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
 use cluster::config::{Cluster, REPLICATE_MIN};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
 use cluster::units::ByteSize;
+use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::replicator::Replicator;
 use serde_json::json;
 use tokio::sync::watch;
 
-use super::client::{self, ClientOptions};
-use super::replicator::Replicator;
 use super::service::{self, Parent};
-use super::topology;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;
@@ -61,9 +61,9 @@ pub fn run(globals: &Globals, args: &ReplicateArgs) -> Result<Exit> {
         label: format!("replicator, pid {}", std::process::id()),
         ..ClientOptions::tool(&cluster, Some(&args.region), cluster.timeouts.deadline)?
     };
-    service::runtime()?.block_on(async {
+    process::runtime()?.block_on(async {
         let mut signals = service::signals()?;
-        client::open_bucket(&cluster, cluster.region(&args.region)?).await?;
+        connect::open_bucket(&cluster, cluster.region(&args.region)?).await?;
         let serving = start(file, cluster, client_options, args.rate)?;
         service::announce(&json!({ "replicator": args.region, "pid": std::process::id() }));
         tokio::select! {
@@ -80,7 +80,7 @@ pub fn start(
     client_options: ClientOptions,
     rate: ByteSize,
 ) -> Result<impl Future<Output = ()> + Send + use<>> {
-    let client = client::connect(&cluster, &client_options)?;
+    let client = connect::connect(&cluster, &client_options)?;
     let replicator = Replicator::new(client_options, rate);
     let (changes, present) = watch::channel(cluster);
     let changed = move |live: &LiveConfig| _ = changes.send(live.cluster());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
-use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, set_parent_process_death_signal, setrlimit};
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use sd_notify::NotifyState;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
@@ -92,22 +92,6 @@ pub fn signals() -> Result<mpsc::Receiver<&'static str>> {
 fn is_hangup_ignored(status: &str) -> bool {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 != 0)
-}
-
-/// The runtime for any command that talks to nodes.
-pub fn runtime() -> Result<Runtime> {
-    allow_open_files();
-    Ok(net::runtime("globalfs").context("starting the runtime")?)
-}
-
-/// Raises the limit on open files to the hard limit: logs, tables and caches may exceed the soft one.
-fn allow_open_files() {
-    let allowed = getrlimit(Resource::Nofile);
-    if allowed.current != allowed.maximum
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: allowed.maximum, ..allowed })
-    {
-        tracing::warn!(%error, allowed = allowed.current, "cannot raise the limit on open files; use `ulimit -n`");
-    }
 }
 
 /// Tells systemd's watchdog, if there is one, that the caller's loop still turns. Call it about once a second.

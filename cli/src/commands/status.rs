@@ -16,19 +16,21 @@ use std::time::Duration;
 use clap::Args;
 use cluster::config::{Cluster, Group};
 use cluster::error::Result;
+use cluster::process;
 use cluster::units::{ByteSize, TimeSpan};
+use fs_client::connect::ClientOptions;
 use fs_client::{Client, Error};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, MemberStatus, NodeStatus, UnfinishedStatus};
 use serde_json::json;
 
-use super::client::ClientOptions;
 use super::group::operator::Operator;
-use super::{place, service, topology, usage};
+use super::usage;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, bold, green, red, say, say_all, yellow};
+use crate::{find, tool};
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -99,12 +101,12 @@ struct GroupView<'a> {
 
 /// Asks all nodes at once.
 pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
-    let (cluster, region) = topology::find(globals)?;
+    let (cluster, region) = find::current(globals)?;
     // An emulated cut must not hide nodes from the operator.
     let client_options =
         ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)? };
-    let runtime = service::runtime()?;
-    runtime.block_on(place::with_client(&cluster, &client_options, async |client| {
+    let runtime = process::runtime()?;
+    runtime.block_on(tool::with_client(&cluster, &client_options, async |client| {
         let nodes = ask(client, &cluster, args.timeout.0).await;
         let groups: Vec<GroupView> = cluster.groups.iter().map(|group| view(&cluster, group, &nodes)).collect();
         match (args.json, args.metrics) {

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
+use fs_fuse::mounts;
 use rustix::io::Errno;
 
 use crate::exit::Exit;
-use crate::mounts;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ pub fn run(args: &SyncArgs) -> Result<Exit> {
     if mounts::holding(&args.path)?.is_none() {
         return Err(Failure::new(ErrorKind::Other, format!("{shown} is in no mount of GlobalFS")));
     }
-    match rustix::fs::getxattr(&args.path, fs_client::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]) {
+    match rustix::fs::getxattr(&args.path, fs_fuse::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]) {
         Ok(_) => Ok(Exit::Done),
         Err(Errno::NODATA) => {
             let problem = format!("the program that serves {shown} is older than this one: unmount and mount again");

@@ -6,18 +6,21 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use cluster::text::plain;
 use cluster::units::TimeSpan;
 use fs_client::Client;
 use fs_client::activity::MountReport;
+use fs_client::connect::ClientOptions;
 use indicatif::HumanBytes;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::client::ClientOptions;
-use super::{observe, place, service, status, topology};
+use super::{observe, status};
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::{self, CLEAR, Table, bold, plain, red, say, say_all, yellow};
+use crate::output::{self, CLEAR, Table, bold, red, say, say_all, yellow};
+use crate::{find, tool};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -106,10 +109,10 @@ pub fn run(globals: &Globals, args: &TopArgs) -> Result<Exit> {
             format!("--interval must be at least {}", TimeSpan(INTERVAL_MIN)),
         ));
     }
-    let (cluster, region) = topology::find(globals)?;
+    let (cluster, region) = find::current(globals)?;
     let options =
         ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), NODE_TIMEOUT)? };
-    service::runtime()?.block_on(place::with_client(&cluster, &options, async |client| {
+    process::runtime()?.block_on(tool::with_client(&cluster, &options, async |client| {
         let mut before = totals(client, &cluster).await?;
         for _ in (0..args.count.unwrap_or(u64::MAX)).take_while(|_| output::is_read()) {
             tokio::time::sleep(args.interval.0.saturating_sub(before.at.elapsed())).await;

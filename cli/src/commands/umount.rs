@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use clap::{Args, Parser};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::{Cause, CommitReport, UNMOUNT_WINDOW};
+use fs_client::{Cause, UNMOUNT_WINDOW};
+use fs_fuse::CommitReport;
+use fs_fuse::mounts::{self, MountEntry};
 use rustix::mount::UnmountFlags;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
@@ -18,7 +20,6 @@ use super::mount::helper_code;
 use super::mount_end::{self, Answer, Wait};
 use super::mount_options::OptionList;
 use crate::exit::Exit;
-use crate::mounts::{self, MountEntry};
 use crate::output::tell;
 
 /// How long a process that has given no report may take to commit its journals and end.
@@ -176,7 +177,7 @@ fn detach(entry: &MountEntry, mode: Mode) -> Result {
         Mode::Forced => return Ok(mounts::detach_all(&entry.point).map(|_| ())?),
     };
     let shown = entry.point.display();
-    fs_client::unmount(&entry.point, flags).map_err(|error| match error.kind() {
+    fs_fuse::unmount(&entry.point, flags).map_err(|error| match error.kind() {
         io::ErrorKind::ResourceBusy => Failure::new(
             ErrorKind::Conflict,
             format!("{shown} is in use; `globalfs umount --force` unmounts it nevertheless"),

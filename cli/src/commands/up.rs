@@ -12,22 +12,24 @@ use cluster::config::template::Plan;
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BucketConfig;
+use fs_client::connect;
+use fs_fuse::mounts;
 use net::wan::{self, Matrix};
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::init;
 use super::mount_options::{Durability, OptionList};
 use super::service::{self, Parent};
-use super::{client, init};
 use crate::args::{Globals, LogFormat};
 use crate::exit::Exit;
+use crate::find;
 use crate::output::{Table, bold, green, say, tell};
 use crate::supervise::child::{self, Kind, Spec};
 use crate::supervise::layout::Layout;
 use crate::supervise::lock::DataLock;
 use crate::supervise::{NotRestartable, Supervisor, leftovers};
-use crate::{find, mounts};
 
 const REGIONS_DEFAULT: &str = "us,eu,ap";
 /// Mounts wait for all nodes, but not for ever: a majority is enough to work.
@@ -229,7 +231,7 @@ async fn check(layout: &Layout, cluster: &Cluster) -> Result {
             .or_kind(exit);
     }
     for region in &cluster.regions {
-        client::open_bucket(cluster, region).await?;
+        connect::open_bucket(cluster, region).await?;
         cluster.identity(net::Role::Client, &region.name)?;
         let point = layout.mount_point(&region.name);
         if let Some(entry) = mounts::mounted_at(&point)? {

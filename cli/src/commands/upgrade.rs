@@ -6,6 +6,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use fs_client::connect::ClientOptions;
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::Level;
@@ -14,12 +16,11 @@ use partition_replica::status::NodeStatus;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::client::ClientOptions;
 use super::group::operator::{Operator, is_transient, primary_of};
-use super::{place, service, topology};
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, red, say, say_all, yellow};
+use crate::{find, tool};
 
 /// Limit for one request to a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,9 +62,9 @@ enum Action {
 
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
-    let cluster = topology::find(globals)?.0;
+    let cluster = find::current(globals)?.0;
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)? };
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     let work = async |client: &fs_client::Client| {
         let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, shows_progress: false };
         match args.action {
@@ -71,7 +72,7 @@ pub fn run(globals: &Globals, args: &UpgradeArgs) -> Result<Exit> {
             Action::Finish { json } => finish(&operator, json).await,
         }
     };
-    runtime.block_on(place::with_client(&cluster, &client_options, work))
+    runtime.block_on(tool::with_client(&cluster, &client_options, work))
 }
 
 /// The statuses of all nodes that answer.

@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
+use fs_client::connect::{self, ClientOptions};
+use maintenance::spill::Spill;
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 use partition_replica::inspect;
 
-use super::client::{self, ClientOptions};
-use super::fsck::spill::Spill;
 use super::group::operator::Operator;
-use crate::output::{plain, say, tell};
+use crate::output::{say, tell};
 
 /// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,7 +76,7 @@ pub async fn files_of(
 
 /// Scans every group on its primary: followers may lack the latest writes.
 pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location<'_>) -> Result<Usage> {
-    let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
+    let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
     let (mut cross, mut count) = (CrossCheck::new(Spill::default()), 0);
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
     let (mut last, mut references) = (None, BTreeSet::new());

@@ -12,13 +12,13 @@ use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::Warm;
 use fs_client::{WARMED_BYTES_MAX, Warmed};
+use fs_fuse::mounts;
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde_json::json;
 
 use crate::exit::Exit;
-use crate::mounts;
 use crate::output::{say, tell};
 
 /// Problems that are kept by name.

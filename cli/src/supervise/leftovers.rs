@@ -4,12 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use fs_fuse::mounts::{self, MountEntry};
 use rustix::fs::statfs;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-use crate::mounts;
-use crate::mounts::MountEntry;
 use crate::output::tell;
 
 /// How long to wait before SIGKILL. Children of a dead supervisor have had SIGTERM and are exiting already.

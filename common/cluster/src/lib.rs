@@ -4,4 +4,7 @@ pub mod config;
 pub mod error;
 pub mod hint;
 pub mod paths;
+pub mod process;
+pub mod progress;
+pub mod text;
 pub mod units;

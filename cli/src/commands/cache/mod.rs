@@ -1,7 +1,5 @@
 //! `globalfs cache`: nodes that keep blobs on their disks for the mounts of a region.
 
-mod protocol;
-pub mod ring;
 mod server;
 
 use std::net::SocketAddr;
@@ -12,22 +10,23 @@ use clap::{Args, Subcommand};
 use cluster::config::topology::{CacheEntry, Topology};
 use cluster::config::{self, Cluster};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
 use cluster::units::ByteSize;
 use fs_client::Client;
+use fs_client::connect::cache_protocol::{Reply, Request};
+use fs_client::connect::cache_ring::Member;
+use fs_client::connect::{self, ClientOptions, topology};
 use indicatif::HumanBytes;
 use metadata::copies::COPIES_LEVEL;
 use net::{ClusterCa, Role};
 use serde_json::json;
 
-use self::protocol::{Reply, Request};
-use self::ring::Member;
-use super::client::{self, ClientOptions};
-use super::service::{self, Parent};
-use super::{identity, place, topology};
+use super::identity;
+use super::service::Parent;
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::find;
 use crate::output::{Table, green, red, say, say_all};
+use crate::{find, tool};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A smaller cache holds too few blobs to be of use.
@@ -145,7 +144,7 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
         Action::Remove { name, json } => remove(client, &file, name, *json).await,
         Action::List { json } => list(&cluster, &client_options, *json).await,
     };
-    service::runtime()?.block_on(place::with_client(&cluster, &client_options, work))
+    process::runtime()?.block_on(tool::with_client(&cluster, &client_options, work))
 }
 
 async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &CacheEntry, json: bool) -> Result<Exit> {
@@ -219,7 +218,7 @@ async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Resu
 }
 
 async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> Result<Exit> {
-    let (endpoint, _) = client::endpoint(cluster, client_options)?;
+    let (endpoint, _) = connect::endpoint(cluster, client_options)?;
     let ask = async |entry: &CacheEntry| match tokio::time::timeout(
         ANSWER_TIMEOUT,
         Member::new(entry, &endpoint).ask(Request::Status),

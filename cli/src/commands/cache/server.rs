@@ -9,19 +9,20 @@ use cluster::config::live::LiveConfig;
 use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
 use cluster::units::ByteSize;
 use datastore::BlobStore;
+use fs_client::connect::cache_protocol::{CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, Usage, VERSION};
+use fs_client::connect::cache_ring::{Asker, Ring};
+use fs_client::connect::renewal::CertificateWatcher;
+use fs_client::connect::{self, ClientOptions, topology};
 use net::{Endpoint, EndpointConfig, Incoming, Role, codec};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::protocol::{CACHE_CHANNEL, REQUEST_BYTES_MAX, Reply, Request, Usage, VERSION};
-use super::ring::{Asker, Ring};
-use crate::commands::client::{self, ClientOptions};
-use crate::commands::renewal::CertificateWatcher;
-use crate::commands::{service, topology};
+use crate::commands::service;
 use crate::exit::Exit;
 
 /// Blobs in memory on their way to mounts, and again to other cache nodes, which must not wait behind mounts that wait
@@ -64,10 +65,10 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
     let (region, cache) = (entry.region.clone(), Some((folder.to_owned(), size)));
     let client_options =
         ClientOptions { region: region.clone(), cache, memory: ByteSize(1 << 30), emulated: true, ..asking };
-    service::runtime()?.block_on(async {
+    process::runtime()?.block_on(async {
         let mut signals = service::signals()?;
-        let (dialling, wan) = client::endpoint(&cluster, &client_options)?;
-        let store = client::store_unchecked(&cluster, &client_options, wan)?;
+        let (dialling, wan) = connect::endpoint(&cluster, &client_options)?;
+        let store = connect::store_unchecked(&cluster, &client_options, wan)?;
         let endpoint = Endpoint::bind(EndpointConfig::node(listen, identity)).or_kind(ErrorKind::Conflict)?;
         for endpoint in [&endpoint, &dialling] {
             CertificateWatcher::watch(&cluster, Role::Node, name).follow(endpoint.clone())?;
@@ -78,15 +79,15 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
         let learn = |live: &LiveConfig| {
             latest.lock().clone_from(live.topology());
             ring.follow(&live.cluster(), &region);
-            client::learn_regions(&live.cluster(), &store);
+            connect::learn_regions(&live.cluster(), &store);
             if let Err(error) = live.topology().save(folder) {
                 tracing::warn!(%error, folder = %folder.display(), "cannot save the topology; check the disk");
             }
         };
         let live = LiveConfig::new(file, known);
         learn(&live);
-        let config = client::client_config(&cluster, &client_options);
-        let client = fs_client::Client::connect(config, dialling, None).map_err(client::client_failure)?;
+        let config = connect::client_config(&cluster, &client_options);
+        let client = fs_client::Client::connect(config, dialling, None).map_err(connect::client_failure)?;
         let (for_mounts, for_nodes) = (Semaphore::new(REPLIES_MAX), Semaphore::new(REPLIES_MAX));
         let server = Arc::new(Server { store: store.clone(), for_mounts, for_nodes, usage: Mutex::default() });
         let accept = async {

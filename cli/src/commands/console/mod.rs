@@ -5,17 +5,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
+use cluster::text::without_secrets;
 use fs_client::Client;
+use fs_client::connect::members::Members;
+use fs_client::connect::renewal::{CertificateWatcher, Stamps};
+use fs_client::connect::{self, ClientOptions};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
-use super::client::{self, ClientOptions};
-use super::members::Members;
-use super::renewal::{CertificateWatcher, Stamps};
 use super::{explain, status};
 use crate::http::{Identities, Page, Server};
-use crate::output::without_secrets;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// However many pages are open, the cluster is asked only so often.
@@ -104,7 +104,7 @@ impl Console {
         // An emulated cut must not hide nodes from the operator.
         let options =
             ClientOptions { emulated: false, ..ClientOptions::of_node(&self.node, "console", NODE_TIMEOUT * 2) };
-        Ok(kept.insert((made_for, client::connect(cluster, &options)?)).1.clone())
+        Ok(kept.insert((made_for, connect::connect(cluster, &options)?)).1.clone())
     }
 
     async fn status(&self, client: &Client, cluster: &Cluster) -> Value {

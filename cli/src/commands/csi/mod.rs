@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -58,7 +59,7 @@ pub fn run(args: &CsiArgs) -> Result<Exit> {
     }
     let node_id =
         args.node_id.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
-    let (driver, runtime) = (Arc::new(Driver { node_id, volumes: Volumes::new(&args.mount) }), service::runtime()?);
+    let (driver, runtime) = (Arc::new(Driver { node_id, volumes: Volumes::new(&args.mount) }), process::runtime()?);
     let served = runtime.block_on(async {
         let mut signals = service::signals()?;
         // An earlier driver has left it.

@@ -10,6 +10,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use fs_fuse::mounts;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatVfsMountFlags, XattrFlags};
 use rustix::io::Errno;
@@ -22,7 +23,6 @@ use super::messages::{
     VolumeCapability,
 };
 use crate::exit::Exit;
-use crate::mounts;
 
 /// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
 const CAPACITY: &str = "trusted.globalfs.capacity";
@@ -120,7 +120,7 @@ impl Volumes {
         // Another machine may just have made it.
         let again = |errno| match errno {
             Errno::NOENT => {
-                rustix::fs::fgetxattr(&root, fs_client::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]).and_then(|_| open())
+                rustix::fs::fgetxattr(&root, fs_fuse::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]).and_then(|_| open())
             }
             _ => Err(errno),
         };

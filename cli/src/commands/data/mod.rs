@@ -7,18 +7,20 @@ mod status;
 use clap::{Args, Subcommand};
 use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
 use cluster::units::TimeSpan;
+use fs_client::connect::{self, ClientOptions};
 use fs_client::{Client, Consistency};
 use metadata::copies::CopyStatus;
 use metadata::op::FsOp;
 use serde_json::json;
 
-use super::client::{self, ClientOptions};
-use super::place::{Target, with_client};
-use super::{service, topology};
+use super::place::Target;
 use crate::args::Globals;
 use crate::exit::Exit;
+use crate::find;
 use crate::output::{Table, say, say_all};
+use crate::tool::with_client;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -96,7 +98,7 @@ doubling intervals of up to an hour.")]
 
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     // A replica that lags could call copies complete that are not.
     let at_primaries = |options| ClientOptions { consistency: Consistency::Linearizable, ..options };
     if let Action::Set(set_args) = &args.action {
@@ -105,7 +107,7 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
         let work = async |client: &Client| set::run(client, &target, set_args, args.json).await;
         return runtime.block_on(with_client(&target.cluster, &options, work));
     }
-    let (cluster, region) = topology::find(globals)?;
+    let (cluster, region) = find::current(globals)?;
     let options = match args.action {
         Action::Scrub(_) | Action::Trim(_) => ClientOptions::tool(&cluster, region.as_deref(), args.deadline.0)?,
         Action::Set(_) | Action::List { .. } | Action::Status(_) => {
@@ -126,7 +128,7 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
 
 /// A group's policy and backlogs; below the level of copies it has none.
 async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
-    Ok(client.copies(group.id).await.map_err(client::client_failure)?.unwrap_or_default())
+    Ok(client.copies(group.id).await.map_err(connect::client_failure)?.unwrap_or_default())
 }
 
 /// A region's name, or its number if it is unknown.
@@ -136,7 +138,7 @@ pub fn region_name(cluster: &Cluster, number: u16) -> String {
 
 async fn set_policy(client: &Client, group: &Group, regions: &[u16]) -> Result {
     let op = FsOp::SetData { home: group.id, regions: regions.to_vec() };
-    let outcome = client.update(op).await.map_err(client::client_failure)?;
+    let outcome = client.update(op).await.map_err(connect::client_failure)?;
     outcome
         .map(drop)
         .map_err(|error| Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name)))
@@ -170,10 +172,10 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
         rows.push(json!({ "group": group.name, "regions": regions }));
     }
     let (mut own, mut directories) = (Table::new(["directory", "also kept in", "close waits for"]), Vec::new());
-    for (path, policy) in client.policies(depth).await.map_err(client::client_failure)? {
+    for (path, policy) in client.policies(depth).await.map_err(connect::client_failure)? {
         let regions: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
         own.row(vec![
-            crate::output::plain(&path),
+            cluster::text::plain(&path),
             if regions.is_empty() { "-".into() } else { regions.join(", ") },
             policy.sync.to_string(),
         ]);

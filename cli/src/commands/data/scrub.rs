@@ -6,14 +6,15 @@ use clap::Args;
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
+use fs_client::connect::{self, ClientOptions};
 use indicatif::HumanBytes;
+use maintenance::collect;
+use maintenance::scrub::{Finding, Findings, SHARDS, Scrub};
 use metadata::types::BlobId;
 use serde_json::json;
 
-use crate::commands::client::{self, ClientOptions};
 use crate::commands::group::operator::Operator;
-use crate::commands::scrub::{Finding, Findings, SHARDS, Scrub};
-use crate::commands::{collect, survey, usage};
+use crate::commands::usage;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 
@@ -58,14 +59,14 @@ impl Run<'_> {
         if let Some(why) = collect::pause(cluster).filter(|_| trims) {
             return Err(Failure::new(ErrorKind::Conflict, why));
         }
-        let (store, mut all) = (&client::store_unchecked(cluster, client_options, None)?, Vec::new());
+        let (store, mut all) = (&connect::store_unchecked(cluster, client_options, None)?, Vec::new());
         for region in regions {
-            let (bar, reads_content) = (survey::bar(!json, "done"), args.content);
-            let scrub = Scrub { cluster, client, client_options, store, region, reads_content, trims, bar };
+            let (counter, reads_content) = (crate::progress::on_terminal(!json).count("done"), args.content);
+            let scrub = Scrub { cluster, client, client_options, store, region, reads_content, trims, counter };
             let mut findings =
                 Findings { next_shard: if all.is_empty() { args.from } else { 0 }, ..Findings::default() };
             let done = scrub.run(&mut findings, |_| ()).await;
-            scrub.bar.finish_and_clear();
+            drop(scrub);
             let problem = match done {
                 Err(failure) if failure.kind == ErrorKind::Conflict => return Err(failure),
                 done => done.err().map(|failure| failure.message()),

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use cluster::config::{Cluster, Group, Region};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::Client;
+use fs_client::connect::members::Members;
+use fs_client::{Client, connect};
 use metadata::copies::{COPIES_LEVEL, InodePolicy};
 use metadata::types::{Attr, FileKind};
 use multicast::ids::GroupId;
@@ -14,9 +15,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use super::{copies, region_name, set_policy};
-use crate::commands::members::Members;
 use crate::commands::place::Target;
-use crate::commands::{client, survey};
 use crate::exit::Exit;
 use crate::output::say;
 
@@ -123,7 +122,7 @@ impl Dropped {
 pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -> Result<Exit> {
     let (cluster, path) = (&target.cluster, target.path.as_str());
     let change = Change::of(cluster, args)?;
-    let of_path = |error| client::path_failure(path, error);
+    let of_path = |error| connect::path_failure(path, error);
     let attr = client.stat(path).await.map_err(of_path)?;
     if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
         return Err(Failure::new(ErrorKind::InvalidInput, format!("{path} is neither a directory nor a file")));
@@ -134,7 +133,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
     let walks = !is_whole || args.sync > 0 || old != InodePolicy::default();
     // A tree may reach into any group.
     for group in cluster.groups.iter().filter(|group| walks || groups.iter().any(|whole| whole.id == group.id)) {
-        if client.level(group.id).await.map_err(client::client_failure)? < COPIES_LEVEL {
+        if client.level(group.id).await.map_err(connect::client_failure)? < COPIES_LEVEL {
             let problem = format!("copies need level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
@@ -149,7 +148,7 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         }
         // This also stamps a new bucket; replicators write to no other.
         if !args.no_check {
-            client::open_bucket(cluster, region).await?;
+            connect::open_bucket(cluster, region).await?;
         }
     }
     let (mut dropped, mut policies) = (Dropped::default(), Vec::new());
@@ -228,10 +227,11 @@ async fn set_tree(
     dropped: &mut Dropped,
     shows_progress: bool,
 ) -> Result<u64> {
-    let (bar, dropped) = (survey::bar(shows_progress, "files and directories"), Mutex::new(dropped));
+    let (counter, dropped) =
+        (crate::progress::on_terminal(shows_progress).count("files and directories"), Mutex::new(dropped));
     let show = |done, found| {
-        bar.set_length(found);
-        bar.set_position(done);
+        counter.set_total(found);
+        counter.set_done(done);
     };
     let apply = |old: &InodePolicy| {
         let (new, mut dropped) = (change.of_inode(old, is_whole), dropped.lock());
@@ -242,9 +242,9 @@ async fn set_tree(
         new
     };
     let set = client.change_policy(path, apply, show).await;
-    bar.finish_and_clear();
+    drop(counter);
     set.map_err(|error| {
-        let failure = client::path_failure(path, error);
+        let failure = connect::path_failure(path, error);
         Failure::new(failure.kind, format!("{}; the same command sets the rest", failure.message()))
     })
 }
@@ -253,7 +253,7 @@ async fn set_tree(
 async fn whole_groups<'a>(client: &Client, target: &'a Target, attr: &Attr) -> Result<Vec<&'a Group>> {
     let (path, cluster) = (target.path.trim_end_matches('/'), &target.cluster);
     let Some((parent, _)) = path.rsplit_once('/') else { return Ok(cluster.groups.iter().collect()) };
-    let above = client.stat(&format!("{parent}/")).await.map_err(|error| client::path_failure(parent, error))?;
+    let above = client.stat(&format!("{parent}/")).await.map_err(|error| connect::path_failure(parent, error))?;
     let is_placed =
         attr.kind == FileKind::Directory && attr.placement != above.placement && attr.placement != GroupId::GLOBAL;
     Ok(cluster.groups.iter().filter(|group| is_placed && group.id == attr.placement).collect())

@@ -7,7 +7,9 @@ use clap::Args;
 use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::Client;
+use fs_client::connect::{self, ClientOptions};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use maintenance::replicator::age;
 use metadata::copies::{CopyStatus, PendingCopy, Queue};
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::BlobId;
@@ -15,9 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{copies, region_name};
-use crate::commands::client::{self, ClientOptions};
 use crate::commands::group::operator::Operator;
-use crate::commands::replicator::age;
 use crate::commands::usage;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
@@ -154,7 +154,7 @@ impl Report {
                 row.copied_bytes += backlog.copied_bytes;
                 for queue in Queue::ALL.into_iter().filter(|queue| backlog.queue(*queue).count > 0) {
                     let answer = client.query(group.id, ReadOp::PendingCopies { direction, queue }).await;
-                    let Ok(ReadAnswer::PendingCopies(first)) = answer.map_err(client::client_failure)? else {
+                    let Ok(ReadAnswer::PendingCopies(first)) = answer.map_err(connect::client_failure)? else {
                         return Err(Failure::new(ErrorKind::Other, "it does not list its pending copies"));
                     };
                     for PendingCopy { task, since, failures: attempts, reason } in first {

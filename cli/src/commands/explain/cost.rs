@@ -4,10 +4,9 @@
 //! the primaries; timestamps cross once, in both directions at the same time, and each group logs three entries on its
 //! quorum. Groups work in parallel, so the slowest counts.
 
+use fs_client::connect::members::Members;
 use multicast::ids::{GroupId, ReplicaId};
 use net::wan::Matrix;
-
-use crate::commands::members::Members;
 
 /// Log entries of a multi-group command in each group.
 const ENTRIES: f64 = 3.0;

@@ -5,17 +5,17 @@ use std::time::Duration;
 use cluster::config::Cluster;
 use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
+use fs_client::connect::{self, ClientOptions};
 use futures::StreamExt;
 use metadata::check::ScanFact;
 use metadata::types::BlobId;
 
 use super::report::BucketSummary;
 use super::scan::Scan;
-use crate::commands::client::{self, ClientOptions};
 
 /// Lists every region's bucket into `scan`. Returns a message for each bucket that cannot be listed.
 pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut Scan<'_>) -> Result<Vec<String>> {
-    let store = client::store_unchecked(cluster, client_options, None)?;
+    let store = connect::store_unchecked(cluster, client_options, None)?;
     let mut missing = Vec::new();
     for region in &cluster.regions {
         if region.lost.is_some() {

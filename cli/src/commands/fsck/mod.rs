@@ -6,15 +6,14 @@ mod online;
 mod rebuild;
 mod report;
 mod scan;
-pub mod spill;
 
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::TimeSpan;
 
 use crate::args::Globals;
-use crate::commands::topology;
 use crate::exit::Exit;
+use crate::find;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -63,7 +62,7 @@ pub struct FsckArgs {
 
 /// Runs the check and prints its report.
 pub fn run(globals: &Globals, args: &FsckArgs) -> Result<Exit> {
-    let (cluster, region) = topology::find(globals)?;
+    let (cluster, region) = find::current(globals)?;
     let report = if args.online {
         online::run(&cluster, region.as_deref(), args)?
     } else {

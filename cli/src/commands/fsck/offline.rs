@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use fs_client::connect::ClientOptions;
 use indicatif::{ProgressBar, ProgressStyle};
 use multicast::ids::GroupId;
 use partition_replica::inspect::{StoppedNode, StoppedReplica};
@@ -13,8 +15,7 @@ use partition_replica::inspect::{StoppedNode, StoppedReplica};
 use super::buckets;
 use super::report::{Problem, Report};
 use super::scan::Scan;
-use crate::commands::client::ClientOptions;
-use crate::commands::{node, service};
+use crate::commands::node;
 
 /// Limit for one page of a bucket's listing.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -94,7 +95,7 @@ fn scan(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report: &mut Rep
     bar.finish_and_clear();
     let mut scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, None, TIMEOUT)? };
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     report.missing.extend(runtime.block_on(buckets::list(cluster, &client_options, &mut scan))?);
     for group in cluster.groups.iter().filter(|group| !newest.contains_key(&group.id)) {
         report.missing.push(format!("group {}: none of its replicas is here", group.name));

@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
 use cluster::units::{ByteSize, TimeSpan};
 use fs_client::Client;
+use fs_client::connect::{self, ClientOptions};
 use futures::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
+use maintenance::collect::{self, Deleter};
 use metadata::check::Subject;
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
@@ -23,10 +26,8 @@ use tokio::sync::Semaphore;
 use super::report::{Problem, Report, ScanResult};
 use super::scan::Scan;
 use super::{FsckArgs, buckets};
-use crate::commands::client::{self, ClientOptions};
-use crate::commands::collect::{self, Deleter};
-use crate::commands::{place, service};
 use crate::exit::Exit;
+use crate::tool;
 
 const SCANS_MAX: u32 = 5;
 /// Pause between scans.
@@ -40,10 +41,10 @@ const DELETE_BATCH: usize = 256;
 pub fn run(cluster: &Cluster, region: Option<&str>, args: &FsckArgs) -> Result<Report> {
     // An emulated cut must not hide nodes from the operator.
     let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(cluster, region, args.timeout.0)? };
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     let mut report = Report { online: true, ..Report::default() };
     let handle = runtime.handle().clone();
-    runtime.block_on(place::with_client(cluster, &client_options, async |client| {
+    runtime.block_on(tool::with_client(cluster, &client_options, async |client| {
         let check = Check { cluster, client_options: &client_options, args, client };
         check.run(&mut report).await?;
         check.repair(&mut report, handle).await?;
@@ -182,7 +183,7 @@ impl Check<'_> {
 
     /// Scans everything once. The flag is true if the states form a consistent cut.
     async fn scan(&self, statuses: &BTreeMap<u32, NodeStatus>, report: &mut Report) -> Result<(bool, ScanResult)> {
-        let (endpoint, _) = client::endpoint(self.cluster, self.client_options)?;
+        let (endpoint, _) = connect::endpoint(self.cluster, self.client_options)?;
         let jobs = self.jobs(statuses, report);
         let bar = ProgressBar::new(0).with_style(
             ProgressStyle::with_template("{spinner} {pos}/~{len} rows {bar:30} {elapsed}")

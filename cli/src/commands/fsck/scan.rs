@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::config::Cluster;
 use cluster::error::Result;
+use maintenance::spill::Spill;
 use metadata::check::{CrossCheck, ScanFact, Subject, Violation};
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
@@ -11,7 +12,6 @@ use partition_replica::inspect::StatePosition;
 
 use super::failed;
 use super::report::{BucketSummary, Problem, ScanResult};
-use super::spill::Spill;
 
 /// Most inodes whose paths are resolved for the report.
 const PATHS_MAX: usize = 1000;

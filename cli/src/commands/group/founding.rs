@@ -6,15 +6,15 @@ use clap::Args;
 use cluster::config::topology::{GroupEntry, Topology};
 use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use fs_client::connect::{ClientOptions, client_failure, topology};
 use partition_replica::status::GroupStatus;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::operator::{Operator, TargetRole};
 use super::{ChangeOptions, conclude};
-use crate::commands::client::{ClientOptions, client_failure};
 use crate::commands::usage::{self, Location};
-use crate::commands::{data, follow, topology};
+use crate::commands::{data, follow};
 use crate::exit::Exit;
 use crate::output::{say, tell};
 

@@ -9,16 +9,16 @@ mod skip;
 use clap::{Args, Subcommand};
 use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
 use cluster::units::TimeSpan;
+use fs_client::connect::{ClientOptions, topology};
 use multicast::MemberRole;
 use serde_json::json;
 
-use super::client::ClientOptions;
-use super::{place, service, topology};
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::find;
 use crate::output::{say, tell};
+use crate::{find, tool};
 use operator::{Operator, TargetRole};
 
 /// Limit for one request to a node.
@@ -141,7 +141,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
         _ => ClientOptions::tool(&cluster, None, ANSWER_TIMEOUT)?,
     };
     let client_options = ClientOptions { emulated: false, ..client_options };
-    let runtime = service::runtime()?;
+    let runtime = process::runtime()?;
     let work = async |client: &fs_client::Client| {
         let operator = |options: Option<&ChangeOptions>| Operator {
             cluster: &cluster,
@@ -167,7 +167,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
             Action::Skip(args) => skip::run(&operator(None), args).await,
         }
     };
-    runtime.block_on(place::with_client(&cluster, &client_options, work))
+    runtime.block_on(tool::with_client(&cluster, &client_options, work))
 }
 
 async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Result<Exit> {

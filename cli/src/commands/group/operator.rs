@@ -6,6 +6,7 @@ use cluster::config::{Cluster, Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::ByteSize;
 use fs_client::Client;
+use fs_client::connect::client_failure;
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
@@ -13,7 +14,6 @@ use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
 use partition_replica::status::{GroupStatus, NodeStatus};
 use tokio::time::Instant;
 
-use crate::commands::client::client_failure;
 use crate::output::tell;
 
 const PAUSE: Duration = Duration::from_millis(200);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use cluster::config::{Group, Node};
 use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::client_failure;
 use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ForceRefused;
@@ -15,7 +16,6 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::operator::{Operator, primary_of};
-use crate::commands::client::client_failure;
 use crate::exit::Exit;
 use crate::output::{say, tell};
 

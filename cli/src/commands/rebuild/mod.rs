@@ -25,9 +25,9 @@ use partition_replica::status::GroupStatus;
 use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock, NodeConfig};
 use tokio::runtime::Runtime;
 
-use super::place;
 use crate::exit::Exit;
 use crate::output::tell;
+use crate::tool;
 use folder::Phase;
 use rejoin::{PeerReport, ask, replicas};
 
@@ -181,7 +181,7 @@ async fn wait_until_dispensable(cluster: &Cluster, me: &Node, config: &NodeConfi
     let until = Instant::now() + PEERS_TIMEOUT;
     let mut answer = Err(String::new());
     let client_options = rejoin::client_options(me);
-    let asked = place::with_client(cluster, &client_options, async |client| {
+    let asked = tool::with_client(cluster, &client_options, async |client| {
         loop {
             let others = cluster.nodes.iter().filter(|node| node.id != me.id);
             answer = is_dispensable(me, &groups, &ask(client, others).await);
@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn start_goes_on_wherever_beginning_anew_was_interrupted() -> Result<()> {
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 1).expect("a plan");
-        let runtime = crate::commands::service::runtime()?;
+        let runtime = cluster::process::runtime()?;
         let begun = |data: &Path| folder::begin_set_aside(data).map(drop);
         let halfway = |data: &Path| {
             let aside = data.join(folder::begin_set_aside(data)?);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use cluster::config::{Cluster, Node};
 use cluster::error::Result;
 use fs_client::Client;
+use fs_client::connect::ClientOptions;
 use metadata::operate::Directory;
 use multicast::Membership;
 use multicast::ids::GroupId;
@@ -15,10 +16,9 @@ use partition_replica::status::{GroupStatus, NodeStatus};
 use tokio::runtime::Handle;
 
 use super::folder;
-use crate::commands::client::ClientOptions;
-use crate::commands::place;
 use crate::exit::Exit;
 use crate::output::tell;
+use crate::tool;
 
 /// Limit for one node's answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -111,7 +111,7 @@ impl Rejoin {
         let (sender, discovered) = mpsc::channel();
         let (cluster, me) = (cluster.clone(), me.clone());
         let ask = move || {
-            let asked = runtime.block_on(place::with_client(&cluster, &client_options(&me), async |client| {
+            let asked = runtime.block_on(tool::with_client(&cluster, &client_options(&me), async |client| {
                 ask_all(client, &cluster, &me, &sender).await;
                 Ok(Exit::Done)
             }));

@@ -9,7 +9,11 @@ use clap::Args;
 use cluster::config::topology::{KnownLog, Lost, Topology};
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::escaped;
 use fs_client::Errno;
+use fs_client::connect::{self, ClientOptions, client_failure, topology};
+use maintenance::spill::Spill;
+use maintenance::survey;
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::outcome::OpError;
 use metadata::read::{ReadAnswer, ReadOp};
@@ -21,13 +25,11 @@ use serde_json::json;
 
 use super::risk::{self, Standing};
 use super::saving::{Changed, Folder};
-use crate::commands::client::{self, ClientOptions, client_failure};
-use crate::commands::fsck::spill::Spill;
+use crate::commands::follow;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover::log_end;
-use crate::commands::{follow, survey, topology};
 use crate::exit::Exit;
-use crate::output::{escaped, say, tell};
+use crate::output::{say, tell};
 
 #[derive(Debug, Args)]
 pub struct ReturnArgs {
@@ -72,7 +74,7 @@ pub async fn run(
         .ok_or_else(|| Failure::new(ErrorKind::Conflict, format!("region {} was not given up", region.name)))?;
     let (standings, members) = replicas(operator, region).await?;
     let changed = changed(operator, client_options, lost, &standings).await?;
-    let store = client::store_unchecked(cluster, client_options, None)?;
+    let store = connect::store_unchecked(cluster, client_options, None)?;
     let folder = args.save.as_deref().map(|path| Folder::open(path, &store)).transpose()?;
     let directories: BTreeMap<Vec<u8>, Attr> = changed
         .iter()
@@ -83,9 +85,9 @@ pub async fn run(
         Some(old) => Some(old.clone()),
         None => operator.client.stat_bytes(path).await.ok().filter(|now| now.kind == FileKind::Directory),
     };
-    let (mut updates, bar) = (Vec::new(), survey::bar(operator.shows_progress, "files"));
-    bar.set_length(changed.len() as u64);
-    for (path, inode) in bar.wrap_iter(changed.into_iter()) {
+    let (mut updates, counter) = (Vec::new(), crate::progress::on_terminal(operator.shows_progress).count("files"));
+    counter.set_total(changed.len() as u64);
+    for (path, inode) in changed.into_iter().inspect(|_| counter.advance(1)) {
         let kind = match inode.attr.kind {
             FileKind::File => "file",
             FileKind::Directory => "directory",
@@ -111,7 +113,7 @@ pub async fn run(
             problem: saved.and_then(|saved| saved.err()),
         });
     }
-    bar.finish_and_clear();
+    drop(counter);
     let unsaved = updates.iter().filter(|update| update.kind != "directory" && update.saved.is_none()).count();
     let unread: Vec<String> = standings.iter().filter_map(|one| unread(one, lost)).collect();
     // Nobody could know beforehand that a save would fail, so `--discard` is not about that.
@@ -203,8 +205,9 @@ async fn changed(
     lost: &Lost,
     standings: &[Standing<'_>],
 ) -> Result<Vec<(Vec<u8>, Changed)>> {
-    let (endpoint, _) = client::endpoint(operator.cluster, client_options)?;
-    let (mut names, bar) = (CrossCheck::new(Spill::default()), survey::bar(operator.shows_progress, "rows"));
+    let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
+    let (mut names, counter) =
+        (CrossCheck::new(Spill::default()), crate::progress::on_terminal(operator.shows_progress).count("rows"));
     let mut found: BTreeMap<InodeId, Changed> = BTreeMap::new();
     // An entry of a journal bears the time at which it was answered, up to a deadline before it was logged.
     let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);
@@ -227,10 +230,11 @@ async fn changed(
             }
             Ok(())
         };
-        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: false, changed_since }, &bar, see).await?;
+        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: false, changed_since }, &counter, see)
+            .await?;
     }
     endpoint.close().await;
-    bar.finish_and_clear();
+    drop(counter);
     let mut new = BTreeSet::new();
     for (ino, inode) in &found {
         let state = |attr: &Attr| (attr.ctime, attr.data_version);
@@ -266,7 +270,7 @@ async fn conflicts(operator: &Operator<'_>, lost: &Lost, path: &[u8], old: &Attr
     let at_path = match operator.client.stat_bytes(path).await {
         Ok(now) => Some(now),
         Err(fs_client::Error::Posix(Errno::ENOENT | Errno::ENOTDIR)) => None,
-        Err(error) => return Err(client::path_failure(&escaped(path), error)),
+        Err(error) => return Err(connect::path_failure(&escaped(path), error)),
     };
     let known_until = lost.known_until_ns.get(&operator.cluster.group_name(old.home));
     let since = known_until.map_or(old.ctime, |until| old.ctime.min(TimeNs(i64::try_from(*until).unwrap_or(i64::MAX))));

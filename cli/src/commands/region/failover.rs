@@ -10,18 +10,17 @@ use cluster::config::topology::{KnownLog, Topology};
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::BlobStore;
+use fs_client::connect::{self, ClientOptions, topology};
 use futures::StreamExt;
+use maintenance::collect::blob_ref;
 use metadata::copies::{COPIES_LEVEL, StoredBlob};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::risk::{self, Standing};
-use crate::commands::client::{self, ClientOptions};
-use crate::commands::collect::blob_ref;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover;
-use crate::commands::{survey, topology};
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -88,7 +87,7 @@ pub async fn run(
             .or_kind_with(ErrorKind::Other, || format!("--list {}", list.display()))
     };
     keep(&plan)?;
-    let store = client::store_unchecked(cluster, client_options, None)?;
+    let store = connect::store_unchecked(cluster, client_options, None)?;
     let epoch = cluster.epoch + u64::from(region.lost.is_none());
     let unfenced = fence(cluster, &store, epoch).await?;
     // The topology is in `global`.
@@ -247,8 +246,8 @@ pub async fn rescue(
     refuge: &Region,
     shows_progress: bool,
 ) -> (Vec<BlobId>, Option<datastore::Error>) {
-    let bar = survey::bar(shows_progress, "blobs");
-    bar.set_length(blobs.len() as u64);
+    let counter = crate::progress::on_terminal(shows_progress).count("blobs");
+    counter.set_total(blobs.len() as u64);
     let copy = |blob: &StoredBlob| {
         let (id, blob) = (blob.id, blob_ref(*blob));
         async move { store.copy(&blob, datastore::Region(refuge.number), true).await.map(|()| id) }
@@ -256,7 +255,7 @@ pub async fn rescue(
     let mut copies = futures::stream::iter(blobs).map(copy).buffer_unordered(COPIES_AT_ONCE);
     let (mut rescued, mut failures, mut first) = (Vec::new(), 0, None);
     while let Some(copied) = copies.next().await.filter(|_| failures < FAILURES_MAX) {
-        bar.inc(1);
+        counter.advance(1);
         match copied {
             Ok(blob) => {
                 rescued.push(blob);
@@ -269,6 +268,6 @@ pub async fn rescue(
             }
         }
     }
-    bar.finish_and_clear();
+    drop(counter);
     (rescued, first)
 }

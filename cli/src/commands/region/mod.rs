@@ -15,18 +15,19 @@ use clap::{Args, Subcommand};
 use cluster::config::topology::{BucketHistory, RegionEntry, Topology, portable};
 use cluster::config::{self, Access, Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
 use datastore::BucketConfig;
+use fs_client::connect::{self, ClientOptions, topology};
 use metadata::copies::COPIES_LEVEL;
 use multicast::Level;
 use serde_json::json;
 
-use super::client::{self, ClientOptions};
+use super::follow;
 use super::group::operator::Operator;
-use super::{follow, place, service, topology};
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::find;
 use crate::output::{Table, say, say_all, tell};
+use crate::{find, tool};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for mounts to notice a change of their region, and to flush.
@@ -216,7 +217,7 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
             remove::run(&operator(&cluster, client, *json), &file, &client_options, region, *json).await
         }
     };
-    service::runtime()?.block_on(place::with_client(&cluster, &client_options, work))
+    process::runtime()?.block_on(tool::with_client(&cluster, &client_options, work))
 }
 
 fn operator<'a>(cluster: &'a Cluster, client: &'a fs_client::Client, json: bool) -> Operator<'a> {
@@ -332,7 +333,7 @@ async fn add(
         history: BucketHistory::default(),
     };
     if is_checked {
-        client::open_bucket(cluster, &region).await?;
+        connect::open_bucket(cluster, &region).await?;
     }
     let bucket = portable(base(file), &region.bucket);
     let entry = RegionEntry {

@@ -3,15 +3,15 @@
 use cluster::config::Cluster;
 use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::{self, ClientOptions, topology};
 use metadata::copies::COPIES_LEVEL;
 use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::{GRACE, fate_of, risk};
-use crate::commands::client::{self, ClientOptions};
+use crate::commands::data;
 use crate::commands::group::operator::Operator;
 use crate::commands::usage::{self, Location, Usage};
-use crate::commands::{data, topology};
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -42,7 +42,7 @@ pub async fn run(
         }
         let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
         // With copies, other regions may have its blobs, and it may have the last copy of theirs.
-        let has_copies = operator.client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? >= COPIES_LEVEL;
+        let has_copies = operator.client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? >= COPIES_LEVEL;
         if has_copies {
             let risk = risk::assess_departure(operator, client_options, region).await?;
             if !risk.policies.is_empty() {

@@ -4,8 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, OrKind, Result};
+use cluster::text::escaped;
 use datastore::{BlobStore, ListedObject};
+use fs_client::connect::{self, ClientOptions};
 use futures::TryStreamExt;
+use maintenance::collect::{self, blob_ref};
+use maintenance::spill::Spill;
+use maintenance::{replicator, survey};
 use metadata::check::{CrossCheck, ScanFact};
 use metadata::copies::StoredBlob;
 use metadata::survey::Survey;
@@ -15,13 +20,9 @@ use partition_replica::status::GroupStatus;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::commands::client::{self, ClientOptions};
-use crate::commands::collect::{self, blob_ref};
-use crate::commands::fsck::spill::Spill;
 use crate::commands::group::operator::Operator;
 use crate::commands::group::recover::log_end;
-use crate::commands::{replicator, survey};
-use crate::output::{Table, escaped, say, tell};
+use crate::output::{Table, say, tell};
 
 /// A group's replicas on both sides of a region's border, of those that answer.
 pub struct Standing<'a> {
@@ -153,8 +154,9 @@ async fn assess_with<'a>(
     let is_guest = departs && cluster.host_of_bucket(region).number != region.number;
     let is_concerned = |other: u16| if is_guest { other == region.number } else { gone.contains(&other) };
     let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
-    let (endpoint, _) = client::endpoint(cluster, client_options)?;
-    let (mut names, bar) = (CrossCheck::new(Spill::default()), survey::bar(operator.shows_progress, "rows"));
+    let (endpoint, _) = connect::endpoint(cluster, client_options)?;
+    let (mut names, counter) =
+        (CrossCheck::new(Spill::default()), crate::progress::on_terminal(operator.shows_progress).count("rows"));
     let mut blobs: BTreeMap<BlobId, (StoredBlob, BTreeSet<InodeId>)> = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     for Standing { group, outside, inside, .. } in &standings {
@@ -178,20 +180,20 @@ async fn assess_with<'a>(
             }
             _ => Ok(()),
         };
-        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: true, changed_since: None }, &bar, see)
+        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: true, changed_since: None }, &counter, see)
             .await?;
     }
     endpoint.close().await;
-    let (store, mut problems) = (client::store_unchecked(cluster, client_options, None)?, Vec::new());
+    let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
     // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
     gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
     for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
-        bar.set_message(format!("bucket of {}", other.name));
+        counter.set_subject(format!("bucket of {}", other.name));
         if let Err(error) = strike_found(&store, other, &mut blobs).await {
             problems.push(format!("the bucket of {} may have more than the metadata say: {error}", other.name));
         }
     }
-    bar.finish_and_clear();
+    drop(counter);
     inodes.extend(blobs.values().flat_map(|(_, files)| files));
     let mut paths_of = |inodes| -> Result<BTreeSet<String>> {
         Ok(names.all_paths(inodes).or_kind(ErrorKind::Other)?.values().flatten().map(|path| escaped(path)).collect())

@@ -12,11 +12,10 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::BlobStore;
+use maintenance::collect::blob_ref;
 use metadata::rows::Source;
 use metadata::types::Attr;
 use tempfile::NamedTempFile;
-
-use crate::commands::collect::blob_ref;
 
 const PRIVATE: u32 = 0o700;
 

@@ -9,20 +9,20 @@ use clap::{ArgGroup, Args};
 use cluster::config::topology::{Topology, portable};
 use cluster::config::{Access, Cluster, Region, located, place_of};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::text::plain;
 use datastore::{BlobStore, Bucket, BucketConfig};
+use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::scrub::{Findings, Scrub};
 use metadata::types::BlobId;
 use multicast::Level;
 use multicast::ids::GroupId;
 use serde_json::json;
 
 use super::{GRACE, base, check_access, chosen_bucket, failover, fate_of, risk, shown};
-use crate::commands::client::{self, ClientOptions};
 use crate::commands::group::operator::Operator;
-use crate::commands::scrub::{Findings, Scrub};
 use crate::commands::usage::{self, Location};
-use crate::commands::{survey, topology};
 use crate::exit::Exit;
-use crate::output::{plain, say, tell};
+use crate::output::{say, tell};
 
 /// Older nodes would go on using the old bucket.
 const REPLACEMENT_LEVEL: Level = Level(5);
@@ -98,7 +98,7 @@ async fn set_bucket(
     args: &SetArgs,
 ) -> Result<Exit> {
     let (cluster, client, name) = (operator.cluster, operator.client, &region.name);
-    if client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? < REPLACEMENT_LEVEL {
+    if client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? < REPLACEMENT_LEVEL {
         let problem =
             format!("a change of bucket needs level {REPLACEMENT_LEVEL}: run `globalfs upgrade finish` first");
         return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -123,7 +123,7 @@ async fn set_bucket(
         planned.recorded_buckets.insert(other.number, bucket.clone());
     }
     // This also stamps a new bucket.
-    client::open_bucket(&planned, planned.region(name)?).await?;
+    connect::open_bucket(&planned, planned.region(name)?).await?;
     let store = with_old_buckets(&planned, client_options, region)?;
     let mut copied = BTreeSet::new();
     let left = copy_sole_blobs(operator, client_options, (&store, region), &mut copied).await?;
@@ -190,7 +190,7 @@ fn moving_with<'a>(cluster: &'a Cluster, region: &Region) -> Vec<&'a Region> {
 /// A store of the `planned` buckets that also reads from the region's earlier ones, under numbers that no region has.
 fn with_old_buckets(planned: &Cluster, client_options: &ClientOptions, region: &Region) -> Result<BlobStore> {
     let client_options = ClientOptions { region: region.name.clone(), ..client_options.clone() };
-    let store = client::store_unchecked(planned, &client_options, None)?;
+    let store = connect::store_unchecked(planned, &client_options, None)?;
     let earlier = region.history.replaced.iter().filter_map(|old| located(base(planned), old.clone()).ok());
     for (number, old) in (0..=u16::MAX).rev().zip(earlier.chain([region.bucket.clone()])) {
         // A bucket that is gone or mistyped matters only if a blob is missing, and that is reported.
@@ -227,13 +227,15 @@ async fn copy_sole_blobs(
 /// Scrubs the regions' new bucket, and returns the number of copies that it lacks.
 async fn request_copies(operator: &Operator<'_>, client_options: &ClientOptions, regions: &[&Region]) -> Result<u64> {
     let Operator { cluster, client, shows_progress, .. } = *operator;
-    let (store, mut requested) = (&client::store_unchecked(cluster, client_options, None)?, 0);
+    let (store, mut requested) = (&connect::store_unchecked(cluster, client_options, None)?, 0);
     for region in regions {
-        let (region, bar) = (cluster.region(&region.name)?, survey::bar(shows_progress, "done"));
-        let scrub = Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, bar };
+        let (region, counter) =
+            (cluster.region(&region.name)?, crate::progress::on_terminal(shows_progress).count("done"));
+        let scrub =
+            Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, counter };
         let mut findings = Findings::default();
         let done = scrub.run(&mut findings, |_| ()).await;
-        scrub.bar.finish_and_clear();
+        drop(scrub);
         done?;
         requested += findings.lost + findings.damaged;
     }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use cluster::config::Cluster;
 use indicatif::HumanBytes;
+use maintenance::replicator;
 use metadata::types::{BlobId, TimeNs};
 use partition_replica::status::{MissingCopies, ScrubStatus};
 
 use super::{GroupView, NodeReport};
 use crate::commands::data::region_name;
-use crate::commands::replicator;
 use crate::output::{red, yellow};
 
 /// Each group's name with what one region lacks of it. Nothing is copied to a removed region.

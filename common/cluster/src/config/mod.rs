@@ -16,12 +16,14 @@ use std::fs;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use datastore::{BucketConfig, Owner};
 use multicast::Founded;
 use multicast::ids::{GroupId, Level, ReplicaId};
+use net::wan::Wan;
 use net::{Identity, PeerName, Role, Trust};
 
 use crate::error::{ErrorKind, Failure, OrKind, Result};
@@ -415,6 +417,11 @@ impl Cluster {
         let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
         let clients = names.filter_map(|name| Some(name.strip_prefix("client.")?.strip_suffix(".key")?.to_owned()));
         clients.filter(|name| is_usable(name)).min().unwrap_or_else(|| TOOL_CLIENT.into())
+    }
+
+    /// The emulated network, if there is one.
+    pub fn watch_wan(&self) -> Result<Option<Arc<Wan>>> {
+        self.wan.as_deref().map(Wan::watch).transpose().or_kind(ErrorKind::Config)
     }
 
     /// The certificates of the authorities.

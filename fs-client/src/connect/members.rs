@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster::config::{Cluster, Node};
-use fs_client::Client;
 use multicast::ids::GroupId;
 use multicast::{MemberRole, Membership};
+
+use crate::Client;
 
 /// A slower node is skipped: other nodes have the same information.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,18 +1,18 @@
 //! Reads the mount table, sends requests to the processes of GlobalFS mounts, and unmounts them.
 
 use std::ffi::OsString;
-use std::fs;
-use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use anyhow::Context;
 use cluster::paths::absolute;
-use fs_client::{Control, unmount};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 use rustix::process::{Gid, Uid};
+
+use crate::{Control, unmount};
 
 /// The type that the mount table shows.
 pub const FS_TYPE: &str = "fuse.globalfs";

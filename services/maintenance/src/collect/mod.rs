@@ -16,6 +16,7 @@ use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use datastore::{BlobRef, BlobStore, Region};
+use fs_client::connect::{self, ClientOptions};
 use fs_client::{Client, SessionResume};
 use metadata::copies::StoredBlob;
 use metadata::op::FsOp;
@@ -28,8 +29,6 @@ use partition_replica::status::{GroupStatus, NodeStatus};
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
-
-use super::client::{self, ClientOptions};
 
 pub use self::sweep::Sweep;
 
@@ -93,10 +92,10 @@ impl Deleter {
         let is_present =
             |store: &BlobStore| cluster.removed_regions.iter().all(|region| !store.knows(Region(region.number)));
         if let Some(store) = kept.filter(is_present) {
-            client::learn_regions(cluster, &store);
+            connect::learn_regions(cluster, &store);
             return Ok(store);
         }
-        let store = client::store_unchecked(cluster, &self.client_options, wan)?;
+        let store = connect::store_unchecked(cluster, &self.client_options, wan)?;
         if let Ok(mut kept) = self.store.lock() {
             *kept = Some(store.clone());
         }
@@ -125,11 +124,11 @@ impl Deleter {
         if let Some(why) = pause(cluster) {
             return Ok(Outcome { gone: Vec::new(), problem: Some(why), again: true });
         }
-        let (endpoint, wan) = client::endpoint(cluster, &self.client_options)?;
+        let (endpoint, wan) = connect::endpoint(cluster, &self.client_options)?;
         let store = self.store(cluster, wan)?;
-        let mut config = client::client_config(cluster, &self.client_options);
+        let mut config = connect::client_config(cluster, &self.client_options);
         config.past = self.past.lock().ok().and_then(|mut past| past.take());
-        let client = Client::connect(config, endpoint, None).map_err(client::client_failure)?;
+        let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;
         let freed = Groups::of(&client, cluster).await.free(garbage_of, blobs, &self.imbalance).await;
         // Every open session delays the end of unlinked files.
         if let Err(error) = client.close().await {
@@ -339,7 +338,7 @@ impl<'a> Groups<'a> {
         let mut answers = Answers::default();
         for &group in &self.all {
             let question = ReadOp::BlobsInUse { blobs: blobs.to_vec() };
-            match self.client.query(group, question).await.map_err(client::client_failure)? {
+            match self.client.query(group, question).await.map_err(connect::client_failure)? {
                 Ok(ReadAnswer::BlobsInUse { used, garbage, moves }) => {
                     answers.used.extend(used);
                     for blob in garbage.into_iter().filter(|_| Some(group) != garbage_of) {
@@ -355,7 +354,7 @@ impl<'a> Groups<'a> {
     }
 
     async fn log(&self, home: GroupId, blobs: Vec<BlobId>) -> Result {
-        match self.client.update(FsOp::Collected { home, blobs }).await.map_err(client::client_failure)? {
+        match self.client.update(FsOp::Collected { home, blobs }).await.map_err(connect::client_failure)? {
             Ok(_) => Ok(()),
             Err(error) => Err(Failure::new(ErrorKind::Other, format!("group {home} answered {error:?}"))),
         }

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, ListedObject, Region};
+use fs_client::connect;
 use futures::StreamExt;
 use futures::future::join_all;
 use metadata::types::BlobId;
 use tokio::time::{sleep, timeout};
 
 use super::{Deleter, Outcome, STATUS_TIMEOUT, blob_id};
-use crate::commands::{client, node};
 
 /// Objects that are checked in one batch.
 const BATCH: u32 = 256;
@@ -76,7 +76,7 @@ impl Sweep {
                 }
                 checked = Some(Instant::now());
             }
-            let store = self.deleter.store(cluster, node::wan(cluster)?)?;
+            let store = self.deleter.store(cluster, cluster.watch_wan()?)?;
             self.sweep_shard(&store, Region(region.number), shard).await?;
             if let Err(error) = fs::write(&position, shard.wrapping_add(1).to_string()) {
                 tracing::warn!(%error, path = %position.display(), "cannot save the sweep's position; check the disk");
@@ -87,7 +87,7 @@ impl Sweep {
 
     /// True if no node answers that comes before this one. Two nodes that both sweep only waste requests.
     async fn has_turn(&self, cluster: &Cluster, region: &config::Region) -> Result<bool> {
-        let client = client::connect(cluster, &self.deleter.client_options)?;
+        let client = connect::connect(cluster, &self.deleter.client_options)?;
         let mut has_turn = true;
         for node in sweepers(cluster, region).into_iter().take_while(|node| node.id != self.node.id) {
             if let Ok(Ok(_)) = timeout(STATUS_TIMEOUT, client.node_directory(node.id)).await {

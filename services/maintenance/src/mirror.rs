@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Node};
 use fs_client::OrphanHolder;
+use fs_client::connect::{self, ClientOptions};
 use metadata::types::InodeId;
 use multicast::ids::GroupId;
 use net::Endpoint;
 use tokio::sync::watch;
-
-use super::client::{self, ClientOptions};
 
 const INTERVAL: Duration = Duration::from_millis(250);
 
@@ -29,7 +28,7 @@ pub async fn hold_orphans(
         }
         if is_mirror && holder.is_none() {
             let cluster = cluster.borrow();
-            let config = client::client_config(
+            let config = connect::client_config(
                 &cluster,
                 &ClientOptions::of_node(&node, "open files", cluster.timeouts.deadline),
             );

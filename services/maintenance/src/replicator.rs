@@ -13,6 +13,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::ByteSize;
 use datastore::{BlobStore, Region};
 use fs_client::Client;
+use fs_client::connect::{self, ClientOptions};
 use futures::StreamExt;
 use metadata::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
 use metadata::op::FsOp;
@@ -23,8 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::client::{self, ClientOptions};
-use super::{collect, node};
+use crate::collect;
 
 /// Copies under way per worker, and their bytes per direction.
 const BLOBS_AT_ONCE: usize = 64;
@@ -86,7 +86,7 @@ impl Replicator {
     pub fn consider(self: &Arc<Self>, cluster: &Cluster, group: GroupId, status: &CopyStatus, stands_in: bool) {
         // Workers keep the store for as long as they have tasks.
         if let Some(store) = &*self.store.lock() {
-            client::learn_replaced_buckets(cluster, store);
+            connect::learn_replaced_buckets(cluster, store);
         }
         let own = cluster.region_number(&self.client_options.region);
         for (direction, backlog) in &status.backlogs {
@@ -129,10 +129,10 @@ impl Replicator {
     fn store(&self, cluster: &Cluster) -> Result<BlobStore> {
         let mut kept = self.store.lock();
         if let Some(store) = &*kept {
-            client::learn_regions(cluster, store);
+            connect::learn_regions(cluster, store);
             return Ok(store.clone());
         }
-        Ok(kept.insert(client::store_unchecked(cluster, &self.client_options, node::wan(cluster)?)?).clone())
+        Ok(kept.insert(connect::store_unchecked(cluster, &self.client_options, cluster.watch_wan()?)?).clone())
     }
 
     fn client(&self, cluster: &Cluster) -> Result<Arc<Client>> {
@@ -140,7 +140,7 @@ impl Replicator {
         if let Some(client) = shared.upgrade() {
             return Ok(client);
         }
-        let client = Arc::new(client::connect(cluster, &self.client_options)?);
+        let client = Arc::new(connect::connect(cluster, &self.client_options)?);
         *shared = Arc::downgrade(&client);
         Ok(client)
     }
@@ -165,7 +165,7 @@ impl Replicator {
             let is_relieved = worker.is_relieved.load(Ordering::Relaxed);
             let claim = (failure.is_none() && !is_relieved).then_some(claim);
             let op = FsOp::Replicate { home, direction, reports: std::mem::take(&mut reports), claim };
-            let tasks = match client.update(op).await.map_err(client::client_failure)? {
+            let tasks = match client.update(op).await.map_err(connect::client_failure)? {
                 Ok(Done::Claimed(tasks)) => tasks,
                 other => return Err(Failure::new(ErrorKind::Other, format!("the group answered {other:?}"))),
             };

@@ -9,10 +9,12 @@ use std::time::SystemTime;
 
 use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::progress::Counter;
 use datastore::{BlobStore, ListedObject};
 use fs_client::Client;
+use fs_client::connect::members::Members;
+use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt};
-use indicatif::ProgressBar;
 use metadata::check::{ScanFact, SpillStore};
 use metadata::copies::{COPIES_LEVEL, Places, StoredBlob, TASKS_MAX};
 use metadata::op::FsOp;
@@ -22,11 +24,9 @@ use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
-use super::client::{self, ClientOptions, client_failure};
-use super::collect::{self, blob_ref};
-use super::fsck::spill::Spill;
-use super::members::Members;
-use super::survey;
+use crate::collect::{self, blob_ref};
+use crate::spill::Spill;
+use crate::survey;
 
 /// The shards of a bucket.
 pub const SHARDS: u16 = 256;
@@ -37,17 +37,22 @@ const NAMED_MAX: usize = 1000;
 
 /// One scrub of one bucket.
 pub struct Scrub<'a> {
+    /// The cluster, with its current topology.
     pub cluster: &'a Cluster,
     /// Its reads must be linearizable.
     pub client: &'a Client,
+    /// The options with which `client` was connected.
     pub client_options: &'a ClientOptions,
+    /// A store that knows the bucket.
     pub store: &'a BlobStore,
+    /// The region whose bucket is scrubbed.
     pub region: &'a Region,
     /// Read every blob and compare its checksum.
     pub reads_content: bool,
     /// Delete the copies that no policy wants.
     pub trims: bool,
-    pub bar: ProgressBar,
+    /// Counts rows, and then shards.
+    pub counter: Counter,
 }
 
 /// What a scrub has found so far. It goes on from here.
@@ -57,6 +62,7 @@ pub struct Findings {
     pub next_shard: u16,
     /// Objects that are named like blobs.
     pub blobs: u64,
+    /// The total size of those objects.
     pub bytes: u64,
     /// Expected and not there; requested again.
     pub lost: u64,
@@ -77,7 +83,9 @@ pub struct Findings {
 /// One object that is not as it should be.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Finding {
+    /// The object's name.
     pub blob: String,
+    /// `lost`, `damaged` or `unknown`.
     pub kind: String,
     /// Filled in only for people.
     pub files: Vec<String>,
@@ -106,10 +114,10 @@ impl Scrub<'_> {
         // In an unmounted disk or another region's bucket everything would look lost.
         self.store.confirm(self.bucket()).await.or_kind(ErrorKind::Unavailable)?;
         let mut spill = self.expected().await?;
-        self.bar.set_message(format!("bucket of {}", self.region.name));
-        self.bar.set_length(SHARDS.into());
+        self.counter.set_subject(format!("bucket of {}", self.region.name));
+        self.counter.set_total(SHARDS.into());
         for shard in findings.next_shard..SHARDS {
-            self.bar.set_position(shard.into());
+            self.counter.set_done(shard.into());
             let (mut next, shard) = (findings.clone(), shard as u8);
             self.compare(shard, read_shard(&mut spill, shard)?, &mut next).await?;
             *findings = Findings { next_shard: u16::from(shard) + 1, ..next };
@@ -130,7 +138,7 @@ impl Scrub<'_> {
 
     /// The blobs that the region counts as having. A replica that lags only puts some off until the next scrub.
     async fn expected(&self) -> Result<Spill> {
-        let (endpoint, _) = client::endpoint(self.cluster, self.client_options)?;
+        let (endpoint, _) = connect::endpoint(self.cluster, self.client_options)?;
         let (members, mut spill) = (Members::ask(self.client, self.cluster).await, Spill::default());
         for group in &self.cluster.groups {
             let mut nodes = members.readable(group.id);
@@ -149,9 +157,14 @@ impl Scrub<'_> {
                     }
                     _ => Ok(()),
                 };
-                done =
-                    survey::ask(&endpoint, (group, node), Survey { blobs: true, ..Survey::default() }, &self.bar, see)
-                        .await;
+                done = survey::ask(
+                    &endpoint,
+                    (group, node),
+                    Survey { blobs: true, ..Survey::default() },
+                    &self.counter,
+                    see,
+                )
+                .await;
                 if done.is_ok() {
                     break;
                 }

@@ -1,6 +1,12 @@
 //! Builds clients and blob stores from the configuration, for mounts and tools.
 
+pub mod cache_protocol;
+pub mod cache_ring;
+pub mod default_cache;
+pub mod members;
 mod own_bucket;
+pub mod renewal;
+pub mod topology;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -11,14 +17,11 @@ use cluster::config::{self, Cluster, Node, TOOL_CLIENT};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::units::ByteSize;
 use datastore::{BlobStore, Bucket, BucketConfig, Cache, CacheConfig, Direct, Link, Region, StoreLimits, Unreachable};
-use fs_client::{
-    Client, ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, Timeouts,
-};
 use net::wan::{Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Role};
 
 use self::own_bucket::OwnBucket;
-use super::node;
+use crate::{Client, ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, Timeouts};
 
 /// Size of one entry of the metadata cache.
 const CACHE_ENTRY_BYTES: u64 = 300;
@@ -133,7 +136,7 @@ impl ClientOptions {
 pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(Endpoint, Option<Arc<Wan>>)> {
     let identity = cluster.identity(client_options.role, &client_options.identity)?;
     let mut config = EndpointConfig::client(identity);
-    let wan = if client_options.emulated { node::wan(cluster)? } else { None };
+    let wan = if client_options.emulated { cluster.watch_wan()? } else { None };
     if let Some(wan) = &wan {
         let mut nodes = Vec::new();
         for node in &cluster.nodes {
@@ -151,6 +154,20 @@ pub fn endpoint(cluster: &Cluster, client_options: &ClientOptions) -> Result<(En
 pub fn connect(cluster: &Cluster, client_options: &ClientOptions) -> Result<Client> {
     let (endpoint, _) = endpoint(cluster, client_options)?;
     Client::connect(client_config(cluster, client_options), endpoint, None).map_err(client_failure)
+}
+
+/// Runs `work` with a new client and closes the client afterwards.
+pub async fn with_client<T>(
+    cluster: &Cluster,
+    client_options: &ClientOptions,
+    work: impl AsyncFnOnce(&Client) -> Result<T>,
+) -> Result<T> {
+    let client = connect(cluster, client_options)?;
+    let done = work(&client).await.map_err(|failure| diagnose_silence(&client, failure));
+    if let Err(error) = client.close().await {
+        tracing::debug!(%error, "cannot close the client's sessions");
+    }
+    done
 }
 
 /// The client's view of the cluster.
@@ -266,7 +283,7 @@ fn store_with(
         }
         Some(_) => None,
         None => client_options.default_cache.as_ref().and_then(|(place, size)| {
-            let opened = super::default_cache::open(place, size.0).inspect_err(|error| {
+            let opened = default_cache::open(place, size.0).inspect_err(|error| {
                 let (place, error) = (place.display(), format!("{error:#}"));
                 tracing::warn!(%place, error, "no disk cache; choose a folder with cache_dir=, or set cache_size=0");
             });
@@ -349,8 +366,8 @@ fn configure(cluster: &Cluster, region: &config::Region) -> Result<datastore::Re
 }
 
 /// Maps a client error to its exit code.
-pub fn client_failure(error: fs_client::Error) -> Failure {
-    use fs_client::Error;
+pub fn client_failure(error: crate::Error) -> Failure {
+    use crate::Error;
     let kind = match &error {
         Error::Timeout { .. } | Error::Unreachable { .. } => ErrorKind::Unavailable,
         Error::SessionLost { .. } | Error::Overtaken { .. } | Error::Net(_) | Error::Closing => ErrorKind::Unavailable,
@@ -365,16 +382,16 @@ pub fn client_failure(error: fs_client::Error) -> Failure {
 }
 
 /// A client's error about a path of the volume.
-pub fn path_failure(path: &str, error: fs_client::Error) -> Failure {
+pub fn path_failure(path: &str, error: crate::Error) -> Failure {
     let errno = match &error {
-        fs_client::Error::Posix(errno) if ![libc::ETIMEDOUT, libc::EHOSTUNREACH].contains(&errno.0) => *errno,
+        crate::Error::Posix(errno) if ![libc::ETIMEDOUT, libc::EHOSTUNREACH].contains(&errno.0) => *errno,
         _ => return client_failure(error),
     };
     let exit = posix_failure(errno, error).kind;
-    Failure::new(exit, format!("{}: {}", crate::output::plain(path), std::io::Error::from_raw_os_error(errno.0)))
+    Failure::new(exit, format!("{}: {}", cluster::text::plain(path), std::io::Error::from_raw_os_error(errno.0)))
 }
 
-fn posix_failure(errno: fs_client::Errno, error: fs_client::Error) -> Failure {
+fn posix_failure(errno: crate::Errno, error: crate::Error) -> Failure {
     let kind = match errno.0 {
         libc::EPERM | libc::EACCES | libc::EROFS => ErrorKind::NotPermitted,
         libc::EEXIST | libc::EBUSY | libc::ENOTEMPTY => ErrorKind::Conflict,

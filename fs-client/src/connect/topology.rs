@@ -8,7 +8,7 @@ use cluster::config::live::LiveConfig;
 use cluster::config::topology::{REVOCATION_LEVEL, Topology};
 use cluster::config::{Cluster, denied};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use fs_client::Client;
+use cluster::process;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use metadata::op::FsOp;
@@ -19,10 +19,8 @@ use multicast::ids::{GroupId, ReplicaId};
 use net::Trust;
 use tokio::time::sleep;
 
-use super::client::{self, ClientOptions};
-use super::{place, service};
-use crate::exit::Exit;
-use crate::find;
+use super::ClientOptions;
+use crate::Client;
 
 /// A read of the topology gives up after this time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,12 +34,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The first level at which the cluster stores a topology.
 const LEVEL: Level = Level(2);
-
-/// As [`find::cluster_and_region`], with the current topology applied.
-pub fn find(globals: &crate::args::Globals) -> Result<(Cluster, Option<String>)> {
-    let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
-    Ok((current(file), region))
-}
 
 /// Applies the current topology. If no node tells it in time, uses the newest one that a node on this machine has
 /// saved, or else only the file, and sets [`Cluster::is_topology_unknown`].
@@ -77,12 +69,8 @@ fn ask(file: &Cluster, timeout: Duration) -> Result<Topology> {
 
 /// The [newest] topology, asked for with a client and a runtime of its own, within the deadline of `client_options`.
 pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
-    let mut found = Topology::default();
-    let asking = place::with_client(file, client_options, async |client| {
-        found = newest(client, file, client_options.deadline).await?;
-        Ok(Exit::Done)
-    });
-    service::runtime()?.block_on(asking)?;
+    let ask = async |client: &Client| newest(client, file, client_options.deadline).await;
+    let found = process::runtime()?.block_on(super::with_client(file, client_options, ask))?;
     denied::learn(&file.clone().with_topology(&found), &found);
     Ok(found)
 }
@@ -111,7 +99,7 @@ async fn topology_at(client: &Client, node: ReplicaId) -> Option<Result<Topology
     loop {
         match client.topology_at(node).await {
             Ok(found) => return Some(parse(found).map(Option::unwrap_or_default)),
-            Err(fs_client::Error::Net(_)) => sleep(RETRY_PAUSE).await,
+            Err(crate::Error::Net(_)) => sleep(RETRY_PAUSE).await,
             Err(_) => return None,
         }
     }
@@ -125,7 +113,7 @@ pub async fn fetch(client: &Client) -> Result<Topology> {
 
 /// Reads the topology if its version is newer than `known`.
 async fn latest(client: &Client, known: u64) -> Result<Option<Topology>> {
-    parse(client.topology(known).await.map_err(client::client_failure)?)
+    parse(client.topology(known).await.map_err(super::client_failure)?)
 }
 
 fn parse(found: Option<rows::Topology>) -> Result<Option<Topology>> {
@@ -175,7 +163,7 @@ pub async fn change(
     file: &Cluster,
     mut change: impl FnMut(&mut Topology, Level) -> Result,
 ) -> Result<Topology> {
-    let level = client.level(GroupId::GLOBAL).await.map_err(client::client_failure)?;
+    let level = client.level(GroupId::GLOBAL).await.map_err(super::client_failure)?;
     if level < LEVEL {
         let problem = "the cluster still works as with an older program: run `globalfs upgrade finish` first";
         return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -195,7 +183,7 @@ pub async fn change(
         next.version = present.version + 1;
         let document = Bytes::from(serde_json::to_vec(&next).map_err(anyhow::Error::from)?);
         let update = FsOp::SetTopology { after: present.version, document };
-        match client.update(update).await.map_err(client::client_failure)? {
+        match client.update(update).await.map_err(super::client_failure)? {
             Ok(_) => return Ok(next),
             Err(OpError::Errno(Errno::Exists)) => {}
             Err(OpError::Errno(Errno::NotPermitted)) => {
@@ -210,5 +198,5 @@ pub async fn change(
 
 /// Whether the cluster's level allows storing a topology.
 pub async fn is_supported(client: &Client) -> Result<bool> {
-    Ok(client.level(GroupId::GLOBAL).await.map_err(client::client_failure)? >= LEVEL)
+    Ok(client.level(GroupId::GLOBAL).await.map_err(super::client_failure)? >= LEVEL)
 }

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::protocol::{CACHE_CHANNEL, REPLY_BYTES_MAX, Reply, Request, VERSION};
+use super::cache_protocol::{CACHE_CHANNEL, REPLY_BYTES_MAX, Reply, Request, VERSION};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that is down is dialled again so often, in the background.

@@ -7,16 +7,14 @@ use std::time::{Duration, SystemTime};
 
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
+use cluster::progress::Counter;
 use fs_client::Consistency;
-use indicatif::ProgressBar;
+use fs_client::connect::{self, ClientOptions};
 use partition_replica::status::ScrubStatus;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::client::{self, ClientOptions};
-use super::scrub::{Findings, Scrub};
-use super::{node, place};
-use crate::exit::Exit;
+use crate::scrub::{Findings, Scrub};
 
 /// The longest pause between looks at the schedule, and after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
@@ -113,25 +111,19 @@ impl Schedule {
         self.save(saved);
     }
 
-    async fn go_on(
-        &self,
-        cluster: &Cluster,
-        region: &Region,
-        findings: &mut Findings,
-        saved: &mut Saved,
-    ) -> Result<Exit> {
+    async fn go_on(&self, cluster: &Cluster, region: &Region, findings: &mut Findings, saved: &mut Saved) -> Result {
         let client_options = ClientOptions::of_node(&self.node, "scrub", cluster.timeouts.deadline);
         let client_options = &ClientOptions { consistency: Consistency::Linearizable, ..client_options };
-        let store = &client::store_unchecked(cluster, client_options, node::wan(cluster)?)?;
-        place::with_client(cluster, client_options, async |client| {
-            let bar = ProgressBar::hidden();
+        let store = &connect::store_unchecked(cluster, client_options, cluster.watch_wan()?)?;
+        connect::with_client(cluster, client_options, async |client| {
+            let counter = Counter::default();
             let scrub =
-                Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, bar };
+                Scrub { cluster, client, client_options, store, region, reads_content: false, trims: false, counter };
             let save = |findings: &Findings| {
                 saved.entry(region.name.clone()).or_default().running = Some(findings.clone());
                 self.save(saved);
             };
-            scrub.run(findings, save).await.map(|()| Exit::Done)
+            scrub.run(findings, save).await
         })
         .await
     }

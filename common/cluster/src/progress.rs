@@ -1,0 +1,83 @@
+//! How a long procedure reports to its caller while it runs.
+
+use std::fmt;
+use std::sync::Arc;
+
+/// One report of a procedure. At most one count is running at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event<'a> {
+    /// A count of this unit, such as "rows", begins at zero.
+    Begin(&'a str),
+    /// The count is now about this subject, such as "group eu".
+    Subject(&'a str),
+    /// The count will end at this number.
+    Total(u64),
+    /// The count is at this number.
+    Done(u64),
+    /// The count has grown by this number.
+    Advance(u64),
+    /// The count has ended.
+    End,
+    /// A step or a warning that the user should see now.
+    Notice(&'a str),
+}
+
+/// A callback for [`Event`]s. The default one drops them.
+#[derive(Clone, Default)]
+pub struct Progress(Option<Arc<dyn Fn(Event<'_>) + Send + Sync>>);
+
+impl Progress {
+    /// Passes each event to `callback`.
+    pub fn new(callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Progress {
+        Progress(Some(Arc::new(callback)))
+    }
+
+    /// Begins a count, which ends when the counter is dropped.
+    pub fn count(&self, unit: &str) -> Counter {
+        self.send(Event::Begin(unit));
+        Counter(self.clone())
+    }
+
+    /// Sends an [`Event::Notice`].
+    pub fn notice(&self, text: impl fmt::Display) {
+        self.send(Event::Notice(&text.to_string()));
+    }
+
+    fn send(&self, event: Event<'_>) {
+        if let Some(callback) = &self.0 {
+            callback(event);
+        }
+    }
+}
+
+/// A running count. The default one reports to nobody.
+#[derive(Default)]
+pub struct Counter(Progress);
+
+impl Counter {
+    /// Sends an [`Event::Subject`].
+    pub fn set_subject(&self, subject: impl fmt::Display) {
+        self.0.send(Event::Subject(&subject.to_string()));
+    }
+
+    /// Sends an [`Event::Total`].
+    pub fn set_total(&self, total: u64) {
+        self.0.send(Event::Total(total));
+    }
+
+    /// Sends an [`Event::Done`].
+    pub fn set_done(&self, done: u64) {
+        self.0.send(Event::Done(done));
+    }
+
+    /// Sends an [`Event::Advance`].
+    pub fn advance(&self, count: u64) {
+        self.0.send(Event::Advance(count));
+    }
+}
+
+impl Drop for Counter {
+    fn drop(&mut self) {
+        self.0.send(Event::End);
+    }
+}

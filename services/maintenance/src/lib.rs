@@ -1,0 +1,10 @@
+//! The background work on blobs: collecting, copying and scrubbing them. Each part is a client of the cluster.
+
+pub mod bucket_watch;
+pub mod collect;
+pub mod mirror;
+pub mod replicator;
+pub mod scrub;
+pub mod scrub_schedule;
+pub mod spill;
+pub mod survey;
