@@ -1,31 +1,47 @@
 //! Shows the progress of a service on stderr.
 
+use std::time::Duration;
+
 use cluster::progress::{Event, Progress};
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
 
-use crate::output::tell;
+use crate::output::{say, tell};
 
-/// Prints notices. With `has_bar` it also draws each count as a bar, if stderr is a terminal.
+/// Keeps the spinner turning during a long step.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Prints notices, warnings and output. With `has_bar` it also prints steps and, on a terminal, draws counts as bars.
 pub fn on_terminal(has_bar: bool) -> Progress {
     let bar = Mutex::new(ProgressBar::hidden());
     Progress::new(move |event| {
         let mut bar = bar.lock();
         match event {
             Event::Begin(unit) if has_bar => *bar = new_bar(unit),
-            Event::Begin(_) => {}
             Event::Subject(subject) => bar.set_message(subject.to_owned()),
             Event::Total(total) => bar.set_length(total),
             Event::Done(done) => bar.set_position(done),
             Event::Advance(count) => bar.inc(count),
             Event::End => bar.finish_and_clear(),
             Event::Notice(text) => bar.suspend(|| tell!("{text}")),
+            Event::Warning(text) => bar.suspend(|| tell!("globalfs: {text}")),
+            Event::Step(text) if has_bar => bar.suspend(|| tell!("{text}")),
+            Event::Output(text) => bar.suspend(|| say!("{text}")),
+            Event::Begin(_) | Event::Step(_) => {}
         }
     })
 }
 
 fn new_bar(unit: &str) -> ProgressBar {
-    let template = format!("{{spinner}} {{msg}} {{bar:30}} {{pos}}/{{len}} {unit}, {{eta}} left");
+    let amount = match unit {
+        "bytes" => "{bytes}/{total_bytes}, {bytes_per_sec}".to_owned(),
+        _ => format!("{{pos}}/{{len}} {unit}"),
+    };
+    let template = format!("{{spinner}} {{msg}} {{bar:30}} {amount}, {{eta}} left");
     let style = ProgressStyle::with_template(&template).unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(0).with_style(style)
+    let bar = ProgressBar::new(0).with_style(style);
+    if !bar.is_hidden() {
+        bar.enable_steady_tick(TICK_INTERVAL);
+    }
+    bar
 }

@@ -18,8 +18,14 @@ pub enum Event<'a> {
     Advance(u64),
     /// The count has ended.
     End,
-    /// A step or a warning that the user should see now.
+    /// A remark that the user should see now.
     Notice(&'a str),
+    /// A problem that does not stop the procedure.
+    Warning(&'a str),
+    /// A description of the current step. Like a count, it matters only to somebody who is watching.
+    Step(&'a str),
+    /// A line of the result that must reach the user even if the procedure fails later.
+    Output(&'a str),
 }
 
 /// A callback for [`Event`]s. The default one drops them.
@@ -41,6 +47,21 @@ impl Progress {
     /// Sends an [`Event::Notice`].
     pub fn notice(&self, text: impl fmt::Display) {
         self.send(Event::Notice(&text.to_string()));
+    }
+
+    /// Sends an [`Event::Warning`].
+    pub fn warn(&self, text: impl fmt::Display) {
+        self.send(Event::Warning(&text.to_string()));
+    }
+
+    /// Sends an [`Event::Step`].
+    pub fn step(&self, text: impl fmt::Display) {
+        self.send(Event::Step(&text.to_string()));
+    }
+
+    /// Sends an [`Event::Output`].
+    pub fn output(&self, text: impl fmt::Display) {
+        self.send(Event::Output(&text.to_string()));
     }
 
     fn send(&self, event: Event<'_>) {
