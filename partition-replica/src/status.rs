@@ -1,6 +1,7 @@
 //! A node's status report. Serializes to JSON; fields are only ever added.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use metadata::Store;
 use metadata::copies::{self, Queue};
@@ -181,9 +182,8 @@ pub struct GroupStatus {
     pub group: u16,
     /// The group's name.
     pub name: String,
-    /// `primary`, `recovering` (primary, not up to date yet), `follower`, `candidate`, `quarantined` or `halted`; or
-    /// `late` if the replica did not report in time, in which case only `group` and `name` are set.
-    pub role: String,
+    /// The replica's role. If it is [`ReplicaRole::Late`], only `group` and `name` are set.
+    pub role: ReplicaRole,
     /// The node number of the last known primary.
     pub primary: Option<u32>,
     /// The ballot's round.
@@ -280,7 +280,93 @@ impl GroupStatus {
     /// True if this replica's state is its group's as of the entry `index` or later.
     #[must_use]
     pub fn has_executed(&self, index: u64) -> bool {
-        self.applied_index >= index && self.role != "quarantined"
+        self.applied_index >= index && self.role != ReplicaRole::Quarantined
+    }
+}
+
+/// What a replica is doing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReplicaRole {
+    /// Leads the group.
+    Primary,
+    /// Has been elected primary, and is not up to date yet.
+    Recovering,
+    /// Follows a primary, as a voter or a learner.
+    Follower,
+    /// Stands for election.
+    Candidate,
+    /// Serves nothing, because its state has diverged from the group's.
+    Quarantined,
+    /// Cannot execute a log entry.
+    Halted,
+    /// Did not report its status in time.
+    Late,
+    /// A role that only a newer version knows.
+    #[serde(untagged)]
+    Unknown(String),
+}
+
+impl Default for ReplicaRole {
+    fn default() -> Self {
+        Self::Unknown(String::new())
+    }
+}
+
+impl fmt::Display for ReplicaRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Primary => "primary",
+            Self::Recovering => "recovering",
+            Self::Follower => "follower",
+            Self::Candidate => "candidate",
+            Self::Quarantined => "quarantined",
+            Self::Halted => "halted",
+            Self::Late => "late",
+            Self::Unknown(name) => name,
+        })
+    }
+}
+
+/// A member's role in its group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MembershipRole {
+    /// Counts for the quorum.
+    Voter,
+    /// Receives the log, and does not vote.
+    Learner,
+    /// A learner that becomes a voter once it has caught up.
+    Joining,
+    /// A role that only a newer version knows.
+    #[serde(untagged)]
+    Unknown(String),
+}
+
+impl Default for MembershipRole {
+    fn default() -> Self {
+        Self::Unknown(String::new())
+    }
+}
+
+impl fmt::Display for MembershipRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Voter => "voter",
+            Self::Learner => "learner",
+            Self::Joining => "joining",
+            Self::Unknown(name) => name,
+        })
+    }
+}
+
+impl From<MemberRole> for MembershipRole {
+    fn from(role: MemberRole) -> Self {
+        match role {
+            MemberRole::Voter => Self::Voter,
+            MemberRole::Learner => Self::Learner,
+            MemberRole::Joining => Self::Joining,
+        }
     }
 }
 
@@ -303,8 +389,8 @@ pub struct HaltStatus {
     pub problem: String,
 }
 
-impl std::fmt::Display for HaltStatus {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for HaltStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "it cannot execute entry {}, {}", self.index, self.operation)?;
         if !self.subjects.is_empty() {
             write!(f, " ({})", self.subjects.join(", "))?;
@@ -375,8 +461,8 @@ pub struct SilentGroup {
 pub struct MemberStatus {
     /// The member's node number.
     pub node: u32,
-    /// `voter`, `learner` or `joining` (a learner that is to be a voter).
-    pub role: String,
+    /// The member's role.
+    pub role: MembershipRole,
     /// The member's incarnation, in hexadecimal.
     pub incarnation: String,
 }
@@ -429,16 +515,16 @@ const HELD_MAX: usize = 256;
 pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStatus {
     let status = core.status();
     let role = match status.role {
-        RoleName::Follower => "follower",
-        RoleName::Candidate => "candidate",
-        RoleName::Recovering => "recovering",
-        RoleName::Primary => "primary",
+        RoleName::Follower => ReplicaRole::Follower,
+        RoleName::Candidate => ReplicaRole::Candidate,
+        RoleName::Recovering => ReplicaRole::Recovering,
+        RoleName::Primary => ReplicaRole::Primary,
     };
     let lag =
         status.followers.iter().map(|follower| (follower.replica.0, status.last.0.saturating_sub(follower.matched.0)));
     let members = status.membership.members.iter().map(|member| MemberStatus {
         node: member.replica.0,
-        role: role_of(member.role).into(),
+        role: member.role.into(),
         incarnation: member.incarnation.to_string(),
     });
     let unfinished = core.unfinished();
@@ -448,7 +534,7 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         members: members.collect(),
         incarnation: status.incarnation.to_string(),
         group: status.group.0,
-        role: role.into(),
+        role,
         primary: status.primary.map(|primary| primary.0),
         ballot_round: status.promised.round,
         ballot_owner: status.promised.owner.map(|owner| owner.0),
@@ -471,14 +557,6 @@ pub(crate) fn of_core(core: &multicast::Core, now: multicast::Time) -> GroupStat
         sessions: core.order().sessions().count(),
         skipped: core.order().skipped().iter().map(|index| index.0).collect(),
         ..GroupStatus::default()
-    }
-}
-
-fn role_of(role: MemberRole) -> &'static str {
-    match role {
-        MemberRole::Voter => "voter",
-        MemberRole::Learner => "learner",
-        MemberRole::Joining => "joining",
     }
 }
 
@@ -540,7 +618,7 @@ pub(crate) fn retention_reason(
         (Some((&voter, lag)), _) => {
             format!("its voter {} lacks {lag} entries: start that node, or look at its log", node_name(voter))
         }
-        (None, Some(primary)) if group.role != "primary" => {
+        (None, Some(primary)) if group.role != ReplicaRole::Primary => {
             format!("its primary {} has not said that all voters have them: look there", node_name(primary))
         }
         (None, Some(_)) => "its entries take most of the room".to_owned(),
@@ -556,11 +634,22 @@ mod tests {
     use super::*;
 
     #[test]
+    fn roles_keep_their_json_and_unknown_ones_pass_through() {
+        for (role, name) in [(ReplicaRole::Primary, "primary"), (ReplicaRole::Unknown("witness".into()), "witness")] {
+            assert_eq!(serde_json::to_value(&role).ok(), Some(name.into()));
+            assert_eq!(role.to_string(), name);
+            assert_eq!(serde_json::from_value(name.into()).ok(), Some(role));
+        }
+        assert_eq!(serde_json::from_value("joining".into()).ok(), Some(MembershipRole::Joining));
+        assert_eq!(serde_json::from_value("spare".into()).ok(), Some(MembershipRole::Unknown("spare".into())));
+    }
+
+    #[test]
     fn log_that_is_kept_for_a_dead_voter_names_it() {
         let group = GroupStatus {
             group: 2,
             name: "eu".into(),
-            role: "primary".into(),
+            role: ReplicaRole::Primary,
             primary: Some(1),
             flushed_index: 100,
             applied_index: 100,
@@ -570,7 +659,7 @@ mod tests {
         let kept = LogRetention { group: GroupId(2), from: LogIndex(7), bytes: 1 };
         let said = retention_reason(kept, std::slice::from_ref(&group), |number| format!("node-{number}"));
         assert!(said.contains("\"eu\"") && said.contains("node-3 lacks 93 entries"), "{said}");
-        let follower = GroupStatus { role: "follower".into(), lag: BTreeMap::new(), ..group };
+        let follower = GroupStatus { role: ReplicaRole::Follower, lag: BTreeMap::new(), ..group };
         let said = retention_reason(kept, &[follower], |number| format!("node-{number}"));
         assert!(said.contains("primary node-1"), "{said}");
     }

@@ -22,7 +22,7 @@ use fs_client::connect::ClientOptions;
 use fs_client::{Client, Error};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
-use partition_replica::status::{GroupStatus, MemberStatus, NodeStatus, UnfinishedStatus};
+use partition_replica::status::{GroupStatus, MemberStatus, MembershipRole, NodeStatus, ReplicaRole, UnfinishedStatus};
 use serde_json::json;
 
 use super::group::operator::Operator;
@@ -176,12 +176,14 @@ fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [NodeReport<'a>]) ->
         .flat_map(|status| status.groups.iter().map(|replica| (status.node, replica)))
         .filter(|(_, replica)| replica.group == group.id.0)
         .unzip();
-    let primary =
-        replicas.iter().filter(|replica| replica.role == "primary").max_by_key(|replica| replica.ballot_round);
+    let primary = replicas
+        .iter()
+        .filter(|replica| replica.role == ReplicaRole::Primary)
+        .max_by_key(|replica| replica.ballot_round);
     let best = primary.or_else(|| replicas.iter().max_by_key(|replica| replica.applied_index)).copied();
     let members = best.map(|best| best.members.as_slice()).unwrap_or_default();
     let names = |is_voter: bool| {
-        let found = members.iter().filter(|member| (member.role == "voter") == is_voter);
+        let found = members.iter().filter(|member| (member.role == MembershipRole::Voter) == is_voter);
         found.map(|member| node_name(cluster, member.node)).collect::<Vec<_>>()
     };
     // A node with another disk than the group knows is up, but its replica is not.
@@ -193,7 +195,7 @@ fn view<'a>(cluster: &Cluster, group: &'a Group, nodes: &'a [NodeReport<'a>]) ->
         group,
         voters: if members.is_empty() { group.voters.clone() } else { names(true) },
         learners: names(false),
-        voters_up: members.iter().filter(|member| member.role == "voter").filter(is_up).count(),
+        voters_up: members.iter().filter(|member| member.role == MembershipRole::Voter).filter(is_up).count(),
         best,
         has_primary: primary.is_some(),
         digests_agree: digests_agree(&replicas),
@@ -365,7 +367,7 @@ fn connectivity(nodes: &[NodeReport<'_>]) -> String {
 fn remarks(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
-        let late = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.role == "late");
+        let late = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.role == ReplicaRole::Late);
         for group in late {
             let name = &group.name;
             text.push_str(&yellow(&format!(

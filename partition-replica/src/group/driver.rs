@@ -27,7 +27,7 @@ use crate::recovery::is_member;
 use crate::request_log;
 use crate::server::client::Ticket;
 use crate::server::peers::{Outbox, Router};
-use crate::status::{GroupStatus, HaltStatus, MissingCopies};
+use crate::status::{GroupStatus, HaltStatus, MissingCopies, ReplicaRole};
 use crate::storage::state::GroupState;
 use crate::storage::wal::{Wal, WalRecord};
 
@@ -558,10 +558,10 @@ impl Driver {
         status.executed = core.executed();
         status.quarantine = core.quarantine().map(str::to_owned);
         if core.quarantine().is_some() {
-            status.role = "quarantined".into();
+            status.role = ReplicaRole::Quarantined;
         } else if let Some(halt) = &self.halt {
             (status.role, status.quarantine, status.halt) =
-                ("halted".into(), Some(halt.to_string()), Some(halt.clone()));
+                (ReplicaRole::Halted, Some(halt.to_string()), Some(halt.clone()));
         }
         let corrected = now.0.saturating_add_signed(self.parts.router.clock_correction_ns().unwrap_or(0));
         status.time_ahead_ms = Time(status.time_ns).ms_since(Time(corrected));

@@ -9,7 +9,7 @@ use multicast::ids::{GroupId, ReplicaId};
 use super::NodeContext;
 use crate::config::NodeInfo;
 use crate::replicas::ReplicaHandle;
-use crate::status::{ClockStatus, GroupStatus, NodeStatus, PeerStatus, StorageStatus, retention_reason};
+use crate::status::{ClockStatus, GroupStatus, NodeStatus, PeerStatus, ReplicaRole, StorageStatus, retention_reason};
 
 /// A replica that does not report its status within this time is shown as `late`.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl NodeContext {
     /// The placeholder status of a replica that did not report in time.
     fn late(&self, group: GroupId) -> GroupStatus {
         let name = self.group(group).map(|info| info.name).unwrap_or_default();
-        GroupStatus { group: group.0, name, role: "late".into(), ..GroupStatus::default() }
+        GroupStatus { group: group.0, name, role: ReplicaRole::Late, ..GroupStatus::default() }
     }
 
     fn peer_status(&self, node: &NodeInfo) -> Option<PeerStatus> {

@@ -9,6 +9,7 @@ use metadata::types::TimeNs;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::{ClusterCa, EndpointConfig, Identity, Role};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use partition_replica::status::ReplicaRole;
 use partition_replica::{FirstStart, GroupInfo, GroupStatus, Limits, Node, NodeConfig, NodeInfo, Timeouts};
 
 pub const GROUPS: u16 = 4;
@@ -169,7 +170,7 @@ impl Cluster {
 
     pub fn primary(&self, group: GroupId) -> Option<ReplicaId> {
         let statuses = self.statuses(group);
-        statuses.iter().find(|(_, status)| status.role == "primary").map(|(&node, _)| ReplicaId(node))
+        statuses.iter().find(|(_, status)| status.role == ReplicaRole::Primary).map(|(&node, _)| ReplicaId(node))
     }
 
     pub fn wait_for_primaries(&self) {

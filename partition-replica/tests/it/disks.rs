@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use metadata::op::{FsOp, NewNode};
 use metadata::protocol::{Reply, Request};
 use multicast::ids::GroupId;
+use partition_replica::status::MembershipRole;
 use partition_replica::{FirstStart, GroupStatus, Limits, Timeouts};
 
 use crate::client::{Client, ROOT};
@@ -27,7 +28,9 @@ pub fn is_voter_everywhere(cluster: &Cluster, node: u32) -> bool {
             && statuses.values().all(|status| {
                 let mut members = status.members.iter();
                 members.any(|member| {
-                    member.node == node && member.role == "voter" && member.incarnation == group.incarnation
+                    member.node == node
+                        && member.role == MembershipRole::Voter
+                        && member.incarnation == group.incarnation
                 })
             })
     };

@@ -11,7 +11,7 @@ use metadata::types::NodeRef;
 use multicast::Level;
 use multicast::command::Command;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
-use partition_replica::status::HaltStatus;
+use partition_replica::status::{HaltStatus, ReplicaRole};
 use partition_replica::{Limits, NodeConfig, Timeouts};
 
 use crate::client::Client;
@@ -62,7 +62,9 @@ fn halt_all(cluster: &Cluster, client: &mut Client, commands: &[&Command]) -> Ha
 }
 
 fn common_halt(cluster: &Cluster) -> HaltStatus {
-    wait_until("all replicas halt", || cluster.statuses(GROUP).values().all(|status| status.role == "halted"));
+    wait_until("all replicas halt", || {
+        cluster.statuses(GROUP).values().all(|status| status.role == ReplicaRole::Halted)
+    });
     let statuses = cluster.statuses(GROUP);
     let halt = statuses[&1].halt.clone().unwrap();
     for (&node, status) in &statuses {

@@ -9,6 +9,7 @@ use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::InodeId;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{ChangeRefused, MemberChange, Membership};
+use partition_replica::status::MembershipRole;
 use partition_replica::{FirstStart, GroupStatus, Limits, NodeConfig, Timeouts};
 
 use crate::client::{Client, ROOT};
@@ -195,7 +196,7 @@ fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
         });
         assert_eq!(client.lookup(&cluster, 4, ROOT, &name), Some(file));
         let members = primary_status(&cluster).unwrap().members;
-        assert!(members.iter().any(|member| member.node == 4 && member.role == "learner"), "{members:?}");
+        assert!(members.iter().any(|member| member.node == 4 && member.role == MembershipRole::Learner), "{members:?}");
         check_digests(&cluster);
         operator.remove(&cluster, 4);
         if round == 0 {

@@ -19,7 +19,7 @@ use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use net::Endpoint;
 use partition_replica::inspect::{self, StatePosition};
-use partition_replica::status::{GroupStatus, NodeStatus};
+use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -223,7 +223,8 @@ impl Check<'_> {
         for group in &self.cluster.groups {
             let sound: Vec<_> =
                 replicas(statuses, group.id).filter(|(_, replica)| replica.quarantine.is_none()).collect();
-            let newest = sound.iter().max_by_key(|(_, replica)| (replica.applied_index, replica.role != "primary"));
+            let newest =
+                sound.iter().max_by_key(|(_, replica)| (replica.applied_index, replica.role != ReplicaRole::Primary));
             let Some(newest) = newest.map(|(node, _)| node.node) else {
                 report.missing.push(format!("group {}: none of its replicas can be asked", group.name));
                 continue;

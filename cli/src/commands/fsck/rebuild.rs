@@ -10,7 +10,7 @@ use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ChangeRefused;
 use multicast::ids::{Incarnation, ReplicaId};
-use partition_replica::status::{GroupStatus, NodeStatus};
+use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
 
 use super::online::{Check, replicas};
@@ -100,7 +100,7 @@ impl Check<'_> {
             let (statuses, _) = self.statuses().await;
             let found = replicas(&statuses, group.id).find(|(status, _)| status.node == node.id.0);
             let Some((_, replica)) = found else { continue };
-            if replica.quarantine.is_none() && replica.role == "follower" {
+            if replica.quarantine.is_none() && replica.role == ReplicaRole::Follower {
                 bar.finish_and_clear();
                 return Ok(true);
             }
@@ -115,7 +115,7 @@ impl Check<'_> {
 }
 
 fn primary<'s>(group: &Group, statuses: &'s BTreeMap<u32, NodeStatus>) -> Option<(&'s NodeStatus, &'s GroupStatus)> {
-    let primaries = replicas(statuses, group.id).filter(|(_, replica)| replica.role == "primary");
+    let primaries = replicas(statuses, group.id).filter(|(_, replica)| replica.role == ReplicaRole::Primary);
     primaries.max_by_key(|(_, replica)| replica.ballot_round)
 }
 
@@ -158,6 +158,7 @@ mod tests {
     use super::*;
     use crate::commands::init;
     use partition_replica::status::MemberStatus;
+    use partition_replica::status::MembershipRole;
 
     fn statuses(of: impl Fn(u32) -> GroupStatus) -> BTreeMap<u32, NodeStatus> {
         let node = |node| {
@@ -172,10 +173,10 @@ mod tests {
         let cluster =
             init::create(folder.path(), &init::plan_of_one_machine(&["us".into()], 3).unwrap(), true).unwrap();
         let (group, node) = (cluster.group("us").unwrap(), cluster.node("us-2").unwrap());
-        let member = |node| MemberStatus { node, role: "voter".into(), incarnation: "0".into() };
+        let member = |node| MemberStatus { node, role: MembershipRole::Voter, incarnation: "0".into() };
         let replica = |node: u32| GroupStatus {
             group: group.id.0,
-            role: if node == 1 { "primary" } else { "follower" }.into(),
+            role: if node == 1 { ReplicaRole::Primary } else { ReplicaRole::Follower },
             voters: vec![1, 2, 3],
             members: (1..=3).map(member).collect(),
             incarnation: "0".into(),
@@ -193,7 +194,7 @@ mod tests {
         let mut down = all.clone();
         down.remove(&3);
         assert!(refused(&down, &["us-1", "us-3"]).contains("needs 2 sound voters"));
-        let headless = statuses(|number| GroupStatus { role: "follower".into(), ..replica(number) });
+        let headless = statuses(|number| GroupStatus { role: ReplicaRole::Follower, ..replica(number) });
         assert!(refused(&headless, &["us-1", "us-3"]).contains("no primary"));
     }
 }

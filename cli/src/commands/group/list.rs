@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use cluster::config::Group;
 use cluster::error::Result;
+use multicast::Membership;
 use multicast::ids::ReplicaId;
-use multicast::{MemberRole, Membership};
-use partition_replica::status::{GroupStatus, NodeStatus};
+use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use serde_json::{Value, json};
 
 use super::operator::Operator;
@@ -54,12 +54,12 @@ fn rows(group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
         .flat_map(|(node, status)| status.groups.iter().map(move |replica| (*node, replica)))
         .filter(|(_, replica)| replica.group == group.id.0)
         .collect();
-    let is_primary = |status: &GroupStatus| status.role == "primary";
+    let is_primary = |status: &GroupStatus| status.role == ReplicaRole::Primary;
     // Nothing is known about a replica that did not report in time.
-    let is_late = |node: u32| replicas.get(&ReplicaId(node)).is_some_and(|own| own.role == "late");
+    let is_late = |node: u32| replicas.get(&ReplicaId(node)).is_some_and(|own| own.role == ReplicaRole::Late);
     let best = replicas
         .values()
-        .filter(|status| status.role != "late")
+        .filter(|status| status.role != ReplicaRole::Late)
         .max_by_key(|status| (is_primary(status), status.ballot_round, status.last_index));
     let Some(best) = best else { return Vec::new() };
     let mut rows: Vec<Row> = best
@@ -68,14 +68,14 @@ fn rows(group: &Group, nodes: &BTreeMap<ReplicaId, NodeStatus>) -> Vec<Row> {
         .map(|member| {
             let own = replicas.get(&ReplicaId(member.node)).filter(|own| own.incarnation == member.incarnation);
             let state = match (own, nodes.contains_key(&ReplicaId(member.node))) {
-                (Some(own), _) => own.role.clone(),
+                (Some(own), _) => own.role.to_string(),
                 (None, true) if is_late(member.node) => "late".into(),
                 (None, true) => "has another disk".into(),
                 (None, false) => "down".into(),
             };
             Row {
                 node: ReplicaId(member.node),
-                role: member.role.clone(),
+                role: member.role.to_string(),
                 is_well: own.is_some_and(|own| own.quarantine.is_none()),
                 state,
                 incarnation: member.incarnation.clone(),
@@ -139,14 +139,9 @@ fn group_json(operator: &Operator<'_>, group: &Group, rows: &[Row]) -> Value {
 
 /// The members, for `--json`.
 pub fn members_json(operator: &Operator<'_>, members: &Membership) -> Vec<Value> {
-    let role = |role| match role {
-        MemberRole::Voter => "voter",
-        MemberRole::Learner => "learner",
-        MemberRole::Joining => "joining",
-    };
     let member = |member: &multicast::Member| {
         json!({
-            "node": operator.name(member.replica), "role": role(member.role),
+            "node": operator.name(member.replica), "role": MembershipRole::from(member.role),
             "incarnation": member.incarnation.to_string(),
         })
     };

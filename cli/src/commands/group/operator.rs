@@ -11,7 +11,7 @@ use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ids::{GroupId, Incarnation, ReplicaId};
 use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
-use partition_replica::status::{GroupStatus, NodeStatus};
+use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use tokio::time::Instant;
 
 use crate::output::tell;
@@ -304,10 +304,10 @@ impl Operator<'_> {
             let primary = self.primary(group).await?;
             let goal = *goal.get_or_insert(primary.status.committed_index);
             let own = self.replica(group.id, node.id).await;
-            let role = primary.status.members.iter().find(|member| member.node == node.id.0).map(|found| &*found.role);
+            let role = primary.status.members.iter().find(|member| member.node == node.id.0).map(|found| &found.role);
             let applied = own.as_ref().map_or(0, |own| own.applied_index);
             let is_there = match wanted {
-                TargetRole::Voter => role == Some("voter"),
+                TargetRole::Voter => role == Some(&MembershipRole::Voter),
                 TargetRole::Learner => role.is_some(),
             };
             if is_there && applied + LAG_MAX >= goal.max(primary.status.committed_index) && applied >= goal {
@@ -380,7 +380,7 @@ pub fn primary_of(group: GroupId, statuses: Vec<(ReplicaId, NodeStatus)>) -> Opt
     let replicas = statuses.into_iter().flat_map(|(node, status)| {
         status.groups.into_iter().filter(move |found| found.group == group.0).map(move |found| (node, found))
     });
-    let primaries = replicas.filter(|(_, status)| status.role == "primary");
+    let primaries = replicas.filter(|(_, status)| status.role == ReplicaRole::Primary);
     let newest = primaries.max_by_key(|(_, status)| status.ballot_round)?;
     Some(Primary { node: newest.0, status: newest.1 })
 }

@@ -11,7 +11,7 @@ use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ForceRefused;
 use multicast::ids::{Incarnation, ReplicaId};
-use partition_replica::status::{GroupStatus, NodeStatus};
+use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -123,7 +123,7 @@ pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result
     loop {
         let statuses = operator.statuses().await;
         let is_late = |status: &NodeStatus| {
-            status.groups.iter().any(|replica| replica.group == group.id.0 && replica.role == "late")
+            status.groups.iter().any(|replica| replica.group == group.id.0 && replica.role == ReplicaRole::Late)
         };
         let Some(late) = statuses.iter().find(|(_, status)| is_late(status)).map(|(id, _)| *id) else {
             return Ok(statuses);
@@ -193,7 +193,7 @@ fn warning(
     let GroupStatus { last_index, committed_index, .. } = survivor;
     let own_end = log_end(survivor);
     let names = |names: Vec<String>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-    let voters = survivor.members.iter().filter(|member| member.role == "voter");
+    let voters = survivor.members.iter().filter(|member| member.role == MembershipRole::Voter);
     let given_up = voters
         .map(|voter| ReplicaId(voter.node))
         .filter(|voter| *voter != from.id && keep.iter().all(|kept| kept.id != *voter));
@@ -250,7 +250,7 @@ pub fn confirm(group: &Group, yes: bool) -> Result {
 async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> Result {
     let until = Instant::now() + RETRY_TIMEOUT;
     while Instant::now() < until {
-        if operator.replica(group.id, from.id).await.is_some_and(|status| status.role == "primary") {
+        if operator.replica(group.id, from.id).await.is_some_and(|status| status.role == ReplicaRole::Primary) {
             return Ok(());
         }
         tokio::time::sleep(PAUSE).await;

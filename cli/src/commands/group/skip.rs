@@ -9,7 +9,7 @@ use metadata::operate::{Operated, Operation, Refusal};
 use metadata::protocol::Reply;
 use multicast::ids::{LogIndex, ReplicaId};
 use multicast::record::SKIP_LEVEL;
-use partition_replica::status::{GroupStatus, HaltStatus};
+use partition_replica::status::{GroupStatus, HaltStatus, ReplicaRole};
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -73,7 +73,7 @@ async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<Opti
     while Instant::now() < until {
         let replicas = replicas(operator, group).await?;
         let mut past = replicas.iter().map(|(_, replica)| replica).filter(|replica| replica.skipped.contains(&entry));
-        if past.clone().any(|replica| replica.role == "primary") {
+        if past.clone().any(|replica| replica.role == ReplicaRole::Primary) {
             return Ok(None);
         }
         if let Some(halt) = past.find_map(|replica| replica.halt.clone()) {

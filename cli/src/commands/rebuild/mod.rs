@@ -21,7 +21,7 @@ use cluster::config::{Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
 use metadata::check::ScanFact;
 use partition_replica::inspect::StoppedNode;
-use partition_replica::status::GroupStatus;
+use partition_replica::status::{GroupStatus, MembershipRole};
 use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock, NodeConfig};
 use tokio::runtime::Runtime;
 
@@ -268,7 +268,7 @@ fn works_without(
     let Some(primary) = rejoin::primary(group, others) else {
         return Err(format!("group {name} has no primary without it"));
     };
-    let voters = || primary.members.iter().filter(|member| member.role == "voter");
+    let voters = || primary.members.iter().filter(|member| member.role == MembershipRole::Voter);
     let up = voters().filter(|voter| {
         voter.node != me.id.0
             && replicas(group, others).any(|(node, replica)| {

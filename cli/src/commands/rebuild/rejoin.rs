@@ -12,7 +12,7 @@ use fs_client::connect::ClientOptions;
 use metadata::operate::Directory;
 use multicast::Membership;
 use multicast::ids::GroupId;
-use partition_replica::status::{GroupStatus, NodeStatus};
+use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
 use tokio::runtime::Handle;
 
 use super::folder;
@@ -70,7 +70,8 @@ pub fn replicas(group: u16, reports: &BTreeMap<u32, PeerReport>) -> impl Iterato
 
 /// The group's primary. If there are several, the highest ballot wins.
 pub fn primary(group: u16, reports: &BTreeMap<u32, PeerReport>) -> Option<&GroupStatus> {
-    let primaries = replicas(group, reports).map(|(_, replica)| replica).filter(|replica| replica.role == "primary");
+    let primaries =
+        replicas(group, reports).map(|(_, replica)| replica).filter(|replica| replica.role == ReplicaRole::Primary);
     primaries.max_by_key(|replica| replica.ballot_round)
 }
 
@@ -175,7 +176,7 @@ pub mod tests {
     #![allow(clippy::unwrap_used)]
     use metadata::operate::GroupMembers;
     use multicast::ids::ReplicaId;
-    use partition_replica::status::MemberStatus;
+    use partition_replica::status::{MemberStatus, MembershipRole};
 
     use super::*;
 
@@ -187,10 +188,10 @@ pub mod tests {
 
     /// A node with a replica of group 0.
     pub fn node(number: u32, role: &str, voters: &[u32]) -> (u32, PeerReport) {
-        let member = |&node: &u32| MemberStatus { node, role: "voter".into(), incarnation: "0".into() };
+        let member = |&node: &u32| MemberStatus { node, role: MembershipRole::Voter, incarnation: "0".into() };
         let group = GroupStatus {
             name: "g".into(),
-            role: role.into(),
+            role: serde_json::from_value(role.into()).expect("a role"),
             members: voters.iter().map(member).collect(),
             incarnation: "0".into(),
             ..GroupStatus::default()

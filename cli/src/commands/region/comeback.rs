@@ -20,6 +20,7 @@ use metadata::read::{ReadAnswer, ReadOp};
 use metadata::survey::Survey;
 use metadata::types::{Attr, FileKind, InodeId, TimeNs};
 use multicast::Membership;
+use partition_replica::status::ReplicaRole;
 use serde::Serialize;
 use serde_json::json;
 
@@ -185,7 +186,8 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
     for Standing { group, inside, .. } in &mut standings {
         let members = operator.members(group).await?;
         inside.retain(|(node, _)| members.member(node.id).is_none());
-        if let Some((node, _)) = inside.iter().find(|(_, replica)| ["primary", "late"].contains(&replica.role.as_str()))
+        if let Some((node, _)) =
+            inside.iter().find(|(_, replica)| matches!(replica.role, ReplicaRole::Primary | ReplicaRole::Late))
         {
             let problem = format!(
                 "{} may still take updates of group {}: connect it to the others, and try again",

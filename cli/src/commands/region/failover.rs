@@ -16,6 +16,7 @@ use maintenance::collect::blob_ref;
 use metadata::copies::{COPIES_LEVEL, StoredBlob};
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
+use partition_replica::status::ReplicaRole;
 use serde_json::json;
 
 use super::risk::{self, Standing};
@@ -190,7 +191,7 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
             }
             continue;
         };
-        if let Some((busy, _)) = outside.iter().find(|(_, replica)| replica.role == "late") {
+        if let Some((busy, _)) = outside.iter().find(|(_, replica)| replica.role == ReplicaRole::Late) {
             return refuse(
                 ErrorKind::Unavailable,
                 format!("{} does not say how long its log of group {name} is: try again", busy.name),

@@ -16,7 +16,7 @@ use metadata::copies::StoredBlob;
 use metadata::survey::Survey;
 use metadata::types::{BlobId, InodeId, TimeNs};
 use multicast::ids::GroupId;
-use partition_replica::status::GroupStatus;
+use partition_replica::status::{GroupStatus, ReplicaRole};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -116,7 +116,7 @@ pub async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> Vec<Stan
         inside.retain(|(node, _)| node.region == region.name);
         // One that was only begun, or is removed, has nothing to offer.
         outside.retain(|(node, replica)| {
-            replica.role == "late" || replica.members.iter().any(|member| member.node == node.id.0)
+            replica.role == ReplicaRole::Late || replica.members.iter().any(|member| member.node == node.id.0)
         });
         let voters = outside.first().map(|(_, best)| &best.voters[..]).unwrap_or_default();
         let has_quorum = voters.iter().filter(|voter| node(**voter).is_some_and(survives)).count() > voters.len() / 2;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster::config::Cluster;
 use multicast::ids::GroupId;
-use partition_replica::status::{GroupStatus, MissingCopies, NodeStatus, ScrubStatus};
+use partition_replica::status::{GroupStatus, MissingCopies, NodeStatus, ReplicaRole, ScrubStatus};
 
 use super::{GroupView, NodeReport, clocks, copies, halts, lag};
 use crate::commands::data::region_name;
@@ -51,9 +51,11 @@ pub fn of_node(status: &NodeStatus) -> String {
     let mut of_replicas = |name, help, value: fn(&GroupStatus) -> f64| {
         put(&mut text, name, help, status.groups.iter().map(|one| Sample::new(&[("group", &one.name)], value(one))));
     };
-    of_replicas("replica_is_primary", "1 if this node leads the group", |one| u8::from(one.role == "primary").into());
+    of_replicas("replica_is_primary", "1 if this node leads the group", |one| {
+        u8::from(one.role == ReplicaRole::Primary).into()
+    });
     of_replicas("replica_is_quarantined", "1 if its state has diverged", |one| {
-        u8::from(one.role == "quarantined").into()
+        u8::from(one.role == ReplicaRole::Quarantined).into()
     });
     of_replicas("replica_applied_entries_total", "Its position in the log", |one| one.applied_index as f64);
     text

@@ -25,7 +25,7 @@ use metadata::rows::Moves;
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use net::wan::Wan;
-use partition_replica::status::{GroupStatus, NodeStatus};
+use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
 use partition_replica::{BlobDeleter, CollectorTimes, Deleted};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -318,7 +318,7 @@ impl<'a> Groups<'a> {
         let statuses = statuses.filter_map(|document| serde_json::from_slice::<NodeStatus>(&document).ok());
         let is_quiet = |replica: &GroupStatus| {
             let has_caught_up = replica.applied_index >= clock.index(GroupId(replica.group)).0;
-            replica.role == "primary" && has_caught_up && replica.unfinished.is_empty()
+            replica.role == ReplicaRole::Primary && has_caught_up && replica.unfinished.is_empty()
         };
         let quiet = statuses.flat_map(|status| status.groups).filter(is_quiet).map(|replica| GroupId(replica.group));
         let is_still = self.all.is_subset(&quiet.collect()) && self.moves().await? == before;
