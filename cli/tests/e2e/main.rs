@@ -24,5 +24,6 @@ mod real_input;
 mod released;
 mod restart;
 mod security;
+mod tutorial;
 mod up;
 mod watch;
