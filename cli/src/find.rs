@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+pub use admin::init::FILE_NAME;
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::topology;
@@ -11,8 +12,6 @@ use crate::args::Globals;
 
 /// The default data folder of `globalfs up`.
 pub const DATA_DEFAULT: &str = "./globalfs-data";
-/// The configuration in such a folder.
-pub const FILE_NAME: &str = "cluster.toml";
 
 /// The cluster of `--config` or `GLOBALFS_CONFIG`, else of the mount that holds `path` or the current folder, else of
 /// the default data folder.

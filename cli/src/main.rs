@@ -7,10 +7,10 @@ mod commands;
 mod exit;
 mod find;
 mod http;
-mod metrics;
 mod output;
 mod progress;
 mod supervise;
+mod target;
 mod telemetry;
 mod tool;
 

@@ -1,36 +1,19 @@
 //! `globalfs identity`: manages certificates while the cluster runs.
-//!
-//! All state is in the certificate folder: `ca.crt` (the trusted authorities), `revoked`, `ROLE.NAME.crt` and `.key`,
-//! and `replaced/`, which keeps old certificates because they stay valid until revoked. Running nodes and mounts reload
-//! their files when these change. Revocations also travel in the topology; see [`cluster::config::denied`].
 
-use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::Context;
+use admin::identity::{self, Certificate, Inventory, Issued, Revocation};
 use clap::{Args, Subcommand};
 use cluster::config::Cluster;
-use cluster::config::topology::{REVOCATION_LEVEL, Topology};
-use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use cluster::process;
-use fs_client::connect::{ClientOptions, topology};
-use net::pki::describe;
-use net::{CertificateInfo, CertificateStatus, ClusterCa, Fingerprint, PeerName, Role, Serial, Trust};
+use cluster::error::Result;
+use net::{CertificateInfo, CertificateStatus, Fingerprint};
 use serde_json::{Value, json};
 
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::{Table, green, red, say, say_all, tell, yellow};
-use crate::{find, tool};
-
-const REPLACED: &str = "replaced";
-const LIST_IS_FULL: &str = "the cluster's list of revoked certificates is full";
-/// A shorter argument is a name: authorities draw long serial numbers.
-const SERIAL_DIGITS_MIN: usize = 16;
-/// Limit for each step of publishing a revocation.
-const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::find;
+use crate::output::{Table, green, red, say, say_all, yellow};
+use crate::progress::on_terminal;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -134,14 +117,6 @@ The cluster stays available throughout. All nodes and mounts must run this versi
     Drop,
 }
 
-/// A member's certificate in the certificate folder.
-struct Certificate {
-    peer: PeerName,
-    facts: CertificateInfo,
-    standing: CertificateStatus,
-    is_replaced: bool,
-}
-
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &IdentityArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
@@ -155,51 +130,10 @@ pub fn run(globals: &Globals, args: &IdentityArgs) -> Result<Exit> {
     }
 }
 
-fn trust(cluster: &Cluster) -> Result<Trust> {
-    Trust::load(&cluster.authority_file()).or_kind(ErrorKind::Config)
-}
-
-fn authority(cluster: &Cluster) -> Result<ClusterCa> {
-    let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
-    ca.or_kind_with(ErrorKind::Config, || "certificates are made where ca.key is")
-}
-
-/// All certificates in the folder, current ones before replaced ones.
-fn found(cluster: &Cluster, trust: &Trust) -> Result<Vec<Certificate>> {
-    let mut found = Vec::new();
-    for (folder, is_replaced) in [(cluster.tls.clone(), false), (cluster.tls.join(REPLACED), true)] {
-        for path in certificates(&folder)? {
-            let (peer, facts, standing) = describe(&path, trust).or_kind(ErrorKind::Config)?;
-            found.push(Certificate { peer, facts, standing, is_replaced });
-        }
-    }
-    found.sort_by(|a, b| (a.is_replaced, &a.peer, &a.facts.serial).cmp(&(b.is_replaced, &b.peer, &b.facts.serial)));
-    Ok(found)
-}
-
-fn certificates(folder: &Path) -> Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(folder) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error).with_context(|| folder.display().to_string()).or_kind(ErrorKind::Other),
-    };
-    let mut paths = Vec::new();
-    for entry in entries {
-        let path = entry.with_context(|| folder.display().to_string())?.path();
-        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-        let is_members = name.starts_with("client.") || name.starts_with("node.");
-        if is_members && name.ends_with(".crt") {
-            paths.push(path);
-        }
-    }
-    Ok(paths)
-}
-
 fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
-    let trust = trust(cluster)?;
-    let (authorities, found) = (trust.authorities().or_kind(ErrorKind::Config)?, found(cluster, &trust)?);
-    let is_well = found.iter().all(|found| found.is_replaced || found.standing == CertificateStatus::Valid);
-    let exit = if is_well { Exit::Done } else { Exit::Problems };
+    let inventory = identity::list(cluster)?;
+    let exit = if inventory.is_valid() { Exit::Done } else { Exit::Problems };
+    let Inventory { authorities, certificates: found } = inventory;
     if json {
         let authorities: Vec<Value> = authorities
             .iter()
@@ -228,27 +162,6 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
     Ok(exit)
 }
 
-impl Certificate {
-    /// The member's name as on the command line: `client.eu`.
-    fn member(&self) -> String {
-        format!("{}.{}", self.peer.role, self.peer.name)
-    }
-
-    fn as_json(&self) -> Value {
-        let state = match self.standing {
-            CertificateStatus::Valid => "valid",
-            CertificateStatus::Revoked => "revoked",
-            CertificateStatus::Expired => "expired",
-            CertificateStatus::Unknown => "unknown",
-        };
-        json!({
-            "member": self.member(), "role": self.peer.role.to_string(), "name": self.peer.name,
-            "serial": self.facts.serial.to_string(), "expires_unix_s": self.facts.expires_unix_s,
-            "state": state, "replaced": self.is_replaced,
-        })
-    }
-}
-
 fn days_left(facts: &CertificateInfo) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     (facts.expires_unix_s.saturating_sub(now) / 86_400).to_string()
@@ -259,18 +172,10 @@ fn short(hash: Fingerprint) -> String {
 }
 
 fn issue(cluster: &Cluster, name: &str, json: bool) -> Result<Exit> {
-    let (certificate, key) = cluster.identity_files(Role::Client, name);
-    if certificate.exists() || key.exists() {
-        let problem =
-            format!("{} exists already; `globalfs identity renew client.{name}` replaces it", certificate.display());
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
-    let identity = authority(cluster)?.issue(Role::Client, name).or_kind(ErrorKind::InvalidInput)?;
-    identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
+    let Issued { certificate, key, serial, .. } = identity::issue(cluster, name)?;
     match json {
         true => {
-            let serial = identity.facts().or_kind(ErrorKind::Other)?.serial.to_string();
-            say!("{}", json!({ "schema": 1, "certificate": certificate, "key": key, "serial": serial }));
+            say!("{}", json!({ "schema": 1, "certificate": certificate, "key": key, "serial": serial.to_string() }));
         }
         false => {
             say!("{}\n{}", certificate.display(), key.display());
@@ -280,41 +185,14 @@ fn issue(cluster: &Cluster, name: &str, json: bool) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Parses `client.eu` or `node.eu-1`; a bare name means a client.
-fn member(text: &str) -> Result<(Role, String)> {
-    let (role, name) = match text.split_once('.') {
-        Some(("client", name)) => (Role::Client, name),
-        Some(("node", name)) => (Role::Node, name),
-        Some(_) => {
-            return Err(Failure::new(
-                ErrorKind::InvalidInput,
-                format!("{text:?} is no member: say client.NAME or node.NAME"),
-            ));
-        }
-        None => (Role::Client, text),
-    };
-    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
-    Ok((role, name.to_owned()))
-}
-
 fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result<Exit> {
-    let ca = authority(cluster)?;
-    let present: Vec<Certificate> =
-        found(cluster, ca.trust())?.into_iter().filter(|found| !found.is_replaced).collect();
-    let wanted = members.iter().map(|text| member(text)).collect::<Result<Vec<_>>>()?;
-    if let Some((role, name)) = wanted.iter().find(|(role, name)| !present.iter().any(|found| found.is(*role, name))) {
-        let (certificate, _) = cluster.identity_files(*role, name);
-        return Err(Failure::new(ErrorKind::Config, format!("there is no {}", certificate.display())));
-    }
-    let mut made = Vec::new();
-    for found in present.iter().filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name))) {
-        let (certificate, key) = cluster.identity_files(found.peer.role, &found.peer.name);
-        let serial = replace(cluster, &ca, found)?.to_string();
+    let show = |issued: &Issued| {
         if !json {
-            say!("{}", certificate.display());
+            say!("{}", issued.certificate.display());
         }
-        made.push(json!({ "member": found.member(), "certificate": certificate, "key": key, "serial": serial }));
-    }
+    };
+    let as_json = |Issued { member, certificate, key, serial }: &Issued| json!({ "member": member, "certificate": certificate, "key": key, "serial": serial.to_string() });
+    let made: Vec<Value> = identity::renew(cluster, members, all, show)?.iter().map(as_json).collect();
     match json {
         true => say!("{}", json!({ "schema": 1, "renewed": made })),
         false => say!(
@@ -325,145 +203,27 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
     Ok(Exit::Done)
 }
 
-/// Issues a certificate in place of a current one, and returns its serial number.
-fn replace(cluster: &Cluster, ca: &ClusterCa, old: &Certificate) -> Result<Serial> {
-    let (certificate, key) = cluster.identity_files(old.peer.role, &old.peer.name);
-    // Keep the old certificate first: without its serial number it could never be revoked.
-    let replaced = cluster.tls.join(REPLACED);
-    fs::create_dir_all(&replaced).with_context(|| replaced.display().to_string())?;
-    let kept = replaced.join(format!("{}.{}.crt", old.member(), old.facts.serial));
-    fs::copy(&certificate, &kept).with_context(|| kept.display().to_string())?;
-    let identity = ca.issue(old.peer.role, &old.peer.name).or_kind(ErrorKind::Other)?;
-    identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
-    Ok(identity.facts().or_kind(ErrorKind::Other)?.serial)
-}
-
-/// Makes the name of a removed cache node usable again: issues a new certificate, and revokes the earlier ones in
-/// `topology`, because the removed machine may still have them.
-pub fn readmit(cluster: &Cluster, ca: &ClusterCa, name: &str, topology: &mut Topology) -> Result {
-    let mut earlier = found(cluster, ca.trust())?;
-    earlier.retain(|found| found.is(Role::Node, name));
-    let Some(last) = earlier.iter().find(|found| !found.is_replaced) else {
-        let (certificate, _) = cluster.identity_files(Role::Node, name);
-        let problem = format!(
-            "{name:?} is the name of a removed cache node, whose certificate cannot be revoked because {} is \
-             missing: choose another name",
-            certificate.display()
-        );
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    };
-    if !topology.revoke(earlier.iter().map(|found| &found.facts.serial)) {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{LIST_IS_FULL}: choose another name than {name:?}")));
-    }
-    topology.removed_caches.remove(name);
-    replace(cluster, ca, last).map(drop)
-}
-
-impl Certificate {
-    fn is(&self, role: Role, name: &str) -> bool {
-        self.peer.role == role && self.peer.name == name
-    }
-}
-
-/// The serial numbers that the arguments of `revoke` name, each with its holder.
-fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec<(Serial, String)>> {
-    let found = found(cluster, &trust(cluster)?)?;
-    let mut revoked = Vec::new();
-    if what.is_empty() {
-        let replaced = found.iter().filter(|found| found.is_replaced && found.standing != CertificateStatus::Revoked);
-        revoked.extend(replaced.map(|found| (found.facts.serial.clone(), found.member())));
-    }
-    for text in what {
-        let is_name = text.len() < SERIAL_DIGITS_MIN || found.iter().any(|found| found.peer.name == *text);
-        let by_number = text.parse::<Serial>().ok().filter(|_| !is_name);
-        if let Some(serial) = by_number {
-            let whose =
-                found.iter().find(|found| found.facts.serial == serial).map(Certificate::member).unwrap_or_default();
-            revoked.push((serial, whose));
-            continue;
-        }
-        let (role, name) = member(text)?;
-        let of_it = found.iter().filter(|found| found.is(role, &name) && (found.is_replaced || !only_replaced));
-        let before = revoked.len();
-        revoked.extend(of_it.map(|found| (found.facts.serial.clone(), found.member())));
-        if revoked.len() == before {
-            let problem = format!("no such certificate of {role}.{name} is here: give its serial number");
-            return Err(Failure::new(ErrorKind::Config, problem));
-        }
-    }
-    Ok(revoked)
-}
-
-/// Adds certificates to this machine's file `revoked`, and returns its path.
-fn record(cluster: &Cluster, revoked: &[(Serial, String)]) -> Result<PathBuf> {
-    let mut trust = trust(cluster)?;
-    for (serial, whose) in revoked {
-        trust.revoke(serial.clone(), whose);
-    }
-    trust.save_revoked(&cluster.authority_file()).or_kind(ErrorKind::Other)
-}
-
-/// Adds a member's replaced certificates to this machine's file `revoked`.
-pub fn record_replaced(cluster: &Cluster, member: String) -> Result {
-    record(cluster, &select(cluster, &[member], true)?).map(drop)
-}
-
-/// Adds certificates, and those of this machine's file `revoked`, to the topology.
-fn publish(file: &Cluster, revoked: &[(Serial, String)]) -> Result {
-    let trust = trust(file)?;
-    let serials: BTreeSet<&Serial> = revoked.iter().map(|(serial, _)| serial).chain(trust.revoked()).collect();
-    let add = |next: &mut Topology, level| {
-        if level < REVOCATION_LEVEL {
-            let problem = format!("that needs level {REVOCATION_LEVEL}, see `globalfs upgrade status`");
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
-        match next.revoke(serials.iter().copied()) {
-            true => Ok(()),
-            false => Err(Failure::new(ErrorKind::Other, LIST_IS_FULL)),
-        }
-    };
-    let cluster = topology::current(file.clone());
-    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&cluster, None, PUBLISH_TIMEOUT)? };
-    let publishing = tool::with_client(&cluster, &client_options, async |client| {
-        topology::change(client, file, add).await.map(|_| Exit::Done)
-    });
-    process::runtime()?.block_on(publishing).map(drop)
-}
-
 fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -> Result<Exit> {
-    let revoked = select(cluster, what, only_replaced)?;
-    // Publish first: the certificate that does so may be among the revoked ones.
-    let published = publish(cluster, &revoked);
-    let file = record(cluster, &revoked)?;
-    if let Err(failure) = &published {
-        tell!(
-            "globalfs: the revocation is not published, and holds only on this machine ({}). Repeat the command \
-             later, or copy {} to every machine",
-            failure.message(),
-            file.display()
-        );
-    }
+    let Revocation { revoked, file, is_published } =
+        identity::revoke(cluster, what, only_replaced, &on_terminal(false))?;
     if json {
         let revoked: Vec<Value> =
             revoked.iter().map(|(serial, whose)| json!({ "serial": serial.to_string(), "member": whose })).collect();
-        say!("{}", json!({ "schema": 1, "revoked": revoked, "file": file, "published": published.is_ok() }));
+        say!("{}", json!({ "schema": 1, "revoked": revoked, "file": file, "published": is_published }));
         return Ok(Exit::Done);
     }
     for (serial, whose) in &revoked {
         say!("{serial} {whose}");
     }
-    if published.is_ok() {
+    if is_published {
         say!("the revocation is published: nodes, cache nodes and mounts refuse these certificates within seconds");
     }
     Ok(Exit::Done)
 }
 
 fn new_authority(cluster: &Cluster) -> Result<Exit> {
+    identity::new_authority(cluster)?;
     let file = cluster.authority_file();
-    let ca = ClusterCa::succeed(trust(cluster)?).or_kind(ErrorKind::Other)?;
-    // Save the authorities first: the new key could issue nothing without its certificate.
-    ca.trust().save_authorities(&file).or_kind(ErrorKind::Other)?;
-    ca.replace_key(&cluster.tls.join("ca.key")).or_kind(ErrorKind::Other)?;
     say!("{} has a new authority, beside the old one. Now:", file.display());
     say!("  1. copy it to every machine");
     say!("  2. globalfs identity renew --all, and copy the new certificates and keys");
@@ -472,96 +232,7 @@ fn new_authority(cluster: &Cluster) -> Result<Exit> {
 }
 
 fn drop_authority(cluster: &Cluster) -> Result<Exit> {
-    let (file, mut trust) = (cluster.authority_file(), trust(cluster)?);
-    let authorities = trust.authorities().or_kind(ErrorKind::Config)?;
-    let Some(((newest, _), old)) = authorities.split_last().filter(|(_, old)| !old.is_empty()) else {
-        let problem =
-            format!("{} has one authority only: `globalfs identity authority new` makes another", file.display());
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    };
-    for (hash, _) in old {
-        trust.drop_authority(*hash).or_kind(ErrorKind::Other)?;
-    }
-    let is_left_out = |found: &Certificate| !found.is_replaced && found.standing == CertificateStatus::Unknown;
-    let left_out: Vec<String> =
-        found(cluster, &trust)?.iter().filter(|found| is_left_out(found)).map(Certificate::member).collect();
-    if !left_out.is_empty() {
-        let problem = format!(
-            "{} would count no more: `globalfs identity renew --all` first, and copy the new ones; nothing was changed",
-            left_out.join(", ")
-        );
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
-    trust.save_authorities(&file).or_kind(ErrorKind::Other)?;
-    say!("only authority {} is believed from now on; copy {} to every machine", short(*newest), file.display());
+    let (newest, file) = (identity::drop_authority(cluster)?, cluster.authority_file());
+    say!("only authority {} is believed from now on; copy {} to every machine", short(newest), file.display());
     Ok(Exit::Done)
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-    use crate::commands::init;
-
-    fn states(cluster: &Cluster, name: &str) -> Vec<(CertificateStatus, bool)> {
-        let found = found(cluster, &trust(cluster).unwrap()).unwrap();
-        found.iter().filter(|found| found.peer.name == name).map(|found| (found.standing, found.is_replaced)).collect()
-    }
-
-    #[test]
-    fn certificates_are_issued_renewed_and_revoked_and_the_authority_is_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let plan = init::plan_of_one_machine(&["us".to_owned(), "eu".to_owned()], 1).unwrap();
-        let cluster = init::create(folder.path(), &plan, false).unwrap();
-        let before = cluster.identity(Role::Node, "us-1").unwrap().fingerprint();
-        issue(&cluster, "laptop", true).unwrap();
-        assert_eq!(issue(&cluster, "laptop", true).unwrap_err().kind, ErrorKind::Conflict);
-        cluster.identity(Role::Client, "laptop").unwrap();
-
-        renew(&cluster, &["client.laptop".into()], false, true).unwrap();
-        assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Valid, true)]);
-        record_replaced(&cluster, "client.laptop".into()).unwrap();
-        assert_eq!(states(&cluster, "laptop"), [(CertificateStatus::Valid, false), (CertificateStatus::Revoked, true)]);
-        cluster.identity(Role::Client, "laptop").unwrap();
-        record(&cluster, &select(&cluster, &["laptop".into()], false).unwrap()).unwrap();
-        assert_eq!(list(&cluster, true).unwrap(), Exit::Problems);
-        assert!(cluster.identity(Role::Client, "laptop").unwrap_err().message().contains("revoked"));
-        renew(&cluster, &["laptop".into()], false, true).unwrap();
-        assert_eq!(list(&cluster, true).unwrap(), Exit::Done);
-
-        assert_eq!(drop_authority(&cluster).unwrap_err().kind, ErrorKind::Conflict, "there is no other one");
-        new_authority(&cluster).unwrap();
-        assert_eq!(
-            drop_authority(&cluster).unwrap_err().kind,
-            ErrorKind::Conflict,
-            "members have only certificates of the old one"
-        );
-        renew(&cluster, &[], true, true).unwrap();
-        drop_authority(&cluster).unwrap();
-        for (role, name) in [(Role::Node, "us-1"), (Role::Client, "laptop"), (Role::Client, "eu")] {
-            assert_eq!(
-                cluster.identity(role, name).unwrap().fingerprint(),
-                before,
-                "{name}: the cluster stays what it was"
-            );
-        }
-        assert_eq!(states(&cluster, "us-1"), [(CertificateStatus::Valid, false), (CertificateStatus::Unknown, true)]);
-        assert_eq!(renew(&cluster, &["client.nobody".into()], false, true).unwrap_err().kind, ErrorKind::Config);
-        assert_eq!(revoke(&cluster, &["phone".into()], false, true).unwrap_err().kind, ErrorKind::Config);
-    }
-
-    #[test]
-    fn tools_that_only_look_show_any_certificate() {
-        let folder = tempfile::tempdir().unwrap();
-        let plan = init::plan_of_one_machine(&["us".to_owned(), "eu".to_owned()], 1).unwrap();
-        let cluster = init::create(folder.path(), &plan, false).unwrap();
-        let take_away = |name: &str| fs::remove_file(cluster.identity_files(Role::Client, name).1).unwrap();
-        assert_eq!(cluster.read_only_identity("us"), "admin");
-        take_away("admin");
-        assert_eq!(cluster.read_only_identity("us"), "us");
-        take_away("us");
-        assert_eq!(cluster.read_only_identity("us"), "eu");
-        take_away("eu");
-        assert_eq!(cluster.read_only_identity("us"), "admin", "whose absence is then told");
-    }
 }

@@ -2,26 +2,19 @@
 
 use std::path::PathBuf;
 
+use admin::info::{self, Info, Piece};
 use clap::Args;
-use cluster::config::Cluster;
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::error::Result;
 use cluster::process;
 use cluster::text::plain;
 use cluster::units::TimeSpan;
-use fs_client::Client;
-use fs_client::connect::members::Members;
-use fs_client::connect::{self, ClientOptions};
-use maintenance::collect;
-use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, BlobId, Content, FileKind};
-use serde::Serialize;
+use fs_client::connect::ClientOptions;
 use serde_json::json;
 
-use super::data::region_name;
-use super::place::Target;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, bold, say, say_all};
+use crate::target::Target;
 use crate::tool;
 
 /// Command-line arguments.
@@ -43,19 +36,6 @@ pub struct InfoArgs {
     deadline: TimeSpan,
 }
 
-#[derive(Default, Serialize)]
-struct Piece {
-    offset: u64,
-    bytes: u64,
-    /// `inline`, `blob` or `zeros`.
-    kind: &'static str,
-    object: Option<String>,
-    stored_in: Vec<String>,
-    pending_in: Vec<String>,
-    #[serde(skip)]
-    blob: Option<BlobId>,
-}
-
 /// Prints the inode, its replicas and its pieces.
 pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
     let target = Target::find(globals, &args.path)?;
@@ -63,15 +43,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
     let options = ClientOptions::read_only(cluster, target.region.as_deref(), args.deadline.0)?;
     process::runtime()?.block_on(tool::with_client(cluster, &options, async |client| {
         target.await_seen(client).await;
-        let attr = client.stat(path).await.map_err(|error| connect::path_failure(path, error))?;
-        let policy = client.policy(path).await.map_err(|error| connect::path_failure(path, error))?;
-        let policy: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
-        let (members, pieces) = (Members::ask(client, cluster).await, pieces(client, cluster, &attr).await?);
-        let voters: Vec<&str> = members.voters(attr.home).iter().map(|node| node.name.as_str()).collect();
-        let all = members.readable(attr.home);
-        let learners: Vec<&str> =
-            all.iter().map(|node| node.name.as_str()).filter(|name| !voters.contains(name)).collect();
-        let (group, kind) = (cluster.group_name(attr.home), format!("{:?}", attr.kind).to_lowercase());
+        let Info { attr, kind, group, voters, learners, policy, pieces } = info::of(client, cluster, path).await?;
         if args.json {
             say!(
                 "{}",
@@ -103,44 +75,4 @@ fn table(pieces: Vec<Piece>) -> Table {
         table.row(vec![offset.to_string(), bytes.to_string(), object, stored_in.join(", "), pending_in.join(", ")]);
     }
     table
-}
-
-async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<Piece>> {
-    let (mut all, mut next) = (Vec::new(), (attr.kind == FileKind::File && attr.size > 0).then_some(0));
-    while let Some(offset) = next {
-        let question = ReadOp::Content { ino: attr.ino, offset, len: attr.size - offset };
-        let Ok(ReadAnswer::Content { content, .. }) =
-            client.query(attr.home, question).await.map_err(connect::client_failure)?
-        else {
-            return Err(Failure::new(ErrorKind::Other, "the file was moved or removed meanwhile: try again"));
-        };
-        let (extents, inline, more) = match content {
-            Content::Inline(bytes) => (Vec::new(), vec![(0, bytes)], false),
-            Content::Extents { extents, more } => (extents, Vec::new(), more),
-            Content::Mixed { extents, inline, more } => (extents, inline, more),
-        };
-        all.extend(inline.iter().map(|(offset, bytes)| Piece {
-            offset: *offset,
-            bytes: bytes.len() as u64,
-            kind: "inline",
-            ..Piece::default()
-        }));
-        all.extend(extents.iter().map(|extent| {
-            let blob = extent.source.map(|range| range.blob);
-            let (kind, object) =
-                (if blob.is_some() { "blob" } else { "zeros" }, blob.map(|blob| collect::name(blob).object_path()));
-            Piece { offset: extent.offset, bytes: extent.len, kind, object, blob, ..Piece::default() }
-        }));
-        let end = all.iter().map(|piece| piece.offset + piece.bytes).max();
-        next = end.filter(|end| more && (offset + 1..attr.size).contains(end));
-    }
-    all.sort_by_key(|piece| piece.offset);
-    let blobs: Vec<BlobId> = all.iter().filter_map(|piece| piece.blob).collect();
-    let places = client.places(attr.home, &blobs).await.map_err(connect::client_failure)?;
-    for (piece, places) in all.iter_mut().filter(|piece| piece.blob.is_some()).zip(places) {
-        let places = places.unwrap_or_default();
-        piece.stored_in = places.stored.iter().map(|number| region_name(cluster, *number)).collect();
-        piece.pending_in = places.pending.iter().map(|(number, _)| region_name(cluster, *number)).collect();
-    }
-    Ok(all)
 }

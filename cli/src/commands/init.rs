@@ -1,31 +1,15 @@
 //! `globalfs init`: a new cluster's configuration, authority and certificates.
 
-use std::collections::hash_map::RandomState;
-use std::fs::{self, File};
-use std::hash::BuildHasher;
-use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::path::PathBuf;
 
-use anyhow::Context;
+use admin::init::{self, Layout};
 use clap::Args;
-use cluster::config::template::{self, Plan};
-use cluster::config::{self, Cluster, Limits, TOOL_CLIENT, Volume};
-use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use datastore::BucketConfig;
-use multicast::Level;
-use net::{ClusterCa, Role};
+use cluster::config::template;
+use cluster::error::Result;
 use serde_json::json;
 
 use crate::exit::Exit;
-use crate::find;
 use crate::output::say;
-
-const NODES_PER_REGION_MAX: u16 = 99;
-/// Below the ports that the kernel gives to clients.
-const FREE_PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -69,11 +53,16 @@ pub struct InitArgs {
 
 /// Writes the files and prints the next steps.
 pub fn run(args: &InitArgs) -> Result<Exit> {
-    let (regions, buckets) = (addresses(args)?, buckets(args)?);
-    let (follow, limits) = (!args.no_follow, Limits::default());
-    let plan =
-        Plan { cluster: args.name.clone(), regions, buckets, follow, wan_file: None, limits, volume: new_volume() };
-    let cluster = create(&args.dir, &plan, false)?;
+    let plan = init::plan(&Layout {
+        name: args.name.clone(),
+        regions: args.regions.clone(),
+        nodes_per_region: args.nodes_per_region,
+        hosts: args.listen.clone(),
+        buckets: args.bucket.clone(),
+        port: args.port,
+        follow: !args.no_follow,
+    })?;
+    let cluster = init::create(&args.dir, &plan, false)?;
     if args.json {
         let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.name).collect();
         say!("{}", json!({ "schema": 1, "config": cluster.file, "tls": cluster.tls, "nodes": nodes }));
@@ -101,235 +90,17 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
     Ok(Exit::Done)
 }
 
-fn addresses(args: &InitArgs) -> Result<Vec<(String, Vec<String>)>> {
-    let (hosts, regions) = (args.listen.len(), args.regions.len());
-    let per_region = usize::from(args.nodes_per_region);
-    if ![1, regions, regions * per_region].contains(&hosts) {
-        let problem =
-            format!("{hosts} hosts with --listen for {regions} regions: give one, or one for each region or node");
-        return Err(Failure::new(ErrorKind::InvalidInput, problem));
-    }
-    let mut used = std::collections::BTreeMap::<String, u32>::new();
-    let mut planned = Vec::new();
-    for (at, region) in args.regions.iter().enumerate() {
-        let mut nodes = Vec::new();
-        for number in 0..per_region {
-            let host = &args.listen[if hosts > regions { at * per_region + number } else { at % hosts }];
-            let host = host.replace("{region}", region).replace("{node}", &template::node_name(region, number + 1));
-            let taken = used.entry(host.clone()).or_default();
-            let port = u16::try_from(u32::from(args.port) + *taken).map_err(|_| {
-                Failure::new(ErrorKind::InvalidInput, format!("--port {}: too high for all nodes", args.port))
-            })?;
-            *taken += 1;
-            // An IPv6 host needs brackets.
-            let literal_v6 = host.contains(':') && !host.starts_with('[');
-            nodes.push(if literal_v6 { format!("[{host}]:{port}") } else { format!("{host}:{port}") });
-        }
-        planned.push((region.clone(), nodes));
-    }
-    Ok(planned)
-}
-
-fn buckets(args: &InitArgs) -> Result<Vec<BucketConfig>> {
-    let (given, regions) = (args.bucket.len(), args.regions.len());
-    let is_pattern = given == 1 && args.bucket[0].contains("{region}");
-    if given != 0 && given != regions && !is_pattern {
-        let problem =
-            format!("{given} --bucket for {regions} regions: give one for each, or one with {{region}} in it");
-        return Err(Failure::new(ErrorKind::InvalidInput, problem));
-    }
-    let texts = args.bucket.iter().cycle().zip(&args.regions).map(|(text, region)| text.replace("{region}", region));
-    texts.map(|text| config::bucket_option(&text)).collect()
-}
-
-/// Creates a cluster in a folder. With `starts_here`, its nodes are marked for their first start. Otherwise they need
-/// `--found`, because an empty disk counts as a lost one.
-///
-/// Files get their final names only when complete. Leftovers of an interrupted call are replaced.
-pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
-    let (file, tls) = (dir.join(find::FILE_NAME), dir.join("tls"));
-    let (new_file, new_tls) = (dir.join("cluster.toml.unfinished"), dir.join("tls.unfinished"));
-    let stamps = plan.nodes().into_iter().map(|(name, _)| dir.join("nodes").join(name).join("stamp"));
-    for path in [file.clone(), tls.clone()].into_iter().chain(stamps) {
-        if path.symlink_metadata().is_ok() {
-            let problem = format!("{} exists already; nothing was changed", path.display());
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
-    }
-    let text = template::render(plan);
-    // Parse before writing: this validates the names and addresses from the command line.
-    Cluster::parse(&file, &text).map_err(|error| {
-        let message = error.to_string();
-        let problem = message.split_once(": ").map_or(message.as_str(), |(_, problem)| problem);
-        // Lines of a file that is never written help nobody.
-        let problem = problem.split_once("; the other is in line").map_or(problem, |(problem, _)| problem);
-        Failure::new(ErrorKind::InvalidInput, problem)
-    })?;
-    fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
-    if new_tls.exists() {
-        fs::remove_dir_all(&new_tls).with_context(|| new_tls.display().to_string())?;
-    }
-    certificates(&new_tls, plan)?;
-    if starts_here {
-        begin(plan.nodes().iter().map(|(name, _)| dir.join("nodes").join(name)))?;
-    }
-    write(&new_file, text.as_bytes()).with_context(|| new_file.display().to_string())?;
-    fs::rename(&new_tls, &tls).with_context(|| tls.display().to_string())?;
-    finish(dir)?;
-    Cluster::load(&file)
-}
-
-/// Marks these data folders for the cluster's first start. None of their nodes may have run before.
-pub fn begin(folders: impl Iterator<Item = PathBuf>) -> Result {
-    for data in folders {
-        fs::create_dir_all(&data).with_context(|| data.display().to_string())?;
-        let marker = data.join(partition_replica::INITIALISE_MARKER);
-        fs::write(&marker, b"").with_context(|| marker.display().to_string())?;
-    }
-    Ok(())
-}
-
-/// Does the last step, if a call of [`create`] was interrupted before it.
-pub fn finish(dir: &Path) -> Result {
-    let (file, new_file) = (dir.join(find::FILE_NAME), dir.join("cluster.toml.unfinished"));
-    let is_due = dir.join("tls").exists() && !dir.join("tls.unfinished").exists() && new_file.exists();
-    if is_due && file.symlink_metadata().is_err() {
-        fs::rename(&new_file, &file).with_context(|| file.display().to_string())?;
-    }
-    Ok(())
-}
-
-fn certificates(tls: &Path, plan: &Plan) -> Result {
-    let mut builder = fs::DirBuilder::new();
-    builder.mode(0o700).create(tls).with_context(|| tls.display().to_string())?;
-    let ca = ClusterCa::create(&plan.cluster).or_kind(ErrorKind::InvalidInput)?;
-    ca.save(&tls.join("ca.crt"), &tls.join("ca.key")).or_kind(ErrorKind::Other)?;
-    let nodes = plan.nodes().into_iter().map(|(name, _)| (Role::Node, name));
-    let mounts = plan.regions.iter().map(|(region, _)| (Role::Client, region.clone()));
-    for (role, name) in nodes.chain(mounts).chain([(Role::Client, TOOL_CLIENT.to_owned())]) {
-        let identity = ca.issue(role, &name).or_kind(ErrorKind::InvalidInput)?;
-        let (certificate, key) = (tls.join(format!("{role}.{name}.crt")), tls.join(format!("{role}.{name}.key")));
-        identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
-    }
-    Ok(())
-}
-
-fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut file = File::create(file)?;
-    file.write_all(bytes)?;
-    file.sync_all()
-}
-
-/// Loopback addresses whose ports are currently free.
-pub fn free_addresses(count: usize) -> Result<Vec<String>> {
-    let span = FREE_PORTS.end - FREE_PORTS.start;
-    // Any start will do: a random one keeps clusters apart that are made in the same moment.
-    let start = RandomState::new().hash_one(std::process::id()) % u64::from(span);
-    let mut held = Vec::new();
-    for offset in 0..span {
-        if held.len() == count {
-            break;
-        }
-        let port = FREE_PORTS.start + (start as u16 + offset) % span;
-        if let Ok(socket) = UdpSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))) {
-            held.push((socket, port));
-        }
-    }
-    if held.len() < count {
-        return Err(Failure::new(ErrorKind::Unavailable, format!("no {count} free UDP ports in {FREE_PORTS:?}")));
-    }
-    Ok(held.iter().map(|(_, port)| format!("127.0.0.1:{port}")).collect())
-}
-
-/// The root directory belongs to the user who creates the cluster.
-fn new_volume() -> Volume {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    Volume { created_unix_s: since.as_secs(), uid, gid, level: Level::NEWEST, ..Volume::default() }
-}
-
-/// A plan for one machine, on ports that are currently free.
-pub fn plan_of_one_machine(regions: &[String], nodes_per_region: u16) -> Result<Plan> {
-    if nodes_per_region == 0 || nodes_per_region > NODES_PER_REGION_MAX {
-        let problem = format!("--nodes-per-region must be 1 to {NODES_PER_REGION_MAX}");
-        return Err(Failure::new(ErrorKind::InvalidInput, problem));
-    }
-    let per_region = usize::from(nodes_per_region);
-    let addresses = free_addresses(per_region * regions.len())?;
-    let regions = regions.iter().cloned().zip(addresses.chunks(per_region).map(<[String]>::to_vec)).collect();
-    Ok(Plan {
-        cluster: "globalfs".into(),
-        regions,
-        buckets: Vec::new(),
-        follow: true,
-        wan_file: Some("net.wan".into()),
-        limits: template::limits_of_one_machine(),
-        volume: new_volume(),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::path::Path;
+
+    use cluster::config::Cluster;
+    use cluster::error::ErrorKind;
+    use datastore::BucketConfig;
+
     use super::*;
-
-    #[test]
-    fn created_cluster_has_identities_and_is_not_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        let plan = plan_of_one_machine(&["us".into(), "eu".into()], 2).unwrap();
-        let cluster = create(folder.path(), &plan, false).unwrap();
-        assert_eq!(cluster.nodes.len(), 4);
-        for node in &cluster.nodes {
-            assert_eq!(cluster.identity(Role::Node, &node.name).unwrap().peer_name().name, node.name);
-        }
-        for client in ["us", "eu", TOOL_CLIENT] {
-            cluster.identity(Role::Client, client).unwrap();
-        }
-        let before = fs::read(&cluster.file).unwrap();
-        assert_eq!(create(folder.path(), &plan, true).unwrap_err().kind, ErrorKind::Conflict);
-        assert_eq!(fs::read(&cluster.file).unwrap(), before);
-        assert!(
-            !folder.path().join("nodes").exists(),
-            "an empty disk is not taken for a new one, unless somebody says so"
-        );
-    }
-
-    #[test]
-    fn what_belongs_to_others_or_to_a_cluster_without_its_configuration_stays() {
-        let plan = plan_of_one_machine(&["us".into()], 1).unwrap();
-        for path in ["tls/mine.key", "nodes/us-1/stamp"] {
-            let folder = tempfile::tempdir().unwrap();
-            let path = folder.path().join(path);
-            fs::create_dir_all(path.parent().unwrap()).unwrap();
-            fs::write(&path, "mine").unwrap();
-            finish(folder.path()).unwrap();
-            assert_eq!(create(folder.path(), &plan, true).unwrap_err().kind, ErrorKind::Conflict);
-            assert_eq!(fs::read(&path).unwrap(), b"mine");
-        }
-    }
-
-    #[test]
-    fn interrupted_creation_is_begun_anew_or_finished() {
-        let folder = tempfile::tempdir().unwrap();
-        let (plan, at) = (plan_of_one_machine(&["us".into()], 1).unwrap(), |name: &str| folder.path().join(name));
-        fs::create_dir(at("tls.unfinished")).unwrap();
-        fs::write(at("tls.unfinished/ca.key"), "half").unwrap();
-        finish(folder.path()).unwrap();
-        let cluster = create(folder.path(), &plan, true).unwrap();
-        // Before the last step.
-        fs::rename(&cluster.file, at("cluster.toml.unfinished")).unwrap();
-        finish(folder.path()).unwrap();
-        Cluster::load(&cluster.file).unwrap().identity(Role::Node, "us-1").unwrap();
-    }
-
-    #[test]
-    fn bad_names_are_wrong_usage_and_leave_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path().join("new");
-        let plan = plan_of_one_machine(&["US".into()], 1).unwrap();
-        assert_eq!(create(&dir, &plan, true).unwrap_err().kind, ErrorKind::InvalidInput);
-        assert!(!dir.exists());
-    }
+    use crate::find;
 
     fn init(dir: &Path, options: &[&str]) -> Result<Cluster> {
         let command = InitArgs::augment_args(clap::Command::new("init"));
@@ -358,19 +129,5 @@ mod tests {
             assert_eq!(init(&folder.path().join("c"), wrong).unwrap_err().kind, ErrorKind::InvalidInput);
             assert!(!folder.path().join("c").exists());
         }
-    }
-
-    #[test]
-    fn sole_region_with_three_nodes_gives_global_three_voters() {
-        let plan = plan_of_one_machine(&["west".into()], 3).unwrap();
-        let cluster = Cluster::parse(Path::new("/c/cluster.toml"), &template::render(&plan)).unwrap();
-        assert_eq!(cluster.groups[0].voters, ["west-1", "west-2", "west-3"]);
-    }
-
-    #[test]
-    fn free_addresses_differ() {
-        let addresses = free_addresses(9).unwrap();
-        let distinct: std::collections::BTreeSet<_> = addresses.iter().collect();
-        assert_eq!(distinct.len(), 9);
     }
 }

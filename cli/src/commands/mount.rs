@@ -662,7 +662,7 @@ mod tests {
 
     use super::*;
     use crate::args::{self, Cli};
-    use crate::commands::init;
+    use admin::init;
     use cluster::units::ByteSize;
 
     fn parse<'a>(words: impl Iterator<Item = &'a OsStr>) -> (Globals, MountArgs) {

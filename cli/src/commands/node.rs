@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use admin::status;
 use anyhow::Context;
 use clap::Args;
 use cluster::config::live::LiveConfig;
@@ -29,10 +30,10 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
+use super::console;
 use super::node_admin::{self, NodeAction};
 use super::rebuild::{self, RunningNode};
 use super::service::{self, Parent};
-use super::{console, status};
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;

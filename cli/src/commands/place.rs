@@ -1,36 +1,26 @@
 //! `globalfs place`: where subtrees live.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
+use admin::place;
 use clap::{Args, Subcommand};
-use cluster::config::{Cluster, Group, Placement, Region};
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::config::{Cluster, Group};
+use cluster::error::Result;
 use cluster::process;
 use cluster::text::plain;
 use cluster::units::TimeSpan;
 use fs_client::connect::members::Members;
-use fs_client::connect::{self, ClientOptions, topology};
-use fs_client::{Client, Errno, Error, MoveProgress};
-use fs_fuse::mounts;
-use indicatif::{ProgressBar, ProgressStyle};
+use fs_client::connect::{self, ClientOptions};
+use fs_client::{Client, MoveProgress};
 use serde_json::json;
-use tokio::time::Instant;
 
-use super::group::operator::Operator;
 use super::service::Parent;
-use super::{data, follow};
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::{Table, say, say_all, tell};
+use crate::output::{Table, say, say_all};
+use crate::progress::on_terminal;
+use crate::target::Target;
 use crate::{find, tool};
-
-const DIRECTORY_MODE: u16 = 0o755;
-/// How long to wait for a path just created in a mount to reach the replica that this tool reads.
-const CATCH_UP: Duration = Duration::from_secs(5);
-const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
-const BAR_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -100,20 +90,12 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
         Action::Set { path, group, no_move, json } => {
             let target = Target::find(globals, path)?;
             let group = target.cluster.group(group)?.clone();
-            if group.is_closing {
-                return Err(Failure::new(ErrorKind::Conflict, format!("group {} is about to be deleted", group.name)));
-            }
-            let is_root = target.path.split('/').all(|name| matches!(name, "" | "."));
-            if is_root && !no_move {
-                let problem = "the root stays where it is, and so do the subtrees placed below it; with --no-move \
-                               what is created in it from now on lives on that group";
-                return Err(Failure::new(ErrorKind::InvalidInput, problem));
-            }
+            place::check(&target.path, &group, !no_move)?;
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
             runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
                 target.await_seen(client).await;
-                data::inherit(client, &target.cluster, &group).await?;
-                set(client, &target.path, &group, !no_move, *json).await
+
+                set(client, &target, &group, !no_move, *json).await
             }))
         }
         Action::List { depth, json } => {
@@ -128,146 +110,12 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
             let client_options = ClientOptions::tool(&file, region.as_deref(), args.deadline.0)?;
             runtime.block_on(tool::with_client(&file, &client_options, async |client| {
-                let cluster = match topology::is_supported(client).await? {
-                    true => file.clone().with_topology(&topology::change(client, &file, |_, _| Ok(())).await?),
-                    false => file.clone(),
-                };
-                for placement in &cluster.placements {
-                    apply(client, &cluster, placement, args.deadline.0).await?;
-                }
-                if !cluster.regions.iter().any(Region::follows) {
-                    return Ok(Exit::Done);
-                }
-                // An emulated cut must not hide nodes from the operator.
-                let direct = ClientOptions { emulated: false, ..client_options.clone() };
-                tool::with_client(&cluster, &direct, async |client| {
-                    add_learners(client, &cluster, args.deadline.0).await
-                })
-                .await
+                let progress = &on_terminal(false);
+                place::apply(client, &file, &client_options, progress).await?;
+                Ok(Exit::Done)
             }))
         }
     }
-}
-
-/// A path argument, resolved to a cluster and a path in its volume.
-pub struct Target {
-    /// The cluster that holds the path.
-    pub cluster: Cluster,
-    /// The region of the mount, if the path is in one.
-    pub region: Option<String>,
-    /// The path in the volume.
-    pub path: String,
-    seen_in_mount: bool,
-}
-
-impl Target {
-    /// A path in a mount, or with a configuration given a path in the volume.
-    pub fn find(globals: &Globals, path: &Path) -> Result<Target> {
-        if let Some(entry) = mounts::holding(path)? {
-            let (region, config) = entry
-                .origin()
-                .ok_or_else(|| Failure::new(ErrorKind::Config, "the mount does not name its configuration"))?;
-            // `GLOBALFS_CONFIG` may name another cluster in which the same path exists.
-            let recorded = fs::canonicalize(&config).ok();
-            let is_other = |given: &Path| recorded.is_some() && fs::canonicalize(given).ok() != recorded;
-            if let Some(given) = globals.config.as_deref().filter(|given| is_other(given)) {
-                let problem = format!(
-                    "{} is in a mount of {}, but --config or GLOBALFS_CONFIG names {}: leave that out, or give a \
-                     path in the volume",
-                    path.display(),
-                    config.display(),
-                    given.display()
-                );
-                return Err(Failure::new(ErrorKind::InvalidInput, problem));
-            }
-            let cluster = topology::current(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
-            let seen_in_mount = path.symlink_metadata().is_ok();
-            let path = mounts::volume_path(&entry, path)?;
-            return Ok(Target { cluster, region: Some(region), path, seen_in_mount });
-        }
-        let text = path.to_str().filter(|text| text.starts_with('/'));
-        let Some(text) = text else {
-            let problem = format!("{} is neither in a mount nor an absolute path in the volume", path.display());
-            return Err(Failure::new(ErrorKind::InvalidInput, problem));
-        };
-        let (cluster, region) = find::current(globals)?;
-        Ok(Target { cluster, region, path: text.into(), seen_in_mount: false })
-    }
-
-    /// If the mount shows the path, waits up to [`CATCH_UP`] until this client sees it too.
-    pub async fn await_seen(&self, client: &Client) {
-        if !self.seen_in_mount {
-            return;
-        }
-        let until = Instant::now() + CATCH_UP;
-        while let Err(Error::Posix(Errno::ENOENT)) = client.stat(&self.path).await {
-            if Instant::now() >= until {
-                return;
-            }
-            tokio::time::sleep(CATCH_UP_PAUSE).await;
-        }
-    }
-}
-
-async fn set(client: &Client, path: &str, group: &Group, moves: bool, json: bool) -> Result<Exit> {
-    let bar = if moves && !json { ProgressBar::new(0) } else { ProgressBar::hidden() }.with_style(
-        ProgressStyle::with_template("{spinner} {pos}/~{len} entries {bar:30} {elapsed}")
-            .unwrap_or_else(|_| ProgressStyle::default_bar()),
-    );
-    // Copying a large directory ahead of its move is one long step.
-    bar.enable_steady_tick(BAR_INTERVAL);
-    let show = |progress: MoveProgress| {
-        bar.set_length(progress.found);
-        bar.set_position(progress.done);
-    };
-    let done = match moves {
-        true => client.move_tree(path, group.id, show).await,
-        false => client.set_placement(path, group.id).await.map(|()| MoveProgress::default()),
-    };
-    bar.finish_and_clear();
-    if done.is_err() && bar.position() > 0 {
-        tell!("globalfs: {path} has moved in part and stays usable; the same command moves the rest");
-    }
-    let MoveProgress { moved, kept, .. } = done.map_err(|error| connect::path_failure(path, error))?;
-    if json {
-        say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept }));
-        return Ok(Exit::Done);
-    }
-    say!("{} is placed on group {}; {moved} inodes moved", plain(path), group.name);
-    if kept > 0 {
-        say!("{kept} inodes stay in their groups: they have several names or locks, or are too large to move");
-    }
-    Ok(Exit::Done)
-}
-
-async fn apply(client: &Client, cluster: &Cluster, placement: &Placement, deadline: Duration) -> Result {
-    if client.stat(&placement.path).await.is_ok() {
-        return Ok(());
-    }
-    if let Some(group) = cluster.groups.iter().find(|group| group.id == placement.group) {
-        // A new group may not have a primary yet.
-        Operator { cluster, client, timeout: deadline, shows_progress: false }.primary(group).await?;
-        data::inherit(client, cluster, group).await?;
-    }
-    let created = client.mkdir(&placement.path, DIRECTORY_MODE, Some(placement.group)).await;
-    match created {
-        Ok(_) => {
-            say!("{} created on group {}", placement.path, cluster.group_name(placement.group));
-            Ok(())
-        }
-        // Leave an existing directory alone: its placement may have been changed on purpose.
-        Err(Error::Posix(Errno::EEXIST)) => Ok(()),
-        Err(error) => Err(connect::path_failure(&placement.path, error)),
-    }
-}
-
-async fn add_learners(client: &Client, cluster: &Cluster, deadline: Duration) -> Result<Exit> {
-    let operator = Operator { cluster, client, timeout: deadline, shows_progress: false };
-    let completion = follow::complete(&operator, true).await;
-    for (group, node) in &completion.added {
-        say!("{} is a learner of group {}", node.name, group.name);
-    }
-    completion.problem.map_or(Ok(Exit::Done), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
 }
 
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {
@@ -294,5 +142,19 @@ async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> R
         ]);
     }
     say_all(&table.render());
+    Ok(Exit::Done)
+}
+
+async fn set(client: &Client, target: &Target, group: &Group, moves: bool, json: bool) -> Result<Exit> {
+    let (path, progress) = (&target.path, on_terminal(moves && !json));
+    let MoveProgress { moved, kept, .. } = place::set(client, &target.cluster, path, group, moves, &progress).await?;
+    if json {
+        say!("{}", json!({ "schema": 1, "path": path, "group": group.name, "moved": moved, "kept": kept }));
+        return Ok(Exit::Done);
+    }
+    say!("{} is placed on group {}; {moved} inodes moved", plain(path), group.name);
+    if kept > 0 {
+        say!("{kept} inodes stay in their groups: they have several names or locks, or are too large to move");
+    }
     Ok(Exit::Done)
 }

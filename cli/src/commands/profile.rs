@@ -1,29 +1,26 @@
 //! `globalfs profile`: which operations, paths and processes cost a mount's time, live or from an access log.
 
-use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, IsTerminal, Read};
+use std::io::{BufReader, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use admin::profile::{Cost, Profile};
 use anyhow::Context;
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::text::plain;
 use cluster::units::TimeSpan;
-use fs_client::activity::{ACCESSES_ATTRIBUTE, ATTRIBUTE_BYTES_MAX, Access, WATCH_LASTS};
+use fs_client::activity::{ACCESSES_ATTRIBUTE, ATTRIBUTE_BYTES_MAX};
 use fs_fuse::mounts;
 use indicatif::{HumanBytes, ProgressBar};
-use serde::Serialize;
 use serde_json::json;
 
 use super::{observe, service};
 use crate::exit::Exit;
 use crate::output::{CLEAR, Table, say, say_all};
 
-/// Further paths or processes are counted together.
-const KEYS_MAX: usize = 200_000;
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Command-line arguments.
@@ -56,29 +53,6 @@ pub struct ProfileArgs {
     json: bool,
 }
 
-#[derive(Clone, Default, Serialize)]
-struct Cost {
-    name: String,
-    count: u64,
-    seconds: f64,
-    seconds_max: f64,
-    bytes: u64,
-    errors: u64,
-}
-
-#[derive(Default)]
-struct Profile {
-    /// By operation, path and process.
-    costs: [BTreeMap<String, Cost>; 3],
-    last_number: Option<u64>,
-    /// Accesses that the mount dropped before they were read.
-    missed: u64,
-    /// How often this command stood still for so long that the mount stopped recording.
-    pauses: u64,
-    /// Lines that are no accesses.
-    unreadable: u64,
-}
-
 /// Reads the log, or watches the mount.
 pub fn run(args: &ProfileArgs) -> Result<Exit> {
     let mut profile = Profile::default();
@@ -98,7 +72,7 @@ pub fn run(args: &ProfileArgs) -> Result<Exit> {
         });
         say!("{document}");
     } else {
-        say_all(&profile.render(args.rows));
+        say_all(&render(&profile, args.rows));
     }
     Ok(Exit::Done)
 }
@@ -112,9 +86,7 @@ fn read_log(profile: &mut Profile, log: &Path, args: &ProfileArgs) -> anyhow::Re
         profile.add_lines(BufReader::new(bar.wrap_read(file)), args.depth)?;
         bar.finish_and_clear();
     }
-    let problem = "no line of it is an access: it must be uncompressed UTF-8, as a mount with access_log= writes it";
-    anyhow::ensure!(profile.last_number.is_some() || profile.unreadable == 0, problem);
-    Ok(())
+    profile.check_log()
 }
 
 async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result {
@@ -129,12 +101,9 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
         let is_last = signals.try_recv().is_ok() || args.time.is_some_and(|time| began.elapsed() >= time.0);
         let value = observe::attribute(&point, &format!("{ACCESSES_ATTRIBUTE}{after}"))
             .with_context(|| point.display().to_string())?;
-        profile.pauses += u64::from(std::mem::replace(&mut asked, Instant::now()).elapsed() > WATCH_LASTS);
-        let (number, lines) = value.split_at(value.iter().position(|byte| *byte == b'\n').unwrap_or(0));
-        after = String::from_utf8_lossy(number).into_owned();
-        profile.add_lines(lines, args.depth)?;
+        after = profile.add_batch(&value, std::mem::replace(&mut asked, Instant::now()).elapsed(), args.depth)?;
         if is_live && (is_last || drawn.elapsed() >= REDRAW_INTERVAL) {
-            say_all(&format!("{CLEAR}{}", if is_last { String::new() } else { profile.render(args.rows) }));
+            say_all(&format!("{CLEAR}{}", if is_last { String::new() } else { render(profile, args.rows) }));
             drawn = Instant::now();
         }
         if is_last {
@@ -146,79 +115,34 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
     }
 }
 
-impl Profile {
-    fn add_lines(&mut self, mut lines: impl BufRead, depth: Option<usize>) -> anyhow::Result<()> {
-        let mut line = Vec::new();
-        while (&mut lines).take(ATTRIBUTE_BYTES_MAX as u64).read_until(b'\n', &mut line)? > 0 {
-            let text = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
-            match serde_json::from_slice(text) {
-                Ok(access) => self.add(&access, depth),
-                Err(_) => self.unreadable += u64::from(!text.is_empty()),
-            }
-            line.clear();
+fn render(profile: &Profile, rows: usize) -> String {
+    let ms = |seconds: f64| format!("{:.3}", seconds * 1e3);
+    let table = |(title, costs): (&str, Vec<Cost>)| {
+        let mut table = Table::new(["total ms", "requests", "mean ms", "longest ms", "bytes", "errors", title])
+            .right(&[0, 1, 2, 3, 4, 5]);
+        for Cost { name, count, seconds, seconds_max, bytes, errors } in costs {
+            let (mean, bytes) = (ms(seconds / count as f64), HumanBytes(bytes).to_string());
+            table.row(vec![
+                ms(seconds),
+                count.to_string(),
+                mean,
+                ms(seconds_max),
+                bytes,
+                errors.to_string(),
+                plain(&name),
+            ]);
         }
-        Ok(())
+        table.render()
+    };
+    let tables: Vec<String> =
+        ["operation", "path", "process"].into_iter().zip(profile.costliest(rows)).map(table).collect();
+    let mut text = tables.join("\n");
+    for (count, what) in [
+        (profile.missed, "requests came too fast to be counted"),
+        (profile.pauses, "times this command stood still, and requests went uncounted"),
+        (profile.unreadable, "lines are no accesses"),
+    ] {
+        text.extend((count > 0).then(|| format!("\n{count} {what}\n")));
     }
-
-    fn add(&mut self, access: &Access, depth: Option<usize>) {
-        // A new mount begins at 1 again.
-        let gap = self
-            .last_number
-            .replace(access.number)
-            .map_or(0, |last| access.number.saturating_sub(last).saturating_sub(1));
-        self.missed = self.missed.saturating_add(gap);
-        let end = depth
-            .and_then(|depth| access.path.match_indices('/').nth(depth))
-            .map_or(access.path.len(), |(at, _)| at.max(1));
-        let process = if access.process.is_empty() { "(kernel)" } else { &access.process };
-        for (costs, key) in self.costs.iter_mut().zip([access.op.as_str(), &access.path[..end], process]) {
-            let key = if costs.len() < KEYS_MAX || costs.contains_key(key) { key } else { "(others)" };
-            let cost = costs.entry(key.into()).or_default();
-            cost.count += 1;
-            cost.seconds += access.seconds;
-            cost.seconds_max = cost.seconds_max.max(access.seconds);
-            cost.bytes = cost.bytes.saturating_add(access.bytes);
-            cost.errors += u64::from(access.errno != 0);
-        }
-    }
-
-    fn costliest(&self, rows: usize) -> [Vec<Cost>; 3] {
-        self.costs.each_ref().map(|costs| {
-            let mut all: Vec<_> = costs.iter().collect();
-            all.sort_by(|one, other| other.1.seconds.total_cmp(&one.1.seconds));
-            all.into_iter().take(rows).map(|(name, cost)| Cost { name: name.clone(), ..cost.clone() }).collect()
-        })
-    }
-
-    fn render(&self, rows: usize) -> String {
-        let ms = |seconds: f64| format!("{:.3}", seconds * 1e3);
-        let table = |(title, costs): (&str, Vec<Cost>)| {
-            let mut table = Table::new(["total ms", "requests", "mean ms", "longest ms", "bytes", "errors", title])
-                .right(&[0, 1, 2, 3, 4, 5]);
-            for Cost { name, count, seconds, seconds_max, bytes, errors } in costs {
-                let (mean, bytes) = (ms(seconds / count as f64), HumanBytes(bytes).to_string());
-                table.row(vec![
-                    ms(seconds),
-                    count.to_string(),
-                    mean,
-                    ms(seconds_max),
-                    bytes,
-                    errors.to_string(),
-                    plain(&name),
-                ]);
-            }
-            table.render()
-        };
-        let tables: Vec<String> =
-            ["operation", "path", "process"].into_iter().zip(self.costliest(rows)).map(table).collect();
-        let mut text = tables.join("\n");
-        for (count, what) in [
-            (self.missed, "requests came too fast to be counted"),
-            (self.pauses, "times this command stood still, and requests went uncounted"),
-            (self.unreadable, "lines are no accesses"),
-        ] {
-            text.extend((count > 0).then(|| format!("\n{count} {what}\n")));
-        }
-        text
-    }
+    text
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use admin::init;
 use anyhow::Context;
 use clap::Args;
 use cluster::config::template::Plan;
@@ -19,7 +20,6 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::init;
 use super::mount_options::{Durability, OptionList};
 use super::service::{self, Parent};
 use crate::args::{Globals, LogFormat};

@@ -1,29 +1,20 @@
-//! `globalfs warmup`: has a mount load files into its region's cache nodes, or else into its own disk cache.
+//! `globalfs warmup`.
 
-use std::ffi::OsStr;
-use std::fs;
-use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::path::PathBuf;
 
+use admin::warmup::{self, Report};
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::Warm;
-use fs_client::{WARMED_BYTES_MAX, Warmed};
-use fs_fuse::mounts;
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
-use parking_lot::Mutex;
-use rustix::io::Errno;
+use indicatif::HumanBytes;
 use serde_json::json;
 
 use crate::exit::Exit;
 use crate::output::{say, tell};
+use crate::progress::on_terminal;
 
-/// Problems that are kept by name.
-const PROBLEMS_MAX: usize = 100;
-const LIST_BYTES_MAX: u64 = 1 << 30;
+/// Problems that the text shows.
+const PROBLEMS_SHOWN: usize = 10;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -56,32 +47,15 @@ pub struct WarmupArgs {
     json: bool,
 }
 
-/// The result of one pass over the files.
-#[derive(Default)]
-struct Tally {
-    bytes: u64,
-    cached: u64,
-    problems: Vec<String>,
-}
-
-impl Tally {
-    fn note(&mut self, path: &Path, problem: impl std::fmt::Display) {
-        if self.problems.len() < PROBLEMS_MAX {
-            self.problems.push(format!("{}: {problem}", path.display()));
-        }
-    }
-}
-
 /// Walks the paths and acts on their files.
 pub fn run(args: &WarmupArgs) -> Result<Exit> {
     let mut paths = args.paths.clone();
     if let Some(list) = &args.from_list {
         paths.append(
-            &mut read_list(list).or_kind_with(ErrorKind::InvalidInput, || format!("--from-list {}", list.display()))?,
+            &mut warmup::read_list(list)
+                .or_kind_with(ErrorKind::InvalidInput, || format!("--from-list {}", list.display()))?,
         );
     }
-    let mut walked = Tally::default();
-    let files = walk(&paths, &mut walked)?;
     let action = if args.evict {
         Warm::Evict
     } else if args.check {
@@ -89,20 +63,18 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
     } else {
         Warm::Load
     };
-    let mut tally = pass(&files, action, args);
-    if action == Warm::Load {
-        tally.cached = pass(&files, Warm::Check, args).cached;
-    }
-    tally.problems.append(&mut walked.problems);
-    let Tally { bytes, cached, problems } = tally;
+    let Report { files, bytes, cached, problems } =
+        warmup::run(&paths, action, args.threads, &on_terminal(!args.json))?;
     if args.json {
         let key = if args.evict { "evicted_bytes" } else { "cached_bytes" };
-        say!("{}", json!({ "schema": 1, "files": files.len(), "bytes": bytes, key: cached, "problems": problems }));
+        say!("{}", json!({ "schema": 1, "files": files, "bytes": bytes, key: cached, "problems": problems }));
     } else {
         let share = if bytes == 0 { 100 } else { u128::from(cached) * 100 / u128::from(bytes) };
         let verb = if args.evict { "were evicted" } else { "are cached" };
-        say!("{} of {} in {} files {verb} ({share} %)", HumanBytes(cached), HumanBytes(bytes), files.len());
-        problems.iter().take(10).for_each(|problem| tell!("globalfs: {problem}"));
+        say!("{} of {} in {} files {verb} ({share} %)", HumanBytes(cached), HumanBytes(bytes), files);
+        for problem in problems.iter().take(PROBLEMS_SHOWN) {
+            tell!("globalfs: {problem}");
+        }
     }
     match action {
         _ if !problems.is_empty() => Ok(Exit::Partly),
@@ -112,126 +84,5 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
         )),
         Warm::Check if cached < bytes => Ok(Exit::Problems),
         Warm::Load | Warm::Check | Warm::Evict => Ok(Exit::Done),
-    }
-}
-
-fn read_list(list: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let reader: Box<dyn Read> =
-        if list == Path::new("-") { Box::new(std::io::stdin()) } else { Box::new(fs::File::open(list)?) };
-    let mut bytes = Vec::new();
-    reader.take(LIST_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    anyhow::ensure!(bytes.len() as u64 <= LIST_BYTES_MAX, "it is too long to be a list: name directories instead");
-    parse_list(&bytes)
-}
-
-/// Paths end with a line break, or with a zero byte as `find -print0` writes them.
-fn parse_list(bytes: &[u8]) -> anyhow::Result<Vec<PathBuf>> {
-    anyhow::ensure!(
-        !bytes.starts_with(b"\xff\xfe") && !bytes.starts_with(b"\xfe\xff"),
-        "it is UTF-16: save it as UTF-8"
-    );
-    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
-    let ends: &[u8] = if bytes.contains(&0) { b"\0" } else { b"\r\n" };
-    let lines = bytes.split(|byte| ends.contains(byte)).filter(|line| !line.trim_ascii().is_empty());
-    Ok(lines.map(|line| OsStr::from_bytes(line).into()).collect())
-}
-
-/// The regular files with their lengths. Follows symbolic links only among `paths`, and stays in their mounts.
-fn walk(paths: &[PathBuf], tally: &mut Tally) -> Result<Vec<(PathBuf, u64)>> {
-    let (mut files, mut devices, mut seen) = (Vec::new(), Vec::new(), std::collections::BTreeSet::new());
-    for top in paths {
-        let found = match fs::metadata(top) {
-            Ok(found) => found,
-            Err(error) => {
-                tally.note(top, error);
-                continue;
-            }
-        };
-        if !devices.contains(&found.dev()) {
-            let real = fs::canonicalize(top).or_kind_with(ErrorKind::InvalidInput, || top.display().to_string())?;
-            mounts::holding(&real)?.ok_or_else(|| {
-                Failure::new(ErrorKind::InvalidInput, format!("{} is in no mount of GlobalFS", top.display()))
-            })?;
-            devices.push(found.dev());
-        }
-        let (device, mut waiting) = (found.dev(), vec![(top.clone(), found)]);
-        while let Some((path, found)) = waiting.pop() {
-            if found.dev() != device || !seen.insert((device, found.ino())) {
-                continue;
-            }
-            if found.is_file() {
-                files.push((path, found.len()));
-            } else if found.is_dir() {
-                let entries = fs::read_dir(&path).map_or_else(|error| vec![Err(error)], Iterator::collect);
-                for entry in entries {
-                    match entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))) {
-                        Ok(entry) => waiting.push(entry),
-                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                        Err(error) => tally.note(&path, error),
-                    }
-                }
-            }
-        }
-    }
-    Ok(files)
-}
-
-fn pass(files: &[(PathBuf, u64)], action: Warm, args: &WarmupArgs) -> Tally {
-    let total = files.iter().map(|(_, len)| *len).fold(0, u64::saturating_add);
-    let bar = if args.json { ProgressBar::hidden() } else { ProgressBar::new(total) };
-    if let Ok(style) = ProgressStyle::with_template("{msg} {bar:30} {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left")
-    {
-        bar.set_style(style);
-    }
-    bar.set_message(match action {
-        Warm::Load => "loading",
-        Warm::Check => "looking",
-        Warm::Evict => "evicting",
-    });
-    let (tally, next) = (Mutex::new(Tally::default()), AtomicUsize::new(0));
-    std::thread::scope(|scope| {
-        for _ in 0..args.threads {
-            scope.spawn(|| {
-                while let Some((path, len)) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let mut offset = Some(0);
-                    while let Some(from) = offset {
-                        let warmed = step(path, action, from)
-                            .unwrap_or_else(|why| Warmed { problem: Some(why), ..Warmed::default() });
-                        bar.inc(warmed.next.unwrap_or(*len).saturating_sub(from));
-                        let mut tally = tally.lock();
-                        (tally.bytes, tally.cached, offset) =
-                            (tally.bytes + warmed.bytes, tally.cached + warmed.cached, warmed.next);
-                        warmed.problem.into_iter().for_each(|problem| tally.note(path, problem));
-                    }
-                }
-            });
-        }
-    });
-    bar.finish_and_clear();
-    tally.into_inner()
-}
-
-fn step(path: &Path, action: Warm, offset: u64) -> std::result::Result<Warmed, String> {
-    let mut value = [0; WARMED_BYTES_MAX];
-    match rustix::fs::getxattr(path, Warmed::attribute(action, offset), &mut value[..]) {
-        Ok(len) => Warmed::decode(&value[..len]).ok_or_else(|| "its mount gave an answer that makes no sense".into()),
-        // It was removed meanwhile.
-        Err(Errno::NOENT | Errno::STALE) => Ok(Warmed::default()),
-        Err(Errno::NODATA) => Err("the program that serves it is older than this one: unmount and mount again".into()),
-        Err(errno) => Err(errno.to_string()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    #[test]
-    fn lists_are_read_as_editors_and_find_write_them() {
-        for list in [&b"/a b\n/c\n"[..], b"\xef\xbb\xbf/a b\r\n\r\n/c", b"/a b\r/c\r", b"/a b\0/c\0"] {
-            assert_eq!(parse_list(list).unwrap(), ["/a b", "/c"].map(PathBuf::from), "{list:?}");
-        }
-        assert!(parse_list(b"\xff\xfe/\0a\0").unwrap_err().to_string().contains("UTF-16"));
     }
 }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use admin::identity;
 use clap::{Args, Subcommand};
 use cluster::config::topology::{CacheEntry, Topology};
 use cluster::config::{self, Cluster};
@@ -21,7 +22,6 @@ use metadata::copies::COPIES_LEVEL;
 use net::{ClusterCa, Role};
 use serde_json::json;
 
-use super::identity;
 use super::service::Parent;
 use crate::args::Globals;
 use crate::exit::Exit;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use admin::{explain, status};
 use bytes::Bytes;
 use cluster::config::{Cluster, Node, Region};
 use cluster::error::Result;
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout};
 
-use super::{explain, status};
 use crate::http::{Identities, Page, Server};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);

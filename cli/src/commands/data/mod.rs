@@ -4,22 +4,23 @@ mod scrub;
 mod set;
 mod status;
 
+use admin::data::{self, DirectoryPolicy, GroupPolicy, Policies};
+use admin::operator::Operator;
 use clap::{Args, Subcommand};
-use cluster::config::{Cluster, Group, Region};
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::config::Cluster;
+use cluster::error::Result;
 use cluster::process;
 use cluster::units::TimeSpan;
-use fs_client::connect::{self, ClientOptions};
+use fs_client::connect::ClientOptions;
 use fs_client::{Client, Consistency};
-use metadata::copies::CopyStatus;
-use metadata::op::FsOp;
 use serde_json::json;
 
-use super::place::Target;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;
 use crate::output::{Table, say, say_all};
+use crate::progress::on_terminal;
+use crate::target::Target;
 use crate::tool::with_client;
 
 /// Command-line arguments.
@@ -115,76 +116,39 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
         }
     };
     let (cluster, client_options, json) = (&cluster, &at_primaries(options), args.json);
-    runtime.block_on(with_client(cluster, client_options, async |client| match &args.action {
-        Action::Status(status_args) => status::run(client, cluster, client_options, status_args, json).await,
-        Action::Scrub(scrub_args) | Action::Trim(scrub_args) => {
-            let trims = matches!(args.action, Action::Trim(_));
-            scrub::Run { client, cluster, client_options, trims, json }.run(scrub_args).await
+    runtime.block_on(with_client(cluster, client_options, async |client| {
+        let operator = &Operator { cluster, client, timeout: client_options.deadline, progress: &on_terminal(!json) };
+        match &args.action {
+            Action::Status(status_args) => status::run(operator, client_options, status_args, json).await,
+            Action::Scrub(scrub_args) | Action::Trim(scrub_args) => {
+                let trims = matches!(args.action, Action::Trim(_));
+                scrub::run(operator, client_options, scrub_args, trims, json).await
+            }
+            Action::List { depth } => list(client, cluster, *depth, json).await,
+            Action::Set(_) => unreachable!("it has a client of its own"),
         }
-        Action::List { depth } => list(client, cluster, *depth, json).await,
-        Action::Set(_) => unreachable!("it has a client of its own"),
     }))
 }
 
-/// A group's policy and backlogs; below the level of copies it has none.
-async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
-    Ok(client.copies(group.id).await.map_err(connect::client_failure)?.unwrap_or_default())
-}
-
-/// A region's name, or its number if it is unknown.
-pub fn region_name(cluster: &Cluster, number: u16) -> String {
-    cluster.numbered_region(number).map_or_else(|| format!("number {number}"), |region| region.name.clone())
-}
-
-async fn set_policy(client: &Client, group: &Group, regions: &[u16]) -> Result {
-    let op = FsOp::SetData { home: group.id, regions: regions.to_vec() };
-    let outcome = client.update(op).await.map_err(connect::client_failure)?;
-    outcome
-        .map(drop)
-        .map_err(|error| Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name)))
-}
-
-/// Gives the root's policy to a group that has never had one.
-pub async fn inherit(client: &Client, cluster: &Cluster, group: &Group) -> Result {
-    match copies(client, &cluster.groups[0]).await?.policy {
-        Some(root) if copies(client, group).await?.policy.is_none() => set_policy(client, group, &root.regions).await,
-        _ => Ok(()),
-    }
-}
-
-/// The names of the groups whose policy has this region.
-pub async fn groups_kept_in<'a>(client: &Client, cluster: &'a Cluster, region: &Region) -> Result<Vec<&'a str>> {
-    let mut names = Vec::new();
-    for group in &cluster.groups {
-        let policy = copies(client, group).await?.policy.unwrap_or_default();
-        names.extend(policy.regions.contains(&region.number).then_some(group.name.as_str()));
-    }
-    Ok(names)
-}
-
 async fn list(client: &Client, cluster: &Cluster, depth: usize, json: bool) -> Result<Exit> {
-    let (mut table, mut rows) = (Table::new(["group", "contents are kept in"]), Vec::new());
-    for group in &cluster.groups {
-        let policy = copies(client, group).await?.policy.unwrap_or_default();
-        let regions: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
+    let Policies { groups, directories } = data::policies(client, cluster, depth).await?;
+    if json {
+        say!("{}", json!({ "schema": 1, "groups": groups, "directories": directories }));
+        return Ok(Exit::Done);
+    }
+    let mut table = Table::new(["group", "contents are kept in"]);
+    for GroupPolicy { group, regions } in groups {
         let kept = std::iter::once("the writer's region").chain(regions.iter().map(String::as_str));
-        table.row(vec![group.name.clone(), kept.collect::<Vec<_>>().join(", ")]);
-        rows.push(json!({ "group": group.name, "regions": regions }));
+        table.row(vec![group, kept.collect::<Vec<_>>().join(", ")]);
     }
-    let (mut own, mut directories) = (Table::new(["directory", "also kept in", "close waits for"]), Vec::new());
-    for (path, policy) in client.policies(depth).await.map_err(connect::client_failure)? {
-        let regions: Vec<String> = policy.regions.iter().map(|number| region_name(cluster, *number)).collect();
-        own.row(vec![
-            cluster::text::plain(&path),
-            if regions.is_empty() { "-".into() } else { regions.join(", ") },
-            policy.sync.to_string(),
-        ]);
-        directories.push(json!({ "path": path, "regions": regions, "sync": policy.sync }));
-    }
-    match (json, directories.is_empty()) {
-        (true, _) => say!("{}", json!({ "schema": 1, "groups": rows, "directories": directories })),
-        (false, true) => say_all(&table.render()),
-        (false, false) => say_all(&format!("{}\n{}", table.render(), own.render())),
+    say_all(&table.render());
+    if !directories.is_empty() {
+        let mut own = Table::new(["directory", "also kept in", "close waits for"]);
+        for DirectoryPolicy { path, regions, sync } in directories {
+            let regions = if regions.is_empty() { "-".into() } else { regions.join(", ") };
+            own.row(vec![cluster::text::plain(&path), regions, sync.to_string()]);
+        }
+        say_all(&format!("\n{}", own.render()));
     }
     Ok(Exit::Done)
 }

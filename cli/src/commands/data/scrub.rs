@@ -1,20 +1,14 @@
 //! `globalfs data scrub` and `globalfs data trim`.
 
-use std::collections::BTreeSet;
-
+use admin::data::scrub::{self, Plan, Scrubbed};
+use admin::operator::Operator;
 use clap::Args;
-use cluster::config::{Cluster, Region};
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::Client;
-use fs_client::connect::{self, ClientOptions};
+use fs_client::connect::ClientOptions;
 use indicatif::HumanBytes;
-use maintenance::collect;
-use maintenance::scrub::{Finding, Findings, SHARDS, Scrub};
-use metadata::types::BlobId;
+use maintenance::scrub::{Finding, Findings, SHARDS};
 use serde_json::json;
 
-use crate::commands::group::operator::Operator;
-use crate::commands::usage;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
 
@@ -34,82 +28,39 @@ pub struct ScrubArgs {
     from: u16,
 }
 
-/// What one invocation works with.
-pub struct Run<'a> {
-    pub client: &'a Client,
-    pub cluster: &'a Cluster,
-    pub client_options: &'a ClientOptions,
-    pub trims: bool,
-    pub json: bool,
-}
-
-struct Scrubbed<'a> {
-    region: &'a Region,
-    findings: Findings,
-    problem: Option<String>,
-}
-
-impl Run<'_> {
-    pub async fn run(&self, args: &ScrubArgs) -> Result<Exit> {
-        let Run { client, cluster, client_options, trims, json } = *self;
-        let mut regions = args.regions.iter().map(|name| cluster.region(name)).collect::<Result<Vec<_>>>()?;
-        if regions.is_empty() {
-            regions.extend(cluster.regions.iter().filter(|region| region.is_in_use()));
-        }
-        if let Some(why) = collect::pause(cluster).filter(|_| trims) {
-            return Err(Failure::new(ErrorKind::Conflict, why));
-        }
-        let (store, mut all) = (&connect::store_unchecked(cluster, client_options, None)?, Vec::new());
-        for region in regions {
-            let (counter, reads_content) = (crate::progress::on_terminal(!json).count("done"), args.content);
-            let scrub = Scrub { cluster, client, client_options, store, region, reads_content, trims, counter };
-            let mut findings =
-                Findings { next_shard: if all.is_empty() { args.from } else { 0 }, ..Findings::default() };
-            let done = scrub.run(&mut findings, |_| ()).await;
-            drop(scrub);
-            let problem = match done {
-                Err(failure) if failure.kind == ErrorKind::Conflict => return Err(failure),
-                done => done.err().map(|failure| failure.message()),
-            };
-            all.push(Scrubbed { region, findings, problem });
-        }
-        self.name_files(&mut all).await;
-        if json {
-            let one = |one: &Scrubbed<'_>| {
-                json!({
-                    "region": one.region.name, "found": one.findings, "problem": one.problem,
-                })
-            };
-            say!("{}", json!({ "schema": 1, "buckets": all.iter().map(one).collect::<Vec<_>>() }));
-        } else {
-            show(&all, trims);
-        }
-        let stopped = all.iter().filter_map(|Scrubbed { region, findings, problem }| {
-            Some(format!(
-                "bucket of {}: {}; to go on, name it with --from {}",
-                region.name,
-                problem.as_ref()?,
-                findings.next_shard
-            ))
-        });
-        match stopped.collect::<Vec<_>>().join("; ") {
-            stopped if !stopped.is_empty() => Err(Failure::new(ErrorKind::Incomplete, stopped)),
-            _ if all.iter().any(|one| one.findings.lost + one.findings.damaged + one.findings.unknown > 0) => {
-                Ok(Exit::Problems)
-            }
-            _ => Ok(Exit::Done),
-        }
+pub async fn run(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    args: &ScrubArgs,
+    trims: bool,
+    json: bool,
+) -> Result<Exit> {
+    let plan = Plan { regions: &args.regions, reads_content: args.content, trims, first_shard: args.from };
+    let all = scrub::run(operator, client_options, &plan).await?;
+    if json {
+        let one = |one: &Scrubbed<'_>| {
+            json!({
+                "region": one.region.name, "found": one.findings, "problem": one.problem,
+            })
+        };
+        say!("{}", json!({ "schema": 1, "buckets": all.iter().map(one).collect::<Vec<_>>() }));
+    } else {
+        show(&all, trims);
     }
-
-    async fn name_files(&self, all: &mut [Scrubbed<'_>]) {
-        let named = all.iter_mut().flat_map(|one| &mut one.findings.named).filter(|finding| finding.kind != "unknown");
-        let mut named: Vec<(BlobId, &mut Finding)> =
-            named.filter_map(|finding| Some((collect::blob_id(finding.blob.parse().ok()?), finding))).collect();
-        let blobs: BTreeSet<BlobId> = named.iter().map(|(blob, _)| *blob).collect();
-        let Run { cluster, client, client_options, .. } = *self;
-        let operator = Operator { cluster, client, timeout: client_options.deadline, shows_progress: false };
-        let files = usage::files_of(&operator, client_options, &blobs).await;
-        named.iter_mut().for_each(|(blob, finding)| finding.files = files.get(blob).cloned().unwrap_or_default());
+    let stopped = all.iter().filter_map(|Scrubbed { region, findings, problem }| {
+        Some(format!(
+            "bucket of {}: {}; to go on, name it with --from {}",
+            region.name,
+            problem.as_ref()?,
+            findings.next_shard
+        ))
+    });
+    match stopped.collect::<Vec<_>>().join("; ") {
+        stopped if !stopped.is_empty() => Err(Failure::new(ErrorKind::Incomplete, stopped)),
+        _ if all.iter().any(|one| one.findings.lost + one.findings.damaged + one.findings.unknown > 0) => {
+            Ok(Exit::Problems)
+        }
+        _ => Ok(Exit::Done),
     }
 }
 

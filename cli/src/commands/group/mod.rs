@@ -2,27 +2,30 @@
 
 mod founding;
 mod list;
-pub mod operator;
-pub mod recover;
+mod recover;
 mod skip;
 
+use std::time::Duration;
+
+use admin::group::list::members_json;
+use admin::group::membership;
+use admin::operator::{Operator, TargetRole};
 use clap::{Args, Subcommand};
-use cluster::config::{Cluster, Group, Node};
-use cluster::error::{ErrorKind, Failure, Result};
+use cluster::config::Group;
+use cluster::error::Result;
 use cluster::process;
 use cluster::units::TimeSpan;
 use fs_client::connect::{ClientOptions, topology};
-use multicast::MemberRole;
 use serde_json::json;
 
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::{say, tell};
+use crate::output::say;
+use crate::progress::on_terminal;
 use crate::{find, tool};
-use operator::{Operator, TargetRole};
 
 /// Limit for one request to a node.
-const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -143,16 +146,25 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
     let client_options = ClientOptions { emulated: false, ..client_options };
     let runtime = process::runtime()?;
     let work = async |client: &fs_client::Client| {
+        let (quiet, verbose) = (on_terminal(false), on_terminal(true));
         let operator = |options: Option<&ChangeOptions>| Operator {
             cluster: &cluster,
             client,
             timeout: options.map_or(ANSWER_TIMEOUT, |options| options.timeout.0),
-            shows_progress: options.is_some_and(|options| !options.json),
+            progress: if options.is_some_and(|options| !options.json) { &verbose } else { &quiet },
         };
         match &args.action {
             Action::List { group, json } => list::run(&operator(None), group.as_deref(), *json).await,
             Action::Create(args) => founding::create(&operator(Some(&args.options)), &file, args).await,
-            Action::Delete(args) => founding::delete(&operator(None), &file, &client_options, args).await,
+            Action::Delete(args) => {
+                founding::delete(
+                    &Operator { progress: &on_terminal(!args.json), ..operator(None) },
+                    &file,
+                    &client_options,
+                    args,
+                )
+                .await
+            }
             Action::AddLearner(change) => add(&operator(Some(&change.options)), change, TargetRole::Learner).await,
             Action::AddVoter(change) => add(&operator(Some(&change.options)), change, TargetRole::Voter).await,
             Action::Promote(change) => promote(&operator(Some(&change.options)), change).await,
@@ -161,7 +173,7 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
             }
             Action::RemoveVoter(change) => remove(&operator(Some(&change.options)), change, TargetRole::Voter).await,
             Action::Replace { group, old, new, options } => {
-                replace(&operator(Some(options)), &cluster, (group, old, new), options).await
+                replace(&operator(Some(options)), group, old, new, options).await
             }
             Action::Recover(args) => recover::run(&operator(None), args).await,
             Action::Skip(args) => skip::run(&operator(None), args).await,
@@ -172,112 +184,37 @@ pub fn run(globals: &Globals, args: &GroupArgs) -> Result<Exit> {
 
 async fn add(operator: &Operator<'_>, change: &Change, wanted: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
-    operator.add(group, node, wanted).await?;
-    if !change.options.no_wait {
-        operator.await_member(group, node, wanted).await?;
-    }
-    let kind = if wanted == TargetRole::Voter { "voter" } else { "learner" };
-    let state = if change.options.no_wait { "is to be" } else { "is" };
-    conclude(operator, group, &change.options, &format!("{} {state} a {kind} of group {}", node.name, group.name)).await
+    membership::add(operator, group, node, wanted, !change.options.no_wait).await?;
+    conclude(operator, group, &change.options, &added(change, wanted)).await
 }
 
 async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
-    let members = operator.members(group).await?;
-    match members.member(node.id).map(|member| member.role) {
-        Some(MemberRole::Learner | MemberRole::Joining) => add(operator, change, TargetRole::Voter).await,
-        Some(MemberRole::Voter) => {
-            Err(Failure::new(ErrorKind::Conflict, format!("{} is a voter of group {} already", node.name, group.name)))
-        }
-        None => {
-            let problem = format!(
-                "{} is no learner of group {}; `globalfs group add-voter` makes a voter of a node that is no member",
-                node.name, group.name
-            );
-            Err(Failure::new(ErrorKind::Conflict, problem))
-        }
-    }
+    membership::promote(operator, group, node, !change.options.no_wait).await?;
+    conclude(operator, group, &change.options, &added(change, TargetRole::Voter)).await
+}
+
+fn added(Change { group, node, options }: &Change, role: TargetRole) -> String {
+    let kind = if role == TargetRole::Voter { "voter" } else { "learner" };
+    let state = if options.no_wait { "is to be" } else { "is" };
+    format!("{node} {state} a {kind} of group {group}")
 }
 
 async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
-    let members = operator.members(group).await?;
-    match (members.member(node.id).map(|member| member.role), kind) {
-        (Some(MemberRole::Voter), TargetRole::Learner) => {
-            let problem = format!("{} is a voter of group {}: see remove-voter", node.name, group.name);
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
-        (Some(MemberRole::Learner), TargetRole::Voter) => {
-            let problem = format!("{} is a learner of group {}: see remove-learner", node.name, group.name);
-            return Err(Failure::new(ErrorKind::Conflict, problem));
-        }
-        (Some(_), _) => {}
-        (None, _) => {
-            // An earlier command may have left a replica behind.
-            if operator.replica(group.id, node.id).await.is_none() {
-                let problem = format!("{} is no member of group {}", node.name, group.name);
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-        }
-    }
-    let is_deleted = operator.remove(group, node.id).await?;
-    note_left(operator, group, node, is_deleted);
-    conclude(operator, group, &change.options, &format!("{} is no member of group {} any more", node.name, group.name))
-        .await
+    membership::remove(operator, group, node, kind).await?;
+    let summary = format!("{} is no member of group {} any more", node.name, group.name);
+    conclude(operator, group, &change.options, &summary).await
 }
 
-fn note_left(operator: &Operator<'_>, group: &Group, node: &Node, is_deleted: bool) {
-    if !is_deleted && operator.shows_progress {
-        tell!(
-            "{} does not answer: its copy of group {} is still there, and does nothing; give the command again when \
-             it is back, to have it deleted",
-            node.name,
-            group.name
-        );
-    }
-}
-
-async fn replace(
-    operator: &Operator<'_>,
-    cluster: &Cluster,
-    (group, old, new): (&str, &str, &str),
-    options: &ChangeOptions,
-) -> Result<Exit> {
-    let (group, old, new) = (cluster.group(group)?, cluster.node(old)?, cluster.node(new)?);
-    if old.id == new.id {
-        return Err(Failure::new(ErrorKind::InvalidInput, "a node cannot take its own place"));
-    }
-    let members = operator.members(group).await?;
-    // An interrupted run may have done half of the work.
-    let known = members.member(new.id);
-    // A learner may merely follow, unless it waits for the place that `old` has left in a full group.
-    let has_room_for_one = members.voters().count() + 1 == multicast::membership::VOTERS_MAX;
-    let is_begun = known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
-    if members.member(old.id).is_none() && !is_begun {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{} is no member of group {}", old.name, group.name)));
-    }
-    if options.no_wait && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
-        let problem = format!(
-            "group {} has as many voters as there can be: {} has to go before {} can vote, so this cannot be begun \
-             and left; nothing was changed",
-            group.name, old.name, new.name
-        );
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
-    if options.no_wait {
-        if known.is_none_or(|known| !known.is_voter()) {
-            operator.add(group, new, TargetRole::Voter).await?;
-        }
-        let summary = format!(
-            "{} is to be a voter of group {}; when it is: globalfs group remove-voter {} {}",
-            new.name, group.name, group.name, old.name
-        );
-        return conclude(operator, group, options, &summary).await;
-    }
-    let is_deleted = operator.replace(group, old.id, new).await?;
-    note_left(operator, group, old, is_deleted);
-    conclude(operator, group, options, &format!("{} votes in group {} in place of {}", new.name, group.name, old.name))
-        .await
+async fn replace(operator: &Operator<'_>, name: &str, old: &str, new: &str, options: &ChangeOptions) -> Result<Exit> {
+    let (cluster, group) = (operator.cluster, operator.cluster.group(name)?);
+    membership::replace(operator, group, cluster.node(old)?, cluster.node(new)?, !options.no_wait).await?;
+    let summary = match options.no_wait {
+        true => format!("{new} is to be a voter of group {name}; when it is: globalfs group remove-voter {name} {old}"),
+        false => format!("{new} votes in group {name} in place of {old}"),
+    };
+    conclude(operator, group, options, &summary).await
 }
 
 /// Prints the summary and, with `--json`, the current members.
@@ -290,7 +227,7 @@ async fn conclude(operator: &Operator<'_>, group: &Group, options: &ChangeOption
     say!(
         "{}",
         json!({ "schema": 1, "done": summary, "group": group.name, "version": members.version,
-        "members": list::members_json(operator, &members) })
+        "members": members_json(operator, &members) })
     );
     Ok(Exit::Done)
 }

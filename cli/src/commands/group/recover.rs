@@ -1,21 +1,14 @@
-//! `globalfs group recover`: restarts a group from one surviving replica, losing the updates that did not reach it.
+//! `globalfs group recover`.
 
 use std::io::{IsTerminal, Write};
-use std::time::Duration;
 
+use admin::group::recover::{self, Recovery};
+use admin::operator::Operator;
 use clap::Args;
-use cluster::config::{Group, Node};
+use cluster::config::Group;
 use cluster::error::{ErrorKind, Failure, Result};
-use fs_client::connect::client_failure;
-use metadata::operate::{Operated, Operation, Refusal};
-use metadata::protocol::Reply;
-use multicast::ForceRefused;
-use multicast::ids::{Incarnation, ReplicaId};
-use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
 use serde_json::json;
-use tokio::time::Instant;
 
-use super::operator::{Operator, primary_of};
 use crate::exit::Exit;
 use crate::output::{say, tell};
 
@@ -28,11 +21,6 @@ Use this only if a quorum of the group's disks is permanently lost. The replica 
 learner, becomes the only voter. Kept members (by default those that answer now) follow it, and former voters among \
 them vote again once they have caught up. Acknowledged updates that did not reach that replica are lost. A voter \
 that is not kept must never run again with its old disk.";
-
-/// A replica that has heard its primary within so many ms has one.
-pub const SILENCE_MIN_MS: u64 = 1000;
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
@@ -55,21 +43,10 @@ pub struct RecoverArgs {
 /// Warns of possible losses, asks for confirmation, and forces the new membership.
 pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
     let (group, from) = (operator.cluster.group(&args.group)?, operator.cluster.node(&args.from)?);
-    let statuses = complete_statuses(operator, group).await?;
-    let survivor = survivor(group, from, &statuses)?;
-    let keep = keep(operator, args, (group, from), &survivor, &statuses)?;
-    let warning = warning(operator, (group, from), &survivor, &keep, &statuses);
-    if primary_of(group.id, statuses).is_some() {
-        let problem = format!(
-            "group {} has a primary: it lives. Lost voters are replaced with `globalfs group replace`; nothing was \
-             changed",
-            group.name
-        );
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
+    let Recovery { survivor, keep, warning } = recover::plan(operator, group, from, &args.keep).await?;
     tell!("{warning}");
     confirm(group, args.yes)?;
-    force(operator, (group, from), &survivor, &keep).await?;
+    recover::force(operator, group, from, &survivor, &keep).await?;
     let kept: Vec<&String> = keep.iter().map(|node| &node.name).collect();
     match args.json {
         true => say!(
@@ -80,152 +57,6 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
         false => say!("group {} goes on with {} as its only voter", group.name, from.name),
     }
     Ok(Exit::Done)
-}
-
-/// Makes the `survivor` on `from` the only voter, and waits until it is the primary.
-pub async fn force(
-    operator: &Operator<'_>,
-    (group, from): (&Group, &Node),
-    survivor: &GroupStatus,
-    keep: &[&Node],
-) -> Result {
-    let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
-    let incarnation = incarnation.map_err(|_| Failure::new(ErrorKind::Other, "the node names no incarnation"))?;
-    let force =
-        Operation::Force { group: group.id, replica: from.id, incarnation, keep: keep.iter().map(|n| n.id).collect() };
-    // A replica counts on its primary for an election timeout after the last message.
-    let until = Instant::now() + 2 * operator.cluster.timeouts.election + PAUSE;
-    let reply = loop {
-        let reply = operator.client.operate(from.id, force.clone()).await.map_err(client_failure)?;
-        let hears_primary =
-            matches!(reply, Reply::Operated(Operated::Refused(Refusal::Force(ForceRefused::GroupLives))));
-        if !hears_primary || Instant::now() >= until {
-            break reply;
-        }
-        tokio::time::sleep(PAUSE).await;
-    };
-    match reply {
-        Reply::Operated(Operated::Logged(_)) => {}
-        Reply::Operated(Operated::Refused(refusal)) => {
-            return Err(Failure::new(
-                ErrorKind::Conflict,
-                format!("group {}: {refusal}; nothing was changed", group.name),
-            ));
-        }
-        other => return Err(Failure::new(ErrorKind::Other, format!("an answer of the wrong kind: {other:?}"))),
-    }
-    await_primary(operator, group, from).await
-}
-
-/// The statuses of all nodes that answer, once none reports its replica as late: a busy one may have the longest log.
-pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
-    let until = Instant::now() + RETRY_TIMEOUT;
-    loop {
-        let statuses = operator.statuses().await;
-        let is_late = |status: &NodeStatus| {
-            status.groups.iter().any(|replica| replica.group == group.id.0 && replica.role == ReplicaRole::Late)
-        };
-        let Some(late) = statuses.iter().find(|(_, status)| is_late(status)).map(|(id, _)| *id) else {
-            return Ok(statuses);
-        };
-        if Instant::now() >= until {
-            let problem = format!(
-                "{} does not say how long its log of group {} is, and it may be the longest: wait, or stop that \
-                 node; nothing was changed",
-                operator.name(late),
-                group.name
-            );
-            return Err(Failure::new(ErrorKind::Unavailable, problem));
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-}
-
-fn survivor(group: &Group, from: &Node, statuses: &[(ReplicaId, NodeStatus)]) -> Result<GroupStatus> {
-    let Some((_, status)) = statuses.iter().find(|(id, _)| *id == from.id) else {
-        return Err(Failure::new(ErrorKind::Unavailable, format!("node {} does not answer", from.name)));
-    };
-    let found = status.groups.iter().find(|found| found.group == group.id.0);
-    let problem = || format!("{} has no replica of group {}", from.name, group.name);
-    found.cloned().ok_or_else(|| Failure::new(ErrorKind::Conflict, problem()))
-}
-
-fn keep<'a>(
-    operator: &Operator<'a>,
-    args: &RecoverArgs,
-    (group, from): (&Group, &Node),
-    survivor: &GroupStatus,
-    statuses: &[(ReplicaId, NodeStatus)],
-) -> Result<Vec<&'a Node>> {
-    let mut keep = Vec::new();
-    if !args.keep.is_empty() {
-        for name in &args.keep {
-            let node = operator.cluster.node(name)?;
-            // A non-member would be ignored silently, while the operator believes that it follows.
-            if survivor.members.iter().all(|member| member.node != node.id.0) {
-                let problem = format!(
-                    "{name} is no member of group {}: it can be added once the group goes on; nothing was changed",
-                    group.name
-                );
-                return Err(Failure::new(ErrorKind::Conflict, problem));
-            }
-            keep.push(node);
-        }
-        return Ok(keep);
-    }
-    let answers = |node: &Node| {
-        let status = statuses.iter().find(|(id, _)| *id == node.id).map(|(_, status)| status);
-        let replica = status.and_then(|status| status.groups.iter().find(|found| found.group == group.id.0));
-        let member = survivor.members.iter().find(|member| member.node == node.id.0);
-        replica.zip(member).is_some_and(|(replica, member)| replica.incarnation == member.incarnation)
-    };
-    keep.extend(operator.cluster.nodes.iter().filter(|node| node.id != from.id && answers(node)));
-    Ok(keep)
-}
-
-fn warning(
-    operator: &Operator<'_>,
-    (group, from): (&Group, &Node),
-    survivor: &GroupStatus,
-    keep: &[&Node],
-    statuses: &[(ReplicaId, NodeStatus)],
-) -> String {
-    let GroupStatus { last_index, committed_index, .. } = survivor;
-    let own_end = log_end(survivor);
-    let names = |names: Vec<String>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-    let voters = survivor.members.iter().filter(|member| member.role == MembershipRole::Voter);
-    let given_up = voters
-        .map(|voter| ReplicaId(voter.node))
-        .filter(|voter| *voter != from.id && keep.iter().all(|kept| kept.id != *voter));
-    let kept = names(keep.iter().map(|node| node.name.clone()).collect());
-    let given_up = names(given_up.map(|voter| operator.name(voter)).collect());
-    let further = statuses.iter().filter_map(|(id, status)| {
-        let replica = status.groups.iter().find(|found| found.group == group.id.0)?;
-        (*id != from.id && log_end(replica) > own_end).then(|| {
-            let (name, end) = (operator.name(*id), replica.last_index);
-            format!("\n  {name} has a log up to {end}, of a later ballot or longer: it loses less, name it instead.")
-        })
-    });
-    let further: String = further.collect();
-    let (group, from) = (&group.name, &from.name);
-    format!(
-        "Group {group} goes on from the replica on {from}, whose log ends at entry {last_index} (it knows \
-         {committed_index} to be committed).{further}
-What may be lost:
-  - every update of group {group} that was acknowledged and did not reach {from}: of a voter's log that may be \
-    some, of a
-    learner's all that was committed within its lag;
-  - the other half of updates of several groups that other groups have executed: they end there and not here;
-  - mounts that have seen what is lost may hang or show files that are gone: remount them.
-Members that follow: {kept}. Voters that are given up: {given_up}. Those must never run again with their old disks;
-what they have on them and {from} has not is lost to the group."
-    )
-}
-
-/// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
-/// abandoned entries.
-pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
-    (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
 }
 
 /// Has the operator type the group's name, unless `yes` was given.
@@ -245,30 +76,4 @@ pub fn confirm(group: &Group, yes: bool) -> Result {
         return Err(Failure::new(ErrorKind::Interrupted, "nothing was changed"));
     }
     Ok(())
-}
-
-async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> Result {
-    let until = Instant::now() + RETRY_TIMEOUT;
-    while Instant::now() < until {
-        if operator.replica(group.id, from.id).await.is_some_and(|status| status.role == ReplicaRole::Primary) {
-            return Ok(());
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-    let problem = format!("group {} was told to go on from {}, but has no primary yet", group.name, from.name);
-    Err(Failure::new(ErrorKind::Unavailable, problem))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn log_of_a_later_ballot_is_ahead_of_a_longer_one() {
-        let end = |last_ballot_round, last_index| {
-            log_end(&GroupStatus { last_ballot_round, last_index, ..GroupStatus::default() })
-        };
-        assert!(end(3, 90) > end(2, 100));
-        assert!(end(3, 91) > end(3, 90));
-    }
 }

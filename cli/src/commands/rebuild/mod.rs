@@ -296,7 +296,8 @@ mod tests {
 
     use super::rejoin::tests::{me, members, node};
     use super::*;
-    use crate::commands::{init, node as node_command};
+    use crate::commands::node as node_command;
+    use admin::init;
 
     fn named(groups: &[u16]) -> BTreeMap<u16, HostedGroup> {
         groups.iter().map(|&group| (group, HostedGroup { name: format!("g{group}"), is_alone: false })).collect()

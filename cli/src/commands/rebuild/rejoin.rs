@@ -42,8 +42,7 @@ pub struct PeerReport {
     pub directory: Directory,
 }
 
-/// A voter more entries behind than this may depend on the node that has them.
-pub const LAG_MAX: u64 = 1000;
+pub use admin::operator::LAG_MAX;
 
 /// Options for the client with which a starting node queries the others.
 pub fn client_options(me: &Node) -> ClientOptions {

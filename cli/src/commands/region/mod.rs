@@ -2,36 +2,31 @@
 
 mod comeback;
 mod failover;
-mod remove;
+mod follow;
 mod risk;
-mod saving;
 mod set;
 
-use std::path::Path;
 use std::time::Duration;
 
+use admin::operator::Operator;
+use admin::region::add::{self, NewRegion};
+use admin::region::remove::{self, Removed};
+use admin::region::{chosen_bucket, shown};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use cluster::config::topology::{BucketHistory, RegionEntry, Topology, portable};
-use cluster::config::{self, Access, Cluster, Region};
-use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::config::{Access, Cluster, Region};
+use cluster::error::Result;
 use cluster::process;
-use datastore::BucketConfig;
-use fs_client::connect::{self, ClientOptions, topology};
-use metadata::copies::COPIES_LEVEL;
-use multicast::Level;
+use fs_client::connect::{ClientOptions, topology};
 use serde_json::json;
 
-use super::follow;
-use super::group::operator::Operator;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
+use crate::progress::on_terminal;
 use crate::{find, tool};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for mounts to notice a change of their region, and to flush.
-const GRACE: Duration = Duration::from_secs(15);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -170,6 +165,21 @@ in place, and the command says whether other regions still use it.")]
     },
 }
 
+impl Action {
+    fn is_json(&self) -> bool {
+        match self {
+            Action::List { json }
+            | Action::Add { json, .. }
+            | Action::Risk { json, .. }
+            | Action::Remove { json, .. } => *json,
+            Action::Follow(args) => args.json,
+            Action::Set(args) => args.json,
+            Action::Failover(args) => args.json,
+            Action::Return(args) => args.json,
+        }
+    }
+}
+
 /// Runs the subcommand.
 pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
     let file = find::cluster(globals.config.as_deref(), None)?;
@@ -185,81 +195,38 @@ pub fn run(globals: &Globals, args: &RegionArgs) -> Result<Exit> {
         // scrub needs the newest state too.
         client_options.consistency = fs_client::Consistency::Linearizable;
     }
-    let work = async |client: &fs_client::Client| match &args.action {
-        Action::List { .. } => Ok(Exit::Done),
-        Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, json } => {
-            let follow = *follow || (!no_follow && cluster.regions.iter().any(Region::follows));
-            let bucket = chosen_bucket(&cluster, bucket.as_deref(), other.as_deref())?;
-            add(client, (&file, &cluster), (region, bucket, follow, *access), !no_check, *json).await
-        }
-        Action::Set(args) => set::run(&operator(&cluster, client, args.json), &file, &client_options, args).await,
-        Action::Risk { region, json } => {
-            let region = cluster.region(region)?;
-            let risk = risk::assess(&operator(&cluster, client, *json), &client_options, region).await?;
-            if *json {
-                say!("{}", risk.as_json(region))
-            } else {
-                risk.show(region)
+    let progress = on_terminal(!args.action.is_json());
+    let work = async |client: &fs_client::Client| {
+        let operator = Operator { cluster: &cluster, client, timeout: ANSWER_TIMEOUT, progress: &progress };
+        match &args.action {
+            Action::List { .. } => Ok(Exit::Done),
+            Action::Add { region, bucket, bucket_of: other, access, no_check, follow, no_follow, json } => {
+                let follow = *follow || (!no_follow && cluster.regions.iter().any(Region::follows));
+                let bucket = chosen_bucket(&cluster, bucket.as_deref(), other.as_deref())?;
+                let new = NewRegion { name: region, bucket, follow, access: *access, is_checked: !no_check };
+                Ok(show_added(&cluster, &add::run(client, &file, &cluster, new).await?, *json))
             }
-            Ok(if risk.is_any() { Exit::Problems } else { Exit::Done })
-        }
-        Action::Failover(args) => {
-            failover::run(&operator(&cluster, client, args.json), &file, &client_options, args).await
-        }
-        Action::Return(args) => {
-            comeback::run(&operator(&cluster, client, args.json), &file, &client_options, args).await
-        }
-        Action::Follow(args) => {
-            let operator = Operator { cluster: &cluster, client, timeout: args.timeout.0, shows_progress: !args.json };
-            follow::run(&operator, args).await
-        }
-        Action::Remove { region, json } => {
-            remove::run(&operator(&cluster, client, *json), &file, &client_options, region, *json).await
+            Action::Set(args) => set::run(&operator, &file, &client_options, args).await,
+            Action::Risk { region, json } => {
+                let region = cluster.region(region)?;
+                let risk = admin::region::risk::assess(&operator, &client_options, region).await?;
+                if *json {
+                    say!("{}", risk.as_json(region))
+                } else {
+                    risk::show(&risk, region)
+                }
+                Ok(if risk.is_any() { Exit::Problems } else { Exit::Done })
+            }
+            Action::Failover(args) => failover::run(&operator, &file, &client_options, args).await,
+            Action::Return(args) => comeback::run(&operator, &file, &client_options, args).await,
+            Action::Follow(args) => {
+                let operator = Operator { timeout: args.timeout.0, ..operator };
+                follow::run(&operator, args).await
+            }
+            Action::Remove { region, json } => remove(&operator, &file, &client_options, region, *json).await,
         }
     };
     process::runtime()?.block_on(tool::with_client(&cluster, &client_options, work))
-}
-
-fn operator<'a>(cluster: &'a Cluster, client: &'a fs_client::Client, json: bool) -> Operator<'a> {
-    Operator { cluster, client, timeout: ANSWER_TIMEOUT, shows_progress: !json }
-}
-
-/// The bucket that `--bucket` or `--bucket-of` names, with absolute paths.
-fn chosen_bucket(cluster: &Cluster, bucket: Option<&str>, other: Option<&str>) -> Result<BucketConfig> {
-    if let Some(other) = other {
-        return Ok(cluster.region(other)?.bucket.clone());
-    }
-    let located = config::located(base(cluster), config::bucket_option(bucket.unwrap_or_default())?);
-    located.map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}")))
-}
-
-/// The folder from which relative paths count.
-fn base(cluster: &Cluster) -> &Path {
-    cluster.file.parent().unwrap_or(Path::new("/"))
-}
-
-/// Buckets of different clouds may have the same URL.
-fn shown(bucket: &BucketConfig) -> String {
-    match &bucket.endpoint {
-        Some(endpoint) => format!("{} at {endpoint}", bucket.url),
-        None => bucket.url.clone(),
-    }
-}
-
-/// Says whether a bucket that `leaving` regions have given up may be deleted. Also returns the regions that need it.
-fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region]) -> (String, Vec<&'a str>) {
-    let (url, endpoint) = config::place_of(bucket);
-    let is_inside = |other: &&Region| {
-        let (other_url, other_endpoint) = config::place_of(&other.bucket);
-        other_endpoint == endpoint && format!("{other_url}/").starts_with(&format!("{url}/"))
-    };
-    let staying = cluster.regions.iter().filter(|other| leaving.iter().all(|region| region.number != other.number));
-    let users: Vec<&str> = staying.filter(is_inside).map(|other| other.name.as_str()).collect();
-    let fate = match users[..] {
-        [] => format!("no region uses the bucket {}", shown(bucket)),
-        _ => format!("do not delete the bucket {}: it is still used by {}", shown(bucket), users.join(", ")),
-    };
-    (fate, users)
 }
 
 fn list(cluster: &Cluster, json: bool) -> Exit {
@@ -303,62 +270,14 @@ fn list(cluster: &Cluster, json: bool) -> Exit {
     Exit::Done
 }
 
-async fn add(
-    client: &fs_client::Client,
-    (file, cluster): (&Cluster, &Cluster),
-    (name, bucket, follow, access): (&str, BucketConfig, bool, Access),
-    is_checked: bool,
-    json: bool,
-) -> Result<Exit> {
-    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
-    let known = cluster.regions.iter().chain(&cluster.removed_regions);
-    let number = known.clone().map(|region| region.number + 1).max().unwrap_or(0);
-    if let Some(taken) = known.clone().find(|region| region.name == name) {
-        let problem = match cluster.is_removed(taken.number) {
-            true => format!("there was a region {name:?} already, and names are not reused: choose another"),
-            false => {
-                format!("there is a region {name:?} already; `globalfs region set {name} --bucket` changes its bucket")
-            }
-        };
-        return Err(Failure::new(ErrorKind::Conflict, problem));
-    }
-    let region = Region {
-        name: name.to_owned(),
-        number,
-        bucket,
-        follow: Some(follow),
-        access: Some(access),
-        is_closing: false,
-        lost: None,
-        history: BucketHistory::default(),
-    };
-    if is_checked {
-        connect::open_bucket(cluster, &region).await?;
-    }
-    let bucket = portable(base(file), &region.bucket);
-    let entry = RegionEntry {
-        name: name.to_owned(),
-        bucket,
-        follow,
-        access,
-        lost: None,
-        history: BucketHistory::default(),
-        closing: false,
-        removed: false,
-    };
-    let add = |next: &mut Topology, level| {
-        check_access(access, level)?;
-        // The bucket is already marked with this region number.
-        if next.regions.len() != usize::from(number) {
-            return Err(Failure::new(ErrorKind::Conflict, "other regions were added meanwhile: try again"));
-        }
-        next.regions.push(entry.clone());
-        Ok(())
-    };
-    topology::change(client, file, add).await?;
-    if let Some(emulated) = cluster.wan.as_deref().filter(|emulated| emulated.exists()) {
-        net::wan::update_file(emulated, |matrix| matrix.include(&[name.to_owned()])).or_kind(ErrorKind::Incomplete)?;
-    }
+fn access_parser() -> impl TypedValueParser<Value = Access> {
+    let read = PossibleValue::new("read").help("Only read: the region is a read-only mirror");
+    PossibleValuesParser::new([read, PossibleValue::new("write").help("Read and write")])
+        .map(|word| if word == "read" { Access::Read } else { Access::Write })
+}
+
+fn show_added(cluster: &Cluster, region: &Region, json: bool) -> Exit {
+    let (name, number, follow) = (&region.name, region.number, region.follow == Some(true));
     match json {
         true => say!(
             "{}",
@@ -375,22 +294,25 @@ async fn add(
             }
         }
     }
-    Ok(Exit::Done)
+    Exit::Done
 }
 
-/// Older nodes would let a mirror write.
-fn access_parser() -> impl TypedValueParser<Value = Access> {
-    let read = PossibleValue::new("read").help("Only read: the region is a read-only mirror");
-    PossibleValuesParser::new([read, PossibleValue::new("write").help("Read and write")])
-        .map(|word| if word == "read" { Access::Read } else { Access::Write })
-}
-
-fn check_access(access: Access, level: Level) -> Result {
-    if access == Access::Read && level < COPIES_LEVEL {
-        return Err(Failure::new(
-            ErrorKind::Conflict,
-            format!("mirrors need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
-        ));
+async fn remove(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    client_options: &ClientOptions,
+    name: &str,
+    json: bool,
+) -> Result<Exit> {
+    let region = operator.cluster.region(name)?;
+    let Removed { fate, users } = remove::run(operator, file, client_options, region).await?;
+    if json {
+        say!("{}", json!({ "schema": 1, "region": name, "bucket": region.bucket, "bucket_used_by": users }));
+        return Ok(Exit::Done);
     }
-    Ok(())
+    say!("{name} is no region of the cluster any more; {fate}");
+    for user in users.iter().filter(|_| region.lost.is_some()) {
+        say!("if that bucket is lost, give {user} another: `globalfs region set {user} --bucket-of REGION`");
+    }
+    Ok(Exit::Done)
 }

@@ -1,0 +1,48 @@
+//! `globalfs region follow`.
+
+use admin::follow::{self, Replica};
+use admin::operator::Operator;
+use clap::Args;
+use cluster::error::Result;
+use cluster::units::TimeSpan;
+use serde_json::json;
+
+use crate::exit::Exit;
+use crate::output::{Table, say, say_all};
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+pub struct FollowArgs {
+    /// The region whose nodes get the replicas
+    region: String,
+    /// Only these groups, and `global`, which every path leads through [default: all]
+    groups: Vec<String>,
+    /// Return without waiting until the learners have caught up
+    #[arg(long)]
+    no_wait: bool,
+    /// How long to wait for each learner to catch up; it continues after a timeout
+    #[arg(long, value_name = "TIME", default_value = "1h")]
+    pub timeout: TimeSpan,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
+    let region = &args.region;
+    let replicas = follow::add_learners(operator, region, &args.groups, !args.no_wait).await?;
+    if args.json {
+        let groups = replicas.iter().map(
+            |Replica { group, node, is_added }| json!({ "group": group.name, "node": node.name, "added": is_added }),
+        );
+        say!("{}", json!({ "schema": 1, "region": region, "groups": groups.collect::<Vec<_>>() }));
+    } else {
+        let mut table = Table::new(["group", "node", "replica"]);
+        for Replica { group, node, is_added } in replicas {
+            let state = if is_added { "new learner" } else { "was there" };
+            table.row(vec![group.name.clone(), node.name.clone(), state.to_owned()]);
+        }
+        say_all(&table.render());
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,237 @@
+//! `globalfs status`: the health of nodes and groups.
+
+mod remarks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use admin::operator::Operator;
+use admin::status::{
+    self, GroupView, NodeReport, alarms, clocks, copies, entries_behind, halts, lag, metrics, primary_name,
+};
+use admin::usage;
+use clap::Args;
+use cluster::config::Cluster;
+use cluster::error::Result;
+use cluster::process;
+use cluster::units::{ByteSize, TimeSpan};
+use fs_client::connect::ClientOptions;
+use metadata::types::BlobId;
+use multicast::ids::GroupId;
+use partition_replica::status::UnfinishedStatus;
+
+use crate::args::Globals;
+use crate::exit::Exit;
+use crate::output::{Table, bold, green, red, say, say_all, yellow};
+use crate::progress::on_terminal;
+use crate::{find, tool};
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs status
+  globalfs status --json | jq '.groups[] | {name, primary, lag}'
+  globalfs status --metrics >/var/lib/node_exporter/globalfs.prom
+
+Exit code 0 if all is well; 5 if a node is down, a group has no primary, a replica is halted or quarantined, a node's \
+clock is wrong, a region's bucket or a copy fails, a region lags by more than `timeouts.lag` or was given up, or nodes \
+cannot reach each other; 4 if no node answers.")]
+pub struct StatusArgs {
+    /// Print one JSON object: `nodes` with each node's full status, `groups` as their primaries see them
+    #[arg(long)]
+    json: bool,
+    /// Print metrics in the Prometheus text format
+    #[arg(long, conflicts_with = "json")]
+    metrics: bool,
+    /// How long to wait for a node
+    #[arg(long, value_name = "TIME", default_value = "3s")]
+    timeout: TimeSpan,
+}
+
+/// Asks all nodes at once.
+pub fn run(globals: &Globals, args: &StatusArgs) -> Result<Exit> {
+    let (cluster, region) = find::current(globals)?;
+    // An emulated cut must not hide nodes from the operator.
+    let client_options =
+        ClientOptions { emulated: false, ..ClientOptions::read_only(&cluster, region.as_deref(), args.timeout.0)? };
+    let runtime = process::runtime()?;
+    runtime.block_on(tool::with_client(&cluster, &client_options, async |client| {
+        let nodes = status::ask(client, &cluster, args.timeout.0).await;
+        let groups = status::views(&cluster, &nodes);
+        match (args.json, args.metrics) {
+            (true, _) => say!("{}", status::as_json(&cluster, &nodes, &groups)),
+            (false, true) => say_all(&metrics::render(&cluster, &nodes, &groups)),
+            (false, false) => {
+                let failures = copies::missing(&cluster, &groups).filter_map(|(_, missing)| missing.failure.as_ref());
+                let failed: BTreeSet<BlobId> = failures.map(|(blob, _)| *blob).collect();
+                let operator =
+                    Operator { cluster: &cluster, client, timeout: args.timeout.0, progress: &on_terminal(false) };
+                // The search reads the whole namespace, so a large one is left to `data status`.
+                let files =
+                    tokio::time::timeout(args.timeout.0, usage::files_of(&operator, &client_options, &failed)).await;
+                say_all(&as_tables(&cluster, &nodes, &groups, &files.unwrap_or_default()));
+            }
+        }
+        Ok(verdict(&cluster, &nodes, &groups))
+    }))
+}
+
+fn verdict(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Exit {
+    if nodes.iter().all(|node| node.answer.is_err()) {
+        return Exit::Unavailable;
+    }
+    if alarms::all(cluster, nodes, groups).iter().any(|alarm| alarm.is_problem) { Exit::Problems } else { Exit::Done }
+}
+
+fn as_tables(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    groups: &[GroupView<'_>],
+    files: &BTreeMap<BlobId, Vec<String>>,
+) -> String {
+    let mut text = nodes_table(nodes).render();
+    text.push('\n');
+    text.push_str(&groups_table(cluster, groups).render());
+    text.push_str(&remarks::single_voters(cluster, groups));
+    text.push_str(&remarks::following_regions(cluster, groups));
+    text.push_str(&remarks::lags(cluster, &lag::all(cluster, nodes, groups)));
+    text.push_str(&remarks::missing_copies(cluster, nodes, groups, files));
+    let unfinished: Vec<_> = groups
+        .iter()
+        .filter_map(|view| Some((view, view.best?)))
+        .flat_map(|(view, best)| best.unfinished.iter().chain(&best.held).map(move |command| (view, command)))
+        .collect();
+    if !unfinished.is_empty() {
+        text.push_str(&format!("\n{}\n", bold("unfinished multi-group commands, and what waits for them")));
+        text.push_str(&unfinished_table(cluster, &unfinished).render());
+    }
+    text.push_str(&remarks::silences(cluster, groups));
+    text.push_str(&remarks::transfers(cluster, nodes));
+    text.push_str(&remarks::connectivity(nodes));
+    text.push_str(&remarks::of_nodes(nodes));
+    for (what, action) in halts::findings(nodes) {
+        text.push_str(&format!("\n{}\n{action}\n", red(&what)));
+    }
+    for (what, action) in clocks::problems(nodes) {
+        text.push_str(&format!("\n{}\n{action}\n", red(&what)));
+    }
+    for (what, action) in clocks::warnings(nodes, groups) {
+        text.push_str(&format!("\n{}\n{action}\n", yellow(&what)));
+    }
+    for view in groups.iter().filter(|view| !view.digests_agree) {
+        text.push_str(&red(&format!("group {}: the voters' states differ\n", view.group.name)));
+    }
+    text
+}
+
+fn nodes_table(nodes: &[NodeReport<'_>]) -> Table {
+    let mut table = Table::new([
+        "node",
+        "region",
+        "address",
+        "state",
+        "pid",
+        "up for",
+        "clients",
+        "memory",
+        "log",
+        "state on disk",
+    ])
+    .right(&[4, 5, 6, 7, 8, 9]);
+    for node in nodes {
+        let mut row = vec![node.name.to_owned(), node.region.to_owned(), node.address.to_owned()];
+        match &node.answer {
+            Ok(status) => row.extend([
+                status.failure.as_ref().map_or_else(|| green("up"), |failure| red(&format!("failed: {failure}"))),
+                status.pid.to_string(),
+                TimeSpan(Duration::from_secs(status.uptime_ms / 1000)).to_string(),
+                status.clients.to_string(),
+                ByteSize(status.storage.resident_bytes).to_string(),
+                ByteSize(status.storage.log_bytes).to_string(),
+                ByteSize(status.storage.state_bytes).to_string(),
+            ]),
+            Err(down) => row.push(red(&format!("down: {}", down.brief))),
+        }
+        table.row(row);
+    }
+    table
+}
+
+fn groups_table(cluster: &Cluster, groups: &[GroupView<'_>]) -> Table {
+    let mut table = Table::new([
+        "group",
+        "voters",
+        "learners",
+        "up",
+        "primary",
+        "ballot",
+        "committed",
+        "executed",
+        "lag",
+        "unfinished",
+    ])
+    .right(&[3, 5, 6, 7, 9]);
+    for view in groups {
+        let number = |value: Option<u64>| value.map_or_else(|| "-".into(), |value| value.to_string());
+        let up = format!("{}/{}", view.voters_up, view.voters.len());
+        let lag = entries_behind(cluster, view).iter().map(|(node, lag)| format!("{node} {lag}")).collect::<Vec<_>>();
+        table.row(vec![
+            view.group.name.clone(),
+            view.voters.join(","),
+            view.learners.join(","),
+            if view.voters_up == view.voters.len() { up } else { yellow(&up) },
+            primary_name(cluster, view).unwrap_or_else(|| red("none")),
+            number(view.best.map(|best| best.ballot_round)),
+            number(view.best.map(|best| best.committed_index)),
+            number(view.best.map(|best| best.applied_index)),
+            lag.join(", "),
+            number(view.best.map(|best| best.unfinished.len() as u64)),
+        ]);
+    }
+    table
+}
+
+fn unfinished_table(cluster: &Cluster, unfinished: &[(&GroupView<'_>, &UnfinishedStatus)]) -> Table {
+    let mut table = Table::new(["group", "command", "of groups", "stage", "waits for", "since", "for"]).right(&[5]);
+    let names = |groups: &[u16]| groups.iter().map(|id| cluster.group_name(GroupId(*id))).collect::<Vec<_>>().join(",");
+    for (view, command) in unfinished {
+        table.row(vec![
+            view.group.name.clone(),
+            command.command.clone(),
+            names(&command.destinations),
+            command.stage.clone(),
+            names(&command.waiting_for),
+            remarks::since(command.elapsed_ms),
+            client_name(command),
+        ]);
+    }
+    table
+}
+
+/// The command's client with its label or, if unknown, its session.
+fn client_name(command: &UnfinishedStatus) -> String {
+    match (&command.client, &command.label) {
+        (Some(client), Some(label)) => format!("{client} ({label})"),
+        (Some(client), None) => client.clone(),
+        (None, _) => format!("session {}", command.session),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use admin::status::StatusError;
+    use fs_client::Error;
+
+    use super::*;
+
+    #[test]
+    fn table_says_in_few_words_why_a_node_is_down() {
+        let lost = net::Error::Lost("node us-1: not connected yet".into());
+        let down = StatusError::new(&Error::Net(Arc::new(lost)));
+        let seen = NodeReport { name: "us-1", region: "us", address: "localhost:1", answer: Err(down) };
+        let table = nodes_table(&[seen]).render();
+        assert!(table.contains("down: no connection") && !table.contains("lost"), "{table}");
+    }
+}

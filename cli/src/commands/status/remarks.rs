@@ -1,0 +1,182 @@
+//! The lines that `globalfs status` prints below its tables.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use admin::names::{node_name, region_name};
+use admin::status::alarms::Alarm;
+use admin::status::lag::Lag;
+use admin::status::{GroupView, NodeReport, broken_buckets, copies, following, links, quarantined, voters};
+use cluster::config::{Cluster, Region};
+use cluster::units::{ByteSize, TimeSpan};
+use indicatif::HumanBytes;
+use metadata::types::BlobId;
+use multicast::ids::GroupId;
+use partition_replica::status::{MissingCopies, ReplicaRole, ScrubStatus};
+
+use crate::output::{red, yellow};
+
+/// Shorter lags are not worth a line.
+const LAG_SHOWN_MIN: Duration = Duration::from_secs(2);
+
+/// Commands that are held and not listed, and groups that do not answer others.
+pub fn silences(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
+    let mut text = String::new();
+    for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
+        let name = &view.group.name;
+        if best.held_count > best.held.len() {
+            let more = best.held_count - best.held.len();
+            text.push_str(&format!("\ngroup {name}: {more} more commands wait for unfinished ones\n"));
+        }
+        for silent in &best.silent_groups {
+            let (other, since) = (cluster.group_name(GroupId(silent.group)), since(silent.elapsed_ms));
+            let refused = "new commands with it are refused, and their clients ask again";
+            text.push_str(&yellow(&format!("\ngroup {name}: group {other} has not answered for {since}: {refused}\n")));
+        }
+    }
+    text
+}
+
+/// Copies of states under way, as their receivers see them.
+pub fn transfers(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
+    let mut text = String::new();
+    for node in nodes {
+        for group in node.answer.iter().flat_map(|status| &status.groups) {
+            for copy in group.copies.iter().filter(|copy| !copy.is_sent) {
+                let (name, from) = (&group.name, node_name(cluster, copy.peer));
+                let (size, percent) = (ByteSize(copy.bytes), copy.percent);
+                text.push_str(&format!(
+                    "\n{}: its replica of group {name} gets a copy of the state from {from}: {size}, about \
+                     {percent} %\n",
+                    node.name
+                ));
+            }
+        }
+    }
+    text
+}
+
+/// Reports unreachable nodes, broken links between nodes or regions, and failing buckets.
+pub fn connectivity(nodes: &[NodeReport<'_>]) -> String {
+    let mut text = String::new();
+    if nodes.iter().all(|node| node.answer.is_err()) {
+        let hint = "no node answers: do they run, and does UDP pass between here and their ports, both ways?";
+        text.push_str(&format!("\n{}\n", yellow(hint)));
+    }
+    for sentence in links::describe(&links::broken(nodes), nodes) {
+        text.push_str(&format!("\n{}\n", red(&sentence)));
+    }
+    for (region, problem) in broken_buckets(nodes) {
+        text.push_str(&format!("\n{}\n", red(&format!("the bucket of region {region} does not work: {problem}"))));
+    }
+    text
+}
+
+/// Reports late or quarantined replicas, storage problems and pending garbage.
+pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
+    let mut text = String::new();
+    for node in nodes {
+        let late = node.answer.iter().flat_map(|status| &status.groups).filter(|group| group.role == ReplicaRole::Late);
+        for group in late {
+            let name = &group.name;
+            text.push_str(&yellow(&format!(
+                "\n{}: its replica of group {name} has not said in time how it is\n",
+                node.name
+            )));
+        }
+        for (group, why) in quarantined(node) {
+            text.push_str(&red(&format!("\n{}: its replica of group {group} is quarantined: {why}\n", node.name)));
+        }
+        let Ok(status) = &node.answer else { continue };
+        if status.storage.state_stalled {
+            let stalled = "its disk is too slow for its state store: all its groups wait until that has caught up";
+            text.push_str(&format!("\n{}: {}\n", node.name, yellow(stalled)));
+        }
+        if let Some(problem) = &status.storage.log_problem {
+            text.push_str(&format!("\n{}: {}\n", node.name, yellow(problem)));
+        }
+        let Some(collector) = &status.collector else { continue };
+        if collector.waiting > 0 || collector.problem.is_some() {
+            let (waiting, collected) = (collector.waiting, collector.collected);
+            text.push_str(&format!("\n{}: {waiting} blobs wait for their deletion, {collected} deleted\n", node.name));
+        }
+        if let Some(problem) = &collector.problem {
+            text.push_str(&yellow(&format!("{}: collection of blobs: {problem}\n", node.name)));
+        }
+    }
+    text
+}
+
+/// One line for each region that lacks copies of a group, and for each scrub that has something to say.
+pub fn missing_copies(
+    cluster: &Cluster,
+    nodes: &[NodeReport<'_>],
+    groups: &[GroupView<'_>],
+    files: &BTreeMap<BlobId, Vec<String>>,
+) -> String {
+    let line = |(group, missing): (&str, &MissingCopies)| {
+        let (region, bytes, age) =
+            (region_name(cluster, missing.region), HumanBytes(missing.bytes), copies::age(missing).as_secs());
+        let lacks =
+            format!("{region} lacks {} blobs ({bytes}) of group {group}, the oldest for {age} s", missing.blobs);
+        let Some((blob, reason)) = &missing.failure else { return format!("{lacks}\n") };
+        let of = files.get(blob).and_then(|files| files.first()).map_or_else(String::new, |file| format!(" of {file}"));
+        red(&format!("{lacks}; `globalfs data status` lists those that fail, such as blob {blob}{of}: {reason}\n"))
+    };
+    let scrub = |ScrubStatus { region, repairs, unknown, problem, .. }: &ScrubStatus| match problem {
+        Some(problem) => Some(yellow(&format!("the scrub of {region} is postponed: {problem}\n"))),
+        None => (repairs + unknown > 0).then(|| {
+            yellow(&format!(
+                "the last scrub of {region} found {repairs} lost or damaged blobs, and {unknown} unknown ones\n"
+            ))
+        }),
+    };
+    let lacking = copies::missing(cluster, groups).filter(|(_, missing)| missing.blobs > 0);
+    let lines: String = lacking.map(line).chain(copies::scrubs(nodes).filter_map(scrub)).collect();
+    if lines.is_empty() { lines } else { format!("\n{lines}") }
+}
+
+/// Names the following regions, and warns of each one that lacks a replica.
+pub fn following_regions(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
+    let following: Vec<&Region> = cluster.regions.iter().filter(|region| region.follows()).collect();
+    if following.is_empty() {
+        return String::new();
+    }
+    let names: Vec<&str> = following.iter().map(|region| region.name.as_str()).collect();
+    let mut text = format!("\nregions that follow every group: {}\n", names.join(", "));
+    for region in following {
+        let missing = following::missing(cluster, region, groups).join(", ");
+        if !missing.is_empty() {
+            let name = &region.name;
+            text.push_str(&yellow(&format!("{name} has no replica of {missing} yet: run `globalfs place apply`\n")));
+        }
+    }
+    text
+}
+
+/// One line for each lag that people would notice, and for each region that was given up.
+pub fn lags(cluster: &Cluster, lags: &[Lag<'_>]) -> String {
+    let line = |Lag { group, region, time }: &Lag<'_>| {
+        let colour = if *time > cluster.timeouts.lag { red } else { yellow };
+        colour(&format!("{region} is {} s behind group {group}\n", time.as_secs()))
+    };
+    let lost = cluster.regions.iter().filter(|region| region.lost.is_some()).map(|region| {
+        red(&format!(
+            "{0} was given up: no blob is deleted until `globalfs region return {0}` or `region remove`\n",
+            region.name
+        ))
+    });
+    let lines: String =
+        lags.iter().filter(|lag| lag.time >= LAG_SHOWN_MIN.min(cluster.timeouts.lag)).map(line).chain(lost).collect();
+    if lines.is_empty() { lines } else { format!("\n{lines}") }
+}
+
+/// One line that names the groups with a single voter.
+pub fn single_voters(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
+    let Some(Alarm { is_problem, what, action }) = voters::summary(cluster, groups) else { return String::new() };
+    let colour = if is_problem { red } else { yellow };
+    format!("\n{}\n", colour(&format!("{what}. {action}")))
+}
+pub fn since(elapsed_ms: u64) -> String {
+    TimeSpan(Duration::from_millis(elapsed_ms)).to_string()
+}

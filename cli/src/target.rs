@@ -1,0 +1,80 @@
+//! Resolves the path argument of a command.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::topology;
+use fs_client::{Client, Errno, Error};
+use fs_fuse::mounts;
+use tokio::time::Instant;
+
+use crate::args::Globals;
+use crate::find;
+
+/// How long to wait for a path just created in a mount to reach the replica that this tool reads.
+const CATCH_UP: Duration = Duration::from_secs(5);
+
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
+
+/// A path argument, resolved to a cluster and a path in its volume.
+pub struct Target {
+    /// The cluster that holds the path.
+    pub cluster: Cluster,
+    /// The region of the mount, if the path is in one.
+    pub region: Option<String>,
+    /// The path in the volume.
+    pub path: String,
+    seen_in_mount: bool,
+}
+
+impl Target {
+    /// A path in a mount, or with a configuration given a path in the volume.
+    pub fn find(globals: &Globals, path: &Path) -> Result<Target> {
+        if let Some(entry) = mounts::holding(path)? {
+            let (region, config) = entry
+                .origin()
+                .ok_or_else(|| Failure::new(ErrorKind::Config, "the mount does not name its configuration"))?;
+            // `GLOBALFS_CONFIG` may name another cluster in which the same path exists.
+            let recorded = fs::canonicalize(&config).ok();
+            let is_other = |given: &Path| recorded.is_some() && fs::canonicalize(given).ok() != recorded;
+            if let Some(given) = globals.config.as_deref().filter(|given| is_other(given)) {
+                let problem = format!(
+                    "{} is in a mount of {}, but --config or GLOBALFS_CONFIG names {}: leave that out, or give a \
+                     path in the volume",
+                    path.display(),
+                    config.display(),
+                    given.display()
+                );
+                return Err(Failure::new(ErrorKind::InvalidInput, problem));
+            }
+            let cluster = topology::current(Cluster::load(globals.config.as_deref().unwrap_or(&config))?);
+            let seen_in_mount = path.symlink_metadata().is_ok();
+            let path = mounts::volume_path(&entry, path)?;
+            return Ok(Target { cluster, region: Some(region), path, seen_in_mount });
+        }
+        let text = path.to_str().filter(|text| text.starts_with('/'));
+        let Some(text) = text else {
+            let problem = format!("{} is neither in a mount nor an absolute path in the volume", path.display());
+            return Err(Failure::new(ErrorKind::InvalidInput, problem));
+        };
+        let (cluster, region) = find::current(globals)?;
+        Ok(Target { cluster, region, path: text.into(), seen_in_mount: false })
+    }
+
+    /// If the mount shows the path, waits up to [`CATCH_UP`] until this client sees it too.
+    pub async fn await_seen(&self, client: &Client) {
+        if !self.seen_in_mount {
+            return;
+        }
+        let until = Instant::now() + CATCH_UP;
+        while let Err(Error::Posix(Errno::ENOENT)) = client.stat(&self.path).await {
+            if Instant::now() >= until {
+                return;
+            }
+            tokio::time::sleep(CATCH_UP_PAUSE).await;
+        }
+    }
+}

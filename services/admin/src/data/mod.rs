@@ -1,0 +1,90 @@
+//! Data policies: the regions in which file contents are kept.
+
+pub mod scrub;
+pub mod set;
+pub mod status;
+
+use cluster::config::{Cluster, Group, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::{Client, connect};
+use metadata::copies::CopyStatus;
+use metadata::op::FsOp;
+use serde::Serialize;
+
+use crate::names::region_names;
+
+/// A group's policy and backlogs; below the level of copies it has none.
+async fn copies(client: &Client, group: &Group) -> Result<CopyStatus> {
+    Ok(client.copies(group.id).await.map_err(connect::client_failure)?.unwrap_or_default())
+}
+
+/// Replaces a group's policy.
+async fn set_policy(client: &Client, group: &Group, regions: &[u16]) -> Result {
+    let op = FsOp::SetData { home: group.id, regions: regions.to_vec() };
+    let outcome = client.update(op).await.map_err(connect::client_failure)?;
+    outcome
+        .map(drop)
+        .map_err(|error| Failure::new(ErrorKind::Other, format!("group {} answered {error:?}", group.name)))
+}
+
+/// Gives the root's policy to a group that has never had one.
+pub(crate) async fn inherit(client: &Client, cluster: &Cluster, group: &Group) -> Result {
+    match copies(client, &cluster.groups[0]).await?.policy {
+        Some(root) if copies(client, group).await?.policy.is_none() => set_policy(client, group, &root.regions).await,
+        _ => Ok(()),
+    }
+}
+
+/// The names of the groups whose policy has this region.
+pub(crate) async fn groups_kept_in<'a>(client: &Client, cluster: &'a Cluster, region: &Region) -> Result<Vec<&'a str>> {
+    let mut names = Vec::new();
+    for group in &cluster.groups {
+        let policy = copies(client, group).await?.policy.unwrap_or_default();
+        names.extend(policy.regions.contains(&region.number).then_some(group.name.as_str()));
+    }
+    Ok(names)
+}
+
+/// The policy of a group.
+#[derive(Serialize)]
+pub struct GroupPolicy {
+    /// The group's name.
+    pub group: String,
+    /// The regions that get copies.
+    pub regions: Vec<String>,
+}
+
+/// A directory's own policy.
+#[derive(Serialize)]
+pub struct DirectoryPolicy {
+    /// The path in the volume.
+    pub path: String,
+    /// The regions that get copies, besides those of the group.
+    pub regions: Vec<String>,
+    /// The number of other regions for which `close` and `fsync` wait.
+    pub sync: u8,
+}
+
+/// The policies of a cluster.
+pub struct Policies {
+    /// One for each group.
+    pub groups: Vec<GroupPolicy>,
+    /// Those of the directories that have their own.
+    pub directories: Vec<DirectoryPolicy>,
+}
+
+/// Reads the policies of all groups, and of directories up to `depth` levels below the root.
+pub async fn policies(client: &Client, cluster: &Cluster, depth: usize) -> Result<Policies> {
+    let mut groups = Vec::new();
+    for group in &cluster.groups {
+        let policy = copies(client, group).await?.policy.unwrap_or_default();
+        groups.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &policy.regions) });
+    }
+    let own = client.policies(depth).await.map_err(connect::client_failure)?.into_iter();
+    let own = own.map(|(path, policy)| DirectoryPolicy {
+        path,
+        regions: region_names(cluster, &policy.regions),
+        sync: policy.sync,
+    });
+    Ok(Policies { groups, directories: own.collect() })
+}

@@ -1,0 +1,78 @@
+//! Scrubs and trims buckets on request.
+
+use std::collections::BTreeSet;
+
+use cluster::config::Region;
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::{self, ClientOptions};
+use maintenance::collect;
+use maintenance::scrub::{Finding, Findings, Scrub};
+use metadata::types::BlobId;
+
+use crate::operator::Operator;
+use crate::usage;
+
+/// The result for one bucket.
+pub struct Scrubbed<'a> {
+    /// The bucket's region.
+    pub region: &'a Region,
+    /// The counts and the affected blobs.
+    pub findings: Findings,
+    /// Why the scrub stopped early, if it did.
+    pub problem: Option<String>,
+}
+
+/// The buckets to scrub, and how.
+pub struct Plan<'a> {
+    /// The names of their regions. None means all that are in use.
+    pub regions: &'a [String],
+    /// Also read every blob and compare its checksum.
+    pub reads_content: bool,
+    /// Delete the copies that no policy asks for.
+    pub trims: bool,
+    /// The shard at which the scrub of the first bucket begins.
+    pub first_shard: u16,
+}
+
+/// Scrubs one bucket after the other. A bucket that fails does not stop the others.
+pub async fn run<'a>(
+    operator: &Operator<'a>,
+    client_options: &ClientOptions,
+    plan: &Plan<'_>,
+) -> Result<Vec<Scrubbed<'a>>> {
+    let (&Operator { cluster, client, progress, .. }, &Plan { reads_content, trims, .. }) = (operator, plan);
+    let mut regions = plan.regions.iter().map(|name| cluster.region(name)).collect::<Result<Vec<_>>>()?;
+    if regions.is_empty() {
+        regions.extend(cluster.regions.iter().filter(|region| region.is_in_use()));
+    }
+    if let Some(why) = collect::pause(cluster).filter(|_| trims) {
+        return Err(Failure::new(ErrorKind::Conflict, why));
+    }
+    let (store, mut all) = (&connect::store_unchecked(cluster, client_options, None)?, Vec::new());
+    for region in regions {
+        let counter = progress.count("done");
+        let scrub = Scrub { cluster, client, client_options, store, region, reads_content, trims, counter };
+        let mut findings =
+            Findings { next_shard: if all.is_empty() { plan.first_shard } else { 0 }, ..Findings::default() };
+        let done = scrub.run(&mut findings, |_| ()).await;
+        drop(scrub);
+        let problem = match done {
+            Err(failure) if failure.kind == ErrorKind::Conflict => return Err(failure),
+            done => done.err().map(|failure| failure.message()),
+        };
+        all.push(Scrubbed { region, findings, problem });
+    }
+    name_files(operator, client_options, &mut all).await;
+    Ok(all)
+}
+
+async fn name_files(operator: &Operator<'_>, client_options: &ClientOptions, all: &mut [Scrubbed<'_>]) {
+    let named = all.iter_mut().flat_map(|one| &mut one.findings.named).filter(|finding| finding.kind != "unknown");
+    let named: Vec<(BlobId, &mut Finding)> =
+        named.filter_map(|finding| Some((collect::blob_id(finding.blob.parse().ok()?), finding))).collect();
+    let blobs: BTreeSet<BlobId> = named.iter().map(|(blob, _)| *blob).collect();
+    let files = usage::files_of(operator, client_options, &blobs).await;
+    for (blob, finding) in named {
+        finding.files = files.get(&blob).cloned().unwrap_or_default();
+    }
+}

@@ -1,0 +1,276 @@
+//! Sets the policy of whole groups, or of a tree's inodes.
+
+use std::collections::BTreeSet;
+
+use cluster::config::{Cluster, Group, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use fs_client::connect::members::Members;
+use fs_client::{Client, connect};
+use metadata::copies::{COPIES_LEVEL, InodePolicy};
+use metadata::types::{Attr, FileKind};
+use multicast::ids::GroupId;
+use parking_lot::Mutex;
+
+use super::{GroupPolicy, copies, set_policy};
+use crate::names::region_names;
+
+/// Region numbers.
+type Regions = BTreeSet<u16>;
+
+/// What a plan does to a policy.
+enum Change {
+    Replace { regions: Regions, sync: u8 },
+    Edit { add: Regions, remove: Regions },
+}
+
+/// What the policies had before and have no more.
+#[derive(Default)]
+struct Dropped {
+    regions: Regions,
+    /// The highest `sync` that was lowered, or zero.
+    sync: u8,
+}
+
+impl Change {
+    fn of(cluster: &Cluster, plan: &Plan<'_>) -> Result<Change> {
+        let numbers =
+            |names: &[String]| names.iter().map(|name| Ok(cluster.region(name)?.number)).collect::<Result<Regions>>();
+        if plan.add.is_empty() && plan.remove.is_empty() {
+            return Ok(Change::Replace { regions: numbers(plan.regions)?, sync: plan.sync });
+        }
+        if let Some(both) = plan.add.iter().find(|name| plan.remove.contains(name)) {
+            return Err(Failure::new(
+                ErrorKind::InvalidInput,
+                format!("region {both} is given with both --add and --remove"),
+            ));
+        }
+        Ok(Change::Edit { add: numbers(plan.add)?, remove: numbers(plan.remove)? })
+    }
+
+    /// The regions that are to get copies, whether they did before or not.
+    fn targets(&self) -> &Regions {
+        let (Change::Replace { regions, .. } | Change::Edit { add: regions, .. }) = self;
+        regions
+    }
+
+    fn of_group(&self, old: &[u16]) -> Vec<u16> {
+        match self {
+            Change::Replace { regions, .. } => regions.iter().copied().collect(),
+            Change::Edit { add, remove } => {
+                let all: Regions = old.iter().chain(add).copied().collect();
+                all.difference(remove).copied().collect()
+            }
+        }
+    }
+
+    /// Where the path stands for whole groups, inodes need a policy only to carry `sync`. Any other would outlive the
+    /// group's.
+    fn of_inode(&self, old: &InodePolicy, is_whole: bool) -> InodePolicy {
+        let regions = self.of_group(&old.regions);
+        match self {
+            Change::Replace { sync: 0, .. } if is_whole => InodePolicy::default(),
+            Change::Replace { sync, .. } => InodePolicy { regions, sync: *sync },
+            Change::Edit { remove, .. } if is_whole && old.sync == 0 => InodePolicy {
+                regions: old.regions.iter().copied().filter(|one| !remove.contains(one)).collect(),
+                sync: 0,
+            },
+            // No write could wait for more regions than are left.
+            Change::Edit { .. } => {
+                InodePolicy { sync: old.sync.min(u8::try_from(regions.len()).unwrap_or(u8::MAX)), regions }
+            }
+        }
+    }
+}
+
+impl Dropped {
+    fn note(&mut self, change: &Change, old: &[u16]) {
+        let kept = change.of_group(old);
+        self.regions.extend(old.iter().filter(|region| !kept.contains(region)));
+    }
+}
+
+/// A change of policy. Regions are given by name.
+pub struct Plan<'a> {
+    /// A file or directory in the volume.
+    pub path: &'a str,
+    /// The new regions, unless `add` or `remove` has any.
+    pub regions: &'a [String],
+    /// Regions to add to the present ones.
+    pub add: &'a [String],
+    /// Regions to drop from the present ones.
+    pub remove: &'a [String],
+    /// With `regions`: the number of other regions for which `close` and `fsync` wait.
+    pub sync: u8,
+    /// Check that the buckets work.
+    pub checks_buckets: bool,
+}
+
+/// The policies after a change.
+pub struct Report {
+    /// The groups that the path stands for, if any.
+    pub groups: Vec<GroupPolicy>,
+    /// The number of inodes whose own policy was set.
+    pub inodes: u64,
+    /// The regions of the path's own policy.
+    pub regions: Vec<String>,
+    /// The `sync` of the path's own policy.
+    pub sync: u8,
+    /// The regions that some policy has lost.
+    pub dropped: Vec<String>,
+    /// The highest `sync` that was lowered, or zero.
+    pub dropped_sync: u8,
+    /// The change names regions that are to get copies.
+    pub adds_copies: bool,
+    /// Set if writers inside the policy's regions wait for fewer regions than `sync`: for this many.
+    pub others_waited_for: Option<usize>,
+    /// The regions that were to be removed from the policies of inodes.
+    removed: Regions,
+    /// The group of new contents at the path.
+    home: GroupId,
+}
+
+impl Report {
+    /// The removed regions to which the policy of the path's group still copies, if there are any.
+    pub async fn still_copied(&self, client: &Client, cluster: &Cluster) -> Result<Option<GroupPolicy>> {
+        let group = cluster.groups.iter().find(|group| group.id == self.home);
+        let Some(group) = group.filter(|_| !self.removed.is_empty()) else { return Ok(None) };
+        let mut kept = copies(client, group).await?.policy.unwrap_or_default().regions;
+        kept.retain(|region| self.removed.contains(region));
+        Ok((!kept.is_empty()).then(|| GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &kept) }))
+    }
+}
+
+/// Changes the policy of the groups that the path stands for, or else of every inode at and below it.
+pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Report> {
+    let path = plan.path;
+    let change = Change::of(cluster, plan)?;
+    let of_path = |error| connect::path_failure(path, error);
+    let attr = client.stat(path).await.map_err(of_path)?;
+    if !matches!(attr.kind, FileKind::File | FileKind::Directory) {
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("{path} is neither a directory nor a file")));
+    }
+    let groups = whole_groups(client, cluster, path, &attr).await?;
+    let (is_whole, old) = (!groups.is_empty(), client.policy(path).await.map_err(of_path)?);
+    let own = change.of_inode(&old, is_whole);
+    let walks = !is_whole || plan.sync > 0 || old != InodePolicy::default();
+    // A tree may reach into any group.
+    for group in cluster.groups.iter().filter(|group| walks || groups.iter().any(|whole| whole.id == group.id)) {
+        if client.level(group.id).await.map_err(connect::client_failure)? < COPIES_LEVEL {
+            let problem = format!("copies need level {COPIES_LEVEL}: run `globalfs upgrade finish` first");
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+    }
+    let concerned: Vec<GroupId> = groups.iter().map(|group| group.id).chain([attr.home, attr.placement]).collect();
+    let sync = if matches!(change, Change::Edit { .. }) { old.sync } else { plan.sync };
+    let waited: Vec<&Region> = own.regions.iter().filter_map(|number| cluster.numbered_region(*number)).collect();
+    let buckets = check_sync(client, cluster, &waited, &concerned, sync).await?;
+    for region in cluster.regions.iter().filter(|region| change.targets().contains(&region.number)) {
+        if !region.is_in_use() {
+            return Err(Failure::new(ErrorKind::Conflict, format!("region {} is lost or being removed", region.name)));
+        }
+        // This also stamps a new bucket; replicators write to no other.
+        if plan.checks_buckets {
+            connect::open_bucket(cluster, region).await?;
+        }
+    }
+    let (mut dropped, mut policies) = (Dropped::default(), Vec::new());
+    for group in &groups {
+        let old = copies(client, group).await?.policy.unwrap_or_default().regions;
+        let new = change.of_group(&old);
+        set_policy(client, group, &new).await?;
+        dropped.note(&change, &old);
+        policies.push(GroupPolicy { group: group.name.clone(), regions: region_names(cluster, &new) });
+    }
+    let inodes = if walks { set_tree(client, path, &change, is_whole, &mut dropped, progress).await? } else { 0 };
+    let names = |numbers: &[u16]| region_names(cluster, numbers);
+    let gone = names(&Vec::from_iter(dropped.regions));
+    let (regions, targets) = (names(&own.regions), change.targets());
+    Ok(Report {
+        groups: policies,
+        inodes,
+        regions,
+        sync: own.sync,
+        dropped: gone,
+        dropped_sync: dropped.sync,
+        adds_copies: !targets.is_empty(),
+        others_waited_for: (sync > 0 && usize::from(sync) == buckets).then(|| buckets - 1),
+        removed: match change {
+            Change::Edit { remove, .. } if !is_whole => remove,
+            _ => Regions::new(),
+        },
+        home: if attr.kind == FileKind::Directory { attr.placement } else { attr.home },
+    })
+}
+
+/// Changes the own policy of each inode at and below `path`, and returns their number.
+async fn set_tree(
+    client: &Client,
+    path: &str,
+    change: &Change,
+    is_whole: bool,
+    dropped: &mut Dropped,
+    progress: &Progress,
+) -> Result<u64> {
+    let (counter, dropped) = (progress.count("files and directories"), Mutex::new(dropped));
+    let show = |done, found| {
+        counter.set_total(found);
+        counter.set_done(done);
+    };
+    let apply = |old: &InodePolicy| {
+        let (new, mut dropped) = (change.of_inode(old, is_whole), dropped.lock());
+        dropped.note(change, &old.regions);
+        if new.sync < old.sync {
+            dropped.sync = dropped.sync.max(old.sync);
+        }
+        new
+    };
+    let set = client.change_policy(path, apply, show).await;
+    drop(counter);
+    set.map_err(|error| {
+        let failure = connect::path_failure(path, error);
+        Failure::new(failure.kind, format!("{}; the same command sets the rest", failure.message()))
+    })
+}
+
+/// The groups that a path stands for: all for the root, one for the top of a placed subtree.
+async fn whole_groups<'a>(client: &Client, cluster: &'a Cluster, path: &str, attr: &Attr) -> Result<Vec<&'a Group>> {
+    let path = path.trim_end_matches('/');
+    let Some((parent, _)) = path.rsplit_once('/') else { return Ok(cluster.groups.iter().collect()) };
+    let above = client.stat(&format!("{parent}/")).await.map_err(|error| connect::path_failure(parent, error))?;
+    let is_placed =
+        attr.kind == FileKind::Directory && attr.placement != above.placement && attr.placement != GroupId::GLOBAL;
+    Ok(cluster.groups.iter().filter(|group| is_placed && group.id == attr.placement).collect())
+}
+
+/// Returns the number of different buckets.
+async fn check_sync(
+    client: &Client,
+    cluster: &Cluster,
+    regions: &[&Region],
+    groups: &[GroupId],
+    sync: u8,
+) -> Result<usize> {
+    let buckets = regions.iter().map(|region| cluster.sharing_bucket(region)).collect::<BTreeSet<_>>().len();
+    if usize::from(sync) > buckets {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            format!("--sync {sync} needs so many buckets, and these regions have {buckets}"),
+        ));
+    }
+    if sync == 0 {
+        return Ok(buckets);
+    }
+    let members = Members::ask(client, cluster).await;
+    for (region, &group) in regions.iter().flat_map(|region| groups.iter().map(move |group| (&region.name, group))) {
+        if members.readable(group).iter().all(|node| node.region != *region) {
+            let problem = format!(
+                "with --sync, names and small files must reach {region} too, and it has no replica of group {}: run \
+                 `globalfs region follow {region}` first",
+                cluster.group_name(group)
+            );
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+    }
+    Ok(buckets)
+}

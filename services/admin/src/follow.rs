@@ -1,0 +1,164 @@
+//! Gives a region a replica of each group, so that its mounts read nearby: once by `globalfs region follow`, or
+//! whenever the cluster changes if the region has `follow = true`.
+
+use cluster::config::{Cluster, Group, Node, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::members::Members;
+use multicast::Membership;
+use multicast::ids::GroupId;
+
+use crate::operator::{Operator, TargetRole};
+
+/// A region's replica of a group.
+pub struct Replica<'a> {
+    /// The group.
+    pub group: &'a Group,
+    /// The node that hosts the replica.
+    pub node: &'a Node,
+    /// The replica is a learner that [`add_learners`] has just added.
+    pub is_added: bool,
+}
+
+/// Adds a learner for each of `groups` and `global` that has no member in the region. No names mean all groups.
+pub async fn add_learners<'a>(
+    operator: &Operator<'a>,
+    region: &str,
+    groups: &[String],
+    waits: bool,
+) -> Result<Vec<Replica<'a>>> {
+    let cluster = operator.cluster;
+    let region = &cluster.region(region)?.name;
+    let named = groups.iter().map(|name| Ok(cluster.group(name)?.id)).collect::<Result<Vec<_>>>()?;
+    let nodes: Vec<&Node> = cluster.nodes.iter().filter(|node| node.region == *region).collect();
+    if nodes.is_empty() {
+        let problem = format!("region {region} has no node that could hold replicas: see `globalfs node add --help`");
+        return Err(Failure::new(ErrorKind::Config, problem));
+    }
+    let is_chosen = |group: &&Group| named.is_empty() || named.contains(&group.id) || group.id == GroupId::GLOBAL;
+    let (mut replicas, mut learners) = (Vec::new(), Vec::new());
+    for group in cluster.groups.iter().filter(is_chosen) {
+        let members = operator.members(group).await?;
+        let has_voter = |node: &&&Node| members.member(node.id).is_some_and(|member| member.is_voter());
+        if let Some(node) = nodes.iter().filter(|node| members.member(node.id).is_some()).max_by_key(has_voter) {
+            if !has_voter(&node) {
+                learners.push((group, *node));
+            }
+            replicas.push(Replica { group, node, is_added: false });
+            continue;
+        }
+        let node = choose_node(operator, &nodes, group).await.ok_or_else(|| silent(region))?;
+        operator.add(group, node, TargetRole::Learner).await?;
+        replicas.push(Replica { group, node, is_added: true });
+        learners.push((group, node));
+    }
+    // Only now, so that all learners catch up at the same time. Those of an interrupted run are among them.
+    for (group, node) in learners.into_iter().filter(|_| waits) {
+        operator.await_member(group, node, TargetRole::Learner).await?;
+    }
+    Ok(replicas)
+}
+
+/// The groups of which a region with `follow = true` has no replica. A region without nodes cannot have any.
+pub(crate) fn missing<'a>(
+    cluster: &'a Cluster,
+    region: &Region,
+    has_replica: impl Fn(&Group) -> bool,
+) -> Vec<&'a Group> {
+    let can_follow = region.follows() && cluster.nodes.iter().any(|node| node.region == region.name);
+    cluster.groups.iter().filter(|group| can_follow && !group.is_closing && !has_replica(group)).collect()
+}
+
+/// The result of [`complete`].
+#[derive(Default)]
+pub struct Completion<'a> {
+    /// The new learners.
+    pub added: Vec<(&'a Group, &'a Node)>,
+    /// The first obstacle, with what to do about it.
+    pub problem: Option<String>,
+}
+
+/// Adds the learners that regions with `follow = true` lack. A region or group that is down does not stop the others.
+pub async fn complete<'a>(operator: &Operator<'a>, waits: bool) -> Completion<'a> {
+    let (cluster, mut completion) = (operator.cluster, Completion::default());
+    if !cluster.regions.iter().any(Region::follows) {
+        return completion;
+    }
+    let known = Members::ask(operator.client, cluster).await;
+    // Each attempt at a group without a primary would wait for one again.
+    let mut failed: Vec<GroupId> = Vec::new();
+    for region in &cluster.regions {
+        let has_replica = |group: &Group| known.readable(group.id).iter().any(|node| node.region == region.name);
+        for group in missing(cluster, region, has_replica) {
+            if failed.contains(&group.id) {
+                continue;
+            }
+            let added = match operator.members(group).await {
+                Ok(members) => add_learner(operator, region, group, &members, None).await,
+                Err(failure) => {
+                    failed.push(group.id);
+                    Err(failure)
+                }
+            };
+            match added {
+                Ok(node) => completion.added.extend(node.map(|node| (group, node))),
+                Err(failure) => _ = completion.problem.get_or_insert_with(|| lack(region, group, &failure)),
+            }
+        }
+    }
+    // Only now, so that all learners catch up at the same time.
+    for (group, node) in completion.added.iter().filter(|_| waits) {
+        if let Err(failure) = operator.await_member(group, node, TargetRole::Learner).await {
+            completion.problem.get_or_insert(failure.message());
+            break;
+        }
+    }
+    completion
+}
+
+/// After `leaving` has left a group, gives its region a learner on another node if it follows and has no replica left.
+/// Only warns on failure, because the node must be able to leave anyway.
+pub(crate) async fn hand_over<'a>(operator: &Operator<'a>, group: &Group, leaving: &Node) -> Option<&'a Node> {
+    let region = operator.cluster.region(&leaving.region).ok().filter(|region| region.follows())?;
+    let add = async { add_learner(operator, region, group, &operator.members(group).await?, Some(leaving)).await };
+    add.await.inspect_err(|failure| operator.progress.warn(lack(region, group, failure))).ok()?
+}
+
+/// Returns the node of the new learner; `None` if the region has a member already, or no node other than `except`.
+async fn add_learner<'a>(
+    operator: &Operator<'a>,
+    region: &Region,
+    group: &Group,
+    members: &Membership,
+    except: Option<&Node>,
+) -> Result<Option<&'a Node>> {
+    let is_candidate = |node: &&Node| node.region == region.name && except.is_none_or(|except| except.id != node.id);
+    let nodes: Vec<&Node> = operator.cluster.nodes.iter().filter(is_candidate).collect();
+    if nodes.is_empty() || nodes.iter().any(|node| members.member(node.id).is_some()) {
+        return Ok(None);
+    }
+    let node = choose_node(operator, &nodes, group).await.ok_or_else(|| silent(&region.name))?;
+    operator.add(group, node, TargetRole::Learner).await?;
+    Ok(Some(node))
+}
+
+fn lack(region: &Region, group: &Group, cause: &Failure) -> String {
+    format!(
+        "region {} has no learner of group {} yet ({}); `globalfs place apply` adds the missing ones",
+        region.name,
+        group.name,
+        cause.message()
+    )
+}
+
+fn silent(region: &str) -> Failure {
+    Failure::new(ErrorKind::Unavailable, format!("no node of region {region} answers: see `globalfs status`"))
+}
+
+/// The live node with the fewest replicas, unless an interrupted run has left a replica of the group on another.
+async fn choose_node<'a>(operator: &Operator<'_>, nodes: &[&'a Node], group: &Group) -> Option<&'a Node> {
+    let live = operator.statuses().await.into_iter().filter_map(|(id, status)| {
+        let lacks_group = status.groups.iter().all(|hosted| hosted.group != group.id.0);
+        Some((*nodes.iter().find(|node| node.id == id)?, (lacks_group, status.groups.len())))
+    });
+    live.min_by_key(|(_, rank)| *rank).map(|(node, _)| node)
+}

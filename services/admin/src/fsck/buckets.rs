@@ -1,0 +1,57 @@
+//! Lists the buckets for the check.
+
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::error::Result;
+use datastore::{BlobStore, ListedObject, Region};
+use fs_client::connect::{self, ClientOptions};
+use futures::StreamExt;
+use metadata::check::ScanFact;
+use metadata::types::BlobId;
+
+use super::report::BucketSummary;
+use super::scan::Scan;
+
+/// Lists every region's bucket into `scan`. Returns a message for each bucket that cannot be listed.
+pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut Scan<'_>) -> Result<Vec<String>> {
+    let store = connect::store_unchecked(cluster, client_options, None)?;
+    let mut missing = Vec::new();
+    for region in &cluster.regions {
+        if region.lost.is_some() {
+            // Its blobs may be read from their copies.
+            let name = &region.name;
+            missing.push(format!("the bucket of region {name}, which was given up: see `globalfs region risk {name}`"));
+        } else if let Err(why) = list_one(&store, region.number, &region.name, cluster.timeouts.stray, scan).await {
+            missing.push(format!("the bucket of region {}: {why}", region.name));
+        }
+    }
+    Ok(missing)
+}
+
+async fn list_one(
+    store: &BlobStore,
+    number: u16,
+    region: &str,
+    stray: Duration,
+    scan: &mut Scan<'_>,
+) -> std::result::Result<(), String> {
+    let mut stored = BucketSummary { number, region: region.to_owned(), ..BucketSummary::default() };
+    let mut listing = store.list(Region(number), None);
+    while let Some(listed) = listing.next().await {
+        let ListedObject::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else {
+            continue;
+        };
+        // Skip copies of other regions' blobs.
+        if id.origin != Region(number) {
+            continue;
+        }
+        stored.blobs += 1;
+        stored.bytes += len_bytes;
+        let blob = BlobId { origin: id.origin.0, writer: id.writer, sequence: id.sequence };
+        let is_new = !modified.elapsed().is_ok_and(|age| age >= stray);
+        scan.add_blob(ScanFact::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
+    }
+    scan.finish_bucket(number, stored);
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! Creates and deletes groups.
+
+use std::time::Duration;
+
+use cluster::config::topology::{GroupEntry, Topology};
+use cluster::config::{Cluster, Group, Node};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use fs_client::connect::{ClientOptions, client_failure, topology};
+use partition_replica::status::GroupStatus;
+use tokio::time::Instant;
+
+use crate::operator::{Operator, TargetRole};
+use crate::usage::{self, Location};
+use crate::{data, follow};
+
+/// Running nodes learn of a deleted group within this time.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
+const PAUSE: Duration = Duration::from_millis(200);
+/// How many directory levels are searched for placements on the group.
+const PLACED_DEPTH: usize = 3;
+
+/// Founds the group on the first node, then adds the others and the learners that regions lack. Resumes if run again
+/// after an interruption. Returns the cluster with the new group.
+pub async fn create(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    name: &str,
+    voters: &[String],
+    waits: bool,
+) -> Result<Cluster> {
+    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
+    let nodes = voters.iter().map(|name| operator.cluster.node(name)).collect::<Result<Vec<&Node>>>()?;
+    let Some(&founder) = nodes.first() else {
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("group {name} needs at least one voter")));
+    };
+    let Some(status) = operator.node_status(founder.id).await else {
+        let problem = format!("node {} does not answer, and the group is to begin there", founder.name);
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    };
+    let disk = status.disk.filter(|disk| disk != "0");
+    let add =
+        |next: &mut Topology, level: multicast::Level| match next.groups.iter_mut().find(|known| known.name == name) {
+            Some(known) if !known.removed && known.voters == [founder.name.clone()] => {
+                // An interrupted deletion may have left the group closing.
+                known.closing = false;
+                Ok(())
+            }
+            Some(_) => {
+                let problem = format!("there is a group {:?} already, or was: choose another name", name);
+                Err(Failure::new(ErrorKind::Conflict, problem))
+            }
+            None => {
+                let (name, voters) = (name.to_owned(), vec![founder.name.clone()]);
+                next.groups.push(GroupEntry {
+                    name,
+                    voters,
+                    disk: disk.clone(),
+                    level: level.0,
+                    closing: false,
+                    removed: false,
+                });
+                Ok(())
+            }
+        };
+    let cluster = file.clone().with_topology(&topology::change(operator.client, file, add).await?);
+    let (group, operator) = (cluster.group(name)?, &Operator { cluster: &cluster, ..*operator });
+    let members = operator.members(group).await?;
+    for node in nodes.into_iter().filter(|node| members.member(node.id).is_none_or(|member| !member.is_voter())) {
+        operator.add(group, node, TargetRole::Voter).await?;
+        if waits {
+            operator.await_member(group, node, TargetRole::Voter).await?;
+        }
+    }
+    data::inherit(operator.client, &cluster, group).await?;
+    let completion = follow::complete(operator, waits).await;
+    for (group, node) in &completion.added {
+        operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
+    }
+    // The group works without them.
+    if let Some(problem) = completion.problem {
+        operator.progress.warn(problem);
+    }
+    Ok(cluster)
+}
+
+/// Deletes an empty group. It is closed to placements first, so that nothing arrives while it is checked.
+pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &ClientOptions, group: &Group) -> Result {
+    if group.id == multicast::ids::GroupId::GLOBAL {
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "the group global holds the root, and what is common to the cluster",
+        ));
+    }
+    let mark = async |closing: bool, removed: bool| {
+        let mark = |next: &mut Topology, _| {
+            for known in next.groups.iter_mut().filter(|known| known.name == group.name) {
+                (known.closing, known.removed) = (closing, removed);
+            }
+            Ok(())
+        };
+        topology::change(operator.client, file, mark).await
+    };
+    mark(true, false).await?;
+    if let Err(failure) = is_empty(operator, client_options, group).await {
+        mark(false, false).await?;
+        return Err(failure);
+    }
+    mark(false, true).await?;
+    let until = Instant::now() + DELETE_TIMEOUT;
+    let is_there = |replica: &GroupStatus| replica.group == group.id.0;
+    while Instant::now() < until
+        && operator.statuses().await.iter().any(|(_, status)| status.groups.iter().any(is_there))
+    {
+        tokio::time::sleep(PAUSE).await;
+    }
+    let statuses = operator.statuses().await;
+    let silent = operator.cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
+    for node in silent {
+        operator
+            .progress
+            .step(format!("{} does not answer: what it has of the group is deleted when it is back", node.name));
+    }
+    Ok(())
+}
+
+/// Fails if anything needs the group.
+async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group: &Group) -> Result {
+    let placed = operator.client.placements(PLACED_DEPTH).await.map_err(client_failure)?;
+    if let Some(placed) = placed.iter().find(|placed| placed.placement == group.id) {
+        let problem = format!(
+            "{} is placed on group {}: `globalfs place set` moves it to another one; nothing was removed",
+            placed.path, group.name
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    let usage = usage::scan(operator, client_options, Location::Group(group.id)).await?;
+    if usage.count > 0 {
+        let what = format!("group {} has", group.name);
+        return Err(usage.refuse(operator.progress, &what, "`globalfs place set` moves directories to another group"));
+    }
+    let statuses = operator.statuses().await;
+    let unfinished = statuses.iter().flat_map(|(_, status)| &status.groups).flat_map(|replica| &replica.unfinished);
+    if unfinished.flat_map(|command| &command.destinations).any(|destination| *destination == group.id.0) {
+        let problem =
+            format!("group {} takes part in updates that are not finished: try again; nothing was removed", group.name);
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+    Ok(())
+}

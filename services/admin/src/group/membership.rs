@@ -1,0 +1,103 @@
+//! Changes a running group's members, one at a time.
+
+use cluster::config::{Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use multicast::MemberRole;
+
+use crate::operator::{Operator, TargetRole};
+
+/// Adds a member and, if `waits`, waits until it has caught up.
+pub async fn add(operator: &Operator<'_>, group: &Group, node: &Node, wanted: TargetRole, waits: bool) -> Result {
+    operator.add(group, node, wanted).await?;
+    if waits {
+        operator.await_member(group, node, wanted).await?;
+    }
+    Ok(())
+}
+
+/// Makes a learner a voter.
+pub async fn promote(operator: &Operator<'_>, group: &Group, node: &Node, waits: bool) -> Result {
+    let members = operator.members(group).await?;
+    match members.member(node.id).map(|member| member.role) {
+        Some(MemberRole::Learner | MemberRole::Joining) => add(operator, group, node, TargetRole::Voter, waits).await,
+        Some(MemberRole::Voter) => {
+            Err(Failure::new(ErrorKind::Conflict, format!("{} is a voter of group {} already", node.name, group.name)))
+        }
+        None => {
+            let problem = format!(
+                "{} is no learner of group {}; `globalfs group add-voter` makes a voter of a node that is no member",
+                node.name, group.name
+            );
+            Err(Failure::new(ErrorKind::Conflict, problem))
+        }
+    }
+}
+
+/// Removes a member that has the given role, or a replica that an earlier removal has left behind.
+pub async fn remove(operator: &Operator<'_>, group: &Group, node: &Node, kind: TargetRole) -> Result {
+    let members = operator.members(group).await?;
+    match (members.member(node.id).map(|member| member.role), kind) {
+        (Some(MemberRole::Voter), TargetRole::Learner) => {
+            let problem = format!("{} is a voter of group {}: see remove-voter", node.name, group.name);
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        (Some(MemberRole::Learner), TargetRole::Voter) => {
+            let problem = format!("{} is a learner of group {}: see remove-learner", node.name, group.name);
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        (Some(_), _) => {}
+        (None, _) => {
+            // An earlier command may have left a replica behind.
+            if operator.replica(group.id, node.id).await.is_none() {
+                let problem = format!("{} is no member of group {}", node.name, group.name);
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+        }
+    }
+    let is_deleted = operator.remove(group, node.id).await?;
+    note_left(operator, group, node, is_deleted);
+    Ok(())
+}
+
+fn note_left(operator: &Operator<'_>, group: &Group, node: &Node, is_deleted: bool) {
+    if !is_deleted {
+        operator.progress.step(format!(
+            "{} does not answer: its copy of group {} is still there, and does nothing; give the command again when \
+             it is back, to have it deleted",
+            node.name, group.name
+        ));
+    }
+}
+
+/// Replaces the voter `old` with `new`. Unless it `waits`, it only adds `new`.
+pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &Node, waits: bool) -> Result {
+    if old.id == new.id {
+        return Err(Failure::new(ErrorKind::InvalidInput, "a node cannot take its own place"));
+    }
+    let members = operator.members(group).await?;
+    // An interrupted run may have done half of the work.
+    let known = members.member(new.id);
+    // A learner may merely follow, unless it waits for the place that `old` has left in a full group.
+    let has_room_for_one = members.voters().count() + 1 == multicast::membership::VOTERS_MAX;
+    let is_begun = known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
+    if members.member(old.id).is_none() && !is_begun {
+        return Err(Failure::new(ErrorKind::Conflict, format!("{} is no member of group {}", old.name, group.name)));
+    }
+    if !waits && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
+        let problem = format!(
+            "group {} has as many voters as there can be: {} has to go before {} can vote, so this cannot be begun \
+             and left; nothing was changed",
+            group.name, old.name, new.name
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    if !waits {
+        if known.is_none_or(|known| !known.is_voter()) {
+            operator.add(group, new, TargetRole::Voter).await?;
+        }
+        return Ok(());
+    }
+    let is_deleted = operator.replace(group, old.id, new).await?;
+    note_left(operator, group, old, is_deleted);
+    Ok(())
+}

@@ -1,0 +1,7 @@
+//! Lists, creates, changes and rescues groups.
+
+pub mod founding;
+pub mod list;
+pub mod membership;
+pub mod recover;
+pub mod skip;

@@ -1,0 +1,222 @@
+//! Restarts a group from one surviving replica, losing the updates that did not reach it.
+
+use std::time::Duration;
+
+use cluster::config::{Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::client_failure;
+use metadata::operate::{Operated, Operation, Refusal};
+use metadata::protocol::Reply;
+use multicast::ForceRefused;
+use multicast::ids::{Incarnation, ReplicaId};
+use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
+use tokio::time::Instant;
+
+use crate::operator::{Operator, primary_of};
+
+/// A replica that has heard its primary within so many ms has one.
+pub const SILENCE_MIN_MS: u64 = 1000;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// A recovery that was checked and not carried out yet. [`force`] carries it out.
+pub struct Recovery<'a> {
+    /// The replica from which the group continues.
+    pub survivor: GroupStatus,
+    /// The members that will follow it.
+    pub keep: Vec<&'a Node>,
+    /// A description of the possible losses.
+    pub warning: String,
+}
+
+/// Plans the recovery of a group without a primary. If no members are `named`, it keeps those that answer.
+pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named: &[String]) -> Result<Recovery<'a>> {
+    let statuses = complete_statuses(operator, group).await?;
+    let survivor = survivor(group, from, &statuses)?;
+    let keep = keep(operator, named, group, from, &survivor, &statuses)?;
+    let warning = warning(operator, group, from, &survivor, &keep, &statuses);
+    if primary_of(group.id, statuses).is_some() {
+        let problem = format!(
+            "group {} has a primary: it lives. Lost voters are replaced with `globalfs group replace`; nothing was \
+             changed",
+            group.name
+        );
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    Ok(Recovery { survivor, keep, warning })
+}
+
+/// Makes the `survivor` on `from` the only voter, and waits until it is the primary.
+pub async fn force(
+    operator: &Operator<'_>,
+    group: &Group,
+    from: &Node,
+    survivor: &GroupStatus,
+    keep: &[&Node],
+) -> Result {
+    let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
+    let incarnation = incarnation.map_err(|_| Failure::new(ErrorKind::Other, "the node names no incarnation"))?;
+    let force =
+        Operation::Force { group: group.id, replica: from.id, incarnation, keep: keep.iter().map(|n| n.id).collect() };
+    // A replica counts on its primary for an election timeout after the last message.
+    let until = Instant::now() + 2 * operator.cluster.timeouts.election + PAUSE;
+    let reply = loop {
+        let reply = operator.client.operate(from.id, force.clone()).await.map_err(client_failure)?;
+        let hears_primary =
+            matches!(reply, Reply::Operated(Operated::Refused(Refusal::Force(ForceRefused::GroupLives))));
+        if !hears_primary || Instant::now() >= until {
+            break reply;
+        }
+        tokio::time::sleep(PAUSE).await;
+    };
+    match reply {
+        Reply::Operated(Operated::Logged(_)) => {}
+        Reply::Operated(Operated::Refused(refusal)) => {
+            return Err(Failure::new(
+                ErrorKind::Conflict,
+                format!("group {}: {refusal}; nothing was changed", group.name),
+            ));
+        }
+        other => return Err(Failure::new(ErrorKind::Other, format!("an answer of the wrong kind: {other:?}"))),
+    }
+    await_primary(operator, group, from).await
+}
+
+/// The statuses of all nodes that answer, once none reports its replica as late: a busy one may have the longest log.
+pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result<Vec<(ReplicaId, NodeStatus)>> {
+    let until = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let statuses = operator.statuses().await;
+        let is_late = |status: &NodeStatus| {
+            status.groups.iter().any(|replica| replica.group == group.id.0 && replica.role == ReplicaRole::Late)
+        };
+        let Some(late) = statuses.iter().find(|(_, status)| is_late(status)).map(|(id, _)| *id) else {
+            return Ok(statuses);
+        };
+        if Instant::now() >= until {
+            let problem = format!(
+                "{} does not say how long its log of group {} is, and it may be the longest: wait, or stop that \
+                 node; nothing was changed",
+                operator.name(late),
+                group.name
+            );
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn survivor(group: &Group, from: &Node, statuses: &[(ReplicaId, NodeStatus)]) -> Result<GroupStatus> {
+    let Some((_, status)) = statuses.iter().find(|(id, _)| *id == from.id) else {
+        return Err(Failure::new(ErrorKind::Unavailable, format!("node {} does not answer", from.name)));
+    };
+    let found = status.groups.iter().find(|found| found.group == group.id.0);
+    let problem = || format!("{} has no replica of group {}", from.name, group.name);
+    found.cloned().ok_or_else(|| Failure::new(ErrorKind::Conflict, problem()))
+}
+
+fn keep<'a>(
+    operator: &Operator<'a>,
+    named: &[String],
+    group: &Group,
+    from: &Node,
+    survivor: &GroupStatus,
+    statuses: &[(ReplicaId, NodeStatus)],
+) -> Result<Vec<&'a Node>> {
+    let mut keep = Vec::new();
+    if !named.is_empty() {
+        for name in named {
+            let node = operator.cluster.node(name)?;
+            // A non-member would be ignored silently, while the operator believes that it follows.
+            if survivor.members.iter().all(|member| member.node != node.id.0) {
+                let problem = format!(
+                    "{name} is no member of group {}: it can be added once the group goes on; nothing was changed",
+                    group.name
+                );
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+            keep.push(node);
+        }
+        return Ok(keep);
+    }
+    let answers = |node: &Node| {
+        let status = statuses.iter().find(|(id, _)| *id == node.id).map(|(_, status)| status);
+        let replica = status.and_then(|status| status.groups.iter().find(|found| found.group == group.id.0));
+        let member = survivor.members.iter().find(|member| member.node == node.id.0);
+        replica.zip(member).is_some_and(|(replica, member)| replica.incarnation == member.incarnation)
+    };
+    keep.extend(operator.cluster.nodes.iter().filter(|node| node.id != from.id && answers(node)));
+    Ok(keep)
+}
+
+fn warning(
+    operator: &Operator<'_>,
+    group: &Group,
+    from: &Node,
+    survivor: &GroupStatus,
+    keep: &[&Node],
+    statuses: &[(ReplicaId, NodeStatus)],
+) -> String {
+    let GroupStatus { last_index, committed_index, .. } = survivor;
+    let own_end = log_end(survivor);
+    let names = |names: Vec<String>| if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+    let voters = survivor.members.iter().filter(|member| member.role == MembershipRole::Voter);
+    let given_up = voters
+        .map(|voter| ReplicaId(voter.node))
+        .filter(|voter| *voter != from.id && keep.iter().all(|kept| kept.id != *voter));
+    let kept = names(keep.iter().map(|node| node.name.clone()).collect());
+    let given_up = names(given_up.map(|voter| operator.name(voter)).collect());
+    let further = statuses.iter().filter_map(|(id, status)| {
+        let replica = status.groups.iter().find(|found| found.group == group.id.0)?;
+        (*id != from.id && log_end(replica) > own_end).then(|| {
+            let (name, end) = (operator.name(*id), replica.last_index);
+            format!("\n  {name} has a log up to {end}, of a later ballot or longer: it loses less, name it instead.")
+        })
+    });
+    let further: String = further.collect();
+    let (group, from) = (&group.name, &from.name);
+    format!(
+        "Group {group} goes on from the replica on {from}, whose log ends at entry {last_index} (it knows \
+         {committed_index} to be committed).{further}
+What may be lost:
+  - every update of group {group} that was acknowledged and did not reach {from}: of a voter's log that may be \
+    some, of a
+    learner's all that was committed within its lag;
+  - the other half of updates of several groups that other groups have executed: they end there and not here;
+  - mounts that have seen what is lost may hang or show files that are gone: remount them.
+Members that follow: {kept}. Voters that are given up: {given_up}. Those must never run again with their old disks;
+what they have on them and {from} has not is lost to the group."
+    )
+}
+
+/// Orders logs: the greater one has every entry committed in the other. A longer log of an earlier ballot may end in
+/// abandoned entries.
+pub fn log_end(replica: &GroupStatus) -> (u64, Option<u32>, u64) {
+    (replica.last_ballot_round, replica.last_ballot_owner, replica.last_index)
+}
+
+async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> Result {
+    let until = Instant::now() + RETRY_TIMEOUT;
+    while Instant::now() < until {
+        if operator.replica(group.id, from.id).await.is_some_and(|status| status.role == ReplicaRole::Primary) {
+            return Ok(());
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    let problem = format!("group {} was told to go on from {}, but has no primary yet", group.name, from.name);
+    Err(Failure::new(ErrorKind::Unavailable, problem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_of_a_later_ballot_is_ahead_of_a_longer_one() {
+        let end = |last_ballot_round, last_index| {
+            log_end(&GroupStatus { last_ballot_round, last_index, ..GroupStatus::default() })
+        };
+        assert!(end(3, 90) > end(2, 100));
+        assert!(end(3, 91) > end(3, 90));
+    }
+}

@@ -1,0 +1,26 @@
+//! What an operator does to a cluster: creates, inspects, changes and checks it.
+//!
+//! A procedure takes a plan and a [`Progress`](cluster::progress::Progress), usually inside an [`operator::Operator`],
+//! and returns a report. Nothing here parses arguments, prints or chooses an exit code.
+
+pub mod data;
+pub mod debug;
+pub mod explain;
+pub mod follow;
+pub mod fsck;
+pub mod group;
+pub mod identity;
+pub mod info;
+pub mod init;
+pub mod metrics;
+pub mod names;
+pub mod nodes;
+pub mod operator;
+pub mod place;
+pub mod profile;
+pub mod region;
+pub mod status;
+pub mod top;
+pub mod upgrade;
+pub mod usage;
+pub mod warmup;

@@ -1,0 +1,135 @@
+//! Moves all replicas off a node.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use cluster::config::{Group, Node, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use multicast::ids::ReplicaId;
+use multicast::{Member, MemberRole};
+use serde::Serialize;
+
+use crate::follow;
+use crate::operator::Operator;
+
+/// The change that a drain has made in one group.
+#[derive(Serialize)]
+pub struct Moved {
+    /// The group's name.
+    pub group: String,
+    /// The change, in words.
+    pub done: String,
+}
+
+/// Moves all replicas off a node, to the first suitable node of `to` if any are named. With `shrink`, a group for which
+/// there is no replacement continues with one voter fewer.
+pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: bool) -> Result<Vec<Moved>> {
+    let mut targets = Vec::new();
+    for name in to {
+        targets.push(operator.cluster.node(name)?);
+    }
+    let mut moved = Vec::new();
+    for group in &operator.cluster.groups {
+        let done = drain_group(operator, group, node, &targets, shrink).await;
+        match done {
+            Ok(Some(mut what)) => {
+                if let Some(successor) = follow::hand_over(operator, group, node).await {
+                    let _ = write!(what, "; {} follows", successor.name);
+                }
+                operator.progress.step(&what);
+                moved.push(Moved { group: group.name.clone(), done: what });
+            }
+            Ok(None) => {}
+            Err(failure) if moved.is_empty() => return Err(failure),
+            Err(failure) => {
+                let problem = format!("{}; the groups before that are done", failure.message());
+                return Err(Failure::new(ErrorKind::Incomplete, problem));
+            }
+        }
+    }
+    Ok(moved)
+}
+
+async fn drain_group(
+    operator: &Operator<'_>,
+    group: &Group,
+    node: &Node,
+    targets: &[&Node],
+    shrink: bool,
+) -> Result<Option<String>> {
+    let members = operator.members(group).await?;
+    let Some(member) = members.member(node.id) else {
+        // An earlier command may have left a replica behind.
+        return match operator.replica(group.id, node.id).await {
+            Some(_) => operator.unhost(group, node.id, members).await.map(|_| Some(format!("{}: deleted", group.name))),
+            None => Ok(None),
+        };
+    };
+    if member.role == MemberRole::Learner {
+        operator.remove(group, node.id).await?;
+        return Ok(Some(format!("{}: {} follows no more", group.name, node.name)));
+    }
+    // An interrupted drain leaves one extra voter, current or joining, and so an even number. Two voters may also be
+    // intended.
+    let to_be = members.members.iter().filter(|member| member.role != MemberRole::Learner).count();
+    let one_too_many = to_be.is_multiple_of(2);
+    // With an odd number, a joining member is replacing its own lost disk and cannot replace another voter.
+    let is_taken = |member: &&Member| member.is_voter() || (!one_too_many && member.role == MemberRole::Joining);
+    let taken = members.members.iter().filter(is_taken).map(|member| member.replica);
+    let taken: BTreeSet<ReplicaId> = taken.chain([node.id]).collect();
+    let votes =
+        |target: &&&Node| target.id != node.id && members.member(target.id).is_some_and(|member| member.is_voter());
+    let voters = members.voters().count();
+    let is_spare = one_too_many && voters == to_be;
+    let successor = targets.iter().find(votes).filter(|_| is_spare);
+    if targets.is_empty() && is_spare && (voters >= 4 || group.voters.len() == 1) {
+        operator.remove(group, node.id).await?;
+        let rest = match voters {
+            2 => "the other one is left, as the group began with one",
+            _ => "the others are as safe without it",
+        };
+        return Ok(Some(format!("{}: {} votes no more; {rest}", group.name, node.name)));
+    }
+    if let Some(successor) = successor {
+        operator.remove(group, node.id).await?;
+        return Ok(Some(format!("{}: {} votes in place of {}", group.name, successor.name, node.name)));
+    }
+    let is_joining = |id| members.member(id).is_some_and(|member| member.role == MemberRole::Joining);
+    let Some(target) = target(operator, node, targets, &taken, is_joining).await else {
+        if shrink {
+            operator.remove(group, node.id).await?;
+            return Ok(Some(format!("{}: goes on with one voter less", group.name)));
+        }
+        let problem = format!(
+            "group {}: no node can take the place of {}: name one with --to, or let the group go on with fewer \
+             voters with --shrink",
+            group.name, node.name
+        );
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    };
+    operator.replace(group, node.id, target).await?;
+    Ok(Some(format!("{}: {} votes in place of {}", group.name, target.name, node.name)))
+}
+
+/// Picks a replacement that is up and not in `taken`: the first such node in `named`, if any are named. Otherwise
+/// prefers a joining member left by an interrupted drain, then the same region, then no mirror, then the fewest
+/// replicas.
+async fn target<'a>(
+    operator: &Operator<'a>,
+    node: &Node,
+    named: &[&'a Node],
+    taken: &BTreeSet<ReplicaId>,
+    is_joining: impl Fn(ReplicaId) -> bool,
+) -> Option<&'a Node> {
+    let up = operator.statuses().await;
+    let replicas = |id: ReplicaId| up.iter().find(|(found, _)| *found == id).map(|(_, status)| status.groups.len());
+    let is_free = |candidate: &&&Node| !taken.contains(&candidate.id) && replicas(candidate.id).is_some();
+    if !named.is_empty() {
+        return named.iter().find(is_free).copied();
+    }
+    let all: Vec<&Node> = operator.cluster.nodes.iter().collect();
+    let is_mirror = |free: &Node| operator.cluster.region(&free.region).is_ok_and(Region::is_read_only);
+    let order =
+        |free: &&&Node| (!is_joining(free.id), free.region != node.region, is_mirror(free), replicas(free.id), free.id);
+    all.iter().filter(is_free).min_by_key(order).copied()
+}

@@ -1,0 +1,319 @@
+//! Adds nodes to a cluster, drains them and removes them.
+
+mod drain;
+
+use std::fmt::Write as _;
+use std::fs::{self, File, OpenOptions};
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use cluster::config::topology::{Topology, portable};
+use cluster::config::{Cluster, Node, Region, denied, template};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::process;
+use cluster::progress::Progress;
+use datastore::BucketConfig;
+use fs_client::connect::{self, ClientOptions, topology};
+use multicast::MemberRole;
+use net::{ClusterCa, Role};
+
+use crate::follow;
+use crate::operator::Operator;
+
+pub use drain::{Moved, drain};
+
+/// Limit for publishing a new node; `place apply` can do it later.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The entry of a node to add.
+pub struct NewNode<'a> {
+    /// A name that no node or cache node has had.
+    pub name: &'a str,
+    /// The region's name.
+    pub region: &'a str,
+    /// The address at which other machines reach the node.
+    pub address: &'a str,
+    /// The address to bind, if it differs.
+    pub listen: Option<&'a str>,
+    /// The data directory, if it is not `nodes/NAME`.
+    pub data: Option<&'a Path>,
+}
+
+/// The result of [`add`].
+#[derive(Debug)]
+pub struct Added {
+    /// The node's number.
+    pub number: u32,
+    /// The certificate's file.
+    pub certificate: PathBuf,
+    /// The key's file.
+    pub key: PathBuf,
+}
+
+/// Publishes the file's additions to the cluster. Only warns on failure, as `place apply` can do it later.
+pub fn publish_topology(file: &Cluster, progress: &Progress) -> Result {
+    let file = Cluster::load(&file.file)?;
+    let client_options = ClientOptions { emulated: false, ..ClientOptions::tool(&file, None, PUBLISH_TIMEOUT)? };
+    let telling = connect::with_client(&file, &client_options, async |client| {
+        if topology::is_supported(client).await? {
+            topology::change(client, &file, |_, _| Ok(())).await?;
+        }
+        Ok(())
+    });
+    if let Err(failure) = process::runtime()?.block_on(telling) {
+        let problem = failure.message();
+        progress.notice(format!(
+            "the cluster does not know of it yet ({problem}): when it runs, `globalfs place apply` tells it"
+        ));
+    }
+    Ok(())
+}
+
+/// Writes the certificate, then the entry, which is useless without it. `known` includes the cluster's topology.
+pub fn add(file: &Cluster, known: &Cluster, new: &NewNode<'_>) -> Result<Added> {
+    // Read the file again under the lock: a concurrent command may have added a node.
+    let _lock = lock(&file.file)?;
+    let cluster = &check(file, &read(&file.file)?)?;
+    let all = || [cluster, known].into_iter().flat_map(|cluster| cluster.nodes.iter().chain(&cluster.removed));
+    // A cache node's certificate, even a removed one's, could vote under its name.
+    let is_cache = known.caches.iter().any(|cache| cache.name == new.name) || denied::is_removed_cache(known, new.name);
+    if all().any(|node| node.name == new.name) || is_cache {
+        let problem = format!("{}: there is a node {:?} already, or was", cluster.file.display(), new.name);
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    let region = known.region(new.region).or_else(|_| cluster.region(new.region))?;
+    let number = all().map(|node| node.id.0).max().map_or(1, |most| most.saturating_add(1));
+    let mut text = read(&cluster.file)?;
+    if cluster.region(new.region).is_err() {
+        // The file must name the region of each of its nodes.
+        text += &region_entry(cluster, region);
+    }
+    text += &entry(new, number);
+    check(cluster, &text)?;
+    let (ca_certificate, ca_key) = (cluster.tls.join("ca.crt"), cluster.tls.join("ca.key"));
+    let ca = ClusterCa::load(&ca_certificate, &ca_key);
+    let ca = ca.or_kind_with(ErrorKind::Config, || "the cluster's authority, which signs the certificate")?;
+    let identity = ca.issue(Role::Node, new.name).or_kind(ErrorKind::InvalidInput)?;
+    let (certificate, key) = cluster.identity_files(Role::Node, new.name);
+    // Keep the certificate of an earlier attempt: it may have been copied already.
+    if !certificate.exists() || !key.exists() {
+        identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
+    }
+    replace(&cluster.file, &text)?;
+    Ok(Added { number, certificate, key })
+}
+
+/// A file numbers its regions by position, so it names the bucket only if that gives the right number. It never names
+/// `access`, which would override `region set` on every machine that has a copy.
+fn region_entry(file: &Cluster, region: &Region) -> String {
+    let bucket = match usize::from(region.number) == file.regions.len() {
+        true => portable(file.file.parent().unwrap_or(Path::new("/")), &region.bucket),
+        false => BucketConfig::new(BucketConfig::UNCHOSEN),
+    };
+    format!(
+        "\n# The cluster knows the rest: see `globalfs region list`.\n[[region]]\nname = {:?}\nbucket = {}\n",
+        region.name,
+        template::inline_table(&bucket)
+    )
+}
+
+fn entry(new: &NewNode<'_>, number: u32) -> String {
+    let data = new.data.map_or_else(|| Path::new("nodes").join(new.name), Path::to_owned);
+    let mut text = format!("\n[[node]]\nnumber = {number}\nname = {:?}\nregion = {:?}\n", new.name, new.region);
+    let _ = writeln!(text, "address = {:?}", new.address);
+    if let Some(listen) = new.listen {
+        let _ = writeln!(text, "listen = {listen:?}");
+    }
+    let _ = writeln!(text, "data = {:?}", data.display().to_string());
+    text
+}
+
+/// Marks a node that hosts nothing as removed, in the topology and in the file. A node that `is_lost` need not answer.
+pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_lost: bool) -> Result {
+    // A following region's learners came without an operator's command, so they need none to go.
+    let follows = operator.cluster.region(&node.region).is_ok_and(Region::follows);
+    let mut followed = Vec::new();
+    for group in &operator.cluster.groups {
+        match operator.members(group).await?.member(node.id) {
+            Some(member) if follows && member.role == MemberRole::Learner => followed.push(group),
+            Some(_) => {
+                let problem = format!("{} is a member of group {}: drain it first", node.name, group.name);
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+            None => {}
+        }
+    }
+    match operator.node_status(node.id).await {
+        Some(status) => {
+            let others = status.groups.iter().filter(|hosted| followed.iter().all(|group| group.id.0 != hosted.group));
+            let names: Vec<&str> = others.map(|hosted| hosted.name.as_str()).collect();
+            if !names.is_empty() {
+                let problem = format!("{} hosts replicas of {}: drain it first", node.name, names.join(", "));
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+        }
+        None if is_lost => {}
+        None => {
+            let problem = format!(
+                "{} does not answer, so whether it hosts anything is not known: start it, or give --lost if it \
+                 never comes back",
+                node.name
+            );
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
+    }
+    for group in followed {
+        operator.remove(group, node.id).await?;
+        follow::hand_over(operator, group, node).await;
+    }
+    if topology::is_supported(operator.client).await? {
+        let mark = |next: &mut Topology, _| {
+            for known in next.nodes.iter_mut().filter(|known| known.name == node.name) {
+                known.removed = true;
+            }
+            Ok(())
+        };
+        topology::change(operator.client, file, mark).await?;
+    }
+    let _lock = lock(&file.file)?;
+    let text = read(&file.file)?;
+    // A node that was added from another machine is not in this file.
+    if check(file, &text)?.node(&node.name).is_ok() {
+        let text = marked(&text, &node.name);
+        let text = text.filter(|text| check(file, text).is_ok_and(|after| after.node(&node.name).is_err()));
+        let Some(text) = text else {
+            let problem = format!("{}: add `removed = true` to node {:?} by hand", file.file.display(), node.name);
+            return Err(Failure::new(ErrorKind::Config, problem));
+        };
+        replace(&file.file, &text)?;
+    }
+    Ok(())
+}
+
+/// The configuration's text with the node's entry marked as removed. `None` if the node has no `[[node]]` table.
+fn marked(text: &str, name: &str) -> Option<String> {
+    let mut document: toml_edit::DocumentMut = text.trim_start_matches('\u{feff}').parse().ok()?;
+    let nodes = document.get_mut("node")?.as_array_of_tables_mut()?;
+    let node = nodes.iter_mut().find(|node| node.get("name").and_then(toml_edit::Item::as_str) == Some(name))?;
+    node["removed"] = toml_edit::value(true);
+    Some(document.to_string())
+}
+
+/// Serialises changes of the configuration. Locks the folder, because the file gets replaced.
+fn lock(file: &Path) -> Result<File> {
+    let lock = || {
+        let file = fs::canonicalize(file)?;
+        let folder = File::open(file.parent().unwrap_or(Path::new("/")))?;
+        rustix::fs::flock(&folder, rustix::fs::FlockOperation::LockExclusive)?;
+        Ok::<_, std::io::Error>(folder)
+    };
+    lock().or_kind_with(ErrorKind::Other, || file.display().to_string())
+}
+
+fn read(file: &Path) -> Result<String> {
+    fs::read_to_string(file).or_kind_with(ErrorKind::Config, || file.display().to_string())
+}
+
+/// Checks that a new text parses before it is written.
+fn check(cluster: &Cluster, text: &str) -> Result<Cluster> {
+    Cluster::parse(&cluster.file, text).map_err(|error| Failure::new(ErrorKind::InvalidInput, error))
+}
+
+/// Replaces the file atomically and durably. Preserves its permissions and any symbolic link to it.
+fn replace(file: &Path, text: &str) -> Result {
+    let write = || {
+        let file = fs::canonicalize(file)?;
+        let unfinished = file.with_extension("toml.new");
+        let mut new = OpenOptions::new().write(true).create(true).truncate(true).open(&unfinished)?;
+        new.write_all(text.as_bytes())?;
+        new.set_permissions(fs::metadata(&file)?.permissions())?;
+        new.sync_all()?;
+        fs::rename(&unfinished, &file)?;
+        file.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+    };
+    write().or_kind_with(ErrorKind::Other, || file.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::init;
+    use std::collections::BTreeSet;
+
+    fn cluster() -> (tempfile::TempDir, Cluster) {
+        let folder = tempfile::tempdir().unwrap();
+        let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 2).unwrap();
+        let cluster = init::create(folder.path(), &plan, true).unwrap();
+        (folder, cluster)
+    }
+
+    fn in_eu(name: &str) -> NewNode<'_> {
+        NewNode { name, region: "eu", address: "127.0.0.1:19999", listen: None, data: None }
+    }
+
+    #[test]
+    fn added_node_has_a_number_of_its_own_a_certificate_and_an_entry() {
+        let (_folder, cluster) = cluster();
+        add(&cluster, &cluster, &in_eu("eu-3")).unwrap();
+        let after = Cluster::load(&cluster.file).unwrap();
+        let node = after.node("eu-3").unwrap();
+        assert_eq!((node.id.0, node.region.as_str()), (5, "eu"));
+        after.identity(Role::Node, "eu-3").unwrap();
+        assert_eq!(add(&after, &after, &in_eu("eu-3")).unwrap_err().kind, ErrorKind::Conflict);
+        assert_eq!(add(&after, &after, &in_eu("EU")).unwrap_err().kind, ErrorKind::InvalidInput);
+        assert_eq!(
+            add(&after, &after, &NewNode { region: "mars", ..in_eu("eu-4") }).unwrap_err().kind,
+            ErrorKind::Config
+        );
+        // Another address than that of a node that there is.
+        assert_eq!(add(&after, &after, &in_eu("eu-4")).unwrap_err().kind, ErrorKind::InvalidInput);
+        assert_eq!(Cluster::load(&cluster.file).unwrap().nodes.len(), 5);
+    }
+
+    #[test]
+    fn nodes_that_are_added_at_once_have_numbers_of_their_own() {
+        let (_folder, cluster) = cluster();
+        std::thread::scope(|scope| {
+            for number in 3..9 {
+                let cluster = &cluster;
+                let (node, address) = (format!("eu-{number}"), format!("127.0.0.1:2000{number}"));
+                scope.spawn(move || add(cluster, cluster, &NewNode { address: &address, ..in_eu(&node) }).unwrap());
+            }
+        });
+        let after = Cluster::load(&cluster.file).unwrap();
+        let numbers: BTreeSet<u32> = after.nodes.iter().map(|node| node.id.0).collect();
+        assert_eq!((after.nodes.len(), numbers), (10, (1..=10).collect()));
+    }
+
+    #[test]
+    fn configuration_that_is_replaced_keeps_its_permissions_and_its_place() {
+        use std::os::unix::fs::{PermissionsExt, symlink};
+
+        let folder = tempfile::tempdir().unwrap();
+        let (file, link) = (folder.path().join("real.toml"), folder.path().join("cluster.toml"));
+        fs::write(&file, b"before").unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+        symlink("real.toml", &link).unwrap();
+        replace(&link, "after").unwrap();
+        assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
+        assert_eq!(fs::read_to_string(&file).unwrap(), "after");
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
+    }
+
+    #[test]
+    fn removed_node_is_none_any_more_but_its_name_and_number_stay_taken() {
+        let (_folder, cluster) = cluster();
+        let text = marked(&read(&cluster.file).unwrap(), "eu-2").unwrap();
+        replace(&cluster.file, &text).unwrap();
+        let after = Cluster::load(&cluster.file).unwrap();
+        assert!(after.node("eu-2").is_err() && after.node("eu-1").is_ok());
+        assert_eq!(add(&after, &after, &in_eu("eu-2")).unwrap_err().kind, ErrorKind::Conflict);
+        add(&after, &after, &in_eu("eu-3")).unwrap();
+        assert_eq!(Cluster::load(&cluster.file).unwrap().node("eu-3").unwrap().id.0, 5);
+        assert_eq!(marked("[[region]]\nname = \"eu-2\"\n", "eu-2"), None);
+        let by_hand = "[[node]] # old\nname='eu-2'\nremoved = false\n";
+        assert_eq!(marked(by_hand, "eu-2").unwrap(), by_hand.replace("false", "true"));
+    }
+}

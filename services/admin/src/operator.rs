@@ -1,0 +1,401 @@
+//! The steps of membership changes. After an interruption, each step is either found done or safely repeated.
+
+use std::time::Duration;
+
+use cluster::config::{Cluster, Group, Node};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use cluster::units::ByteSize;
+use fs_client::Client;
+use fs_client::connect::client_failure;
+use metadata::operate::{Operated, Operation, Refusal};
+use metadata::protocol::Reply;
+use multicast::ids::{GroupId, Incarnation, ReplicaId};
+use multicast::{ChangeRefused, MemberChange, MemberRole, Membership};
+use partition_replica::status::{GroupStatus, MembershipRole, NodeStatus, ReplicaRole};
+use tokio::time::Instant;
+
+const PAUSE: Duration = Duration::from_millis(200);
+/// A node that does not report its status within this time counts as down.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait out transient obstacles: an election, another membership change.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Every running node learns of a new group within this time.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// A command gives up when no node has answered for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(8);
+/// A learner at most this many entries behind has caught up: some are always in flight.
+const CAUGHT_UP_LAG_MAX: u64 = 100;
+/// A voter more entries behind than this may depend on the node that has them.
+pub const LAG_MAX: u64 = 1000;
+
+/// Carries out an operator's command against the cluster.
+pub struct Operator<'a> {
+    /// The cluster, with its current topology.
+    pub cluster: &'a Cluster,
+    /// A client of that cluster.
+    pub client: &'a Client,
+    /// How long to wait for a new member to catch up, which may need a copy of the state.
+    pub timeout: Duration,
+    /// Receives steps, warnings and counts.
+    pub progress: &'a Progress,
+}
+
+/// A group's primary and its status.
+pub(crate) struct Primary {
+    pub node: ReplicaId,
+    pub status: GroupStatus,
+}
+
+/// The role of a member to add or remove.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum TargetRole {
+    /// A member that does not vote.
+    Learner,
+    /// A member that votes.
+    Voter,
+}
+
+impl Operator<'_> {
+    /// The name of a node.
+    pub fn name(&self, node: ReplicaId) -> String {
+        let found = self.cluster.nodes.iter().chain(&self.cluster.removed).find(|known| known.id == node);
+        found.map_or_else(|| node.to_string(), |node| node.name.clone())
+    }
+
+    /// A node's status, or `None` if it does not answer.
+    pub async fn node_status(&self, node: ReplicaId) -> Option<NodeStatus> {
+        let asked = tokio::time::timeout(STATUS_TIMEOUT, self.client.node_status(node)).await;
+        serde_json::from_slice(&asked.ok()?.ok()?).ok()
+    }
+
+    /// The statuses of all nodes that answer.
+    pub async fn statuses(&self) -> Vec<(ReplicaId, NodeStatus)> {
+        let asked: Vec<_> = self
+            .cluster
+            .nodes
+            .iter()
+            .map(|node| {
+                let (client, id) = (self.client.clone(), node.id);
+                (id, tokio::spawn(async move { tokio::time::timeout(STATUS_TIMEOUT, client.node_status(id)).await }))
+            })
+            .collect();
+        let mut found = Vec::new();
+        for (id, asked) in asked {
+            if let Ok(Ok(Ok(document))) = asked.await
+                && let Ok(status) = serde_json::from_slice(&document)
+            {
+                found.push((id, status));
+            }
+        }
+        found
+    }
+
+    /// A replica's status, as its own node reports it.
+    pub async fn replica(&self, group: GroupId, node: ReplicaId) -> Option<GroupStatus> {
+        self.node_status(node).await?.groups.into_iter().find(|found| found.group == group.0)
+    }
+
+    /// The group's primary, waited for if there is none just now.
+    pub(crate) async fn primary(&self, group: &Group) -> Result<Primary> {
+        let until = Instant::now() + RETRY_TIMEOUT;
+        let mut heard = Instant::now();
+        loop {
+            let statuses = self.statuses().await;
+            if !statuses.is_empty() {
+                heard = Instant::now();
+            }
+            if let Some(primary) = primary_of(group.id, statuses) {
+                return Ok(primary);
+            }
+            if heard.elapsed() >= SILENCE_MAX {
+                // This says nothing about the group itself.
+                let problem = "no node answers: they cannot be reached from here, or none runs; see `globalfs status`";
+                return Err(Failure::new(ErrorKind::Unavailable, problem));
+            }
+            if Instant::now() >= until {
+                let problem = format!(
+                    "group {} has no primary: start its nodes; if a quorum of its disks is lost for good, see \
+                     `globalfs group recover --help`",
+                    group.name
+                );
+                return Err(Failure::new(ErrorKind::Unavailable, problem));
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// The group's committed membership, according to its primary.
+    pub async fn members(&self, group: &Group) -> Result<Membership> {
+        let until = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let primary = self.primary(group).await?;
+            let directory = self.client.node_directory(primary.node).await;
+            let found = directory.map(|known| known.groups.into_iter().find(|known| known.group == group.id));
+            match found {
+                Ok(Some(found)) => return Ok(found.members),
+                Err(error) if Instant::now() >= until => return Err(client_failure(error)),
+                Ok(None) if Instant::now() >= until => {
+                    let problem =
+                        format!("the primary of group {} reports no members: see `globalfs status`", group.name);
+                    return Err(Failure::new(ErrorKind::Unavailable, problem));
+                }
+                _ => tokio::time::sleep(PAUSE).await,
+            }
+        }
+    }
+
+    /// Submits a change, retrying on transient refusals, and waits until the committed membership satisfies `is_done`.
+    async fn change(
+        &self,
+        group: &Group,
+        change: MemberChange,
+        is_done: impl Fn(&Membership) -> bool,
+    ) -> Result<Membership> {
+        let until = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let primary = self.primary(group).await?;
+            let answer = self.client.operate(primary.node, Operation::Change { group: group.id, change }).await;
+            let problem = match answer {
+                Ok(Reply::Operated(Operated::Logged(_))) => {
+                    if let Some(members) = self.await_members(group, &is_done).await? {
+                        return Ok(members);
+                    }
+                    "another primary has undone it".to_owned()
+                }
+                Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
+                    refused.to_string()
+                }
+                // The change may be in effect already, usually from an earlier attempt whose reply was lost.
+                Ok(Reply::Operated(Operated::Refused(refusal))) => {
+                    let members = self.members(group).await?;
+                    return if is_done(&members) { Ok(members) } else { Err(self.refused(group, change, &refusal)) };
+                }
+                Ok(_) => "its primary has changed".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            if Instant::now() >= until {
+                let problem = format!("the members of group {} were not changed: {problem}", group.name);
+                return Err(Failure::new(ErrorKind::Unavailable, problem));
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns `None` if the logged change is not committed in time.
+    async fn await_members(&self, group: &Group, is_done: impl Fn(&Membership) -> bool) -> Result<Option<Membership>> {
+        let until = Instant::now() + RETRY_TIMEOUT / 3;
+        while Instant::now() < until {
+            let members = self.members(group).await?;
+            if is_done(&members) {
+                return Ok(Some(members));
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+        Ok(None)
+    }
+
+    fn refused(&self, group: &Group, change: MemberChange, refusal: &Refusal) -> Failure {
+        let (name, group) = (self.name(change.replica()), &group.name);
+        let kind = match refusal {
+            Refusal::NotPermitted => ErrorKind::NotPermitted,
+            Refusal::UnknownGroup => ErrorKind::Config,
+            Refusal::Change(ChangeRefused::NoQuorumLeft | ChangeRefused::Silent(_) | ChangeRefused::Lagging { .. })
+            | Refusal::Quarantined
+            | Refusal::Failed(_) => ErrorKind::Unavailable,
+            Refusal::Change(_) | Refusal::StillMember | Refusal::Force(_) => ErrorKind::Conflict,
+        };
+        let problem = match refusal {
+            Refusal::Change(ChangeRefused::NoQuorumLeft) => {
+                "too few of the voters that would be left answer: the group would stand still".to_owned()
+            }
+            Refusal::Change(ChangeRefused::LastVoter) => format!("{name} is its last voter"),
+            Refusal::Change(ChangeRefused::AlreadyThere(_)) => format!("{name} is that already"),
+            Refusal::Change(ChangeRefused::NotAMember(_)) => format!("{name} is no member of it"),
+            refusal => refusal.to_string(),
+        };
+        Failure::new(kind, format!("group {group}: {problem}; nothing was changed"))
+    }
+
+    /// Starts a replica of the group on the node unless there is one. Returns its incarnation.
+    async fn host(&self, group: &Group, node: &Node) -> Result<Incarnation> {
+        let until = Instant::now() + PROPAGATION_TIMEOUT;
+        loop {
+            let answer = self.client.operate(node.id, Operation::Host { group: group.id }).await;
+            match answer.map_err(|error| self.unreachable(node, &error))? {
+                Reply::Operated(Operated::Hosted(incarnation)) => return Ok(incarnation),
+                // The group may have been founded just now.
+                Reply::Operated(Operated::Refused(Refusal::UnknownGroup)) if Instant::now() < until => {}
+                other => return Err(self.not_done(node, other)),
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Stops the node's replica and deletes its data. `members` is the committed membership without the node, which
+    /// usually has not received it. Returns false if the node is unreachable.
+    pub async fn unhost(&self, group: &Group, node: ReplicaId, members: Membership) -> Result<bool> {
+        match self.client.operate(node, Operation::Unhost { group: group.id, members }).await {
+            Ok(Reply::Operated(Operated::Unhosted)) => Ok(true),
+            Ok(Reply::Operated(Operated::Refused(refusal))) => {
+                Err(Failure::new(ErrorKind::Conflict, format!("{}: group {}: {refusal}", self.name(node), group.name)))
+            }
+            Ok(_) | Err(_) => Ok(false),
+        }
+    }
+
+    fn unreachable(&self, node: &Node, error: &fs_client::Error) -> Failure {
+        Failure::new(ErrorKind::Unavailable, format!("node {} does not answer: {error}", node.name))
+    }
+
+    fn not_done(&self, node: &Node, reply: Reply) -> Failure {
+        match reply {
+            Reply::Operated(Operated::Refused(Refusal::NotPermitted)) => {
+                Failure::new(ErrorKind::NotPermitted, format!("{}: {}", node.name, Refusal::NotPermitted))
+            }
+            Reply::Operated(Operated::Refused(refusal)) => {
+                Failure::new(ErrorKind::Other, format!("{}: {refusal}", node.name))
+            }
+            other => Failure::new(ErrorKind::Other, format!("{}: an answer of the wrong kind: {other:?}", node.name)),
+        }
+    }
+
+    /// Adds the node in the given role, without waiting for it to catch up.
+    pub async fn add(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
+        let members = self.members(group).await?;
+        let incarnation = self.host(group, node).await?;
+        let replica = node.id;
+        let known = members.member(replica);
+        let change = match (known.map(|member| (member.role, member.incarnation == incarnation)), wanted) {
+            (Some((MemberRole::Voter, true)), _) | (Some((MemberRole::Learner, true)), TargetRole::Learner) => {
+                let role = if known.is_some_and(|member| member.is_voter()) { "voter" } else { "learner" };
+                let problem = format!("{} is a {role} of group {} already", node.name, group.name);
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+            (Some((MemberRole::Joining, true)), TargetRole::Voter) => return Ok(()),
+            (Some((_, false)), _) => MemberChange::Replace { replica, incarnation },
+            (_, TargetRole::Learner) => MemberChange::AddLearner { replica, incarnation },
+            (_, TargetRole::Voter) => MemberChange::AddVoter { replica, incarnation },
+        };
+        let is_in = |members: &Membership| {
+            members.member(replica).is_some_and(|member| {
+                member.incarnation == incarnation
+                    && (wanted == TargetRole::Learner || member.role != MemberRole::Learner)
+            })
+        };
+        let changed = self.change(group, change, is_in).await;
+        if changed.is_err() && known.is_none() {
+            // Remove the new replica again; the node refuses if the change took effect after all.
+            if let Ok(members) = self.members(group).await {
+                let _ = self.unhost(group, node.id, members).await;
+            }
+        }
+        let members = changed?;
+        let is_learner = members.member(replica).is_some_and(|member| member.role == MemberRole::Learner);
+        if is_learner && wanted == TargetRole::Voter {
+            let is_in =
+                |members: &Membership| members.member(replica).is_some_and(|member| member.role != MemberRole::Learner);
+            self.change(group, MemberChange::AddVoter { replica, incarnation }, is_in).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the new member has caught up and has its role.
+    pub async fn await_member(&self, group: &Group, node: &Node, wanted: TargetRole) -> Result {
+        let until = Instant::now() + self.timeout;
+        let mut goal = None;
+        let mut reported = String::new();
+        loop {
+            let primary = self.primary(group).await?;
+            let goal = *goal.get_or_insert(primary.status.committed_index);
+            let own = self.replica(group.id, node.id).await;
+            let role = primary.status.members.iter().find(|member| member.node == node.id.0).map(|found| &found.role);
+            let applied = own.as_ref().map_or(0, |own| own.applied_index);
+            let is_there = match wanted {
+                TargetRole::Voter => role == Some(&MembershipRole::Voter),
+                TargetRole::Learner => role.is_some(),
+            };
+            if is_there && applied + CAUGHT_UP_LAG_MAX >= goal.max(primary.status.committed_index) && applied >= goal {
+                return Ok(());
+            }
+            if Instant::now() >= until {
+                let problem = format!(
+                    "{} has not caught up with group {} in time: it goes on by itself, `globalfs group list` shows \
+                     how far",
+                    node.name, group.name
+                );
+                return Err(Failure::new(ErrorKind::TimedOut, problem));
+            }
+            let step = catch_up(&node.name, own.as_ref(), primary.status.committed_index);
+            if step != reported {
+                self.progress.step(&step);
+                reported = step;
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// Replaces voter `old` with `new`. Returns whether the old replica could be deleted.
+    ///
+    /// If the group has the maximum number of voters, `new` joins as a learner and is promoted after `old` has left.
+    /// The group is one voter short only for the promotion of a learner that has caught up, and the primary refuses to
+    /// remove `old` unless a quorum of the remaining voters answers.
+    pub async fn replace(&self, group: &Group, old: ReplicaId, new: &Node) -> Result<bool> {
+        let members = self.members(group).await?;
+        let known = members.member(new.id);
+        let is_full = members.is_full() && known.is_none_or(|known| known.role == MemberRole::Learner);
+        let mut is_deleted = None;
+        if is_full && members.member(old).is_some_and(|old| old.role != MemberRole::Learner) {
+            if known.is_none() {
+                self.add(group, new, TargetRole::Learner).await?;
+            }
+            self.await_member(group, new, TargetRole::Learner).await?;
+            is_deleted = Some(self.remove(group, old).await?);
+        }
+        if known.is_none_or(|known| !known.is_voter()) {
+            self.add(group, new, TargetRole::Voter).await?;
+        }
+        self.await_member(group, new, TargetRole::Voter).await?;
+        match is_deleted {
+            Some(is_deleted) => Ok(is_deleted),
+            None => self.remove(group, old).await,
+        }
+    }
+
+    /// Removes the member and deletes its replica. Returns false if the node is unreachable, so that the replica
+    /// remains.
+    pub async fn remove(&self, group: &Group, node: ReplicaId) -> Result<bool> {
+        let mut members = self.members(group).await?;
+        if members.member(node).is_some() {
+            let change = MemberChange::Remove { replica: node };
+            // Do not query the membership again: a newly elected primary may still report an older one.
+            members = self.change(group, change, |members| members.member(node).is_none()).await?;
+        }
+        self.unhost(group, node, members).await
+    }
+}
+
+/// Whether a refusal goes away without the operator's help.
+pub(crate) fn is_transient(refused: ChangeRefused) -> bool {
+    matches!(refused, ChangeRefused::NotPrimary { .. } | ChangeRefused::NotReady | ChangeRefused::UnderWay)
+}
+
+/// Finds a group's primary in the statuses. If there are several, the highest ballot wins.
+pub(crate) fn primary_of(group: GroupId, statuses: Vec<(ReplicaId, NodeStatus)>) -> Option<Primary> {
+    let replicas = statuses.into_iter().flat_map(|(node, status)| {
+        status.groups.into_iter().filter(move |found| found.group == group.0).map(move |found| (node, found))
+    });
+    let primaries = replicas.filter(|(_, status)| status.role == ReplicaRole::Primary);
+    let newest = primaries.max_by_key(|(_, status)| status.ballot_round)?;
+    Some(Primary { node: newest.0, status: newest.1 })
+}
+
+fn catch_up(name: &str, own: Option<&GroupStatus>, committed: u64) -> String {
+    let Some(own) = own else { return format!("{name} does not answer") };
+    match own.copies.iter().find(|copy| !copy.is_sent) {
+        Some(copy) => {
+            format!("{name} gets a copy of the state: {}, about {} %", ByteSize(copy.bytes), copy.percent)
+        }
+        None => format!("{name} lacks {} of {committed} entries", committed.saturating_sub(own.applied_index)),
+    }
+}

@@ -1,0 +1,103 @@
+//! Places directories on groups.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use cluster::config::{Cluster, Group, Placement, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use fs_client::connect::{self, ClientOptions, topology};
+use fs_client::{Client, Errno, Error, MoveProgress};
+
+use crate::operator::Operator;
+use crate::{data, follow};
+
+const DIRECTORY_MODE: u16 = 0o755;
+
+/// Fails if the directory cannot be placed on the group. Needs no connection.
+pub fn check(path: &str, group: &Group, moves: bool) -> Result {
+    if group.is_closing {
+        return Err(Failure::new(ErrorKind::Conflict, format!("group {} is about to be deleted", group.name)));
+    }
+    let is_root = path.split('/').all(|name| matches!(name, "" | "."));
+    if is_root && moves {
+        let problem = "the root stays where it is, and so do the subtrees placed below it; with --no-move \
+                               what is created in it from now on lives on that group";
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
+    Ok(())
+}
+
+/// Places a directory on a group and, if it `moves`, moves the contents there. See [`check`].
+pub async fn set(
+    client: &Client,
+    cluster: &Cluster,
+    path: &str,
+    group: &Group,
+    moves: bool,
+    progress: &Progress,
+) -> Result<MoveProgress> {
+    data::inherit(client, cluster, group).await?;
+    let (counter, has_begun) = (progress.count("entries"), AtomicBool::new(false));
+    let show = |moving: MoveProgress| {
+        counter.set_total(moving.found);
+        counter.set_done(moving.done);
+        has_begun.store(moving.done > 0, Ordering::Relaxed);
+    };
+    let done = match moves {
+        true => client.move_tree(path, group.id, show).await,
+        false => client.set_placement(path, group.id).await.map(|()| MoveProgress::default()),
+    };
+    drop(counter);
+    if done.is_err() && has_begun.into_inner() {
+        progress.warn(format!("{path} has moved in part and stays usable; the same command moves the rest"));
+    }
+    done.map_err(|error| connect::path_failure(path, error))
+}
+
+/// Publishes the file's additions, then creates the placed directories and the learners that are missing. Outputs a
+/// line for each.
+pub async fn apply(client: &Client, file: &Cluster, client_options: &ClientOptions, progress: &Progress) -> Result {
+    let cluster = &match topology::is_supported(client).await? {
+        true => file.clone().with_topology(&topology::change(client, file, |_, _| Ok(())).await?),
+        false => file.clone(),
+    };
+    let operator = Operator { cluster, client, timeout: client_options.deadline, progress };
+    for placement in &cluster.placements {
+        create(&operator, placement).await?;
+    }
+    if !cluster.regions.iter().any(Region::follows) {
+        return Ok(());
+    }
+    // An emulated cut must not hide nodes from the operator.
+    let direct = ClientOptions { emulated: false, ..client_options.clone() };
+    connect::with_client(cluster, &direct, async |client| {
+        let completion = follow::complete(&Operator { client, ..operator }, true).await;
+        for (group, node) in &completion.added {
+            progress.output(format!("{} is a learner of group {}", node.name, group.name));
+        }
+        completion.problem.map_or(Ok(()), |problem| Err(Failure::new(ErrorKind::Incomplete, problem)))
+    })
+    .await
+}
+
+async fn create(operator: &Operator<'_>, placement: &Placement) -> Result {
+    let Operator { cluster, client, progress, .. } = *operator;
+    if client.stat(&placement.path).await.is_ok() {
+        return Ok(());
+    }
+    if let Some(group) = cluster.groups.iter().find(|group| group.id == placement.group) {
+        // A new group may not have a primary yet.
+        operator.primary(group).await?;
+        data::inherit(client, cluster, group).await?;
+    }
+    let created = client.mkdir(&placement.path, DIRECTORY_MODE, Some(placement.group)).await;
+    match created {
+        Ok(_) => {
+            progress.output(format!("{} created on group {}", placement.path, cluster.group_name(placement.group)));
+            Ok(())
+        }
+        // Leave an existing directory alone: its placement may have been changed on purpose.
+        Err(Error::Posix(Errno::EEXIST)) => Ok(()),
+        Err(error) => Err(connect::path_failure(&placement.path, error)),
+    }
+}

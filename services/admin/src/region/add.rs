@@ -1,0 +1,79 @@
+//! Adds a region to a running cluster.
+
+use cluster::config::topology::{BucketHistory, RegionEntry, Topology, portable};
+use cluster::config::{Access, Cluster, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use datastore::BucketConfig;
+use fs_client::Client;
+use fs_client::connect::{self, topology};
+
+use super::{base, check_access};
+
+/// The settings of a region to add.
+pub struct NewRegion<'a> {
+    /// A name that no region has had.
+    pub name: &'a str,
+    /// The region's bucket.
+    pub bucket: BucketConfig,
+    /// The region is to have a replica of every group.
+    pub follow: bool,
+    /// What its mounts may do.
+    pub access: Access,
+    /// Check that the bucket works, and stamp it.
+    pub is_checked: bool,
+}
+
+/// Adds the region to the topology. `cluster` is `file` with the current topology.
+pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewRegion<'_>) -> Result<Region> {
+    let NewRegion { name, bucket, follow, access, is_checked } = new;
+    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
+    let known = cluster.regions.iter().chain(&cluster.removed_regions);
+    let number = known.clone().map(|region| region.number + 1).max().unwrap_or(0);
+    if let Some(taken) = known.clone().find(|region| region.name == name) {
+        let problem = match cluster.is_removed(taken.number) {
+            true => format!("there was a region {name:?} already, and names are not reused: choose another"),
+            false => {
+                format!("there is a region {name:?} already; `globalfs region set {name} --bucket` changes its bucket")
+            }
+        };
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    let region = Region {
+        name: name.to_owned(),
+        number,
+        bucket,
+        follow: Some(follow),
+        access: Some(access),
+        is_closing: false,
+        lost: None,
+        history: BucketHistory::default(),
+    };
+    if is_checked {
+        connect::open_bucket(cluster, &region).await?;
+    }
+    let bucket = portable(base(file), &region.bucket);
+    let entry = RegionEntry {
+        name: name.to_owned(),
+        bucket,
+        follow,
+        access,
+        lost: None,
+        history: BucketHistory::default(),
+        closing: false,
+        removed: false,
+    };
+    let add = |next: &mut Topology, level| {
+        check_access(access, level)?;
+        // The bucket is already marked with this region number.
+        if next.regions.len() != usize::from(number) {
+            return Err(Failure::new(ErrorKind::Conflict, "other regions were added meanwhile: try again"));
+        }
+        next.regions.push(entry.clone());
+        Ok(())
+    };
+    topology::change(client, file, add).await?;
+    if let Some(emulated) = cluster.wan.as_deref().filter(|emulated| emulated.exists()) {
+        net::wan::update_file(emulated, |matrix| matrix.include(&[name.to_owned()])).or_kind(ErrorKind::Incomplete)?;
+    }
+    Ok(region)
+}

@@ -1,0 +1,322 @@
+//! Lets a region that was given up join again. Its old replicas may have updates that nobody else has, so those are
+//! saved before the replicas are deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use cluster::config::topology::{KnownLog, Lost, Topology};
+use cluster::config::{Cluster, Node, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::text::escaped;
+use fs_client::Errno;
+use fs_client::connect::{self, ClientOptions, client_failure, topology};
+use maintenance::spill::Spill;
+use maintenance::survey;
+use metadata::check::{CrossCheck, ScanFact};
+use metadata::outcome::OpError;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::survey::Survey;
+use metadata::types::{Attr, FileKind, InodeId, TimeNs};
+use multicast::Membership;
+use partition_replica::status::ReplicaRole;
+use serde::Serialize;
+
+use super::risk::{self, Standing};
+use super::saving::{Changed, Folder};
+use crate::follow;
+use crate::group::recover::log_end;
+use crate::operator::Operator;
+
+/// A file or directory with an update that only the old replicas have.
+#[derive(Serialize)]
+pub struct Update {
+    /// The [`escaped`] path in the volume.
+    pub path: String,
+    /// `file`, `directory` (its names or attributes have changed) or `other`.
+    pub kind: &'static str,
+    /// The cluster has changed the file too, or has a newer one.
+    pub conflict: bool,
+    /// Where the file was saved.
+    pub saved: Option<String>,
+    /// Why it could not be saved.
+    pub problem: Option<String>,
+}
+
+/// The options of a return.
+pub struct Plan<'a> {
+    /// The region that was given up.
+    pub region: &'a Region,
+    /// The directory that gets the files which only its old replicas have.
+    pub save: Option<&'a Path>,
+    /// Let it return even if some of them are not saved.
+    pub discards: bool,
+    /// Without this nothing in the cluster changes.
+    pub is_confirmed: bool,
+}
+
+/// The result of [`run`].
+pub struct Report {
+    /// The updates that only the region has.
+    pub updates: Vec<Update>,
+    /// A message for each group with log entries that could not be listed.
+    pub unread: Vec<String>,
+    /// The old replicas are deleted, and the region is in use again.
+    pub has_returned: bool,
+    /// Why a confirmed return was refused, or is incomplete.
+    pub failure: Option<Failure>,
+}
+
+/// Lists and saves the updates that only the region has. Then, if confirmed and nothing would be lost, lets it return.
+pub async fn run(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    client_options: &ClientOptions,
+    plan: &Plan<'_>,
+) -> Result<Report> {
+    let (cluster, region) = (operator.cluster, plan.region);
+    let lost = region
+        .lost
+        .as_ref()
+        .ok_or_else(|| Failure::new(ErrorKind::Conflict, format!("region {} was not given up", region.name)))?;
+    let (standings, members) = replicas(operator, region).await?;
+    let changed = changed(operator, client_options, lost, &standings).await?;
+    let store = connect::store_unchecked(cluster, client_options, None)?;
+    let folder = plan.save.map(|path| Folder::open(path, &store)).transpose()?;
+    let directories: BTreeMap<Vec<u8>, Attr> = changed
+        .iter()
+        .filter(|(_, inode)| inode.attr.kind == FileKind::Directory)
+        .map(|(path, inode)| (path.clone(), inode.attr.clone()))
+        .collect();
+    let directory = async |path: &[u8]| match directories.get(path) {
+        Some(old) => Some(old.clone()),
+        None => operator.client.stat_bytes(path).await.ok().filter(|now| now.kind == FileKind::Directory),
+    };
+    let (mut updates, counter) = (Vec::new(), operator.progress.count("files"));
+    counter.set_total(changed.len() as u64);
+    for (path, inode) in changed.into_iter().inspect(|_| counter.advance(1)) {
+        let kind = match inode.attr.kind {
+            FileKind::File => "file",
+            FileKind::Directory => "directory",
+            _ => "other",
+        };
+        let conflict = kind != "directory" && conflicts(operator, lost, &path, &inode.attr).await?;
+        let suffix = if conflict { format!(".conflict-{}", region.name) } else { String::new() };
+        let saved = match folder.as_ref().filter(|_| kind == "file") {
+            Some(folder) => {
+                let saved = folder.save(&[&path, suffix.as_bytes()].concat(), &inode, &directory).await;
+                Some(saved.map_err(|error| format!("{error:#}")))
+            }
+            None if kind == "other" && plan.save.is_some() => {
+                Some(Err("it is a symbolic link or a special file".into()))
+            }
+            None => None,
+        };
+        updates.push(Update {
+            path: escaped(&path),
+            kind,
+            conflict,
+            saved: saved.clone().and_then(|saved| Some(escaped(saved.ok()?.as_os_str().as_bytes()))),
+            problem: saved.and_then(|saved| saved.err()),
+        });
+    }
+    drop(counter);
+    let unsaved = updates.iter().filter(|update| update.kind != "directory" && update.saved.is_none()).count();
+    let unread: Vec<String> = standings.iter().filter_map(|one| unread(one, lost)).collect();
+    // Nobody could know beforehand that a save would fail, so `--discard` is not about that.
+    let failed = updates.iter().filter(|update| update.kind == "file" && update.problem.is_some()).count();
+    let returns = plan.is_confirmed && failed == 0 && ((unsaved == 0 && unread.is_empty()) || plan.discards);
+    let unfinished = if returns { rejoin(operator, file, region, standings.iter().zip(members)).await? } else { None };
+    let failure = if plan.is_confirmed && !returns {
+        let problem = match (unsaved, plan.save) {
+            _ if failed > 0 => format!(
+                "saving {failed} files has failed, so nothing was changed: try again, or give them up with \
+                 --discard and without --save"
+            ),
+            (0, _) => "some updates cannot be listed, so nothing was changed: --discard gives them up".to_owned(),
+            (_, None) => {
+                format!("{unsaved} files are not saved, so nothing was changed: give --save DIR, or --discard")
+            }
+            (_, Some(_)) => format!("{unsaved} files are not saved, so nothing was changed: --discard gives them up"),
+        };
+        Some(Failure::new(ErrorKind::Conflict, problem))
+    } else {
+        unfinished.map(|problem| Failure::new(ErrorKind::Incomplete, problem))
+    };
+    Ok(Report { updates, unread, has_returned: returns, failure })
+}
+
+/// The old replica with the newest state, unless the survivor had all of that.
+fn most_applied<'a>(one: &Standing<'a>, lost: &Lost) -> Option<&'a Node> {
+    let (node, replica) = one.inside.iter().max_by_key(|(_, replica)| replica.applied_index)?;
+    let known = lost.known_logs.get(&one.group.name);
+    known.is_none_or(|known| replica.applied_index > known.committed).then_some(*node)
+}
+
+/// Says so if the old replicas have entries that they have not applied and the survivor lacked. After a crash a replica
+/// knows only from a quorum that they were committed.
+fn unread(Standing { group, inside, .. }: &Standing<'_>, lost: &Lost) -> Option<String> {
+    let (node, longest) = inside.first()?;
+    let applied = inside.iter().map(|(_, replica)| replica.applied_index).max()?;
+    let count = unread_entries(log_end(longest), applied, lost.known_logs.get(&group.name));
+    (count > 0).then(|| {
+        format!(
+            "{} has not applied its last {count} entries of group {}: they may have been acknowledged, and their files \
+             are not listed. Keep a copy of its data directory if they matter",
+            node.name, group.name
+        )
+    })
+}
+
+fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&KnownLog>) -> u64 {
+    match known {
+        Some(known) if end <= known.end => 0,
+        known => end.2.saturating_sub(applied.max(known.map_or(0, |known| known.committed))),
+    }
+}
+
+/// The groups with their present members. Only replicas that are no members any more are left as `inside`.
+async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<Standing<'a>>, Vec<Membership>)> {
+    for node in operator.cluster.nodes.iter().filter(|node| node.region == region.name) {
+        if operator.node_status(node.id).await.is_none() {
+            let problem = format!("{0} does not answer: start it, or run `globalfs node remove {0} --lost`", node.name);
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
+    }
+    let (mut standings, mut all) = (risk::standings(operator, region).await, Vec::new());
+    for Standing { group, inside, .. } in &mut standings {
+        let members = operator.members(group).await?;
+        inside.retain(|(node, _)| members.member(node.id).is_none());
+        if let Some((node, _)) =
+            inside.iter().find(|(_, replica)| matches!(replica.role, ReplicaRole::Primary | ReplicaRole::Late))
+        {
+            let problem = format!(
+                "{} may still take updates of group {}: connect it to the others, and try again",
+                node.name, group.name
+            );
+            return Err(Failure::new(ErrorKind::Unavailable, problem));
+        }
+        all.push(members);
+    }
+    Ok((standings, all))
+}
+
+/// The inodes of the old replicas that have changed since the survivors' last entry, by path.
+async fn changed(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    lost: &Lost,
+    standings: &[Standing<'_>],
+) -> Result<Vec<(Vec<u8>, Changed)>> {
+    let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
+    let (mut names, counter) = (CrossCheck::new(Spill::default()), operator.progress.count("rows"));
+    let mut found: BTreeMap<InodeId, Changed> = BTreeMap::new();
+    // An entry of a journal bears the time at which it was answered, up to a deadline before it was logged.
+    let slack = u64::try_from((2 * operator.cluster.timeouts.deadline).as_nanos()).unwrap_or(u64::MAX);
+    // The old replicas go first, so that their names count.
+    let old = standings.iter().filter_map(|one| Some((one.group, most_applied(one, lost)?, true)));
+    let others = standings
+        .iter()
+        .filter(|one| most_applied(one, lost).is_none())
+        .filter_map(|one| Some((one.group, one.outside.first()?.0, false)));
+    for (group, node, is_old) in old.chain(others) {
+        let since = lost.known_until_ns.get(&group.name).map_or(0, |until| until.saturating_sub(slack));
+        let changed_since = is_old.then_some(TimeNs(i64::try_from(since).unwrap_or(0)));
+        let see = |fact| {
+            match fact {
+                ScanFact::Changed(attr) => _ = found.insert(attr.ino, Changed { attr: *attr, pieces: Vec::new() }),
+                ScanFact::Piece { ino, offset, len, source } => {
+                    _ = found.entry(ino).and_modify(|file| file.pieces.push((offset, len, source)))
+                }
+                fact => names.add(group.id, fact)?,
+            }
+            Ok(())
+        };
+        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: false, changed_since }, &counter, see)
+            .await?;
+    }
+    endpoint.close().await;
+    drop(counter);
+    let mut new = BTreeSet::new();
+    for (ino, inode) in &found {
+        let state = |attr: &Attr| (attr.ctime, attr.data_version);
+        let is_known = present(operator, &inode.attr).await?.is_some_and(|now| state(&now) == state(&inode.attr));
+        new.extend((!is_known).then_some(*ino));
+    }
+    let mut paths = names.all_paths(&new).or_kind(ErrorKind::Other)?;
+    let named = |(ino, inode): (InodeId, Changed)| {
+        let path = paths.remove(&ino).and_then(|all| all.into_iter().min());
+        (path.unwrap_or_else(|| format!("/inode-{ino}").into()), inode)
+    };
+    let mut changed: Vec<_> = found.into_iter().filter(|(ino, _)| new.contains(ino)).map(named).collect();
+    changed.sort_by(|one, other| one.0.cmp(&other.0));
+    Ok(changed)
+}
+
+/// The inode as the cluster has it. Both sides may have given its number to different files.
+async fn present(operator: &Operator<'_>, old: &Attr) -> Result<Option<Attr>> {
+    let ask = async |home| operator.client.query(home, ReadOp::GetAttr { ino: old.ino }).await.map_err(client_failure);
+    let answer = match ask(old.home).await? {
+        Err(OpError::Moved { home, .. }) => ask(home).await?,
+        answer => answer,
+    };
+    Ok(match answer {
+        Ok(ReadAnswer::Attr(now)) if now.btime == old.btime => Some(Attr::clone(&now)),
+        _ => None,
+    })
+}
+
+/// Whether the cluster has a version of the file, or another file at its path, that is newer than the old replica's or
+/// than the failover. Copying the saved file back would destroy that.
+async fn conflicts(operator: &Operator<'_>, lost: &Lost, path: &[u8], old: &Attr) -> Result<bool> {
+    let at_path = match operator.client.stat_bytes(path).await {
+        Ok(now) => Some(now),
+        Err(fs_client::Error::Posix(Errno::ENOENT | Errno::ENOTDIR)) => None,
+        Err(error) => return Err(connect::path_failure(&escaped(path), error)),
+    };
+    let known_until = lost.known_until_ns.get(&operator.cluster.group_name(old.home));
+    let since = known_until.map_or(old.ctime, |until| old.ctime.min(TimeNs(i64::try_from(*until).unwrap_or(i64::MAX))));
+    Ok(at_path.into_iter().chain(present(operator, old).await?).any(|now| now.ctime > since))
+}
+
+/// Deletes the old replicas and takes the region back. Returns why it lacks learners, if it does.
+async fn rejoin<'a>(
+    operator: &Operator<'_>,
+    file: &Cluster,
+    region: &Region,
+    groups: impl Iterator<Item = (&'a Standing<'a>, Membership)>,
+) -> Result<Option<String>> {
+    for (Standing { group, inside, .. }, members) in groups {
+        for (node, _) in inside {
+            if !operator.unhost(group, node.id, members.clone()).await? {
+                return Err(Failure::new(
+                    ErrorKind::Unavailable,
+                    format!("{} does not answer: run the command again", node.name),
+                ));
+            }
+        }
+    }
+    let mark = |next: &mut Topology, _| {
+        for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
+            entry.lost = None;
+        }
+        Ok(())
+    };
+    let cluster = &file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
+    Ok(follow::complete(&Operator { cluster, ..*operator }, false).await.problem)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unapplied_entries_count_only_if_the_survivor_lacked_them() {
+        let known = KnownLog { committed: 89, end: (2, Some(1), 90) };
+        assert_eq!(unread_entries((2, Some(1), 90), 10, Some(&known)), 0, "the same log, replayed only in part");
+        assert_eq!(unread_entries((1, Some(1), 95), 10, Some(&known)), 0, "abandoned entries of an earlier ballot");
+        assert_eq!(unread_entries((2, Some(1), 95), 10, Some(&known)), 6);
+        assert_eq!(unread_entries((2, Some(1), 95), 95, Some(&known)), 0);
+        assert_eq!(unread_entries((2, Some(1), 90), 10, None), 80, "after a failover by an earlier release");
+    }
+}

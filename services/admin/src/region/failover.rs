@@ -1,0 +1,219 @@
+//! Lets the cluster continue without a region.
+//!
+//! The region may only be cut off, so the order matters: the buckets are fenced before any group is forced, and the
+//! topology says that the region is lost before its groups go on elsewhere. Every step can be repeated.
+
+use std::path::Path;
+
+use cluster::config::topology::{KnownLog, Topology};
+use cluster::config::{Cluster, Region};
+use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use datastore::BlobStore;
+use fs_client::connect::{self, ClientOptions, topology};
+use metadata::copies::COPIES_LEVEL;
+use multicast::ids::GroupId;
+use partition_replica::status::ReplicaRole;
+use serde_json::{Value, json};
+
+use super::rescue::rescue;
+use super::risk::{self, Risk, Standing};
+use crate::group::recover;
+use crate::operator::Operator;
+
+/// A failover that was checked and not carried out yet.
+pub struct Plan<'a> {
+    /// The lost region.
+    pub region: &'a Region,
+    /// The region whose bucket gets the blobs that can still be read.
+    pub refuge: &'a Region,
+    /// What is only in the lost region.
+    pub risk: Risk<'a>,
+}
+
+/// The result of a failover.
+pub struct Outcome<'a> {
+    /// The region, marked as lost.
+    pub region: Region,
+    /// What is still only there.
+    pub risk: Risk<'a>,
+    /// The number of blobs that were copied to the refuge.
+    pub rescued: usize,
+    /// The error of each bucket that could not be fenced.
+    pub unfenced: Vec<String>,
+    /// The document that `region failover --yes --json` prints.
+    pub document: Value,
+}
+
+impl<'a> Plan<'a> {
+    /// The groups that must continue from a single replica.
+    pub fn forced(&self) -> impl Iterator<Item = &Standing<'a>> {
+        self.risk.standings.iter().filter(|one| !one.has_quorum && !one.outside.is_empty())
+    }
+
+    /// The names of the [`forced`](Self::forced) groups.
+    pub fn forced_names(&self) -> Vec<&'a str> {
+        self.forced().map(|one| one.group.name.as_str()).collect()
+    }
+
+    /// The document that `region failover --json` prints.
+    pub fn as_json(&self) -> Value {
+        json!({ "schema": 1, "done": false, "forced": self.forced_names(), "risk": self.risk.as_json(self.region) })
+    }
+}
+
+/// Assesses the loss of a region, and fails if a failover is not safe now. `to` names the refuge. Changes nothing.
+pub async fn plan<'a>(
+    operator: &Operator<'a>,
+    client_options: &ClientOptions,
+    region: &'a Region,
+    to: Option<&str>,
+) -> Result<Plan<'a>> {
+    let refuge = refuge(operator.cluster, region, to)?;
+    if risk::standings(operator, region).await.iter().any(hears_lost_primary) {
+        // The region may have failed a moment ago.
+        tokio::time::sleep(std::time::Duration::from_millis(2 * recover::SILENCE_MIN_MS)).await;
+    }
+    let risk = risk::assess(operator, client_options, region).await?;
+    check(&risk.standings, region)?;
+    Ok(Plan { region, refuge, risk })
+}
+
+/// Carries out the plan. Writes the plan to the file `list` before the first change, and the outcome after the last.
+pub async fn run<'a>(
+    operator: &Operator<'a>,
+    file: &Cluster,
+    client_options: &ClientOptions,
+    plan: &Plan<'_>,
+    list: &Path,
+) -> Result<Outcome<'a>> {
+    let (cluster, region) = (operator.cluster, plan.region);
+    let keep = |document: &Value| {
+        std::fs::write(list, format!("{document:#}\n"))
+            .or_kind_with(ErrorKind::Other, || format!("--list {}", list.display()))
+    };
+    keep(&plan.as_json())?;
+    let store = connect::store_unchecked(cluster, client_options, None)?;
+    let epoch = cluster.epoch + u64::from(region.lost.is_none());
+    let unfenced = fence(cluster, &store, epoch).await?;
+    // The topology is in `global`.
+    for one in plan.forced().filter(|one| one.group.id == GroupId::GLOBAL) {
+        force(operator, one).await?;
+    }
+    let mark = |next: &mut Topology, _| {
+        next.epoch = next.epoch.max(epoch);
+        for entry in next.regions.iter_mut().filter(|entry| entry.name == region.name) {
+            let lost = entry.lost.get_or_insert_default();
+            for one in plan.forced() {
+                let (group, survivor) = (&one.group.name, &one.outside[0].1);
+                let known = KnownLog { committed: survivor.committed_index, end: recover::log_end(survivor) };
+                lost.known_until_ns.entry(group.clone()).or_insert(survivor.time_ns);
+                lost.known_logs.entry(group.clone()).or_insert(known);
+            }
+        }
+        Ok(())
+    };
+    let marked = file.clone().with_topology(&topology::change(operator.client, file, mark).await?);
+    let region = marked.region(&region.name)?;
+    for one in plan.forced().filter(|one| one.group.id != GroupId::GLOBAL) {
+        force(operator, one).await?;
+    }
+    // A forced replica has applied the rest of its log.
+    let mut after = risk::assess(operator, client_options, region).await?;
+    let rescued = rescue(&store, &after.blobs, plan.refuge, operator.progress).await.0.len();
+    if rescued > 0 {
+        after = risk::assess(operator, client_options, region).await?;
+    }
+    let report = json!({
+        "schema": 1, "done": true, "forced": plan.forced_names(), "rescued_blobs": rescued, "unfenced": unfenced,
+        "risk": after.as_json(region),
+    });
+    keep(&report)?;
+    Ok(Outcome { region: region.clone(), risk: after, rescued, unfenced, document: report })
+}
+
+fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Result<&'a Region> {
+    let gone = cluster.buckets_gone_with(lost);
+    let is_fit = |region: &&Region| region.number != lost.number && !gone.contains(&region.number);
+    let found = match named {
+        Some(name) => Some(cluster.region(name)?).filter(is_fit),
+        None => cluster
+            .regions
+            .iter()
+            .find(is_fit)
+            .or_else(|| cluster.regions.iter().find(|other| other.number != lost.number)),
+    };
+    found.ok_or_else(|| {
+        Failure::new(
+            ErrorKind::InvalidInput,
+            format!("name another region than {}, with a bucket of its own", lost.name),
+        )
+    })
+}
+
+/// True if a group that would be forced still seems to have its primary.
+fn hears_lost_primary(Standing { outside, has_quorum, .. }: &Standing<'_>) -> bool {
+    !has_quorum
+        && outside.first().is_some_and(|(_, best)| best.primary.is_some() && best.silence_ms < recover::SILENCE_MIN_MS)
+}
+
+fn check(standings: &[Standing<'_>], region: &Region) -> Result {
+    let refuse = |kind, problem: String| Err(Failure::new(kind, format!("{problem}; nothing was changed")));
+    for standing @ Standing { group, outside, has_quorum, goes_on, .. } in standings {
+        let name = &group.name;
+        let Some((node, best)) = outside.first() else {
+            if group.id == GroupId::GLOBAL {
+                return refuse(
+                    ErrorKind::Unavailable,
+                    format!("no replica of group {name} answers outside {}", region.name),
+                );
+            }
+            continue;
+        };
+        if let Some((busy, _)) = outside.iter().find(|(_, replica)| replica.role == ReplicaRole::Late) {
+            return refuse(
+                ErrorKind::Unavailable,
+                format!("{} does not say how long its log of group {name} is: try again", busy.name),
+            );
+        }
+        if group.id == GroupId::GLOBAL && *has_quorum && !goes_on {
+            let remedy = "start them, or run `globalfs group recover` if they are lost too";
+            return refuse(
+                ErrorKind::Unavailable,
+                format!("group {name} needs voters elsewhere that are down: {remedy}"),
+            );
+        }
+        if best.level < COPIES_LEVEL.0 {
+            return refuse(
+                ErrorKind::Conflict,
+                format!("a failover needs level {COPIES_LEVEL}: use `globalfs group recover`"),
+            );
+        }
+        if hears_lost_primary(standing) {
+            let remedy =
+                "if it has just failed, try again; else `globalfs node drain` moves its replicas without any loss";
+            return refuse(
+                ErrorKind::Conflict,
+                format!("{} still hears the primary of group {name}: {remedy}", node.name),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the reasons for the buckets that could not be fenced.
+async fn fence(cluster: &Cluster, store: &BlobStore, epoch: u64) -> Result<Vec<String>> {
+    let raise = |region: &Region| store.raise_epoch(datastore::Region(region.number), epoch);
+    let raised = futures::future::join_all(cluster.regions.iter().map(raise)).await;
+    let unfenced: Vec<String> = raised.into_iter().filter_map(|raised| Some(raised.err()?.to_string())).collect();
+    if unfenced.len() == cluster.regions.len() {
+        let problem = format!("no bucket can be written from here, so nothing was changed: {}", unfenced.join("; "));
+        return Err(Failure::new(ErrorKind::Unavailable, problem));
+    }
+    Ok(unfenced)
+}
+
+async fn force(operator: &Operator<'_>, one: &Standing<'_>) -> Result {
+    let ((from, survivor), others) = (&one.outside[0], &one.outside[1..]);
+    let keep: Vec<_> = others.iter().map(|(node, _)| *node).collect();
+    recover::force(operator, one.group, from, survivor, &keep).await
+}

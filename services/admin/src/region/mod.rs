@@ -1,0 +1,71 @@
+//! Adds, changes and removes regions, and handles the loss of one.
+
+pub mod add;
+pub mod comeback;
+pub mod failover;
+pub mod remove;
+mod rescue;
+pub mod risk;
+mod saving;
+pub mod set;
+
+use std::path::Path;
+use std::time::Duration;
+
+use cluster::config::{self, Access, Cluster, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use datastore::BucketConfig;
+use metadata::copies::COPIES_LEVEL;
+use multicast::Level;
+
+/// Time for mounts to notice a change of their region, and to flush.
+const GRACE: Duration = Duration::from_secs(15);
+
+/// The bucket that is given as a URL or table, or as that of an `other` region, with absolute paths.
+pub fn chosen_bucket(cluster: &Cluster, bucket: Option<&str>, other: Option<&str>) -> Result<BucketConfig> {
+    if let Some(other) = other {
+        return Ok(cluster.region(other)?.bucket.clone());
+    }
+    let located = config::located(base(cluster), config::bucket_option(bucket.unwrap_or_default())?);
+    located.map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}")))
+}
+
+/// The folder from which relative paths count.
+fn base(cluster: &Cluster) -> &Path {
+    cluster.file.parent().unwrap_or(Path::new("/"))
+}
+
+/// A bucket for messages. Buckets of different clouds may have the same URL.
+pub fn shown(bucket: &BucketConfig) -> String {
+    match &bucket.endpoint {
+        Some(endpoint) => format!("{} at {endpoint}", bucket.url),
+        None => bucket.url.clone(),
+    }
+}
+
+/// Says whether a bucket that `leaving` regions have given up may be deleted. Also returns the regions that need it.
+fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region]) -> (String, Vec<&'a str>) {
+    let (url, endpoint) = config::place_of(bucket);
+    let is_inside = |other: &&Region| {
+        let (other_url, other_endpoint) = config::place_of(&other.bucket);
+        other_endpoint == endpoint && format!("{other_url}/").starts_with(&format!("{url}/"))
+    };
+    let staying = cluster.regions.iter().filter(|other| leaving.iter().all(|region| region.number != other.number));
+    let users: Vec<&str> = staying.filter(is_inside).map(|other| other.name.as_str()).collect();
+    let fate = match users[..] {
+        [] => format!("no region uses the bucket {}", shown(bucket)),
+        _ => format!("do not delete the bucket {}: it is still used by {}", shown(bucket), users.join(", ")),
+    };
+    (fate, users)
+}
+
+/// Older nodes would let a mirror write.
+fn check_access(access: Access, level: Level) -> Result {
+    if access == Access::Read && level < COPIES_LEVEL {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("mirrors need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
+        ));
+    }
+    Ok(())
+}

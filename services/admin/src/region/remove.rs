@@ -1,0 +1,102 @@
+//! Takes a region out of the cluster, provided that no file needs it.
+
+use cluster::config::topology::Topology;
+use cluster::config::{Cluster, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::connect::{self, ClientOptions, topology};
+use metadata::copies::COPIES_LEVEL;
+use multicast::ids::GroupId;
+
+use super::{GRACE, fate_of, risk};
+use crate::data;
+use crate::operator::Operator;
+use crate::usage::{self, Location, Usage};
+
+/// What becomes of a removed region's bucket.
+pub struct Removed<'a> {
+    /// Whether the bucket may be deleted, in words.
+    pub fate: String,
+    /// The regions that still use it.
+    pub users: Vec<&'a str>,
+}
+
+/// Removes a region without nodes. If files need its bucket, outputs their paths and fails.
+pub async fn run<'a>(
+    operator: &Operator<'a>,
+    file: &Cluster,
+    client_options: &ClientOptions,
+    region: &Region,
+) -> Result<Removed<'a>> {
+    let name = region.name.as_str();
+    let nodes: Vec<&str> =
+        operator.cluster.nodes.iter().filter(|node| node.region == name).map(|node| &*node.name).collect();
+    if !nodes.is_empty() {
+        let problem = format!("region {name} has the nodes {}: drain and remove them first", nodes.join(", "));
+        return Err(Failure::new(ErrorKind::Conflict, problem));
+    }
+    if operator.cluster.regions.len() == 1 {
+        return Err(Failure::new(ErrorKind::Conflict, format!("{name} is the cluster's last region")));
+    }
+    let host = operator.cluster.host_of_bucket(region);
+    let is_needed = async || {
+        let groups = data::groups_kept_in(operator.client, operator.cluster, region).await?.join(", ");
+        let leave_out = format!("leave it out with `globalfs data set PATH --remove {name}`");
+        if !groups.is_empty() {
+            let problem = format!("region {name} keeps copies for the groups {groups}: {leave_out}");
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        let mut usage = usage::scan(operator, client_options, Location::Bucket(region.number)).await?;
+        // With copies, other regions may have its blobs, and it may have the last copy of theirs.
+        let has_copies = operator.client.level(GroupId::GLOBAL).await.map_err(connect::client_failure)? >= COPIES_LEVEL;
+        if has_copies {
+            let risk = risk::assess_departure(operator, client_options, region).await?;
+            if !risk.policies.is_empty() {
+                let named = Usage { count: risk.policies.len() as u64, paths: risk.policies, ..Usage::default() };
+                let what = format!("region {name} is in the data policy of");
+                return Err(named.refuse(operator.progress, &what, &leave_out));
+            }
+            let count = risk.paths.len().max(usize::from(!risk.blobs.is_empty())) as u64;
+            usage = Usage { count, paths: risk.paths, ..usage };
+            // A bucket that could not be listed may have the copies, so nobody must be told to delete anything.
+            if let Some(problem) = risk.problems.first().filter(|_| count > 0) {
+                let problem = format!("{count} files may need region {name}, but {problem}; nothing was removed");
+                return Err(Failure::new(ErrorKind::Conflict, problem));
+            }
+        }
+        let remedy = match host.lost {
+            Some(_) => "copy their blobs from a backup into another region's bucket, or delete them",
+            None => {
+                "`globalfs data set PATH --add REGION` copies them to another region, and so does \
+                 `cp -a --reflink=never FILE NEW && mv NEW FILE` on a mount there"
+            }
+        };
+        let what = format!("region {name} has the only copy of");
+        if usage.count > 0 { Err(usage.refuse(operator.progress, &what, remedy)) } else { Ok(()) }
+    };
+    let mark = async |closing: bool, removed: bool| {
+        let mark = |next: &mut Topology, _| {
+            for known in next.regions.iter_mut().filter(|known| known.name == name) {
+                (known.closing, known.removed) = (closing, removed);
+            }
+            next.caches.retain(|cache| !removed || cache.region != name);
+            Ok(())
+        };
+        topology::change(operator.client, file, mark).await
+    };
+    let emptied = async || {
+        is_needed().await?;
+        mark(true, false).await?;
+        operator
+            .progress
+            .step(format!("its mounts are given {} s to write what they have, and to end", GRACE.as_secs()));
+        tokio::time::sleep(GRACE).await;
+        is_needed().await
+    };
+    if let Err(failure) = emptied().await {
+        mark(false, false).await?;
+        return Err(failure);
+    }
+    mark(false, true).await?;
+    let (fate, users) = fate_of(&region.bucket, operator.cluster, &[region]);
+    Ok(Removed { fate, users })
+}

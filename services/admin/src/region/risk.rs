@@ -1,0 +1,267 @@
+//! Finds the files and groups that would be lost with a region.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cluster::config::{Group, Node, Region};
+use cluster::error::{ErrorKind, OrKind, Result};
+use cluster::text::escaped;
+use datastore::{BlobStore, ListedObject};
+use fs_client::connect::{self, ClientOptions};
+use futures::TryStreamExt;
+use maintenance::collect::{self, blob_ref};
+use maintenance::spill::Spill;
+use maintenance::{replicator, survey};
+use metadata::check::{CrossCheck, ScanFact};
+use metadata::copies::StoredBlob;
+use metadata::survey::Survey;
+use metadata::types::{BlobId, InodeId, TimeNs};
+use multicast::ids::GroupId;
+use partition_replica::status::{GroupStatus, ReplicaRole};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::group::recover::log_end;
+use crate::operator::Operator;
+
+/// A group's replicas on both sides of a region's border, of those that answer.
+pub struct Standing<'a> {
+    /// The group.
+    pub group: &'a Group,
+    /// The most advanced first.
+    pub outside: Vec<(&'a Node, GroupStatus)>,
+    /// Likewise.
+    pub inside: Vec<(&'a Node, GroupStatus)>,
+    /// A quorum of its voters is outside, whether it answers or not.
+    pub has_quorum: bool,
+    /// A quorum of its voters is outside, and answers.
+    pub goes_on: bool,
+}
+
+/// What is in one region only.
+pub struct Risk<'a> {
+    /// One for each group.
+    pub standings: Vec<Standing<'a>>,
+    /// All paths of the files and directories, sorted and [`escaped`].
+    pub paths: Vec<String>,
+    /// Likewise the topmost ones whose own policy names the region, if they were asked for.
+    pub policies: Vec<String>,
+    /// The blobs.
+    pub blobs: Vec<StoredBlob>,
+    /// Why the list may be too long.
+    pub problems: Vec<String>,
+}
+
+impl Standing<'_> {
+    /// The entries that only the region has; `None` if it does not answer, or no other has the group.
+    pub fn behind(&self) -> Option<u64> {
+        Some(self.inside.first()?.1.committed_index.saturating_sub(self.outside.first()?.1.applied_index))
+    }
+}
+
+/// The point up to which the other regions know a group that cannot go on without the region.
+#[derive(Serialize)]
+pub struct Horizon<'a> {
+    group: &'a str,
+    /// The age of the surviving replica's last entry.
+    last_entry_age_seconds: u64,
+    /// For how long that replica has not heard from a primary; `None` after the failover.
+    silence_seconds: Option<u64>,
+    /// The number of later entries; `None` if the region does not answer.
+    later_entries: Option<u64>,
+}
+
+impl<'a> Horizon<'a> {
+    fn of(one: &Standing<'a>, region: &Region) -> Option<Horizon<'a>> {
+        let (group, survivor) = (one.group.name.as_str(), &one.outside.first()?.1);
+        let forced = region.lost.as_ref().and_then(|lost| Some((lost, *lost.known_until_ns.get(group)?)));
+        let (time_ns, silence_seconds, later_entries) = match forced {
+            Some((lost, time_ns)) => {
+                let both = one.inside.first().zip(lost.known_logs.get(group));
+                (time_ns, None, both.map(|((_, old), known)| old.last_index.saturating_sub(known.end.2)))
+            }
+            None if one.has_quorum => return None,
+            None => (survivor.time_ns, Some(survivor.silence_ms / 1000), one.behind()),
+        };
+        let age = replicator::age(TimeNs(i64::try_from(time_ns).unwrap_or(i64::MAX))).unwrap_or_default();
+        Some(Horizon { group, last_entry_age_seconds: age.as_secs(), silence_seconds, later_entries })
+    }
+
+    /// One sentence about the updates that may be missing.
+    pub fn describe(&self, region: &str) -> String {
+        let Horizon { group, last_entry_age_seconds: age, .. } = self;
+        let silence = self.silence_seconds.map(|silence| format!(", and it has heard no primary for {silence} s"));
+        let later = match self.later_entries {
+            Some(0) => format!("{region} has no later one"),
+            Some(count) => format!("{region} has {count} later entries, whose files are not in the list"),
+            None => format!("whatever {region} acknowledged after that is not in the list, and is lost with it"),
+        };
+        format!(
+            "group {group}: the surviving replica's last entry is {age} s old{}; {later}",
+            silence.unwrap_or_default()
+        )
+    }
+}
+
+/// Asks all nodes for their replicas.
+pub(super) async fn standings<'a>(operator: &Operator<'a>, region: &Region) -> Vec<Standing<'a>> {
+    let (cluster, statuses) = (operator.cluster, operator.statuses().await);
+    let node = |number: u32| cluster.nodes.iter().find(|node| node.id.0 == number);
+    let survives =
+        |node: &Node| node.region != region.name && cluster.region(&node.region).is_ok_and(|own| own.lost.is_none());
+    let standing = |group: &'a Group| {
+        let replicas = statuses.iter().filter_map(|(id, status)| {
+            Some((node(id.0)?, status.groups.iter().find(|replica| replica.group == group.id.0)?.clone()))
+        });
+        let mut replicas: Vec<_> = replicas.filter(|(_, replica)| replica.quarantine.is_none()).collect();
+        replicas.sort_by_key(|(_, replica)| std::cmp::Reverse((log_end(replica), replica.applied_index)));
+        let (mut outside, mut inside): (Vec<_>, Vec<_>) = replicas.into_iter().partition(|(node, _)| survives(node));
+        inside.retain(|(node, _)| node.region == region.name);
+        // One that was only begun, or is removed, has nothing to offer.
+        outside.retain(|(node, replica)| {
+            replica.role == ReplicaRole::Late || replica.members.iter().any(|member| member.node == node.id.0)
+        });
+        let voters = outside.first().map(|(_, best)| &best.voters[..]).unwrap_or_default();
+        let has_quorum = voters.iter().filter(|voter| node(**voter).is_some_and(survives)).count() > voters.len() / 2;
+        let goes_on = outside.iter().filter(|(node, _)| voters.contains(&node.id.0)).count() > voters.len() / 2;
+        Standing { group, outside, inside, has_quorum, goes_on }
+    };
+    cluster.groups.iter().map(standing).collect()
+}
+
+/// Surveys every group where it would survive, and looks into the other buckets for what the rows do not count there.
+pub async fn assess<'a>(operator: &Operator<'a>, client_options: &ClientOptions, region: &Region) -> Result<Risk<'a>> {
+    assess_with(operator, client_options, region, false).await
+}
+
+/// As [`assess`], for a region that is to leave its bucket, even a shared one. Also finds the policies that name it,
+/// which costs memory for every inode below a policy.
+pub(super) async fn assess_departure<'a>(
+    operator: &Operator<'a>,
+    client_options: &ClientOptions,
+    region: &Region,
+) -> Result<Risk<'a>> {
+    assess_with(operator, client_options, region, true).await
+}
+
+async fn assess_with<'a>(
+    operator: &Operator<'a>,
+    client_options: &ClientOptions,
+    region: &Region,
+    departs: bool,
+) -> Result<Risk<'a>> {
+    let (cluster, standings) = (operator.cluster, standings(operator, region).await);
+    let mut gone = cluster.buckets_gone_with(region);
+    gone.extend(departs.then_some(region.number));
+    // The bucket stays with its host, so only the blobs that are recorded for this region are concerned.
+    let is_guest = departs && cluster.host_of_bucket(region).number != region.number;
+    let is_concerned = |other: u16| if is_guest { other == region.number } else { gone.contains(&other) };
+    let doomed: Vec<GroupId> = standings.iter().filter(|one| one.outside.is_empty()).map(|one| one.group.id).collect();
+    let (endpoint, _) = connect::endpoint(cluster, client_options)?;
+    let (mut names, counter) = (CrossCheck::new(Spill::default()), operator.progress.count("rows"));
+    let mut blobs: BTreeMap<BlobId, (StoredBlob, BTreeSet<InodeId>)> = BTreeMap::new();
+    let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
+    for Standing { group, outside, inside, .. } in &standings {
+        let Some((node, _)) = outside.first().or(inside.first()) else { continue };
+        let see = |fact| match fact {
+            ScanFact::Held { ino, blob, places } => {
+                // A blob that was lost before is none of this region's business.
+                let is_gone = |region: u16| gone.contains(&region);
+                if places.stored.iter().copied().all(is_gone) && places.wanted().any(is_concerned) {
+                    blobs.entry(blob.id).or_insert_with(|| (blob, BTreeSet::new())).1.insert(ino);
+                }
+                Ok(())
+            }
+            ScanFact::Name { node, .. } => {
+                inodes.extend((doomed.contains(&node.home) || doomed.contains(&group.id)).then_some(node.ino));
+                names.add(group.id, fact)
+            }
+            ScanFact::Policy { ino, regions } if departs => {
+                policies.extend(regions.contains(&region.number).then_some(ino));
+                Ok(())
+            }
+            _ => Ok(()),
+        };
+        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: true, changed_since: None }, &counter, see)
+            .await?;
+    }
+    endpoint.close().await;
+    let (store, mut problems) = (connect::store_unchecked(cluster, client_options, None)?, Vec::new());
+    // No scrub would look after a blob that stays in a shared bucket under the name of a region that has left.
+    gone.extend(cluster.sharing_bucket(region).into_iter().filter(|_| departs));
+    for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
+        counter.set_subject(format!("bucket of {}", other.name));
+        if let Err(error) = strike_found(&store, other, &mut blobs).await {
+            problems.push(format!("the bucket of {} may have more than the metadata say: {error}", other.name));
+        }
+    }
+    drop(counter);
+    inodes.extend(blobs.values().flat_map(|(_, files)| files));
+    let mut paths_of = |inodes| -> Result<BTreeSet<String>> {
+        Ok(names.all_paths(inodes).or_kind(ErrorKind::Other)?.values().flatten().map(|path| escaped(path)).collect())
+    };
+    let (paths, policies) = (paths_of(&inodes)?, paths_of(&policies)?);
+    let is_top = |path: &&String| {
+        let parent = path.rsplit_once('/').map(|(parent, _)| if parent.is_empty() { "/" } else { parent });
+        *path == "/" || parent.is_none_or(|parent| !policies.contains(parent))
+    };
+    let policies = policies.iter().filter(is_top).cloned().collect();
+    let blobs = blobs.into_values().map(|(blob, _)| blob).collect();
+    Ok(Risk { standings, paths: paths.into_iter().collect(), policies, blobs, problems })
+}
+
+/// Removes the blobs that a bucket has after all: copies that were not reported yet, seeds, and rescued ones.
+async fn strike_found<T>(
+    store: &BlobStore,
+    region: &Region,
+    blobs: &mut BTreeMap<BlobId, (StoredBlob, T)>,
+) -> datastore::Result<()> {
+    let region = datastore::Region(region.number);
+    let mut objects = store.list(region, None);
+    while !blobs.is_empty()
+        && let Some(object) = objects.try_next().await?
+    {
+        if let ListedObject::Blob { id, .. } = object
+            && let Some((blob, _)) = blobs.get(&collect::blob_id(id))
+            && store.verify(&blob_ref(*blob), region).await?
+        {
+            blobs.remove(&collect::blob_id(id));
+        }
+    }
+    Ok(())
+}
+
+impl Risk<'_> {
+    /// Whether anything is known to be in the region only.
+    pub fn is_any(&self) -> bool {
+        !self.paths.is_empty() || self.standings.iter().any(|one| one.outside.is_empty())
+    }
+
+    /// The groups that cannot continue without the region. Also returns whether the list of paths is known to be complete.
+    pub fn horizons(&self, region: &Region) -> (Vec<Horizon<'_>>, bool) {
+        let horizons: Vec<_> = self.standings.iter().filter_map(|one| Horizon::of(one, region)).collect();
+        let is_complete = horizons.iter().all(|horizon| horizon.later_entries == Some(0));
+        (horizons, is_complete)
+    }
+
+    /// The document that `region risk --json` prints.
+    pub fn as_json(&self, region: &Region) -> Value {
+        let (horizons, is_complete) = self.horizons(region);
+        let group = |one: &Standing<'_>| {
+            let best = one.outside.first();
+            json!({
+                "group": one.group.name, "has_quorum": one.has_quorum, "node": best.map(|(node, _)| &node.name),
+                "reaches": best.map(|(_, replica)| replica.applied_index), "behind": one.behind(),
+            })
+        };
+        json!({
+            "schema": 1, "region": region.name, "files": self.paths, "blobs": self.blobs.len(), "bytes": self.bytes(),
+            "groups": self.standings.iter().map(group).collect::<Vec<_>>(), "problems": self.problems,
+            "complete": is_complete, "survivors": horizons,
+        })
+    }
+
+    /// The size of the blobs.
+    pub fn bytes(&self) -> u64 {
+        self.blobs.iter().map(|blob| u64::from(blob.len)).sum()
+    }
+}

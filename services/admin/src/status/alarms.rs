@@ -1,0 +1,116 @@
+//! What is wrong with a cluster, and what to do about it.
+
+use cluster::config::Cluster;
+use serde::Serialize;
+
+use super::{GroupView, NodeReport, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
+use crate::names::region_name;
+
+/// A multi-group command that has waited for so long is worth a look.
+const WAIT_MS_MAX: u64 = 10_000;
+
+/// One finding.
+#[derive(Debug, Serialize)]
+pub struct Alarm {
+    /// It makes `status` fail. The others are warnings.
+    pub is_problem: bool,
+    /// The finding.
+    pub what: String,
+    /// What the operator should do.
+    pub action: String,
+}
+
+/// All findings, problems first.
+pub fn all(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<Alarm> {
+    let alarm = |is_problem| move |(what, action): (String, &str)| Alarm { is_problem, what, action: action.into() };
+    let problems = problems(cluster, nodes, groups).into_iter().map(alarm(true));
+    let halts = halts::findings(nodes).into_iter().map(|(what, action)| Alarm { is_problem: true, what, action });
+    let warnings = warnings(nodes, groups).into_iter().map(alarm(false));
+    halts.chain(problems).chain(voters::alarms(cluster, groups)).chain(warnings).collect()
+}
+
+fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
+    let mut found = Vec::new();
+    for node in nodes {
+        let name = node.name;
+        match node.answer.as_ref().map(|status| &status.failure) {
+            Err(down) => found.push((
+                format!("node {name} is down: {}", down.brief),
+                "Start it, and check that UDP reaches its port.",
+            )),
+            Ok(Some(failure)) => {
+                found.push((format!("node {name} has failed: {failure}"), "Check its disk, and restart it."))
+            }
+            Ok(None) => {}
+        }
+        for (group, why) in quarantined(node) {
+            let what = format!("the replica of group {group} on {name} is quarantined: {why}");
+            found.push((what, "It repairs itself. Check the node's disk and memory."));
+        }
+    }
+    for view in groups {
+        let (name, up, voters) = (&view.group.name, view.voters_up, view.voters.len());
+        if !view.has_primary {
+            let action = if halts::has_any(nodes, view.group.id.0) {
+                "Start any voter that is down, and see the alarms about its halted replicas."
+            } else {
+                "Start its voters. If their disks are gone, see `globalfs group recover` or `globalfs region failover`."
+            };
+            found.push((format!("group {name} has no primary; {up} of {voters} voters answer"), action));
+        }
+        if !view.digests_agree {
+            found.push((format!("the replicas of group {name} differ"), "Run `globalfs fsck --online`."));
+        }
+    }
+    found.extend(clocks::problems(nodes));
+    let broken = links::describe(&links::broken(nodes), nodes);
+    found.extend(broken.into_iter().map(|what| (what, "Open the nodes' UDP ports in both directions.")));
+    for (region, problem) in broken_buckets(nodes) {
+        found
+            .push((format!("the bucket of {region} does not work: {problem}"), "Check the store and its credentials."));
+    }
+    for (group, missing) in copies::missing(cluster, groups).filter(|(_, one)| one.failed > 0 || one.failure.is_some())
+    {
+        let what = format!("copies of group {group} to {} fail", region_name(cluster, missing.region));
+        found.push((what, "`globalfs data status` names the files and the reasons."));
+    }
+    for lag in lag::all(cluster, nodes, groups).iter().filter(|lag| lag.time > cluster.timeouts.lag) {
+        let what = format!("{} is {} s behind group {}", lag.region, lag.time.as_secs(), lag.group);
+        found.push((what, "Check the link between the regions, and the disks of the nodes there."));
+    }
+    for region in cluster.regions.iter().filter(|region| region.lost.is_some()) {
+        let what = format!("{} was given up, so no blob is deleted", region.name);
+        found.push((what, "Run `globalfs region return`, or remove the region."));
+    }
+    found
+}
+
+fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
+    let mut found = clocks::warnings(nodes, groups);
+    for status in nodes.iter().flat_map(|node| &node.answer) {
+        let name = &status.name;
+        if status.storage.state_stalled {
+            found.push((
+                format!("the disk of {name} is too slow for its state"),
+                "Give it a faster disk, or fewer groups.",
+            ));
+        }
+        if let Some(problem) = &status.storage.log_problem {
+            found.push((format!("{name}: {problem}"), "Start or remove the member that the log is kept for."));
+        }
+        if let Some(problem) = status.collector.as_ref().and_then(|collector| collector.problem.as_ref()) {
+            found.push((format!("{name} cannot delete blobs: {problem}"), "Collection needs every group and bucket."));
+        }
+    }
+    for scrub in copies::scrubs(nodes).filter(|scrub| scrub.problem.is_some() || scrub.repairs > 0) {
+        let what = format!("the last scrub of {} has failed, or found lost blobs", scrub.region);
+        found.push((what, "Run `globalfs data scrub`."));
+    }
+    for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
+        if best.unfinished.iter().any(|command| command.elapsed_ms > WAIT_MS_MAX) {
+            let what = format!("commands of group {} wait for another group", view.group.name);
+            found.push((what, "They go on when that answers. `globalfs status` says whose they are."));
+        }
+    }
+    found
+}

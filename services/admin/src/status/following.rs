@@ -1,0 +1,28 @@
+//! The regions that are to have a replica of every group, and the replicas that they lack.
+
+use cluster::config::{Cluster, Group, Region};
+use serde_json::{Value, json};
+
+use super::GroupView;
+use crate::follow;
+
+/// All regions, for `--json`.
+pub(super) fn as_json(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Value> {
+    let one = |region: &Region| {
+        json!({
+            "name": region.name, "follow": region.follows(), "missing": missing(cluster, region, groups),
+        })
+    };
+    cluster.regions.iter().map(one).collect()
+}
+
+/// The groups of which a following region has no replica.
+pub fn missing<'a>(cluster: &'a Cluster, region: &Region, groups: &[GroupView<'_>]) -> Vec<&'a str> {
+    let is_here = |name: &String| cluster.nodes.iter().any(|node| node.name == *name && node.region == region.name);
+    let has_replica = |group: &Group| {
+        // The learners of a group of which no replica answers are unknown.
+        let view = groups.iter().find(|view| view.group.id == group.id && view.best.is_some());
+        view.is_none_or(|view| view.voters.iter().chain(&view.learners).any(is_here))
+    };
+    follow::missing(cluster, region, has_replica).into_iter().map(|group| group.name.as_str()).collect()
+}

@@ -1,0 +1,117 @@
+//! Nodes that are up and cannot reach each other.
+
+use std::collections::BTreeMap;
+
+use partition_replica::NodeStatus;
+use serde_json::{Value, json};
+
+use super::NodeReport;
+
+/// Links of a node that started more recently are ignored: connecting takes a moment.
+const UPTIME_MIN_MS: u64 = 5000;
+
+/// Two nodes that answer this tool but are not connected to each other.
+#[derive(Debug, PartialEq, Eq)]
+pub struct BrokenLink<'a> {
+    nodes: (&'a str, &'a str),
+    regions: (&'a str, &'a str),
+    /// The error that one of them reports.
+    problem: Option<String>,
+}
+
+/// Finds all broken links.
+pub fn broken<'a>(nodes: &'a [NodeReport<'a>]) -> Vec<BrokenLink<'a>> {
+    let mut broken = Vec::new();
+    for (at, one) in nodes.iter().enumerate() {
+        for other in &nodes[at + 1..] {
+            let (Some(mine), Some(theirs)) = (settled(one), settled(other)) else { continue };
+            let links = [mine.peers.get(other.name), theirs.peers.get(one.name)];
+            let links: Vec<_> = links.into_iter().flatten().collect();
+            // There is one connection for both ways; one side may not have noticed yet.
+            if links.is_empty() || links.iter().any(|link| link.connected) {
+                continue;
+            }
+            let problem = links.iter().find_map(|link| link.problem.clone());
+            broken.push(BrokenLink { nodes: (one.name, other.name), regions: (one.region, other.region), problem });
+        }
+    }
+    broken
+}
+
+fn settled<'a>(node: &'a NodeReport<'_>) -> Option<&'a NodeStatus> {
+    node.answer.as_ref().ok().filter(|status| status.uptime_ms >= UPTIME_MIN_MS)
+}
+
+/// A sentence for each pair of regions that cannot reach each other at all, and for each other pair of nodes.
+pub fn describe(broken: &[BrokenLink<'_>], nodes: &[NodeReport<'_>]) -> Vec<String> {
+    let mut by_regions: BTreeMap<(&str, &str), Vec<&BrokenLink<'_>>> = BTreeMap::new();
+    for link in broken {
+        by_regions.entry(link.regions).or_default().push(link);
+    }
+    let count = |region: &str| nodes.iter().filter(|node| node.region == region && settled(node).is_some()).count();
+    let mut sentences = Vec::new();
+    for ((one, other), broken) in by_regions {
+        let why =
+            broken.iter().find_map(|link| link.problem.as_deref()).map(|why| format!(": {why}")).unwrap_or_default();
+        if one != other && broken.len() == count(one) * count(other) {
+            sentences.push(format!("regions {one} and {other} cannot reach each other{why}"));
+        } else {
+            let pairs: Vec<_> = broken.iter().map(|link| format!("{} and {}", link.nodes.0, link.nodes.1)).collect();
+            sentences.push(format!("cannot reach each other: {}{why}", pairs.join(", ")));
+        }
+    }
+    sentences
+}
+
+/// The broken links, for `--json`.
+pub(super) fn as_json(broken: &[BrokenLink<'_>]) -> Vec<Value> {
+    let one = |link: &BrokenLink<'_>| {
+        json!({
+            "nodes": [link.nodes.0, link.nodes.1], "regions": [link.regions.0, link.regions.1],
+            "problem": link.problem,
+        })
+    };
+    broken.iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use partition_replica::PeerStatus;
+
+    use super::*;
+
+    fn node<'a>(name: &'a str, region: &'a str, links: &[(&str, bool)]) -> NodeReport<'a> {
+        let link = |(peer, connected): &(&str, bool)| {
+            let problem = (!connected).then(|| format!("no way to {peer}"));
+            ((*peer).to_owned(), PeerStatus { connected: *connected, problem, ..PeerStatus::default() })
+        };
+        let status = NodeStatus { uptime_ms: 60_000, peers: links.iter().map(link).collect(), ..NodeStatus::default() };
+        NodeReport { name, region, address: "localhost:1", answer: Ok(status) }
+    }
+
+    #[test]
+    fn regions_that_cannot_reach_each_other_are_told_from_single_nodes() {
+        let nodes = [
+            node("us-1", "us", &[("eu-1", false), ("eu-2", false), ("ap-1", true)]),
+            node("eu-1", "eu", &[("us-1", false), ("eu-2", true), ("ap-1", false)]),
+            node("eu-2", "eu", &[("us-1", false), ("eu-1", true), ("ap-1", true)]),
+            // It has not noticed that eu-1 is away.
+            node("ap-1", "ap", &[("us-1", true), ("eu-1", false), ("eu-2", true)]),
+        ];
+        let broken = broken(&nodes);
+        let sentences = describe(&broken, &nodes);
+        assert_eq!(
+            sentences,
+            [
+                "cannot reach each other: eu-1 and ap-1: no way to ap-1",
+                "regions us and eu cannot reach each other: no way to eu-1"
+            ]
+        );
+    }
+
+    #[test]
+    fn link_that_one_side_has_is_there() {
+        let nodes = [node("us-1", "us", &[("eu-1", false)]), node("eu-1", "eu", &[("us-1", true)])];
+        assert!(broken(&nodes).is_empty());
+    }
+}

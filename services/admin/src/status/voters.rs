@@ -1,0 +1,82 @@
+//! Groups with a single voter: they stop with its node, and lose their newest updates with its disk.
+
+use cluster::config::{Cluster, Group, Region};
+use multicast::ids::GroupId;
+
+use super::GroupView;
+use super::alarms::Alarm;
+
+const ACTION: &str = "Give them three with `globalfs group add-voter`.";
+/// The fewest voters that outlive one of them.
+const REDUNDANT: usize = 3;
+
+/// A group that was founded with one voter raises no alarm, unless it is `global`, which all others need.
+pub(super) fn alarms(cluster: &Cluster, groups: &[GroupView<'_>]) -> Vec<Alarm> {
+    alarms_of(cluster, &single(groups))
+}
+
+/// One finding that names all such groups, even those that raise no alarm.
+pub fn summary(cluster: &Cluster, groups: &[GroupView<'_>]) -> Option<Alarm> {
+    let single = single(groups);
+    let is_problem = alarms_of(cluster, &single).iter().any(|alarm| alarm.is_problem);
+    (!single.is_empty()).then(|| Alarm { is_problem, what: sentence(&single), action: ACTION.into() })
+}
+
+fn single<'a>(groups: &[GroupView<'a>]) -> Vec<&'a Group> {
+    groups.iter().filter(|view| view.best.is_some() && view.voters.len() == 1).map(|view| view.group).collect()
+}
+
+fn sentence(groups: &[&Group]) -> String {
+    let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
+    format!("these groups have a single voter, and stop with its node: {}", names.join(", "))
+}
+
+fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
+    let usable = cluster.nodes.iter().filter(|node| cluster.region(&node.region).is_ok_and(Region::is_in_use));
+    let has_nodes = usable.count() >= REDUNDANT;
+    let was_forced = |group: &Group| {
+        let mut losses = cluster.regions.iter().chain(&cluster.removed_regions).flat_map(|region| &region.lost);
+        losses.any(|lost| lost.known_until_ns.contains_key(&group.name))
+    };
+    // Nobody has chosen a failover's single voter, so that is a problem wherever it can be mended.
+    let (problems, mut warnings): (Vec<&Group>, Vec<&Group>) =
+        single.iter().partition(|group| was_forced(group) && has_nodes);
+    warnings.retain(|group| was_forced(group) || group.voters.len() > 1 || (group.id == GroupId::GLOBAL && has_nodes));
+    let found = [(true, problems), (false, warnings)].into_iter().filter(|(_, groups)| !groups.is_empty());
+    found.map(|(is_problem, groups)| Alarm { is_problem, what: sentence(&groups), action: ACTION.into() }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::path::Path;
+
+    use super::*;
+    use crate::init;
+    use cluster::config::template;
+    use cluster::config::topology::Lost;
+
+    fn cluster(nodes_per_region: u16) -> Cluster {
+        let plan = init::plan_of_one_machine(&["us".into(), "eu".into(), "ap".into()], nodes_per_region).unwrap();
+        Cluster::parse(Path::new("/c/cluster.toml"), &template::render(&plan)).unwrap()
+    }
+
+    /// Whether each alarm about a single voter in the group `us` is a problem.
+    fn verdicts(cluster: &Cluster) -> Vec<bool> {
+        alarms_of(cluster, &[&cluster.groups[1]]).iter().map(|alarm| alarm.is_problem).collect()
+    }
+
+    fn without_us(mut cluster: Cluster) -> Cluster {
+        let lost = Lost { known_until_ns: [("us".into(), 1)].into(), ..Lost::default() };
+        let removed = Region { lost: Some(lost), ..cluster.regions.remove(0) };
+        Cluster { removed_regions: vec![removed], ..cluster }
+    }
+
+    #[test]
+    fn single_voter_is_a_problem_after_a_failover_and_a_warning_after_shrinking() {
+        assert!(verdicts(&cluster(1)).is_empty(), "it was founded so");
+        assert_eq!(verdicts(&cluster(3)), [false]);
+        assert_eq!(verdicts(&without_us(cluster(3))), [true]);
+        assert_eq!(verdicts(&without_us(cluster(1))), [false], "two nodes are left");
+    }
+}

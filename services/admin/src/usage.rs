@@ -1,0 +1,135 @@
+//! Finds the files that depend on a bucket, a group or some blobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use cluster::text::plain;
+use fs_client::connect::{self, ClientOptions};
+use maintenance::spill::Spill;
+use metadata::check::{CrossCheck, ScanFact};
+use metadata::types::{BlobId, InodeId};
+use multicast::ids::GroupId;
+use partition_replica::inspect;
+
+use crate::operator::Operator;
+
+/// A node that accepts no connection within this time counts as down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most inodes whose paths are resolved.
+const PATHS_MAX: usize = 100_000;
+
+/// What the files depend on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Location<'a> {
+    /// File contents in the bucket of the region with this number.
+    Bucket(u16),
+    /// Inodes homed in this group.
+    Group(GroupId),
+    /// File contents in these blobs.
+    Blobs(&'a BTreeSet<BlobId>),
+}
+
+/// The files and directories that depend on a [`Location`].
+#[derive(Default)]
+pub struct Usage {
+    /// Number of inodes.
+    pub count: u64,
+    /// Their paths. Files that are unlinked but still open have none.
+    pub paths: Vec<String>,
+    /// For [`Location::Blobs`], the paths of each blob's files.
+    pub by_blob: BTreeMap<BlobId, Vec<String>>,
+}
+
+impl Usage {
+    /// Outputs the paths, one per line.
+    pub fn output_paths(&self, progress: &Progress) {
+        for path in &self.paths {
+            progress.output(plain(path));
+        }
+    }
+
+    /// Outputs the paths, one per line, and returns the failure that refuses the removal.
+    pub fn refuse(&self, progress: &Progress, what: &str, remedy: &str) -> Failure {
+        self.output_paths(progress);
+        let some = self.paths.iter().take(3).map(|path| plain(path)).collect::<Vec<_>>().join(", ");
+        let such_as = match self.paths.len() {
+            0 => " without a name, which are open somewhere or were removed only just".to_owned(),
+            _ => format!(", such as {some}"),
+        };
+        Failure::new(
+            ErrorKind::Conflict,
+            format!("{what} {} files and directories{such_as}: {remedy}; nothing was removed", self.count),
+        )
+    }
+}
+
+/// The paths of each blob's files. Only warns if they cannot be found: they decorate a report.
+pub async fn files_of(
+    operator: &Operator<'_>,
+    client_options: &ClientOptions,
+    blobs: &BTreeSet<BlobId>,
+) -> BTreeMap<BlobId, Vec<String>> {
+    if blobs.is_empty() {
+        return BTreeMap::new();
+    }
+    let usage = scan(operator, client_options, Location::Blobs(blobs)).await;
+    usage
+        .inspect_err(|failure| operator.progress.warn(format!("the blobs' files are not known: {}", failure.message())))
+        .unwrap_or_default()
+        .by_blob
+}
+
+/// Scans every group on its primary: followers may lack the latest writes.
+pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, location: Location<'_>) -> Result<Usage> {
+    let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
+    let (mut cross, mut count) = (CrossCheck::new(Spill::default()), 0);
+    let mut found: BTreeSet<InodeId> = BTreeSet::new();
+    let (mut last, mut references) = (None, BTreeSet::new());
+    for group in &operator.cluster.groups {
+        let unseen = |why: &str| {
+            let problem = match location {
+                Location::Blobs(_) => format!("group {} cannot be looked through: {why}", group.name),
+                _ => format!(
+                    "group {} cannot be looked through, and may need it: {why}; nothing was removed",
+                    group.name
+                ),
+            };
+            Failure::new(ErrorKind::Unavailable, problem)
+        };
+        let primary = operator.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
+        let node = operator.cluster.nodes.iter().find(|node| node.id == primary.node);
+        let node = node.ok_or_else(|| unseen("its primary is no node of the cluster"))?;
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
+        let connection = connecting.map_err(|_| unseen("no answer"))?.map_err(|error| unseen(&error.to_string()))?;
+        let mut see = |seen: ScanFact| {
+            let ino = match &seen {
+                ScanFact::Reference { ino, blob, .. } if location == Location::Bucket(blob.origin) => Some(*ino),
+                ScanFact::Reference { ino, blob, .. } if matches!(location, Location::Blobs(all) if all.contains(blob)) =>
+                {
+                    references.extend((references.len() < PATHS_MAX).then_some((*blob, *ino)));
+                    Some(*ino)
+                }
+                ScanFact::Inode { ino, .. } if location == Location::Group(group.id) => Some(*ino),
+                _ => None,
+            };
+            // A file's extents arrive consecutively.
+            if ino.is_some() && ino != last {
+                last = ino;
+                count += 1;
+                found.extend(ino.filter(|_| found.len() < PATHS_MAX));
+            }
+            if matches!(seen, ScanFact::Name { .. }) { cross.add(group.id, seen) } else { Ok(()) }
+        };
+        let looked = inspect::ask(&connection, (group.id, true), &mut see, |_| ()).await;
+        looked.map_err(|failed| unseen(&failed.why))?;
+    }
+    endpoint.close().await;
+    let paths = cross.paths(&found).map_err(|error| Failure::new(ErrorKind::Other, error))?;
+    let mut by_blob: BTreeMap<BlobId, Vec<String>> = BTreeMap::new();
+    for (blob, ino) in references {
+        by_blob.entry(blob).or_default().extend(paths.get(&ino).cloned());
+    }
+    Ok(Usage { count, by_blob, paths: paths.into_values().collect::<BTreeSet<String>>().into_iter().collect() })
+}
