@@ -1,6 +1,6 @@
 //! Blob garbage collection. The node of a group's primary reads the group's garbage list, deletes the blobs, and logs
-//! that they are gone. A crash in between leaves them listed, which is harmless: deletion is idempotent. The
-//! preconditions for deleting a blob are documented in `metadata`, where `Collected` is executed.
+//! that they are gone. A crash in between leaves them listed, which is harmless: deletion is idempotent.
+//! [`GarbageSchedule`] decides when a blob is due, and the [`BlobDeleter`] whether it may be deleted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use metadata::types::BlobId;
 use multicast::command::Command;
 use multicast::core::SessionChange;
 use multicast::ids::{CommandId, GroupId, ReplicaId, SessionId, VectorClock};
+use replica::garbage::{BATCH_BLOBS_MAX, CollectorTimes, Deleted, Due, GarbageSchedule, Listing, PageRequest, RETRY};
 
 use crate::group::mailbox::Input;
 use crate::node::NodeContext;
@@ -21,14 +22,6 @@ use crate::replicas::ReplicaHandle;
 use crate::server::client::Client;
 use crate::status::CollectorStatus;
 
-/// Blobs that are read from a group's list at once.
-const PAGE_BLOBS: usize = 1024;
-/// Most pages of a list read in one round; the rest wait for a later round.
-const PAGES_MAX: usize = 64;
-/// Blobs that are deleted together.
-const BATCH_BLOBS_MAX: usize = 256;
-/// Delay before retrying a blob that could not be deleted: another group may use it for years.
-const RETRY: Duration = Duration::from_secs(600);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the collector checks for shutdown while it waits for a reply.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,68 +37,6 @@ pub trait BlobDeleter: Send + Sync {
     }
 }
 
-/// The result of [`BlobDeleter::delete`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Deleted {
-    /// Blobs that are certainly gone, including those that did not exist, or that another group will delete.
-    pub gone: Vec<BlobId>,
-    /// Why the others remain, for operators. `None` if they are merely in use.
-    pub problem: Option<String>,
-    /// True if the others may be tried again soon.
-    pub again: bool,
-}
-
-/// Timing and rate of blob collection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CollectorTimes {
-    /// How often the garbage lists are read. Default 20 s.
-    pub interval: Duration,
-    /// How long a blob stays after it was first listed, for readers that still use it. Default 10 min.
-    pub grace: Duration,
-    /// The most by which the grace period grows while a region lags: its readers still find the old names. Default 1
-    /// day.
-    pub lag_max: Duration,
-    /// Blobs that one node deletes in a second, at most. Default 100.
-    pub blobs_per_second: u32,
-}
-
-impl Default for CollectorTimes {
-    fn default() -> Self {
-        let (interval, grace, lag_max) =
-            (Duration::from_secs(20), Duration::from_secs(600), Duration::from_secs(86_400));
-        CollectorTimes { interval, grace, lag_max, blobs_per_second: 100 }
-    }
-}
-
-/// A blob in a group's garbage list.
-#[derive(Clone, Copy)]
-struct Candidate {
-    /// Start of the grace period; in the future while a retry is delayed.
-    since: Instant,
-    /// An attempt left the blob in place, usually because another group uses it or its bucket retains it.
-    is_used: bool,
-}
-
-/// When a group's garbage numbers were reached. Only the head of a long list is read, and the grace period of the rest
-/// must run meanwhile: it may be a day.
-#[derive(Default)]
-struct GarbageAges(BTreeMap<u64, Instant>);
-
-impl GarbageAges {
-    /// Keeps only the latest of the times that are further back than `enough`.
-    fn note(&mut self, last: u64, now: Instant, enough: Duration) {
-        self.0.entry(last).or_insert(now);
-        while self.0.values().nth(1).is_some_and(|at| now.duration_since(*at) >= enough) {
-            self.0.pop_first();
-        }
-    }
-
-    /// A time at which all blobs up to this number were garbage already.
-    fn since(&self, number: u64) -> Option<Instant> {
-        self.0.range(number..).next().map(|(_, at)| *at)
-    }
-}
-
 pub(crate) struct Collector {
     shared: Arc<NodeContext>,
     deleter: Arc<dyn BlobDeleter>,
@@ -114,10 +45,9 @@ pub(crate) struct Collector {
     replies: Receiver<Reply>,
     session: SessionId,
     sequence: u64,
-    seen: BTreeMap<GroupId, BTreeMap<BlobId, Candidate>>,
-    ages: BTreeMap<GroupId, GarbageAges>,
-    /// Per group, the position in the doubtful list up to which all blobs are in use by other groups.
-    cursors: BTreeMap<GroupId, u64>,
+    /// The origin of the times in `schedules`.
+    started: Instant,
+    schedules: BTreeMap<GroupId, GarbageSchedule>,
     /// Per group, when the blobs that a bucket refused to delete are retried, and the bucket's reason.
     refused: BTreeMap<GroupId, (Instant, String)>,
     collected: u64,
@@ -136,9 +66,8 @@ impl Collector {
             replies,
             session,
             sequence: 0,
-            seen: BTreeMap::new(),
-            ages: BTreeMap::new(),
-            cursors: BTreeMap::new(),
+            started: Instant::now(),
+            schedules: BTreeMap::new(),
             refused: BTreeMap::new(),
             collected: 0,
         }
@@ -157,9 +86,7 @@ impl Collector {
                 }
                 let id = group.id;
                 if group.view.primary() != Some(shared.config.number) {
-                    self.seen.remove(&id);
-                    self.ages.remove(&id);
-                    self.cursors.remove(&id);
+                    self.schedules.remove(&id);
                     self.refused.remove(&id);
                 } else if let Err(why) = self.collect(id, &group) {
                     tracing::info!(group = %id, why, "blob collection postponed");
@@ -168,60 +95,35 @@ impl Collector {
                     problem = Some(format!("group {id}: {why}"));
                 }
             }
-            let waiting = self.seen.values().map(|blobs| blobs.len() as u64).sum();
+            let waiting = self.schedules.values().map(|schedule| schedule.waiting() as u64).sum();
             let status = CollectorStatus { waiting, collected: self.collected, strays: self.deleter.strays(), problem };
             *shared.collector.lock() = Some(status);
             pause = self.times.interval.saturating_sub(begun.elapsed());
         }
     }
 
-    /// Lists the group's own garbage and the doubtful blobs, which other groups may use: as many as can be deleted
-    /// within one grace period. Blobs found in use do not count, so they do not hold up the rest. Each comes with a
-    /// time at which it was garbage already.
-    fn list(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<BTreeMap<BlobId, Instant>, String> {
-        let (seen, ages) = (self.seen.entry(id).or_default(), self.ages.entry(id).or_default());
-        let last = group.view.garbage_last().ok_or("the list cannot be read")?;
-        ages.note(last, Instant::now(), self.times.grace + self.times.lag_max);
-        let enough = u64::from(self.times.blobs_per_second) * self.times.grace.as_secs();
-        let enough = usize::try_from(enough).unwrap_or(usize::MAX).max(PAGE_BLOBS);
-        let mut listed = BTreeMap::new();
-        for doubtful in [false, true] {
-            let start = if doubtful { self.cursors.get(&id).copied().unwrap_or(0) } else { 0 };
-            let (mut after, mut waiting) = (start, 0);
-            for _ in 0..PAGES_MAX {
-                let page = group.view.garbage(doubtful, after, PAGE_BLOBS).ok_or("the list cannot be read")?;
-                waiting += page.iter().filter(|(_, blob)| seen.get(blob).is_none_or(|seen| !seen.is_used)).count();
-                after = page.last().filter(|_| page.len() == PAGE_BLOBS).map_or(0, |(number, _)| *number);
-                let now = Instant::now();
-                listed.extend(page.into_iter().map(|(number, blob)| (blob, ages.since(number).unwrap_or(now))));
-                if after == 0 || waiting >= enough {
-                    break;
-                }
-            }
-            if doubtful {
-                // Waiting blobs must be listed again until their grace period is over.
-                self.cursors.insert(id, if waiting == 0 { after } else { start });
-            }
+    fn schedule(&mut self, id: GroupId) -> &mut GarbageSchedule {
+        self.schedules.entry(id).or_insert_with(|| GarbageSchedule::new(self.times))
+    }
+
+    /// Reads the group's garbage lists; `None` if the state cannot be read.
+    fn list(&mut self, id: GroupId, group: &ReplicaHandle) -> Option<Listing> {
+        let started = self.started;
+        let schedule = self.schedule(id);
+        let last = group.view.garbage_last()?;
+        let mut listing = schedule.begin_listing(last, started.elapsed());
+        while let Some(PageRequest { doubtful, after, limit }) = listing.next_page() {
+            let page = group.view.garbage(doubtful, after, limit)?;
+            schedule.add_page(&mut listing, page, started.elapsed());
         }
-        Ok(listed)
+        Some(listing)
     }
 
     fn collect(&mut self, id: GroupId, group: &ReplicaHandle) -> Result<(), String> {
-        let garbage = self.list(id, group)?;
-        let now = Instant::now();
-        let lag = if garbage.is_empty() { Duration::ZERO } else { self.lag(group)? };
-        let seen = self.seen.entry(id).or_default();
-        seen.retain(|blob, seen| garbage.contains_key(blob) || seen.since > now);
-        let grace = self.times.grace + lag.min(self.times.lag_max);
-        let due = garbage.into_iter().filter_map(|(blob, since)| {
-            // Since the last round a file may have come with the blob, and have gone.
-            let since = since.max(seen.entry(blob).or_insert(Candidate { since, is_used: false }).since);
-            (since <= now && now.duration_since(since) >= grace).then_some(blob)
-        });
-        // Limit the round so that other groups are not starved.
-        let at_once = u64::from(self.times.blobs_per_second) * self.times.interval.as_secs();
-        let mut due: Vec<BlobId> = due.collect();
-        due.truncate(usize::try_from(at_once).unwrap_or(usize::MAX).max(BATCH_BLOBS_MAX));
+        let listing = self.list(id, group).ok_or("cannot read the garbage list")?;
+        let now = self.started.elapsed();
+        let lag = if listing.is_empty() { Duration::ZERO } else { self.lag(group)? };
+        let Due { blobs: due, grace } = self.schedule(id).due(listing, now, lag);
         let mut refused = None;
         for batch in due.chunks(BATCH_BLOBS_MAX) {
             refused = refused.or(self.collect_batch(id, group, batch)?);
@@ -253,20 +155,14 @@ impl Collector {
         group: &ReplicaHandle,
         batch: &[BlobId],
     ) -> Result<Option<String>, String> {
-        let Deleted { gone, problem, again } = self.deleter.delete(id, batch);
-        if !again {
-            let seen = self.seen.entry(id).or_default();
-            // The group that has used it may be waiting for this one to let go.
-            let since = Instant::now() + if problem.is_some() { RETRY } else { RETRY.min(self.times.grace) };
-            for blob in batch.iter().filter(|blob| !gone.contains(blob)) {
-                seen.insert(*blob, Candidate { since, is_used: true });
-            }
-        }
+        let deleted = self.deleter.delete(id, batch);
+        let now = self.started.elapsed();
+        self.schedule(id).attempted(batch, &deleted, now);
+        let Deleted { gone, problem, again } = deleted;
         if !gone.is_empty() {
             let count = gone.len();
             self.log(id, group, FsOp::Collected { home: id, blobs: gone.clone() })?;
-            let seen = self.seen.entry(id).or_default();
-            seen.retain(|blob, _| !gone.contains(blob));
+            self.schedule(id).collected(&gone);
             self.collected += count as u64;
             tracing::info!(group = %id, count, "blobs collected");
         }
@@ -321,22 +217,5 @@ impl Collector {
         self.client = Client::local(self.shared.clients.next_number(), answer);
         self.replies = replies;
         Err("no answer in time".into())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn garbage_is_never_dated_earlier_than_it_was_seen() {
-        let (mut ages, start) = (GarbageAges::default(), Instant::now());
-        let at = |seconds| start + Duration::from_secs(seconds);
-        for (last, seconds) in [(10, 0), (10, 1), (20, 2), (30, 3)] {
-            ages.note(last, at(seconds), Duration::from_secs(5));
-        }
-        assert_eq!([10, 11, 30, 31].map(|number| ages.since(number)), [Some(at(0)), Some(at(2)), Some(at(3)), None]);
-        ages.note(40, at(7), Duration::from_secs(5));
-        assert_eq!((ages.0.len(), ages.since(10)), (3, Some(at(2))));
     }
 }

@@ -29,7 +29,7 @@ mod request_log;
 mod server;
 mod storage;
 
-pub use collector::{BlobDeleter, CollectorTimes, Deleted};
+pub use collector::BlobDeleter;
 pub use config::{FirstStart, Founded, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
 pub use disk_inventory::DiskInventory;
 pub use error::{Error, ErrorClass, Result, STATE_IS_DAMAGED};
@@ -37,6 +37,7 @@ pub use group::ROUNDS_MAX;
 pub use group::mailbox::{BATCH_DELAY, WAITING_MAX};
 pub use node::Node;
 pub use recovery::SPARE_NEAR_MS;
+pub use replica::garbage::{CollectorTimes, Deleted};
 pub use replicas::APPLY_BATCH_MAX;
 pub use status::{
     BucketStatus, CollectorStatus, CopyStatus, GroupStatus, MemberStatus, NodeStatus, PeerStatus, SilentGroup,

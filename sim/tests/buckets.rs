@@ -19,12 +19,6 @@ fn fresh_seeds_keep_the_promises_of_copies() {
     assert!(counts.iter().all(|count| *count > 0), "{all:?}");
 }
 
-/// Between two looks of the collector a file comes with a blob that was garbage, and goes.
-#[test]
-fn a_blob_that_becomes_garbage_again_gets_a_new_grace_period() {
-    assert_eq!(run(1_798_271_880_070, None).unwrap().failovers, 0, "a failover would make it another run");
-}
-
 #[test]
 fn same_seed_gives_the_same_run_of_copies() {
     assert_eq!(run(1, None), run(1, None));

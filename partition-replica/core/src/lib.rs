@@ -14,6 +14,7 @@ mod cacheable;
 mod client;
 mod core;
 mod digests;
+pub mod garbage;
 mod leases;
 mod orphans;
 mod parked;

@@ -22,8 +22,9 @@ use tokio::runtime::Runtime;
 
 use self::dialing::endpoint_config;
 use self::stop_signal::StopSignal;
+use crate::CollectorTimes;
 use crate::clock::Clock;
-use crate::collector::{BlobDeleter, Collector, CollectorTimes};
+use crate::collector::{BlobDeleter, Collector};
 use crate::config::{GroupInfo, NodeConfig};
 use crate::copy::Copies;
 use crate::error::{Error, Result};

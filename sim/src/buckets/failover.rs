@@ -4,10 +4,12 @@
 
 use std::mem::swap;
 
+use maintenance_core::ClusterView;
 use sim_engine::EventQueue;
 
+use super::collector::Collector;
 use super::groups::{Groups, held};
-use super::{BucketBug, Checked, Event, File, GROUPS, Garbage, REGIONS, SECOND, World};
+use super::{BucketBug, Checked, Event, File, GROUPS, REGIONS, SECOND, World};
 
 /// The longest lag for which a collector waits (`timeouts.stray`).
 const LAG_MAX_NS: u64 = 20 * SECOND;
@@ -29,8 +31,9 @@ pub enum Step {
 pub struct GivenUp {
     groups: Groups,
     files: Vec<File>,
-    garbage: Garbage,
-    epoch: u64,
+    collector: Collector,
+    /// The topology before the failover.
+    view: ClusterView,
 }
 
 /// What a failover changes.
@@ -91,9 +94,10 @@ impl World {
 
     /// The groups go on from the mirror's states.
     fn force(&mut self) -> Checked {
-        let (groups, garbage) = (self.groups.clone(), std::mem::take(&mut self.garbage));
+        let (groups, collector) = (self.groups.clone(), std::mem::take(&mut self.collector));
+        let view = ClusterView { has_lost_region: false, ..self.collector_view() };
         let files = std::mem::replace(&mut self.files, self.mirror.files.clone());
-        self.failover.given_up = Some(GivenUp { groups, files, garbage, epoch: self.failover.epoch });
+        self.failover.given_up = Some(GivenUp { groups, files, collector, view });
         self.failover.is_cut = false;
         self.groups.stores.clone_from(&self.mirror.stores);
         // The lost updates may have noticed that a bucket lacks an object.
@@ -120,7 +124,7 @@ impl World {
         self.update()?;
         for home in GROUPS {
             self.groups.on(home, |namespace| namespace.tick())?;
-            self.collect(home, LAG_MAX_NS, region.epoch)?;
+            self.collect(home, LAG_MAX_NS, &region.view)?;
         }
         self.swap_sides(&mut region);
         self.failover.given_up = Some(region);
@@ -130,12 +134,17 @@ impl World {
     fn swap_sides(&mut self, region: &mut GivenUp) {
         swap(&mut self.groups, &mut region.groups);
         swap(&mut self.files, &mut region.files);
-        swap(&mut self.garbage, &mut region.garbage);
+        swap(&mut self.collector, &mut region.collector);
     }
 
-    /// The epoch with which the cluster's own collector deletes; `None` while it pauses for a lost region.
-    pub(super) fn collector_epoch(&self) -> Option<u64> {
-        (!self.failover.is_marked || self.has(BucketBug::CollectWhileLost)).then_some(self.failover.epoch)
+    /// The topology as the cluster's own collector sees it.
+    pub(super) fn collector_view(&self) -> ClusterView {
+        ClusterView {
+            groups: GROUPS.into(),
+            epoch: self.failover.epoch,
+            has_lost_region: self.failover.is_marked && !self.has(BucketBug::CollectWhileLost),
+            ..ClusterView::default()
+        }
     }
 
     /// True if a bucket has a later epoch than `known`.

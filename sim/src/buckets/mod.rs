@@ -1,16 +1,18 @@
-//! Copies of blobs in virtual time: the shipped namespaces, with a bucket per region, under changing policies, moves,
-//! replicators that die or come late, buckets that are away or lose objects, a mirror that lags, and failovers to it.
+//! Copies of blobs in virtual time: the shipped namespaces and collector, with a bucket per region, under changing
+//! policies, moves, replicators that die or come late, buckets that are unreachable or lose objects, a mirror that
+//! lags, and failovers to it.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
 //! grace periods, which take minutes to show.
 
 mod checks;
+mod collector;
 mod failover;
 mod groups;
 mod services;
 mod workload;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use clap::ValueEnum;
 use metadata::MemStore;
@@ -20,6 +22,7 @@ use multicast::ids::GroupId;
 use sim_engine::{EventQueue, MS};
 
 use crate::rng::Rnd;
+use collector::Collector;
 use failover::{Failover, Step};
 use groups::Groups;
 
@@ -115,9 +118,6 @@ enum Event {
     GivenUp,
 }
 
-/// Each blob's garbage number, and since when the collector has seen it.
-type Garbage = BTreeMap<(GroupId, BlobId), (u64, u64)>;
-
 /// The groups and their files as a mirror has them.
 #[derive(Default)]
 struct Mirror {
@@ -149,7 +149,7 @@ struct World {
     unnoticed: BTreeSet<(GroupId, u16, BlobId)>,
     mirror: Mirror,
     mirror_cut_until: u64,
-    garbage: Garbage,
+    collector: Collector,
     failover: Failover,
     coverage: Coverage,
 }
@@ -172,7 +172,7 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
         mirror: Mirror::default(),
         failover: Failover::default(),
         mirror_cut_until: 0,
-        garbage: BTreeMap::new(),
+        collector: Collector::default(),
         coverage: Coverage::default(),
     };
     world.create_files()?;

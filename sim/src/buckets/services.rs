@@ -1,6 +1,5 @@
-//! Equivalents of replicators, scrubs, the collector and a mirror's replicas.
+//! Equivalents of replicators, scrubs and a mirror's replicas.
 
-use metadata::answer::numbered_garbage;
 use metadata::copies::{Claim, CopyReport, StoredBlob};
 use metadata::op::FsOp;
 use metadata::outcome::Done;
@@ -13,7 +12,6 @@ use super::workload::BLOB_BYTES;
 use super::{BucketBug, Checked, Event, GROUPS, MS, Mirror, REGIONS, SECOND, Work, World};
 
 const CLAIM_MS: u32 = 5000;
-const GRACE_NS: u64 = 10 * SECOND;
 
 impl World {
     pub(super) fn round(&mut self) -> Checked {
@@ -25,9 +23,7 @@ impl World {
         for home in GROUPS {
             self.groups.on(home, |namespace| namespace.tick())?;
             self.claim(home)?;
-            if let Some(epoch) = self.collector_epoch() {
-                self.collect(home, lag, epoch)?;
-            }
+            self.collect(home, lag, &self.collector_view())?;
         }
         Ok(())
     }
@@ -122,47 +118,13 @@ impl World {
     pub(super) fn usage(&self, group: GroupId) -> Checked<(Vec<BlobId>, Vec<BlobId>)> {
         let blobs =
             (1..=self.blobs_written).flat_map(|sequence| REGIONS.map(|origin| BlobId { origin, writer: 1, sequence }));
-        let blobs = blobs.filter(|blob| self.garbage.contains_key(&(group, *blob)) || self.is_stored(*blob)).collect();
-        match self.groups.read(group, &ReadOp::BlobsInUse { blobs })? {
+        match self.groups.read(group, &ReadOp::BlobsInUse { blobs: blobs.collect() })? {
             ReadAnswer::BlobsInUse { used, garbage, .. } => Ok((used, garbage)),
-            other => Err(format!("the collector is answered by {other:?}")),
+            other => Err(format!("unexpected reply to BlobsInUse: {other:?}")),
         }
     }
 
     pub(super) fn is_stored(&self, blob: BlobId) -> bool {
         REGIONS.iter().any(|region| self.objects.contains(&(*region, blob)))
-    }
-
-    /// Deletes what has been garbage for the grace period and `lag`, unless a bucket has a later epoch.
-    pub(super) fn collect(&mut self, home: GroupId, lag: u64, epoch: u64) -> Checked {
-        let ((_, garbage), (used_there, garbage_there)) = (self.usage(home)?, self.usage(GroupId(1 - home.0))?);
-        self.garbage.retain(|(group, blob), _| *group != home || garbage.contains(blob));
-        let mut blobs = garbage;
-        for doubtful in [false, true] {
-            let listed = numbered_garbage(self.groups.store(home), doubtful, 0, usize::MAX);
-            for (number, blob) in listed.map_err(|error| error.to_string())? {
-                if self.garbage.get(&(home, blob)).is_none_or(|(known, _)| *known != number) {
-                    self.garbage.insert((home, blob), (number, self.now));
-                }
-            }
-        }
-        blobs.retain(|blob| self.garbage.get(&(home, *blob)).is_some_and(|(_, at)| self.now - at >= GRACE_NS + lag));
-        let is_free = |blob: &BlobId| {
-            (!used_there.contains(blob) || self.has(BucketBug::CollectAlone))
-                && (!garbage_there.contains(blob) || self.has(BucketBug::IgnoreOtherGrace))
-        };
-        let free: Vec<BlobId> = blobs.iter().copied().filter(is_free).collect();
-        // The lower group deletes what is garbage in both.
-        blobs.retain(|blob| free.contains(blob) || (home == GROUPS[1] && garbage_there.contains(blob)));
-        if blobs.is_empty() || !REGIONS.iter().all(|region| self.is_there(*region)) {
-            return Ok(());
-        }
-        if self.is_fenced(epoch) {
-            self.coverage.fenced += 1;
-            return Ok(());
-        }
-        self.objects.retain(|(_, blob)| !free.contains(blob));
-        self.coverage.collected += free.len() as u64;
-        self.groups.submit(&FsOp::Collected { home, blobs }).map(drop)
     }
 }

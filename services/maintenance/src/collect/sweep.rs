@@ -13,9 +13,10 @@ use fs_client::connect;
 use futures::StreamExt;
 use futures::future::join_all;
 use metadata::types::BlobId;
+use partition_replica::Deleted;
 use tokio::time::{sleep, timeout};
 
-use super::{Deleter, Outcome, STATUS_TIMEOUT, blob_id};
+use super::{Deleter, STATUS_TIMEOUT, blob_id};
 
 /// Objects that are checked in one batch.
 const BATCH: u32 = 256;
@@ -134,7 +135,7 @@ impl Sweep {
         }
         // All blobs of another cluster would look like strays.
         store.confirm(region).await.or_kind(ErrorKind::Config)?;
-        let Outcome { gone, problem, .. } = self.deleter.delete_free(None, &blobs).await?;
+        let Deleted { gone, problem, .. } = self.deleter.delete_free(None, &blobs).await?;
         if !gone.is_empty() {
             self.deleter.strays.fetch_add(gone.len() as u64, Ordering::Relaxed);
             tracing::info!(count = gone.len(), "the sweep deleted blobs that were never referenced");
