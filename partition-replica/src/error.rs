@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use multicast::ids::GroupId;
 
 /// How the message of [`Error::CorruptState`] begins.
-pub const STATE_IS_DAMAGED: &str = "the state store is damaged";
+pub(crate) const STATE_IS_DAMAGED: &str = "the state store is damaged";
 
 /// Result of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -123,6 +123,26 @@ pub enum Error {
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
+}
+
+/// Why a running node has stopped. Each variant holds the message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeFailure {
+    /// The state store's files are corrupt, so a restart alone does not help.
+    #[error("{0}")]
+    CorruptState(String),
+    /// Any other failure, such as a full disk or a panic.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<Error> for NodeFailure {
+    fn from(error: Error) -> NodeFailure {
+        match error {
+            Error::CorruptState(_) => NodeFailure::CorruptState(error.to_string()),
+            _ => NodeFailure::Other(error.to_string()),
+        }
+    }
 }
 
 /// The reaction that an [`Error`] calls for.

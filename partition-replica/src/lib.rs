@@ -32,7 +32,7 @@ mod storage;
 pub use collector::BlobDeleter;
 pub use config::{FirstStart, Founded, GroupInfo, Limits, NodeConfig, NodeInfo, Timeouts};
 pub use disk_inventory::DiskInventory;
-pub use error::{Error, ErrorClass, Result, STATE_IS_DAMAGED};
+pub use error::{Error, ErrorClass, NodeFailure, Result};
 pub use group::ROUNDS_MAX;
 pub use group::mailbox::{BATCH_DELAY, WAITING_MAX};
 pub use node::Node;

@@ -20,7 +20,7 @@ use tokio::task::AbortHandle;
 
 use crate::clock::Clock;
 use crate::config::{GroupInfo, NodeConfig};
-use crate::error::{Error, Result};
+use crate::error::{Error, NodeFailure, Result};
 use crate::group::mailbox::{Input, Mailbox};
 use crate::group::view::View;
 use crate::group::{Driver, DriverParts};
@@ -191,8 +191,8 @@ impl NodeContext {
             // A panic means a broken invariant, so the whole node stops.
             match catch_unwind(AssertUnwindSafe(|| driver.run())) {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => stop_signal.fail(&error),
-                Err(_) => stop_signal.fail(&format!("the thread of group {id} panicked")),
+                Ok(Err(error)) => stop_signal.fail(error.into()),
+                Err(_) => stop_signal.fail(NodeFailure::Other(format!("the thread of group {id} panicked"))),
             }
         };
         self.router.open(id, group.mailbox.clone());

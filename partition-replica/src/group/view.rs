@@ -402,7 +402,7 @@ pub(super) mod tests {
             view.serve(PendingRead { op, ..read(&client, 1, 3, later()) });
             assert!(taken(&client)[0].contains("this replica's state cannot be read"));
             let error = view.state.check().unwrap_err().to_string();
-            assert!(error.contains(crate::STATE_IS_DAMAGED) && error.contains("is corrupt"), "{error}");
+            assert!(error.contains(crate::error::STATE_IS_DAMAGED) && error.contains("is corrupt"), "{error}");
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use multicast::ids::GroupId;
 
 use super::{NodeContext, lease_ms};
-use crate::error::Result;
+use crate::error::{NodeFailure, Result};
 use crate::group::mailbox::Input;
 use crate::replicas::ReplicaHandle;
 use crate::storage::wal::LogRetention;
@@ -38,8 +38,12 @@ impl NodeContext {
         while !self.stop_signal.wait(HOUSEKEEPING_INTERVAL) {
             let flushed = flushing.take_if(|flushing| flushing.is_finished()).map(ScopedJoinHandle::join);
             match flushed {
-                Some(Ok(Err(error))) => return self.stop_signal.fail(&error),
-                Some(Err(_)) => return self.stop_signal.fail(&"the thread that flushes the states panicked"),
+                Some(Ok(Err(error))) => return self.stop_signal.fail(error.into()),
+                Some(Err(_)) => {
+                    return self
+                        .stop_signal
+                        .fail(NodeFailure::Other("the thread that flushes the states panicked".into()));
+                }
                 Some(Ok(Ok(()))) | None => {}
             }
             let log = self.wal.stats();

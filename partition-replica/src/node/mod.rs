@@ -27,7 +27,7 @@ use crate::clock::Clock;
 use crate::collector::{BlobDeleter, Collector};
 use crate::config::{GroupInfo, NodeConfig};
 use crate::copy::Copies;
-use crate::error::{Error, Result};
+use crate::error::{Error, NodeFailure, Result};
 use crate::group::CopyTransport;
 use crate::group::mailbox::Input;
 use crate::members::Members;
@@ -124,7 +124,7 @@ impl Node {
         let stop_signal = StopSignal::default();
         let wal = {
             let stop_signal = stop_signal.clone();
-            Arc::new(recovery::open_log(&folder, &config, Box::new(move |error| stop_signal.fail(&error)))?)
+            Arc::new(recovery::open_log(&folder, &config, Box::new(move |error| stop_signal.fail(error.into())))?)
         };
         let hosting = Hosting::open(folder.hosting(), folder.incarnation())?;
         let mut hosted = hosting.groups(&config, folder.incarnation());
@@ -206,7 +206,7 @@ impl Node {
     /// The failure that stopped the node, if any, such as a failed log or a damaged state. The process should then
     /// exit.
     #[must_use]
-    pub fn failure(&self) -> Option<String> {
+    pub fn failure(&self) -> Option<NodeFailure> {
         self.shared.stop_signal.failure()
     }
 

@@ -42,7 +42,7 @@ impl NodeContext {
             pid: std::process::id(),
             listen: self.listen.to_string(),
             uptime_ms: self.clock.uptime_ms(),
-            failure: self.stop_signal.failure(),
+            failure: self.stop_signal.failure().map(|failure| failure.to_string()),
             clients: self.clients.connected(),
             storage,
             peers: self

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
+use crate::error::NodeFailure;
+
 /// Signals that the node is stopping, and records the failure if there was one.
 #[derive(Clone, Default)]
 pub(crate) struct StopSignal {
@@ -13,15 +15,15 @@ pub(crate) struct StopSignal {
 
 #[derive(Default)]
 struct StopState {
-    failure: Option<String>,
+    failure: Option<NodeFailure>,
     stopping: bool,
 }
 
 impl StopSignal {
-    pub(crate) fn fail(&self, reason: &dyn std::fmt::Display) {
+    pub(crate) fn fail(&self, reason: NodeFailure) {
         tracing::error!(%reason, "the node stops after a failure; fix the cause and restart it");
         let (state, changed) = &*self.state;
-        state.lock().failure.get_or_insert_with(|| reason.to_string());
+        state.lock().failure.get_or_insert(reason);
         changed.notify_all();
     }
 
@@ -32,7 +34,7 @@ impl StopSignal {
     }
 
     /// The first failure reported, if any.
-    pub(super) fn failure(&self) -> Option<String> {
+    pub(super) fn failure(&self) -> Option<NodeFailure> {
         self.state.0.lock().failure.clone()
     }
 

@@ -127,7 +127,7 @@ fn node_whose_reader_meets_a_bad_row_ends() {
         let read = Request::Read { group, session, clock, linearizable: false, op: op.clone() };
         let reply = client.ask(&cluster, node, read);
         assert!(!matches!(reply, Some(Reply::Read { .. })), "{reply:?}");
-        cluster.node(node.0).failure().is_some_and(|why| why.contains(partition_replica::STATE_IS_DAMAGED))
+        matches!(cluster.node(node.0).failure(), Some(partition_replica::NodeFailure::CorruptState(_)))
     });
     cluster.crash(node.0);
     cluster.wait_for_primaries();

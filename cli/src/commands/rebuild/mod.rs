@@ -22,7 +22,7 @@ use cluster::error::{ErrorKind, Failure, Result};
 use metadata::check::ScanFact;
 use partition_replica::inspect::StoppedNode;
 use partition_replica::status::{GroupStatus, MembershipRole};
-use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock, NodeConfig};
+use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock, NodeConfig, NodeFailure};
 use tokio::runtime::Runtime;
 
 use crate::exit::Exit;
@@ -147,9 +147,9 @@ fn discard_state(
 }
 
 /// Records for the next start that the node failed because of damaged files, if it did.
-pub fn note_failure(data: &Path, failure: &str) {
-    if failure.contains(partition_replica::STATE_IS_DAMAGED)
-        && let Err(error) = folder::mark(data, failure)
+pub fn note_failure(data: &Path, failure: &NodeFailure) {
+    if let NodeFailure::CorruptState(message) = failure
+        && let Err(error) = folder::mark(data, message)
     {
         tracing::error!(
             %error,
