@@ -1,13 +1,17 @@
 //! The geo-scalability lab: the shipped cores in virtual time, with costs measured on a machine.
 //!
 //! [`world::play`] runs one point of an experiment; the same point, costs and seed give the same figures, byte for
-//! byte. [`multicast`] measures the ordering protocol alone on real processes.
+//! byte. [`multicast`] measures the ordering protocol alone on real processes, and [`fs`] measures any file system
+//! through its system calls.
 
 pub mod calibrate;
 pub mod costs;
 pub mod distances;
 pub mod error;
 pub mod experiments;
+pub mod fs;
+pub mod geo;
+mod interrupt;
 pub mod merge;
 pub mod multicast;
 pub mod pace;

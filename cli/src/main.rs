@@ -2,7 +2,6 @@
 
 mod allocator;
 mod args;
-mod bench;
 mod commands;
 mod exit;
 mod find;

@@ -4,6 +4,7 @@
 mod lab;
 mod load;
 mod member;
+pub mod series;
 
 use serde::{Deserialize, Serialize};
 

@@ -8,12 +8,13 @@ use clap::{Args, Subcommand};
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::hint;
 use cluster::units::{ByteSize, TimeSpan};
+use geo_bench::fs::{self, Plan, Report, Workload};
 use serde_json::json;
 
 use super::{bench_geo, bench_multicast};
-use crate::bench::{self, Plan, Workload};
 use crate::exit::Exit;
 use crate::output::{Table, bold, say, say_all, tell};
+use crate::progress;
 
 /// Options of `bench`.
 #[derive(Debug, Args)]
@@ -103,7 +104,7 @@ pub fn run(args: &BenchArgs) -> Result<Exit> {
 
 fn run_fs(args: &FsArgs) -> Result<Exit> {
     let plan = plan(args)?;
-    let report = bench::run(&plan)?;
+    let report = fs::run(&plan, &progress::on_terminal(plan.is_verbose))?;
     if args.json {
         say!("{}", as_json(args, &report));
     } else {
@@ -148,11 +149,11 @@ fn plan(args: &FsArgs) -> Result<Plan> {
         size: args.size.0.max(1),
         workloads,
         together: args.together,
-        progress: !args.quiet && !args.json && std::io::stderr().is_terminal(),
+        is_verbose: !args.quiet && !args.json && std::io::stderr().is_terminal(),
     })
 }
 
-fn as_text(report: &bench::Report) -> String {
+fn as_text(report: &Report) -> String {
     let mut text = String::new();
     for dir in &report.dirs {
         let heading = ["workload", "threads", "ops", "ops/s", "p50 us", "p99 us", "MiB/s", "pace us", "taken %"];
@@ -184,7 +185,7 @@ fn rounded(value: f64) -> String {
     }
 }
 
-fn as_json(args: &FsArgs, report: &bench::Report) -> serde_json::Value {
+fn as_json(args: &FsArgs, report: &Report) -> serde_json::Value {
     let rows: Vec<_> = report
         .rows
         .iter()

@@ -2,24 +2,21 @@
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering as Atomic};
 
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::hint;
 use cluster::units::{ByteSize, TimeSpan};
-use geo_bench::calibrate::Sample;
-use geo_bench::costs::Calibration;
 use geo_bench::experiments;
+use geo_bench::geo::calibration::{self, CalibrationPlan};
+use geo_bench::geo::real::{self, RealPlan, RepeatPlan};
+use geo_bench::geo::{self, GeoPlan};
 use geo_bench::report::{MEDIAN_TOLERANCE, Report, Validation, compare};
 use geo_bench::spec::{Experiment, Figure, Op, Ordering, Point, Scope, Sweep};
 
-use crate::bench::geo::{self, GeoPlan};
-use crate::bench::geo_measurements::Measurements;
-use crate::bench::{geo_real, watch_interrupt};
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all};
+use crate::progress;
 
 /// Options that conflict with `--experiment` and `--measured`, whose files have these settings.
 const SET_BY_EXPERIMENTS: [&str; 12] = [
@@ -161,26 +158,11 @@ pub struct ReportArgs {
 
 /// Runs experiments and writes the report.
 pub fn run(args: &GeoArgs) -> Result<Exit> {
-    let given = args.calibration.as_deref().map(Calibration::load).transpose().or_kind(ErrorKind::Config)?;
-    let mut found = args.measured.iter().map(|path| Measurements::load(path)).collect::<Result<Vec<_>>>()?;
-    let samples: Vec<Sample> = found.iter().flat_map(|run| &run.samples.parts).copied().collect();
-    let calibration = match given {
-        Some(calibration) => calibration,
-        None if samples.is_empty() => Calibration::checked_in(),
-        None => cost_table(&samples).or_kind(ErrorKind::InvalidInput)?,
-    };
-    let progress = !args.quiet && std::io::stderr().is_terminal();
-    let report = if !args.measured.is_empty() {
-        found.retain(|run| run.regions > 0);
-        if found.is_empty() {
-            return Err(Failure::new(
-                ErrorKind::InvalidInput,
-                "--measured: only costs, and nothing to compare with them",
-            ));
-        }
-        let report = geo_real::resimulate(&found, &calibration, args.seed, progress)?;
-        geo::save(&report, &args.out)?;
-        report
+    let (calibration, measured) = calibration::load(args.calibration.as_deref(), &args.measured)?;
+    let progress = progress::on_terminal(!args.quiet && std::io::stderr().is_terminal());
+    let report = if !measured.is_empty() {
+        let plan = RepeatPlan { measured, calibration, seed: args.seed, out: args.out.clone() };
+        real::resimulate(plan, &progress)?
     } else if args.real.is_empty() {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let plan = GeoPlan {
@@ -189,11 +171,10 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
             seed: args.seed,
             threads: args.threads.unwrap_or(cpus),
             out: args.out.clone(),
-            progress,
         };
-        geo::run(&plan)?
+        geo::run(&plan, &progress)?
     } else {
-        let plan = geo_real::RealPlan {
+        let plan = RealPlan {
             mounts: args.real.clone(),
             rtt: args.rtt.first().cloned().unwrap_or_default(),
             ops: ops(args)?,
@@ -204,12 +185,8 @@ pub fn run(args: &GeoArgs) -> Result<Exit> {
             out: args.out.clone(),
             rounds: usize::from(args.rounds),
             seed: args.seed,
-            progress,
         };
-        geo::make_folder(&args.out)?;
-        let report = geo_real::run(&plan)?;
-        geo::save(&report, &args.out)?;
-        report
+        real::run(&plan, &progress)?
     };
     say_all(&as_text(&report));
     say!("{}", args.out.join("report.html").display());
@@ -339,33 +316,16 @@ fn as_text(report: &Report) -> String {
 
 /// Measures this machine.
 pub fn calibrate(args: &CalibrateArgs) -> Result<Exit> {
-    let stop = Arc::new(AtomicBool::new(false));
-    let _watch = watch_interrupt(stop.clone())?;
-    let mut samples = Vec::new();
-    for _ in 0..args.rounds {
-        samples.push(Sample::take(&args.disk).or_kind(ErrorKind::Other)?);
-        if stop.load(Atomic::Relaxed) {
-            return Err(Failure::new(ErrorKind::Interrupted, "interrupted"));
-        }
+    let plan = CalibrationPlan {
+        disk: args.disk.clone(),
+        rounds: args.rounds,
+        out: args.out.clone(),
+        keep: args.keep.clone(),
+    };
+    if let Some(table) = calibration::run(&plan)? {
+        say_all(&table);
     }
-    if let Some(folder) = &args.keep {
-        geo::make_folder(folder)?;
-        Measurements::of_costs(samples).save(folder)?;
-        return Ok(Exit::Done);
-    }
-    let text = cost_table(&samples).and_then(|costs| costs.to_text()).or_kind(ErrorKind::Other)?;
-    std::fs::write(&args.out, &text).map_err(|error| anyhow::anyhow!("{}: {error}", args.out.display()))?;
-    say_all(&text);
     Ok(Exit::Done)
-}
-
-/// The cost table for these samples, labelled with this machine and today's date.
-fn cost_table(samples: &[Sample]) -> geo_bench::Result<Calibration> {
-    let mut costs = Sample::costs(samples)?;
-    costs.machine.name = geo::machine();
-    costs.machine.date = geo::now();
-    costs.machine.cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    Ok(costs)
 }
 
 /// Compares two runs.

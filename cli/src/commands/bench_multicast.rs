@@ -4,15 +4,18 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::progress::Progress;
 use cluster::units::{ByteSize, TimeSpan};
-use geo_bench::multicast::{Figures, Latency, Point, run_member, run_point};
+use geo_bench::multicast::series::{self, Plan, Report, median};
+use geo_bench::multicast::{Figures, Latency, Point, run_member};
 use serde_json::json;
 
 use crate::exit::Exit;
-use crate::output::{Table, say, say_all, tell};
+use crate::output::{Table, say, say_all};
+use crate::progress;
 
 /// The arguments that start this program as a member.
-pub const MEMBER: [&str; 2] = ["bench", "multicast-member"];
+const MEMBER: [&str; 2] = ["bench", "multicast-member"];
 
 /// Options of `bench multicast`.
 #[derive(Debug, Args)]
@@ -90,29 +93,20 @@ pub fn run(args: &MulticastArgs) -> Result<Exit> {
         return Err(Failure::new(ErrorKind::InvalidInput, "--runs must be at least 1"));
     }
     let points = points(args);
-    let program = std::env::current_exe().or_kind(ErrorKind::Other)?;
     let dir = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = dir.join(format!("globalfs-multicast-{}", std::process::id()));
-    let mut figures: Vec<Vec<Figures>> = vec![Vec::new(); points.len()];
-    let load_before = load_average();
-    for run in 1..=args.runs {
-        for (at, point) in points.iter().enumerate() {
-            if !args.json {
-                tell!("run {run} of {}: {}", args.runs, name(point));
-            }
-            figures[at].push(run_point(point, &program, &MEMBER, &dir).or_kind(ErrorKind::Other)?);
-        }
-    }
+    let plan = Plan { points: &points, runs: args.runs, member_args: &MEMBER, dir: &dir };
+    let progress = if args.json { Progress::default() } else { progress::on_terminal(false) };
+    let Report { figures, load_before, load_after } = series::run(&plan, &progress)?;
     if args.json {
         let rows: Vec<_> = points
             .iter()
             .zip(&figures)
             .map(|(point, runs)| json!({ "point": point, "median": median(runs), "runs": runs }))
             .collect();
-        say!("{}", json!({ "schema": 1, "load_average": [load_before, load_average()], "rows": rows }));
+        say!("{}", json!({ "schema": 1, "load_average": [load_before, load_after], "rows": rows }));
     } else {
         say_all(&as_text(&points, &figures));
-        say!("load average {load_before} before, {} after", load_average());
+        say!("load average {load_before} before, {load_after} after");
     }
     Ok(Exit::Done)
 }
@@ -148,21 +142,6 @@ fn points(args: &MulticastArgs) -> Vec<Point> {
         }
     }
     points
-}
-
-fn name(point: &Point) -> String {
-    let load = match point.rate {
-        Some(rate) => format!("{rate}/s"),
-        None => format!("{} outstanding", point.outstanding),
-    };
-    format!("{} destinations ({}), {load}, {} B", point.destinations, point.multi_share, point.payload)
-}
-
-/// The run in the middle, by throughput.
-fn median(runs: &[Figures]) -> Option<&Figures> {
-    let mut sorted: Vec<&Figures> = runs.iter().collect();
-    sorted.sort_by(|a, b| a.per_s.total_cmp(&b.per_s));
-    sorted.get(sorted.len() / 2).copied()
 }
 
 fn as_text(points: &[Point], figures: &[Vec<Figures>]) -> String {
@@ -202,10 +181,4 @@ fn as_text(points: &[Point], figures: &[Vec<Figures>]) -> String {
 
 fn latency(latency: Option<Latency>) -> String {
     latency.map_or_else(String::new, |latency| format!("{:.2} / {:.2} / {:.2}", latency.p50, latency.p95, latency.p99))
-}
-
-/// The one-minute load average.
-fn load_average() -> String {
-    let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    text.split(' ').next().unwrap_or_default().to_owned()
 }

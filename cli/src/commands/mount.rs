@@ -271,7 +271,7 @@ fn serve(plan: Plan, detached: bool) -> Result<Exit> {
     plan.access_log.as_deref().map(AccessFile::check).transpose()?;
     let runtime = process::runtime()?;
     runtime.block_on(async move {
-        let mut signals = service::signals()?;
+        let mut signals = process::signals()?;
         let log = Log::of(&plan, detached)?;
         let mut ended = async || {
             loop {

@@ -17,7 +17,7 @@ use fs_fuse::mounts;
 use indicatif::{HumanBytes, ProgressBar};
 use serde_json::json;
 
-use super::{observe, service};
+use super::observe;
 use crate::exit::Exit;
 use crate::output::{CLEAR, Table, say, say_all};
 
@@ -94,7 +94,7 @@ async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result
     let point = entry
         .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, format!("{} is in no mount of GlobalFS", path.display())))?
         .point;
-    let (mut signals, mut after) = (service::signals()?, String::new());
+    let (mut signals, mut after) = (process::signals()?, String::new());
     let (began, mut drawn, is_live) = (Instant::now(), Instant::now(), !args.json && std::io::stdout().is_terminal());
     let mut asked = began;
     loop {

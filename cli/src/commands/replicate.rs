@@ -62,7 +62,7 @@ pub fn run(globals: &Globals, args: &ReplicateArgs) -> Result<Exit> {
         ..ClientOptions::tool(&cluster, Some(&args.region), cluster.timeouts.deadline)?
     };
     process::runtime()?.block_on(async {
-        let mut signals = service::signals()?;
+        let mut signals = process::signals()?;
         connect::open_bucket(&cluster, cluster.region(&args.region)?).await?;
         let serving = start(file, cluster, client_options, args.rate)?;
         service::announce(&json!({ "replicator": args.region, "pid": std::process::id() }));

@@ -1,6 +1,6 @@
 //! Process handling shared by `node` and `mount`: signals, the ready line, exiting with a supervisor.
 
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::Write;
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use cluster::error::{ErrorKind, Failure, Result};
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use sd_notify::NotifyState;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::exit::Exit;
@@ -58,7 +57,7 @@ impl Signals {
     /// Installs handlers: from now on the signals are queued and do not kill the process.
     pub fn install(runtime: &Runtime) -> Result<Signals> {
         let _inside = runtime.enter();
-        Ok(Signals { received: signals()?.into() })
+        Ok(Signals { received: cluster::process::signals()?.into() })
     }
 
     /// The name of the next signal, or `None` on timeout.
@@ -66,32 +65,6 @@ impl Signals {
         let mut received = self.received.lock().ok()?;
         runtime.block_on(async { tokio::time::timeout(timeout, received.recv()).await.ok().flatten() })
     }
-}
-
-/// Installs handlers for the signals that end a service, and returns their names as they arrive. Needs a runtime.
-pub fn signals() -> Result<mpsc::Receiver<&'static str>> {
-    let (sender, received) = mpsc::channel(4);
-    let ends =
-        [(SignalKind::terminate(), "SIGTERM"), (SignalKind::interrupt(), "SIGINT"), (SignalKind::hangup(), "SIGHUP")];
-    // Under `nohup` SIGHUP is ignored; a handler would undo that.
-    let outlives = is_hangup_ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default());
-    for (kind, name) in ends.into_iter().filter(|(kind, _)| !(outlives && *kind == SignalKind::hangup())) {
-        let mut stream = signal(kind).with_context(|| format!("handling {name}"))?;
-        let sender = sender.clone();
-        tokio::spawn(async move {
-            while stream.recv().await.is_some() {
-                // A full queue already holds enough signals.
-                let _ = sender.try_send(name);
-            }
-        });
-    }
-    Ok(received)
-}
-
-/// Parses `/proc/PID/status`, whose masks have signal 1 in the lowest bit: `proc_pid_status(5)`.
-fn is_hangup_ignored(status: &str) -> bool {
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 != 0)
 }
 
 /// Tells systemd's watchdog, if there is one, that the caller's loop still turns. Call it about once a second.
@@ -129,18 +102,5 @@ pub fn end_within(timeout: Duration, exit: Exit) {
     });
     if let Err(error) = ended {
         tracing::warn!(%error, "cannot start the shutdown timer; kill the process if it does not exit");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nohup_is_seen_in_the_masks() {
-        let status = |ignored: &str| format!("Name:\tglobalfs\nSigBlk:\t0000000000000001\nSigIgn:\t{ignored}\n");
-        assert!(is_hangup_ignored(&status("0000000000001001")));
-        assert!(!is_hangup_ignored(&status("0000000000001000")));
-        assert!(!is_hangup_ignored(""));
     }
 }

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::mount_options::{Durability, OptionList};
-use super::service::{self, Parent};
+use super::service::Parent;
 use crate::args::{Globals, LogFormat};
 use crate::exit::Exit;
 use crate::find;
@@ -251,7 +251,7 @@ async fn check(layout: &Layout, cluster: &Cluster) -> Result {
 }
 
 async fn supervise(globals: &Globals, args: &UpArgs, layout: &Layout, cluster: &Cluster, has_journals: bool) -> Result {
-    let mut signals = service::signals()?;
+    let mut signals = cluster::process::signals()?;
     let mut next_signal = async move || {
         signals.recv().await;
     };

@@ -66,7 +66,7 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
     let client_options =
         ClientOptions { region: region.clone(), cache, memory: ByteSize(1 << 30), emulated: true, ..asking };
     process::runtime()?.block_on(async {
-        let mut signals = service::signals()?;
+        let mut signals = process::signals()?;
         let (dialling, wan) = connect::endpoint(&cluster, &client_options)?;
         let store = connect::store_unchecked(&cluster, &client_options, wan)?;
         let endpoint = Endpoint::bind(EndpointConfig::node(listen, identity)).or_kind(ErrorKind::Conflict)?;

@@ -61,7 +61,7 @@ pub fn run(args: &CsiArgs) -> Result<Exit> {
         args.node_id.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
     let (driver, runtime) = (Arc::new(Driver { node_id, volumes: Volumes::new(&args.mount) }), process::runtime()?);
     let served = runtime.block_on(async {
-        let mut signals = service::signals()?;
+        let mut signals = process::signals()?;
         // An earlier driver has left it.
         if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
             let _ = std::fs::remove_file(socket);

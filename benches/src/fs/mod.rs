@@ -1,19 +1,14 @@
 //! Measures file systems through their system calls, on threads of their own.
 
-pub mod geo;
-pub mod geo_measurements;
-mod geo_op;
-pub mod geo_real;
 mod run;
-mod workload;
+pub(crate) mod workload;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use geo_bench::pace::HostNoise;
+use crate::pace::HostNoise;
 
 pub use run::run;
-pub(crate) use run::watch_interrupt;
 pub use workload::Workload;
 
 /// The settings of `bench fs`.
@@ -33,8 +28,8 @@ pub struct Plan {
     pub workloads: Vec<Workload>,
     /// Load all directories at the same time.
     pub together: bool,
-    /// Show a bar on stderr.
-    pub progress: bool,
+    /// Report the number of operations while a run lasts, which wakes a thread ten times per second.
+    pub is_verbose: bool,
 }
 
 /// One run's result.

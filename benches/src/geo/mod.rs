@@ -1,4 +1,9 @@
-//! Runs experiments of the lab with a progress bar; Ctrl-C keeps what is done.
+//! Runs experiments of the lab and writes their report. Ctrl-C keeps the finished results.
+
+pub mod calibration;
+pub mod measurements;
+mod op;
+pub mod real;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,12 +13,14 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use geo_bench::costs::Calibration;
-use geo_bench::distances::Distances;
-use geo_bench::report::{Conditions, Report, SCHEMA, Section};
-use geo_bench::spec::Experiment;
-use geo_bench::sweep::{self, Settings};
-use indicatif::{ProgressBar, ProgressStyle};
+use cluster::progress::Progress;
+
+use crate::costs::Calibration;
+use crate::distances::Distances;
+use crate::interrupt;
+use crate::report::{Conditions, Report, SCHEMA, Section};
+use crate::spec::Experiment;
+use crate::sweep::{self, Settings};
 
 /// The settings of a simulated `bench geo` run.
 pub struct GeoPlan {
@@ -27,14 +34,12 @@ pub struct GeoPlan {
     pub threads: usize,
     /// Where the report goes after each experiment.
     pub out: PathBuf,
-    /// Show a bar on stderr.
-    pub progress: bool,
 }
 
 /// Runs all experiments. After each one the report is written.
-pub fn run(plan: &GeoPlan) -> Result<Report> {
+pub fn run(plan: &GeoPlan, progress: &Progress) -> Result<Report> {
     let stop = Arc::new(AtomicBool::new(false));
-    let _watch = super::run::watch_interrupt(stop.clone())?;
+    let _watch = interrupt::watch(stop.clone())?;
     let begun = Instant::now();
     let mut report = empty(plan.costs.clone(), plan.seed, true);
     // Report a bad point or an unusable folder before simulating anything.
@@ -48,15 +53,16 @@ pub fn run(plan: &GeoPlan) -> Result<Report> {
     }
     make_folder(&plan.out)?;
     for (experiment, points) in sweeps {
-        let bar = bar(points.len(), plan.progress);
-        bar.set_message(experiment.title.clone());
+        let runs = progress.count("runs");
+        runs.set_total(points.len() as u64);
+        runs.set_subject(&experiment.title);
         let settings = Settings { costs: &plan.costs, seed: plan.seed, threads: plan.threads };
-        let done = |point: &geo_bench::spec::Point| {
-            bar.set_message(format!("{}: {}", experiment.name, point.label()));
-            bar.inc(1);
+        let done = |point: &crate::spec::Point| {
+            runs.set_subject(format!("{}: {}", experiment.name, point.label()));
+            runs.advance(1);
         };
         let played = sweep::run(&points, settings, &stop, &done);
-        bar.finish_and_clear();
+        drop(runs);
         let (mut outcomes, mut failure) = (Vec::new(), None);
         for outcome in played {
             match outcome {
@@ -84,13 +90,13 @@ pub fn run(plan: &GeoPlan) -> Result<Report> {
 }
 
 /// Makes the folder where a report is to go, if there is none.
-pub fn make_folder(out: &Path) -> Result<()> {
+fn make_folder(out: &Path) -> Result<()> {
     std::fs::create_dir_all(out).with_context(|| format!("making {}", out.display()))?;
     Ok(())
 }
 
 /// Writes a report; an empty one does not replace what may be there.
-pub fn save(report: &Report, out: &Path) -> Result<()> {
+fn save(report: &Report, out: &Path) -> Result<()> {
     if report.parts.is_empty() && report.validation.is_empty() {
         let exit = if report.conditions.interrupted { ErrorKind::Interrupted } else { ErrorKind::Other };
         return Err(Failure::new(exit, "nothing was measured: no report was written"));
@@ -99,7 +105,7 @@ pub fn save(report: &Report, out: &Path) -> Result<()> {
 }
 
 /// A report without results.
-pub fn empty(calibration: Calibration, seed: u64, simulated: bool) -> Report {
+fn empty(calibration: Calibration, seed: u64, simulated: bool) -> Report {
     let conditions = Conditions {
         simulated,
         seed,
@@ -111,18 +117,6 @@ pub fn empty(calibration: Calibration, seed: u64, simulated: bool) -> Report {
         interrupted: false,
     };
     Report { schema: SCHEMA, conditions, parts: Vec::new(), validation: Vec::new() }
-}
-
-fn bar(points: usize, progress: bool) -> ProgressBar {
-    if !progress {
-        return ProgressBar::hidden();
-    }
-    let bar = ProgressBar::new(points as u64);
-    if let Ok(style) = ProgressStyle::with_template("{bar:24} {pos}/{len} {elapsed} {wide_msg}") {
-        bar.set_style(style);
-    }
-    bar.enable_steady_tick(std::time::Duration::from_millis(500));
-    bar
 }
 
 /// The commit of the program's sources, if it runs beside them.
@@ -144,7 +138,7 @@ fn commit() -> String {
 }
 
 /// Processor, CPUs, memory, system.
-pub fn machine() -> String {
+fn machine() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let info = read("/proc/cpuinfo");
@@ -158,7 +152,7 @@ pub fn machine() -> String {
 }
 
 /// The date and time in UTC.
-pub fn now() -> String {
+fn now() -> String {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     // Days to a date of the Gregorian calendar, counted in eras of 400 years that begin in March.
@@ -182,14 +176,13 @@ mod tests {
     fn report_of_a_small_experiment_is_written_and_read_again() {
         let folder = tempfile::tempdir().unwrap();
         let plan = GeoPlan {
-            experiments: vec![geo_bench::experiments::find("small").unwrap()],
+            experiments: vec![crate::experiments::find("small").unwrap()],
             costs: Calibration::checked_in(),
             seed: 5,
             threads: 2,
             out: folder.path().into(),
-            progress: false,
         };
-        let report = run(&plan).unwrap();
+        let report = run(&plan, &Progress::default()).unwrap();
         assert_eq!(Report::load(&folder.path().join("report.json")).unwrap(), report);
         let page = std::fs::read_to_string(folder.path().join("report.html")).unwrap();
         assert!(page.contains("<svg") && !page.contains("<script"));

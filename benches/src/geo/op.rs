@@ -5,9 +5,8 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use geo_bench::spec::Op;
-
-use super::workload::write_small;
+use crate::fs::workload::write_small;
+use crate::spec::Op;
 
 /// Threads that make files.
 pub const MAKERS: usize = 16;
@@ -18,7 +17,7 @@ pub fn needs_another_author(op: Op) -> bool {
 }
 
 /// An operation on the file `at`, or on `fresh`, which does not exist yet; `number` is how many came before.
-pub fn perform(op: Op, at: &Path, fresh: &Path, (number, bytes): (usize, &[u8])) -> io::Result<()> {
+pub fn perform(op: Op, at: &Path, fresh: &Path, number: usize, bytes: &[u8]) -> io::Result<()> {
     match op {
         Op::Create => write_small(fresh, bytes)?,
         Op::Mkdir => fs::create_dir(fresh)?,

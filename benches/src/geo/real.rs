@@ -8,16 +8,16 @@ use std::{fs, io};
 
 use anyhow::{Context, anyhow};
 use cluster::error::{ErrorKind, Failure, Result};
-use geo_bench::costs::Calibration;
-use geo_bench::report::{Report, Validation};
-use geo_bench::rng::Rnd;
-use geo_bench::spec::{Op, Scope};
-use geo_bench::stats::RouteLatencies;
+use cluster::progress::Progress;
 
-use super::geo;
-use super::geo_measurements::{Case, Measurement, Measurements};
-use super::geo_op::{MAKERS, in_parallel, make_all, needs_another_author, perform};
-use crate::output::tell;
+use super::measurements::{Case, Measurement, Measurements};
+use super::op::{MAKERS, in_parallel, make_all, needs_another_author, perform};
+use crate::costs::Calibration;
+use crate::interrupt;
+use crate::report::{Report, Validation};
+use crate::rng::Rnd;
+use crate::spec::{Op, Scope};
+use crate::stats::RouteLatencies;
 
 /// Files per application in its own region, for operations that use each file once.
 const ONCE: usize = 1_000;
@@ -62,26 +62,25 @@ pub struct RealPlan {
     pub size: usize,
     /// The simulation's cost table.
     pub calibration: Calibration,
-    /// The report's folder, which must exist.
+    /// The report's directory.
     pub out: PathBuf,
     /// How often everything is measured.
     pub rounds: usize,
     /// The seed of the simulation.
     pub seed: u64,
-    /// Report progress on stderr.
-    pub progress: bool,
 }
 
 /// Runs all workloads on the mounts, then in the simulation. Ctrl-C keeps what is done.
-pub fn run(plan: &RealPlan) -> Result<Report> {
+pub fn run(plan: &RealPlan, progress: &Progress) -> Result<Report> {
+    super::make_folder(&plan.out)?;
     let stop = Arc::new(AtomicBool::new(false));
-    let _watch = super::run::watch_interrupt(stop.clone())?;
+    let _watch = interrupt::watch(stop.clone())?;
     let names = names(plan)?;
     let (cases, begun) = (cases(plan), Instant::now());
     let mut found = Measurements::new(plan.mounts.len(), &plan.rtt, plan.voters, plan.size);
     for round in 0..plan.rounds {
         let mut real = Vec::new();
-        let outcome = one_round(plan, (&names, &cases), round, &mut real, &stop);
+        let outcome = one_round(plan, &names, &cases, round, &mut real, &stop, progress);
         // Save a partial round too, for `--measured`.
         if !real.is_empty() {
             found.rounds.push(real);
@@ -94,21 +93,41 @@ pub fn run(plan: &RealPlan) -> Result<Report> {
     }
     // After Ctrl-C, the finished measurements are still simulated and reported.
     let interrupted = stop.swap(false, Ordering::Relaxed);
-    let mut report = simulate(&[found], &plan.calibration, plan.seed, &stop, plan.progress)?;
+    let mut report = simulate(&[found], &plan.calibration, plan.seed, &stop, progress)?;
     report.conditions.interrupted |= interrupted;
     report.conditions.took_s = begun.elapsed().as_secs_f64();
+    super::save(&report, &plan.out)?;
     Ok(report)
 }
 
-/// Simulates once more what several runs have measured.
-pub fn resimulate(found: &[Measurements], calibration: &Calibration, seed: u64, progress: bool) -> Result<Report> {
+/// The settings of `bench geo --measured`.
+pub struct RepeatPlan {
+    /// The measurements of earlier runs. Those that have only cost samples are ignored.
+    pub measured: Vec<Measurements>,
+    /// The simulation's cost table.
+    pub calibration: Calibration,
+    /// The seed of the simulation.
+    pub seed: u64,
+    /// The report's directory.
+    pub out: PathBuf,
+}
+
+/// Simulates the workloads of earlier runs again, and writes the report.
+pub fn resimulate(plan: RepeatPlan, progress: &Progress) -> Result<Report> {
+    let mut found = plan.measured;
+    found.retain(|run| run.regions > 0);
+    if found.is_empty() {
+        return Err(Failure::new(ErrorKind::InvalidInput, "--measured: only costs, and nothing to compare with them"));
+    }
     let how = |run: &Measurements| (run.regions, run.voters, run.size);
     if found.iter().any(|run| how(run) != how(&found[0])) {
         return Err(Failure::new(ErrorKind::InvalidInput, "--measured: runs with other regions, voters or sizes"));
     }
     let stop = Arc::new(AtomicBool::new(false));
-    let _watch = super::run::watch_interrupt(stop.clone())?;
-    simulate(found, calibration, seed, &stop, progress)
+    let _watch = interrupt::watch(stop.clone())?;
+    let report = simulate(&found, &plan.calibration, plan.seed, &stop, progress)?;
+    super::save(&report, &plan.out)?;
+    Ok(report)
 }
 
 fn simulate(
@@ -116,16 +135,14 @@ fn simulate(
     calibration: &Calibration,
     seed: u64,
     stop: &AtomicBool,
-    progress: bool,
+    progress: &Progress,
 ) -> Result<Report> {
     let begun = Instant::now();
-    let mut report = geo::empty(calibration.clone(), seed, false);
+    let mut report = super::empty(calibration.clone(), seed, false);
     let mut checked = Vec::new();
     for run in found {
-        if progress {
-            tell!("simulating the workloads measured under {}", run.rtt);
-        }
-        checked.extend(run.compared(calibration, seed, stop)?);
+        progress.step(format!("simulating the workloads measured under {}", run.rtt));
+        checked.extend(run.compared(calibration, seed, stop, progress)?);
     }
     report.validation = Validation::medians(&checked);
     report.conditions.interrupted = stop.load(Ordering::Relaxed);
@@ -136,17 +153,17 @@ fn simulate(
 /// Measures all workloads on the mounts.
 fn one_round(
     plan: &RealPlan,
-    (names, cases): (&[String], &[Case]),
+    names: &[String],
+    cases: &[Case],
     round: usize,
     real: &mut Vec<Measurement>,
     stop: &AtomicBool,
+    progress: &Progress,
 ) -> Result<()> {
     let say = |what: String| {
-        if plan.progress {
-            tell!("round {} of {}: {what}", round + 1, plan.rounds);
-        }
+        progress.step(format!("round {} of {}: {what}", round + 1, plan.rounds));
     };
-    let site = Site::prepare(plan, (names, cases), round)?;
+    let site = Site::prepare(plan, names, cases, round, progress)?;
     // Preparing the directories has taken each mount to every group.
     let mut last = Scope::Cross;
     for &work in cases {
@@ -222,6 +239,7 @@ struct Site<'a> {
     plan: &'a RealPlan,
     names: &'a [String],
     cases: &'a [Case],
+    progress: &'a Progress,
     tag: String,
 }
 
@@ -240,7 +258,8 @@ impl Drop for Site<'_> {
             if let Err(error) = removed
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tell!("globalfs: {} is left behind: {error}; remove it by hand", folder.display());
+                let path = folder.display();
+                self.progress.warn(format!("{path} is left behind: {error}; remove it by hand"));
             }
         };
         // Remove through the nearest mount, and in parallel, because the global group is far from all of them.
@@ -252,7 +271,11 @@ impl Drop for Site<'_> {
             std::thread::scope(|scope| {
                 for part in 0..MAKERS {
                     let own = folders.iter().skip(part).step_by(MAKERS);
-                    scope.spawn(move || own.for_each(remove));
+                    scope.spawn(move || {
+                        for folder in own {
+                            remove(folder);
+                        }
+                    });
                 }
             });
         }
@@ -260,8 +283,14 @@ impl Drop for Site<'_> {
 }
 
 impl<'a> Site<'a> {
-    fn prepare(plan: &'a RealPlan, (names, cases): (&'a [String], &'a [Case]), round: usize) -> Result<Site<'a>> {
-        let site = Site { plan, names, cases, tag: format!("globalfs-geo-{}-{round}", std::process::id()) };
+    fn prepare(
+        plan: &'a RealPlan,
+        names: &'a [String],
+        cases: &'a [Case],
+        round: usize,
+        progress: &'a Progress,
+    ) -> Result<Site<'a>> {
+        let site = Site { plan, names, cases, progress, tag: format!("globalfs-geo-{}-{round}", std::process::id()) };
         let make = |region: usize| {
             let own = site.folders().filter(|(_, whose, _)| *whose == region);
             own.map(|(work, _, group)| site.folder_of(work, region, region, group))
@@ -295,8 +324,7 @@ impl<'a> Site<'a> {
         let time = self.plan.time * if is_afar { LOADED_AFAR } else { 1 };
         let over = AtomicBool::new(false);
         let failed = |error: io::Error| anyhow!("{} {}: {error}", op.name(), scope.name());
-        let mut workers =
-            in_parallel(0..count, |number| Worker::prepare(self, work, (number, count))).map_err(failed)?;
+        let mut workers = in_parallel(0..count, |number| Worker::prepare(self, work, number, count)).map_err(failed)?;
         std::thread::sleep(settle);
         in_parallel(workers.iter_mut(), |worker| worker.work(time, &over)).map_err(failed)?;
         let (mut all, mut rate) = (RouteLatencies::default(), 0.0);
@@ -344,7 +372,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn prepare(site: &Site<'_>, work: Case, (number, of): (usize, usize)) -> io::Result<Worker> {
+    fn prepare(site: &Site<'_>, work: Case, number: usize, of: usize) -> io::Result<Worker> {
         let Case { op, scope, .. } = work;
         let regions = site.names.len();
         let (region, name) = (number % regions, format!("{}-{}-{of}-{number}", op.name(), scope.name()));
@@ -444,7 +472,7 @@ impl Worker {
             _ => fresh,
         };
         let file = self.files.get(at).map_or(Path::new(""), PathBuf::as_path);
-        perform(self.op, file, &to, (number, bytes))?;
+        perform(self.op, file, &to, number, bytes)?;
         if matches!(self.op, Op::Rename | Op::Move) {
             self.files[at] = to;
         }

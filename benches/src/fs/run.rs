@@ -8,13 +8,13 @@ use std::{fs, io};
 
 use anyhow::Context;
 use cluster::error::Result;
-use geo_bench::pace::{HostNoise, NoiseMonitor};
+use cluster::progress::{Counter, Progress};
 use hdrhistogram::Histogram;
-use indicatif::{ProgressBar, ProgressStyle};
 
 use super::workload::{Worker, Workload};
 use super::{Plan, Report, Row};
-use crate::output::tell;
+use crate::interrupt;
+use crate::pace::{HostNoise, NoiseMonitor};
 
 /// Latencies are kept with three digits, up to ten minutes.
 const LATENCY_US_MAX: u64 = 600_000_000;
@@ -35,17 +35,20 @@ struct ThreadResult {
 }
 
 /// Runs the plan. A run that fails is listed in the report and skipped.
-pub fn run(plan: &Plan) -> Result<Report> {
+pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
     let interrupted = Arc::new(AtomicBool::new(false));
-    let _watch = watch_interrupt(interrupted.clone())?;
-    let bar = progress_bar(plan);
+    let _watch = interrupt::watch(interrupted.clone())?;
+    let runs = progress.count("runs");
+    runs.set_total((plan.dirs.len() * plan.workloads.len() * plan.threads.len()) as u64);
     let mut report = Report { dirs: plan.dirs.clone(), ..Report::default() };
     let all: Vec<usize> = (0..plan.dirs.len()).collect();
     for together in all.chunks(if plan.together { all.len().max(1) } else { 1 }) {
         let mut homes = Vec::new();
         for &at in together {
             let (dir, next) = (&plan.dirs[at], &plan.dirs[(at + 1) % plan.dirs.len()]);
-            match ScratchDir::create_in(dir).and_then(|home| Ok((home, ScratchDir::create_in(next)?))) {
+            match ScratchDir::create_in(dir, progress)
+                .and_then(|home| Ok((home, ScratchDir::create_in(next, progress)?)))
+            {
                 Ok((home, across)) => homes.push((dir, home, across)),
                 Err(error) => report.problems.push(format!("{error:#}")),
             }
@@ -55,10 +58,11 @@ pub fn run(plan: &Plan) -> Result<Report> {
             .map(|(dir, home, across)| Site {
                 plan,
                 dir,
-                home: &home.0,
-                across: &across.0,
+                home: &home.path,
+                across: &across.path,
                 interrupted: &interrupted,
-                bar: &bar,
+                runs: &runs,
+                progress,
             })
             .collect();
         for &workload in &plan.workloads {
@@ -77,11 +81,10 @@ pub fn run(plan: &Plan) -> Result<Report> {
                         }
                     }
                 }
-                bar.inc(together.len() as u64);
+                runs.advance(together.len() as u64);
             }
         }
     }
-    bar.finish_and_clear();
     report.interrupted = interrupted.load(Ordering::Relaxed);
     Ok(report)
 }
@@ -118,22 +121,23 @@ struct Site<'a> {
     /// Our folder in the next directory.
     across: &'a Path,
     interrupted: &'a AtomicBool,
-    bar: &'a ProgressBar,
+    runs: &'a Counter,
+    progress: &'a Progress,
 }
 
 impl Site<'_> {
     /// Creates a worker per thread and adds their directories to `folders`.
     fn prepare(&self, workload: Workload, threads: usize, folders: &mut Vec<ScratchDir>) -> io::Result<Vec<Worker>> {
-        self.bar.set_message(format!("{} {} x{threads}", self.dir.display(), workload.name()));
+        self.runs.set_subject(format!("{} {} x{threads}", self.dir.display(), workload.name()));
         let mut workers = Vec::new();
         for thread in 0..threads {
             let folder = self.home.join(format!("{}-{thread}", workload.name()));
             let other = self.across.join(format!("{}-{thread}-across", workload.name()));
             fs::create_dir(&folder)?;
-            folders.push(ScratchDir(folder.clone()));
+            folders.push(ScratchDir { path: folder.clone(), progress: self.progress.clone() });
             if workload == Workload::RenameAcross {
                 fs::create_dir(&other)?;
-                folders.push(ScratchDir(other.clone()));
+                folders.push(ScratchDir { path: other.clone(), progress: self.progress.clone() });
             }
             let count = if workload.moves_bytes() { u64::MAX } else { self.plan.count };
             workers.push(Worker::new(workload, folder, other, count, self.plan.size));
@@ -145,7 +149,7 @@ impl Site<'_> {
         let done = AtomicU64::new(0);
         let threads = workers.len();
         std::thread::scope(|scope| {
-            let start = |(number, mut worker): (usize, Worker)| {
+            let start = |number: usize, mut worker: Worker| {
                 let (done, interrupted, time) = (&done, self.interrupted, self.plan.time);
                 scope.spawn(move || {
                     let until = Instant::now() + time;
@@ -159,11 +163,12 @@ impl Site<'_> {
                     Ok(measured)
                 })
             };
-            let handles: Vec<_> = workers.into_iter().enumerate().map(start).collect();
-            while self.plan.progress && handles.iter().any(|handle| !handle.is_finished()) {
+            let handles: Vec<_> =
+                workers.into_iter().enumerate().map(|(number, worker)| start(number, worker)).collect();
+            while self.plan.is_verbose && handles.iter().any(|handle| !handle.is_finished()) {
                 std::thread::sleep(PROGRESS_INTERVAL);
                 let (dir, name, ops) = (self.dir.display(), workload.name(), done.load(Ordering::Relaxed));
-                self.bar.set_message(format!("{dir} {name} x{threads}: {ops} ops"));
+                self.runs.set_subject(format!("{dir} {name} x{threads}: {ops} ops"));
             }
             let joined =
                 handles.into_iter().map(|handle| handle.join().map_err(|_| io::Error::other("a thread panicked"))?);
@@ -215,51 +220,29 @@ fn merge(dir: &Path, workload: Workload, threads: usize, measured: &[ThreadResul
 }
 
 /// A directory that is removed with its contents on drop.
-struct ScratchDir(PathBuf);
+struct ScratchDir {
+    path: PathBuf,
+    progress: Progress,
+}
 
 impl ScratchDir {
     /// Creates a directory with a unique name in `dir`.
-    fn create_in(dir: &Path) -> anyhow::Result<ScratchDir> {
+    fn create_in(dir: &Path, progress: &Progress) -> anyhow::Result<ScratchDir> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("{FOLDER}-{}-{number}", std::process::id()));
         fs::create_dir(&path).with_context(|| path.display().to_string())?;
-        Ok(ScratchDir(path))
+        Ok(ScratchDir { path, progress: progress.clone() })
     }
 }
 
 impl Drop for ScratchDir {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
-            tell!("globalfs: {} is left behind: {error}; remove it by hand", self.0.display());
+        if let Err(error) = fs::remove_dir_all(&self.path) {
+            let path = self.path.display();
+            self.progress.warn(format!("{path} is left behind: {error}; remove it by hand"));
         }
     }
-}
-
-fn progress_bar(plan: &Plan) -> ProgressBar {
-    if !plan.progress {
-        return ProgressBar::hidden();
-    }
-    let runs = plan.dirs.len() * plan.workloads.len() * plan.threads.len();
-    let bar = ProgressBar::new(runs as u64);
-    if let Ok(style) = ProgressStyle::with_template("{bar:24} {pos}/{len}  {msg}") {
-        bar.set_style(style);
-    }
-    bar
-}
-
-/// Sets the flag on Ctrl-C and SIGTERM, so that what was made is removed.
-pub(crate) fn watch_interrupt(interrupted: Arc<AtomicBool>) -> Result<tokio::runtime::Runtime> {
-    let runtime = cluster::process::runtime()?;
-    let inside = runtime.enter();
-    let mut signals = crate::commands::service::signals()?;
-    runtime.spawn(async move {
-        while signals.recv().await.is_some() {
-            interrupted.store(true, Ordering::Relaxed);
-        }
-    });
-    drop(inside);
-    Ok(runtime)
 }
 
 #[cfg(test)]
@@ -276,7 +259,7 @@ mod tests {
             size: (2 << 20) + 5,
             workloads: Workload::ALL.to_vec(),
             together: false,
-            progress: false,
+            is_verbose: false,
         }
     }
 
@@ -284,8 +267,11 @@ mod tests {
     fn every_workload_counts_and_leaves_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let dirs = ["a", "b"].map(|name| folder.path().join(name));
-        dirs.iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        let reports = [false, true].map(|together| run(&Plan { together, ..plan(dirs.to_vec()) }).unwrap());
+        for dir in &dirs {
+            fs::create_dir(dir).unwrap();
+        }
+        let reports =
+            [false, true].map(|together| run(&Plan { together, ..plan(dirs.to_vec()) }, &Progress::default()).unwrap());
         for report in &reports {
             assert_eq!(report.problems, Vec::<String>::new());
             // Two directories; nine workloads with one and with three threads, two with one only.
@@ -307,8 +293,8 @@ mod tests {
     fn one_directory_has_no_across_and_errors_are_told() {
         let folder = tempfile::tempdir().unwrap();
         let plan = Plan { workloads: vec![Workload::RenameAcross], ..plan(vec![folder.path().into()]) };
-        assert!(run(&plan).unwrap().rows.is_empty());
+        assert!(run(&plan, &Progress::default()).unwrap().rows.is_empty());
         let plan = Plan { dirs: vec!["/proc".into()], ..plan };
-        assert_eq!(run(&plan).unwrap().problems.len(), 1);
+        assert_eq!(run(&plan, &Progress::default()).unwrap().problems.len(), 1);
     }
 }

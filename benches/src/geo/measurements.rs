@@ -5,14 +5,14 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, anyhow};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use geo_bench::calibrate::Sample;
-use geo_bench::costs::Calibration;
-use geo_bench::report::Validation;
-use geo_bench::spec::{Op, Point, Scope};
-use geo_bench::sweep::{self, Settings};
+use cluster::progress::Progress;
 use serde::{Deserialize, Serialize};
 
-use crate::output::tell;
+use crate::calibrate::Sample;
+use crate::costs::Calibration;
+use crate::report::Validation;
+use crate::spec::{Op, Point, Scope};
+use crate::sweep::{self, Settings};
 
 /// The file beside the report.
 const FILE: &str = "measured.json";
@@ -49,7 +49,7 @@ pub struct CostSamples {
 pub struct Measurement {
     /// The workload.
     pub work: Case,
-    /// See [`geo_bench::stats::RouteLatencies::typical_ms`].
+    /// See [`crate::stats::RouteLatencies::typical_ms`].
     pub typical_ms: f64,
     /// Operations per second of all applications.
     pub per_second: f64,
@@ -113,7 +113,13 @@ impl Measurements {
     }
 
     /// Simulates each distinct workload once and pairs every measurement with the result.
-    pub fn compared(&self, costs: &Calibration, seed: u64, stop: &AtomicBool) -> Result<Vec<Validation>> {
+    pub fn compared(
+        &self,
+        costs: &Calibration,
+        seed: u64,
+        stop: &AtomicBool,
+        progress: &Progress,
+    ) -> Result<Vec<Validation>> {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let real: Vec<&Measurement> = self.rounds.iter().flatten().collect();
         let mut cases: Vec<Case> = Vec::new();
@@ -124,7 +130,7 @@ impl Measurements {
         }
         let points: Vec<Point> = cases.iter().map(|work| self.point(*work)).collect();
         let played = sweep::run(&points, Settings { costs, seed, threads }, stop, &|_| ());
-        let played = played.into_iter().collect::<geo_bench::error::Result<Vec<_>>>().or_kind(ErrorKind::Other)?;
+        let played = played.into_iter().collect::<crate::error::Result<Vec<_>>>().or_kind(ErrorKind::Other)?;
         let mut checked = Vec::new();
         for real in real {
             let Case { op, scope, clients, .. } = real.work;
@@ -132,7 +138,11 @@ impl Measurements {
             let outcome = at.and_then(|at| played[at].as_ref());
             let Some(simulated) = outcome.and_then(|outcome| outcome.of(op, scope)) else {
                 let (ms, rate) = (real.typical_ms, real.per_second);
-                tell!("not simulated: {} {} x{clients}: {ms:.2} ms, {rate:.0}/s", op.name(), scope.name());
+                progress.notice(format!(
+                    "not simulated: {} {} x{clients}: {ms:.2} ms, {rate:.0}/s",
+                    op.name(),
+                    scope.name()
+                ));
                 continue;
             };
             checked.push(Validation {
@@ -193,7 +203,8 @@ mod tests {
         found.rounds = [1.0, 3.0].map(|typical_ms| vec![Measurement { work, typical_ms, per_second: 1_000.0 }]).into();
         found.save(folder.path()).unwrap();
         let found = Measurements::load(folder.path()).unwrap();
-        let checked = found.compared(&Calibration::checked_in(), 1, &AtomicBool::new(false)).unwrap();
+        let checked =
+            found.compared(&Calibration::checked_in(), 1, &AtomicBool::new(false), &Progress::default()).unwrap();
         let [first, second] = checked.as_slice() else { panic!("{checked:?}") };
         assert_eq!((first.real_ms, second.real_ms), (1.0, 3.0));
         assert!(first.simulated_ms > 0.0 && first.simulated_ms == second.simulated_ms, "{checked:?}");
