@@ -1,14 +1,13 @@
-//! The `globalfs` command: the only place that reads configuration files, draws tables and starts processes.
+//! The `globalfs` command: arguments, tables and exit codes. The work is done by the crates in `services/`.
 
 mod allocator;
 mod args;
+mod command_line;
 mod commands;
 mod exit;
 mod find;
-mod http;
 mod output;
 mod progress;
-mod supervise;
 mod target;
 mod telemetry;
 mod tool;
@@ -21,7 +20,7 @@ use clap::Parser;
 use cluster::error::Failure;
 
 use crate::output::tell;
-use args::Cli;
+use command_line::Cli;
 use exit::Exit;
 
 #[global_allocator]
@@ -55,7 +54,7 @@ fn main() -> ExitCode {
         }
     };
     output::init(cli.globals.no_color);
-    let done = commands::run(cli).and_then(|exit| match output::write_error() {
+    let done = command_line::run(cli).and_then(|exit| match output::write_error() {
         Some(error) => Err(anyhow::Error::from(error).context("stdout").into()),
         None => Ok(exit),
     });

@@ -1,10 +1,9 @@
 //! `globalfs completion`.
 
-use clap::{Args, CommandFactory};
+use clap::{Args, Command};
 use clap_complete::Shell;
 use cluster::error::Result;
 
-use crate::args::Cli;
 use crate::exit::Exit;
 use crate::output::say_all;
 
@@ -21,9 +20,9 @@ pub struct CompletionArgs {
 }
 
 /// Writes the script to stdout.
-pub fn run(args: &CompletionArgs) -> Result<Exit> {
+pub fn run(args: &CompletionArgs, mut command: Command) -> Result<Exit> {
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "globalfs", &mut script);
+    clap_complete::generate(args.shell, &mut command, "globalfs", &mut script);
     say_all(&String::from_utf8_lossy(&script));
     Ok(Exit::Done)
 }

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use admin::debug::{self, Archive, Plan};
 use clap::Args;
 use cluster::error::Result;
+use daemons::mount::{host, observe};
 use serde_json::json;
 
-use super::{mount_host, observe};
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;
@@ -38,7 +38,7 @@ pub struct DebugArgs {
 /// Writes the archive.
 pub fn run(globals: &Globals, args: &DebugArgs) -> Result<Exit> {
     let cluster = find::cluster(globals.config.as_deref(), None)?;
-    let mount_logs = cluster.region_names().into_iter().filter_map(|region| mount_host::default_log(&region)).collect();
+    let mount_logs = cluster.region_names().into_iter().filter_map(|region| host::default_log(&region)).collect();
     let plan = Plan {
         output: args.output.clone(),
         mounts: observe::local_mounts(&cluster.file)?,

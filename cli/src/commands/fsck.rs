@@ -4,8 +4,8 @@ use admin::fsck::{self, Plan, Problem, Repair, Report};
 use clap::Args;
 use cluster::error::Result;
 use cluster::units::{ByteSize, TimeSpan};
+use daemons::node;
 
-use super::node;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::find;

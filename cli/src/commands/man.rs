@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use clap::{Args, CommandFactory};
+use clap::{Args, Command};
 use cluster::error::Result;
 
-use crate::args::Cli;
 use crate::exit::Exit;
 
 /// Command-line arguments.
@@ -18,9 +17,8 @@ pub struct ManArgs {
 }
 
 /// Writes one page for each command.
-pub fn run(args: &ManArgs) -> Result<Exit> {
-    let written =
-        std::fs::create_dir_all(&args.folder).and_then(|()| clap_mangen::generate_to(Cli::command(), &args.folder));
+pub fn run(args: &ManArgs, command: Command) -> Result<Exit> {
+    let written = std::fs::create_dir_all(&args.folder).and_then(|()| clap_mangen::generate_to(command, &args.folder));
     written.with_context(|| args.folder.display().to_string())?;
     Ok(Exit::Done)
 }

@@ -1,50 +1,28 @@
 //! `globalfs mount` and `mount.globalfs`.
 
-use std::cell::Cell;
 use std::ffi::OsString;
-use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Command, ExitCode, Stdio};
-use std::sync::Arc;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use anyhow::Context;
 use clap::Args;
-use cluster::config::Cluster;
-use cluster::config::live::LiveConfig;
-use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
-use cluster::process;
-use cluster::units::ByteSize;
-use datastore::{BlobStore, BucketConfig};
-use fs_client::connect::cache_ring::{Asker, Ring};
-use fs_client::connect::renewal::CertificateWatcher;
-use fs_client::connect::{self, ClientOptions, topology};
-use fs_client::{Cause, Client};
-use fs_fuse::{Mount, MountConfig, MountOptions, mounts};
-use serde_json::json;
-use tokio::sync::Notify;
+use daemons::mount::{self, Location, Plan, background, host};
+use daemons::program;
+use fs_client::connect::{self, ClientOptions};
+use fs_fuse::{MountOptions, mounts};
 
-use super::mount_host::{self, UtabEntry, default_log, open_log};
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
-use super::observe::{self, AccessFile};
+use super::remount;
 use super::service::{self, Parent};
-use super::{mount_end, remount};
 use crate::args::{Globals, LogFormat};
 use crate::exit::Exit;
-use crate::http::{Address, Server};
 use crate::output::tell;
 use crate::{find, telemetry};
 
-/// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
-const STOP_TIMEOUT: Duration = Duration::from_secs(9);
-/// How often the mount polls for added or removed regions and groups.
-const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
 /// A shorter deadline expires before a distant region can answer.
 const DEADLINE_MIN: Duration = Duration::from_millis(100);
-/// How long beyond the deadline the parent waits for a background mount.
-const START_GRACE: Duration = Duration::from_secs(15);
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -112,30 +90,11 @@ pub struct MountArgs {
     parent: Parent,
 }
 
-/// A mount's configuration with all options and defaults resolved.
-#[derive(Debug)]
-struct Plan {
-    /// The cluster as `cluster.toml` describes it; `cluster` may also include the topology.
-    file: Cluster,
-    cluster: Cluster,
-    client_options: ClientOptions,
-    options: MountOptions,
-    point: PathBuf,
-    log: Option<PathBuf>,
-    /// The rate of the mount's replicator, if it has one.
-    replicate: Option<ByteSize>,
-    metrics: Option<Address>,
-    access_log: Option<PathBuf>,
-    /// Other users have no access, although no option says so.
-    is_private_by_default: bool,
-}
-
 /// Mounts; without `--foreground` returns when the mount answers.
 pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     args.parent.bind()?;
     if args.detached {
-        // A session of its own: no terminal's Ctrl-C reaches it.
-        rustix::process::setsid().context("leaving the terminal")?;
+        program::leave_terminal()?;
     }
     if all_options(args, OptionList::default())?.remount {
         let entry = mounts::ours_at(&args.mountpoint)?;
@@ -144,9 +103,11 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
     let plan = plan(globals, args)?;
     fs_fuse::check_mountpoint(&plan.point).map_err(connect::client_failure)?;
     if args.foreground || args.detached {
-        return serve(plan, args.detached);
+        mount::serve(plan, args.detached, &service::program())?;
+    } else {
+        background::start(background_command(globals, args, &plan), plan.client_options.deadline, &service::program())?;
     }
-    await_ready(background_command(globals, args, &plan), plan.client_options.deadline + START_GRACE)
+    Ok(Exit::Done)
 }
 
 /// Merges the options. `-o` overrides long options, which override the environment.
@@ -168,29 +129,11 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; there are {regions}")));
     };
     telemetry::set_region(&region);
-    // The region may have been added after this file was written, or from another machine.
-    let is_in_file = file.region(&region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
-    // The process that serves must also know whether the region is a mirror.
-    let present = match file.region(&region) {
-        Ok(_) if !is_in_file => topology::required(&file).map_err(|failure| {
-            Failure::new(failure.kind, format!("no bucket is configured for region {region}: {}", failure.message()))
-        })?,
-        Ok(_) if !args.foreground && !args.detached => file.clone(),
-        _ => topology::current(file.clone()),
-    };
-    let cluster = if is_in_file && present.region(&region).is_err() { file.clone() } else { present.clone() };
-    let own = present.region(&region).or_else(|_| cluster.region(&region))?;
-    if own.lost.is_some() {
-        return Err(Failure::new(
-            ErrorKind::Conflict,
-            format!("region {region} was given up: mount from another one, or see `globalfs region return`"),
-        ));
-    }
-    let is_mirror = own.is_read_only();
+    let Location { cluster, is_mirror } = mount::locate(&file, &region, args.foreground || args.detached)?;
     let read_only = list.read_only || is_mirror;
     let point = cluster::paths::absolute(&args.mountpoint);
     let cache_size = settings.cache_size.unwrap_or(cluster.limits.cache);
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let deadline = settings.deadline.map_or(cluster.timeouts.deadline, |span| span.0);
     if deadline < DEADLINE_MIN {
         return Err(Failure::new(
@@ -209,7 +152,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let client_options = ClientOptions {
         role: net::Role::Client,
         identity: settings.identity.unwrap_or_else(|| region.clone()),
-        label: format!("{host}:{} pid {}", point.display(), std::process::id()),
+        label: format!("{host_name}:{} pid {}", point.display(), std::process::id()),
         deadline,
         on_cut: settings.on_cut.map(Into::into).unwrap_or_default(),
         consistency,
@@ -232,7 +175,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         is_mirror,
     };
     let default = MountOptions::default();
-    let is_private_by_default = !list.only_me && !list.allow_other && !mount_host::may_allow_other();
+    let is_private_by_default = !list.only_me && !list.allow_other && !host::may_allow_other();
     let options = MountOptions {
         source: mounts::source(&client_options.region, &cluster.file),
         allow_other: !list.only_me && !is_private_by_default,
@@ -265,209 +208,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     })
 }
 
-/// Mounts and serves until a signal or an unmount.
-fn serve(plan: Plan, detached: bool) -> Result<Exit> {
-    let metrics = plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?;
-    plan.access_log.as_deref().map(AccessFile::check).transpose()?;
-    let runtime = process::runtime()?;
-    runtime.block_on(async move {
-        let mut signals = process::signals()?;
-        let log = Log::of(&plan, detached)?;
-        let mut ended = async || {
-            loop {
-                match signals.recv().await {
-                    // The log was moved away, for example by logrotate(8).
-                    Some("SIGHUP") if log.is_used.get() => log.reopen(),
-                    signal => break signal.unwrap_or("a signal"),
-                }
-            }
-        };
-        // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
-        let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
-        let _unfinished = has_journals.then(|| mounts::note_unfinished(&plan.point));
-        if let Some(rate) = plan.replicate {
-            // A client of its own, with none of the mount's options for waiting and reading.
-            let client_options = ClientOptions {
-                identity: plan.client_options.identity.clone(),
-                label: format!("replicator of {}", plan.client_options.label),
-                ..ClientOptions::tool(&plan.cluster, Some(&plan.client_options.region), plan.cluster.timeouts.deadline)?
-            };
-            tokio::spawn(super::replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
-        }
-        let (mount, store, ring, mut warnings) = tokio::select! {
-            started = start(&plan) => started?,
-            signal = ended() => return Err(Failure::new(ErrorKind::Interrupted, format!("{signal} while mounting"))),
-        };
-        let _listed = has_journals.then(|| UtabEntry::add(&plan.options.source, &plan.point));
-        let point = plan.point.display().to_string();
-        if detached {
-            Parent::unbind()?;
-        }
-        warnings.extend([mount.warnings(), &mount_host::warnings()].concat());
-        warnings.extend(log.warning());
-        if plan.cluster.is_topology_unknown {
-            warnings.push(format!(
-                "at the mount's start, {}; mount anew if it is a mirror",
-                topology::unknown(&plan.cluster)
-            ));
-        }
-        warnings.extend(plan.is_private_by_default.then(mount_host::private_warning));
-        if let (None, None, Some((place, _))) =
-            (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
-        {
-            let remedy = "choose a folder on a local disk with cache_dir=, or set cache_size=0";
-            warnings.push(format!("this mount has no disk cache, as {} cannot hold one: {remedy}", place.display()));
-        }
-        let (region, pid) = (&plan.client_options.region, std::process::id());
-        let mut details = json!({ "mount": point, "region": region, "pid": pid });
-        if !warnings.is_empty() {
-            details["warnings"] = warnings.clone().into();
-        }
-        if let Some(server) = metrics {
-            details["metrics"] = format!("http://{}/metrics", server.address).into();
-            let observer = mount.observer();
-            server.serve_metrics(move || observe::metrics(&observer.report()))?;
-        }
-        let _access_log = plan.access_log.clone().map(|path| AccessFile::start(path, mount.observer())).transpose()?;
-        service::announce(&details);
-        tokio::spawn(async {
-            while service::feed_watchdog() {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-        });
-        if detached {
-            service::detach_stdio()?;
-            log.reopen();
-        }
-        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
-        tracing::info!(region = plan.client_options.region, point, "ready");
-        let is_removed = follow(&plan, mount.client().clone(), store, ring);
-        let mut unmounted = None;
-        tokio::select! {
-            signal = ended() => tracing::info!(signal, "unmounting"),
-            () = is_removed.notified() => {
-                tracing::error!(
-                    region,
-                    "the region is removed from the cluster or given up: unmounting; mount from another region"
-                );
-            }
-            waited = mount.wait() => {
-                tracing::info!("unmounted");
-                unmounted = Some(waited);
-            }
-        }
-        let give_up = async {
-            // Nobody waits for this process, and its journals may have the only copy of closed files.
-            if has_journals && unmounted.is_some() {
-                ended().await;
-            }
-            tokio::time::sleep(mount.commit_patience()).await;
-        };
-        let left = mount_end::commit(&mount, give_up).await;
-        service::end_within(STOP_TIMEOUT, Exit::Failed);
-        let closed = mount.unmount().await;
-        // Closing makes a last attempt.
-        if let Some(left) = left.filter(|left| left.cause == Cause::Lost || closed.is_err()) {
-            return Err(mount_end::last_words(&plan.point, &left));
-        }
-        unmounted.transpose()?;
-        closed.map_err(connect::client_failure)?;
-        Ok(Exit::Done)
-    })
-}
-
-/// Applies topology changes without a remount. The result is notified when the mount's own region is removed or
-/// given up: nothing more may be written to its bucket.
-fn follow(plan: &Plan, client: Client, store: BlobStore, ring: Arc<Ring>) -> Arc<Notify> {
-    let is_removed = Arc::new(Notify::new());
-    let (live, removal) = (LiveConfig::new(plan.file.clone(), Topology::default()), is_removed.clone());
-    let (own, follower) = (plan.client_options.region.clone(), client.clone());
-    let changed = move |live: &LiveConfig| {
-        let cluster = live.cluster();
-        connect::learn_regions(&cluster, &store);
-        client.forget_groups(&cluster.deleted_groups);
-        ring.follow(&cluster, &own);
-        for region in cluster.regions.iter().chain(&cluster.removed_regions).filter(|region| region.name == own) {
-            client.set_read_only(region.is_read_only());
-            if !region.is_in_use() {
-                removal.notify_one();
-            }
-        }
-    };
-    tokio::spawn(topology::follow(live, follower, TOPOLOGY_INTERVAL, changed));
-    is_removed
-}
-
-/// The log file of a background mount. There is no path in the foreground, or if no default location exists.
-struct Log {
-    path: Option<PathBuf>,
-    /// Stderr is redirected to the file.
-    is_used: Cell<bool>,
-}
-
-impl Log {
-    /// Fails if the file that the options name cannot be written.
-    fn of(plan: &Plan, detached: bool) -> Result<Log> {
-        if let Some(path) = plan.log.as_deref().filter(|_| detached) {
-            open_log(path).with_context(|| path.display().to_string())?;
-        }
-        let path = plan.log.clone().or_else(|| default_log(&plan.client_options.region)).filter(|_| detached);
-        Ok(Log { path, is_used: Cell::new(false) })
-    }
-
-    /// A warning for the user if the log cannot be opened.
-    fn warning(&self) -> Option<String> {
-        let path = self.path.as_deref()?;
-        let error = open_log(path).err()?;
-        Some(format!("this mount has no log: {}: {error}; log=FILE names another one", path.display()))
-    }
-
-    fn reopen(&self) {
-        let Some(path) = &self.path else { return };
-        match open_log(path).and_then(|file| Ok(rustix::stdio::dup2_stderr(&file)?)) {
-            Ok(()) => self.is_used.set(true),
-            Err(error) => {
-                tracing::warn!(%error, path = %path.display(), "cannot open the log; check its path and permissions")
-            }
-        }
-    }
-}
-
-/// Also returns warnings about the buckets.
-async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>, Vec<String>)> {
-    let certificates =
-        CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
-    let (endpoint, wan) = connect::endpoint(&plan.cluster, &plan.client_options)?;
-    certificates.follow(endpoint.clone())?;
-    let (store, warnings) = connect::store(&plan.cluster, &plan.client_options, wan).await?;
-    let ring = Ring::new(endpoint.clone(), Asker::Mount);
-    store.share_cache(ring.clone());
-    let config = MountConfig {
-        client: connect::client_config(&plan.cluster, &plan.client_options),
-        options: plan.options.clone(),
-    };
-    let mount = Mount::start(config, endpoint, store.clone(), &plan.point).await.map_err(connect::client_failure)?;
-    if let Err(error) = mount.client().ready().await {
-        let failure = connect::diagnose_silence(mount.client(), connect::client_failure(error));
-        let unmounted = mount.unmount().await;
-        if let Err(error) = unmounted {
-            tracing::warn!(%error, "cannot unmount after a failed start; run `globalfs umount --force`");
-        }
-        return Err(failure);
-    }
-    // Contents may be in buckets of regions that the file does not have.
-    if let Ok(topology) = topology::fetch(mount.client()).await {
-        let cluster = plan.file.clone().with_topology(&topology);
-        connect::learn_regions(&cluster, &store);
-        ring.follow(&cluster, &plan.client_options.region);
-    }
-    Ok((mount, store, ring, warnings))
-}
-
 /// The command that runs this program again as the mount's background process.
 fn background_command(globals: &Globals, args: &MountArgs, plan: &Plan) -> Command {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("globalfs").args(["mount", "--detached"]).args(Parent::options());
+    command.arg0("globalfs").args(["mount", "--detached"]).args(program::child_options());
     command.arg("--config").arg(&plan.cluster.file).arg("--region").arg(&plan.client_options.region);
     command.args(&args.settings.verbatim);
     if globals.log_format == LogFormat::Json {
@@ -484,59 +228,6 @@ fn background_command(globals: &Globals, args: &MountArgs, plan: &Plan) -> Comma
         command.env_remove("GLOBALFS_CACHE_DIR").env_remove("GLOBALFS_CACHE_SIZE");
     }
     command
-}
-
-/// Starts the background process and waits for its ready line. If it fails, returns its exit code and last message.
-fn await_ready(mut command: Command, timeout: Duration) -> Result<Exit> {
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .context("starting the mount's process")?;
-    let stdout = child.stdout.take().context("no pipe to the mount's process")?;
-    let (sender, line) = std::sync::mpsc::sync_channel(1);
-    std::thread::spawn(move || {
-        let mut line = String::new();
-        let read = BufReader::new(stdout.take(64 << 10)).read_line(&mut line);
-        let _ = sender.send(read.map(|_| line));
-    });
-    match line.recv_timeout(timeout) {
-        Ok(Ok(line)) if line.starts_with(service::READY) => {
-            for warning in warnings(&line) {
-                tell!("globalfs: {warning}");
-            }
-            Ok(Exit::Done)
-        }
-        Err(_) => {
-            let _ = child.kill();
-            let _ = child.wait();
-            Err(Failure::new(ErrorKind::TimedOut, format!("no answer within {timeout:?}")))
-        }
-        Ok(_) => {
-            let mut last_error = String::new();
-            if let Some(stderr) = child.stderr.take() {
-                let _ = stderr.take(64 << 10).read_to_string(&mut last_error);
-            }
-            let status = child.wait().context("waiting for the mount's process")?;
-            let last = last_error
-                .trim_end()
-                .lines()
-                .last()
-                .unwrap_or("the mount's process has ended")
-                .trim_start_matches("globalfs: ");
-            let kind = status.code().and_then(Exit::from_code).and_then(Exit::kind);
-            Err(Failure::new(kind.unwrap_or(ErrorKind::Other), last))
-        }
-    }
-}
-
-/// Extracts the warnings from the ready line.
-fn warnings(ready: &str) -> Vec<String> {
-    let details = ready.trim_start_matches(service::READY).trim();
-    let details: serde_json::Value = serde_json::from_str(details).unwrap_or_default();
-    let warnings = details["warnings"].as_array().into_iter().flatten();
-    warnings.filter_map(|warning| warning.as_str().map(str::to_owned)).collect()
 }
 
 /// mount(8)'s own exit codes.
@@ -661,14 +352,21 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::args::{self, Cli};
     use admin::init;
     use cluster::units::ByteSize;
 
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        globals: Globals,
+        #[command(flatten)]
+        args: MountArgs,
+    }
+
+    /// The first word, `mount`, stands in for the program's name.
     fn parse<'a>(words: impl Iterator<Item = &'a OsStr>) -> (Globals, MountArgs) {
-        let cli = Cli::try_parse_from([OsStr::new("globalfs")].into_iter().chain(words)).unwrap();
-        let args::Command::Mount(args) = cli.command else { panic!("not a mount command") };
-        (cli.globals, args)
+        let line = Line::try_parse_from(words).unwrap();
+        (line.globals, line.args)
     }
 
     #[test]
@@ -706,13 +404,6 @@ mod tests {
         assert!(call(&["a", "b", "-x"]).is_err());
         assert!(call(&["a", "b", "-o"]).is_err());
         assert!(call(&["a", "b", "-N", "/proc/1/ns/mnt"]).is_err());
-    }
-
-    #[test]
-    fn warnings_are_read_from_the_line_that_says_ready() {
-        let line = format!("{} {}\n", service::READY, json!({ "pid": 7, "warnings": ["one", "two"] }));
-        assert_eq!(warnings(&line), ["one", "two"]);
-        assert!(warnings("ready {}").is_empty() && warnings("ready").is_empty());
     }
 
     #[test]

@@ -170,7 +170,7 @@ pub struct Settings {
     pub replicate: Option<ByteSize>,
     /// Serve Prometheus metrics at /metrics: on this port of loopback, or at an address such as 0.0.0.0:9401
     #[arg(long, value_name = "PORT|ADDRESS")]
-    pub metrics: Option<crate::http::Address>,
+    pub metrics: Option<daemons::http::Address>,
     /// Append a line of JSON for each request to this file; see `globalfs profile`
     #[arg(long, value_name = "FILE")]
     pub access_log: Option<PathBuf>,

@@ -12,12 +12,12 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use cluster::text::plain;
 use cluster::units::TimeSpan;
+use daemons::mount::observe;
 use fs_client::activity::{ACCESSES_ATTRIBUTE, ATTRIBUTE_BYTES_MAX};
 use fs_fuse::mounts;
 use indicatif::{HumanBytes, ProgressBar};
 use serde_json::json;
 
-use super::observe;
 use crate::exit::Exit;
 use crate::output::{CLEAR, Table, say, say_all};
 

@@ -3,9 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use cluster::error::{ErrorKind, Failure, Result};
-use fs_fuse::mounts;
-use rustix::io::Errno;
+use cluster::error::Result;
 
 use crate::exit::Exit;
 
@@ -23,23 +21,8 @@ pub struct SyncArgs {
     path: PathBuf,
 }
 
-/// Triggers the sync in the mount's process by reading a special extended attribute.
+/// Returns when the mount has committed its writes and caught up.
 pub fn run(args: &SyncArgs) -> Result<Exit> {
-    let shown = args.path.display();
-    if mounts::holding(&args.path)?.is_none() {
-        return Err(Failure::new(ErrorKind::Other, format!("{shown} is in no mount of GlobalFS")));
-    }
-    match rustix::fs::getxattr(&args.path, fs_fuse::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]) {
-        Ok(_) => Ok(Exit::Done),
-        Err(Errno::NODATA) => {
-            let problem = format!("the program that serves {shown} is older than this one: unmount and mount again");
-            Err(Failure::new(ErrorKind::Other, problem))
-        }
-        Err(Errno::TIMEDOUT | Errno::HOSTUNREACH) => {
-            let problem = "not every group has answered, so what was done there may not be seen yet; `globalfs \
-                           status` tells which have no quorum";
-            Err(Failure::new(ErrorKind::Unavailable, problem))
-        }
-        Err(error) => Err(anyhow::Error::from(error).context(format!("sync {shown}")).into()),
-    }
+    daemons::mount::sync::run(&args.path)?;
+    Ok(Exit::Done)
 }

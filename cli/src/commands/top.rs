@@ -11,12 +11,12 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::text::plain;
 use cluster::units::TimeSpan;
+use daemons::mount::observe;
 use fs_client::Client;
 use fs_client::connect::ClientOptions;
 use indicatif::HumanBytes;
 use serde_json::Value;
 
-use super::observe;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{self, CLEAR, Table, bold, red, say, say_all, yellow};

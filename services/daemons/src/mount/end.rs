@@ -4,13 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster::error::{ErrorKind, Failure};
+use cluster::progress::Progress;
 use cluster::text::plain;
 use fs_client::{Cause, Uncommitted};
 use fs_fuse::mounts::MountEntry;
 use fs_fuse::{CommitReport, Control, Mount};
 use rustix::io::Errno;
-
-use crate::output::tell;
 
 /// A commit that takes longer is announced.
 const BRIEF: Duration = Duration::from_secs(2);
@@ -45,7 +44,7 @@ pub enum Answer {
 }
 
 /// Has a mount's process commit everything.
-pub fn ask_commit(entry: &MountEntry, how_long: Wait) -> Answer {
+pub fn ask_commit(entry: &MountEntry, how_long: Wait, progress: &Progress) -> Answer {
     let ask = |wait: Duration| match entry.ask(Control::Commit { wait }, wait + how_long.grace()) {
         Ok(answer) => serde_json::from_slice(&answer).map_or(Answer::Unable, Answer::Report),
         Err(Errno::TIMEDOUT) => Answer::Silence,
@@ -55,7 +54,11 @@ pub fn ask_commit(entry: &MountEntry, how_long: Wait) -> Answer {
         Answer::Report(CommitReport { uncommitted: Some(left), patience, .. })
             if left.cause == Cause::Waiting && how_long == Wait::Fully =>
         {
-            tell!("waiting up to {patience:.0?} for {} to commit {}", entry.point.display(), changes(&left));
+            progress.notice(format!(
+                "waiting up to {patience:.0?} for {} to commit {}",
+                entry.point.display(),
+                changes(&left)
+            ));
             ask(patience)
         }
         answer => answer,

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Node};
 use cluster::error::Result;
+use cluster::progress::Progress;
 use fs_client::Client;
-use fs_client::connect::ClientOptions;
+use fs_client::connect::{self, ClientOptions};
 use metadata::operate::Directory;
 use multicast::Membership;
 use multicast::ids::GroupId;
@@ -16,9 +17,6 @@ use partition_replica::status::{GroupStatus, NodeStatus, ReplicaRole};
 use tokio::runtime::Handle;
 
 use super::folder;
-use crate::exit::Exit;
-use crate::output::tell;
-use crate::tool;
 
 /// Limit for one node's answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,8 +39,6 @@ pub struct PeerReport {
     /// Also covers groups that the node does not host.
     pub directory: Directory,
 }
-
-pub use admin::operator::LAG_MAX;
 
 /// Options for the client with which a starting node queries the others.
 pub fn client_options(me: &Node) -> ClientOptions {
@@ -111,9 +107,9 @@ impl Rejoin {
         let (sender, discovered) = mpsc::channel();
         let (cluster, me) = (cluster.clone(), me.clone());
         let ask = move || {
-            let asked = runtime.block_on(tool::with_client(&cluster, &client_options(&me), async |client| {
+            let asked = runtime.block_on(connect::with_client(&cluster, &client_options(&me), async |client| {
                 ask_all(client, &cluster, &me, &sender).await;
-                Ok(Exit::Done)
+                Ok(())
             }));
             if let Err(failure) = asked {
                 tracing::error!(
@@ -127,7 +123,7 @@ impl Rejoin {
     }
 
     /// Starts and removes replicas according to new answers. Returns true once nothing is left to do.
-    pub fn settle(&mut self, name: &str, node: &partition_replica::Node) -> Result<bool> {
+    pub fn settle(&mut self, name: &str, node: &partition_replica::Node, progress: &Progress) -> Result<bool> {
         while let Ok(discovered) = self.discovered.try_recv() {
             let (group, done) = match discovered {
                 Discovery::Group(group, MemberState::Member) => (group, node.host(group).map(drop)),
@@ -138,7 +134,7 @@ impl Rejoin {
                 Discovery::Done => return folder::finish(&self.data).map(|()| true),
             };
             if let Err(why) = done {
-                tell!("globalfs: node {name}: group {group}: {why}");
+                progress.warn(format!("node {name}: group {group}: {why}"));
                 self.has_failed = true;
             }
         }

@@ -2,18 +2,19 @@
 
 pub mod child;
 pub mod layout;
-pub mod leftovers;
-pub mod lock;
+pub(crate) mod leftovers;
+pub(crate) mod lock;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::exit::Exit;
-use crate::output::tell;
+use crate::program::Program;
 use child::{Event, EventKind, Kind, Spec, Stop};
 
 /// Mounts flush and unmount while the nodes still run.
@@ -40,7 +41,8 @@ pub struct ChildState {
 }
 
 /// Owns the children and processes their events.
-pub struct Supervisor {
+pub(crate) struct Supervisor {
+    program: Program,
     children: Vec<ChildState>,
     events: mpsc::Receiver<Event>,
     sender: mpsc::Sender<Event>,
@@ -50,23 +52,13 @@ pub struct Supervisor {
     mounts: JoinSet<Option<PathBuf>>,
 }
 
-/// A child that cannot run at all: starting it again would not help.
-#[derive(Clone, Debug)]
-pub struct NotRestartable {
-    /// The child's name.
-    pub name: String,
-    /// Its exit code.
-    pub exit: Exit,
-    /// Its last error message.
-    pub last_error: String,
-}
-
 impl Supervisor {
     /// A supervisor without children. Use it on a thread that lives as long as the process: children die with the
     /// thread that started them.
-    pub fn new() -> Supervisor {
+    pub fn new(program: Program) -> Supervisor {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
         Supervisor {
+            program,
             children: Vec::new(),
             events,
             sender,
@@ -86,7 +78,7 @@ impl Supervisor {
             Kind::Mount { .. } => (self.stop_mounts.subscribe(), &mut self.mounts),
         };
         // The local set of a current-thread runtime: every child is started by the main thread.
-        tasks.spawn(child::keep(number, spec, self.sender.clone(), stop));
+        tasks.spawn(child::keep(number, spec, self.sender.clone(), stop, self.program.clone()));
     }
 
     /// The children, in the order in which they were started.
@@ -100,7 +92,7 @@ impl Supervisor {
     }
 
     /// Processes the next event and reports it to the user. Fails if restarting a child cannot help.
-    pub async fn next(&mut self) -> Result<(), NotRestartable> {
+    pub async fn next(&mut self) -> Result {
         let Some(Event { child, kind }) = self.events.recv().await else { return Ok(()) };
         let Some(state) = self.children.get_mut(child) else { return Ok(()) };
         let name = state.spec.name.clone();
@@ -109,20 +101,22 @@ impl Supervisor {
             EventKind::Ready => {
                 (state.ready, state.was_ready) = (true, true);
                 if state.ended.take().is_some() {
-                    tell!("globalfs: {name} is ready again, pid {}", state.pid.unwrap_or_default());
+                    self.program.progress.warn(format!("{name} is ready again, pid {}", state.pid.unwrap_or_default()));
                 }
             }
-            EventKind::Ended { how, exit, last_error, retry_in } => {
+            EventKind::Ended { how, failure, last_error, retry_in } => {
                 (state.pid, state.ready) = (None, false);
-                if let Some(exit) = exit.filter(|exit| !state.was_ready && is_permanent(*exit)) {
-                    return Err(NotRestartable { name, exit, last_error });
+                if let Some(kind) = failure.filter(|kind| !state.was_ready && is_permanent(*kind)) {
+                    return Err(Failure::new(kind, format!("{name}: {last_error}")));
                 }
                 let words = if last_error.is_empty() { String::new() } else { format!(": {last_error}") };
                 let ended = format!("{how}{words}");
                 // Repeated failures for the same reason are reported once.
                 if state.ended.as_ref() != Some(&ended) {
                     let log = state.spec.log.display();
-                    tell!("globalfs: {name} {ended} (log: {log}); starting it again in {retry_in:?}, then ever later");
+                    self.program.progress.warn(format!(
+                        "{name} {ended} (log: {log}); starting it again in {retry_in:?}, then ever later"
+                    ));
                 }
                 state.ended = Some(ended);
             }
@@ -143,14 +137,15 @@ impl Supervisor {
                 Kind::Node => None,
             })
             .collect();
-        let failed = end(&self.stop_mounts, &mut self.mounts, MOUNTS_TIMEOUT, &mut hurry, || {
+        let progress = &self.program.progress;
+        let detach = || {
             for point in &points {
-                leftovers::detach(point);
+                leftovers::detach(point, progress);
             }
-        })
-        .await;
-        points.iter().for_each(|point| leftovers::detach(point));
-        end(&self.stop_nodes, &mut self.nodes, NODES_TIMEOUT, &mut hurry, || {}).await;
+        };
+        let failed = end(&self.stop_mounts, &mut self.mounts, MOUNTS_TIMEOUT, &mut hurry, detach, progress).await;
+        detach();
+        end(&self.stop_nodes, &mut self.nodes, NODES_TIMEOUT, &mut hurry, || {}, progress).await;
         failed
     }
 }
@@ -162,6 +157,7 @@ async fn end(
     timeout: Duration,
     hurry: &mut impl AsyncFnMut(),
     before_kill: impl FnOnce(),
+    progress: &Progress,
 ) -> Vec<PathBuf> {
     let mut failed = Vec::new();
     stop.send_replace(Stop::Term);
@@ -176,7 +172,7 @@ async fn end(
     before_kill();
     stop.send_replace(Stop::Kill);
     if timeout_at(Instant::now() + KILLED_TIMEOUT, drain(tasks, &mut failed)).await.is_err() {
-        tell!("globalfs: some processes could not be ended");
+        progress.warn("some processes could not be ended");
     }
     failed
 }
@@ -187,6 +183,6 @@ async fn drain(tasks: &mut JoinSet<Option<PathBuf>>, failed: &mut Vec<PathBuf>) 
     }
 }
 
-fn is_permanent(exit: Exit) -> bool {
-    matches!(exit, Exit::Usage | Exit::Config | Exit::NotPermitted)
+fn is_permanent(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::InvalidInput | ErrorKind::Config | ErrorKind::NotPermitted)
 }

@@ -51,22 +51,22 @@ impl fmt::Display for Address {
 }
 
 /// An answer's media type and body.
-pub type Page = (&'static str, Bytes);
+pub(crate) type Page = (&'static str, Bytes);
 
 /// Gives the identity for the next TLS connection.
-pub type Identities = Box<dyn Fn() -> Result<net::Identity> + Send>;
+pub(crate) type Identities = Box<dyn Fn() -> Result<net::Identity> + Send>;
 
 /// A port that is bound, and not served yet.
 #[derive(Debug)]
-pub struct Server {
+pub(crate) struct Server {
     listener: std::net::TcpListener,
     /// The address, with the port that the kernel has chosen for 0.
-    pub address: SocketAddr,
+    pub(crate) address: SocketAddr,
 }
 
 impl Server {
     /// `option` names the setting in errors.
-    pub fn bind(Address(address): Address, option: &str) -> Result<Server> {
+    pub(crate) fn bind(Address(address): Address, option: &str) -> Result<Server> {
         let bound = std::net::TcpListener::bind(address).and_then(|listener| {
             listener.set_nonblocking(true)?;
             Ok(Server { address: listener.local_addr()?, listener })
@@ -77,7 +77,7 @@ impl Server {
     }
 
     /// Serves `/metrics` until the process ends. `render` may block.
-    pub fn serve_metrics(self, render: impl Fn() -> String + Send + 'static) -> Result {
+    pub(crate) fn serve_metrics(self, render: impl Fn() -> String + Send + 'static) -> Result {
         let pages = move || {
             async move |path: &str| {
                 (path == "/metrics").then(|| ("text/plain; version=0.0.4; charset=utf-8", render().into()))
@@ -88,7 +88,7 @@ impl Server {
 
     /// Serves until the process ends. `make` runs on the server's thread, and gives the function that finds a path's
     /// page.
-    pub fn serve<P>(self, identities: Option<Identities>, make: impl FnOnce() -> P + Send + 'static) -> Result
+    pub(crate) fn serve<P>(self, identities: Option<Identities>, make: impl FnOnce() -> P + Send + 'static) -> Result
     where
         P: AsyncFn(&str) -> Option<Page> + 'static,
     {

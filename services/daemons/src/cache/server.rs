@@ -1,7 +1,7 @@
 //! A cache node: serves blobs from its disk, and fetches each one once, whoever waits for it.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,8 +22,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::commands::service;
-use crate::exit::Exit;
+use crate::program::Program;
 
 /// Blobs in memory on their way to mounts, and again to other cache nodes, which must not wait behind mounts that wait
 /// for them.
@@ -34,6 +33,20 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The settings of a cache node.
+pub struct Plan<'a> {
+    /// The cluster as `cluster.toml` describes it.
+    pub file: Cluster,
+    /// The cache node's name.
+    pub name: &'a str,
+    /// The directory for the blobs.
+    pub directory: PathBuf,
+    /// The maximum size of the directory.
+    pub size: ByteSize,
+    /// Overrides the address that the topology has.
+    pub listen: Option<SocketAddr>,
+}
+
 struct Server {
     store: BlobStore,
     for_mounts: Semaphore,
@@ -42,7 +55,9 @@ struct Server {
 }
 
 /// Serves until a signal arrives.
-pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen: Option<SocketAddr>) -> Result<Exit> {
+pub fn run(plan: Plan<'_>, program: &Program) -> Result {
+    let Plan { file, name, directory, size, listen } = plan;
+    let folder = directory.as_path();
     denied::keep_in(&file, folder);
     let identity = file.identity(Role::Node, name)?;
     let tool = ClientOptions::tool(&file, None, file.timeouts.deadline)?;
@@ -95,12 +110,14 @@ pub fn run(file: Cluster, name: &str, (folder, size): (&Path, ByteSize), listen:
                 tokio::spawn(server.clone().serve(incoming));
             }
         };
-        service::announce(&json!({ "cache": name, "listen": listen, "pid": std::process::id() }));
+        program.announce(&json!({ "cache": name, "listen": listen, "pid": std::process::id() }));
+        let stopped =
+            || Failure::new(ErrorKind::Other, "the cache node stopped following the topology; please report this bug");
         let ended = tokio::select! {
             () = accept => Err(Failure::new(ErrorKind::Other, "the cache node's socket was closed")),
-            () = topology::follow(live, client, TOPOLOGY_INTERVAL, learn) => Ok(Exit::Failed),
-            () = keep_saved(&latest, folder) => Ok(Exit::Failed),
-            _ = signals.recv() => Ok(Exit::Done),
+            () = topology::follow(live, client, TOPOLOGY_INTERVAL, learn) => Err(stopped()),
+            () = keep_saved(&latest, folder) => Err(stopped()),
+            _ = signals.recv() => Ok(()),
         };
         // Mounts then turn to the next node at once.
         endpoint.close().await;

@@ -16,22 +16,22 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use admin::operator::LAG_MAX;
 use anyhow::Context;
 use cluster::config::{Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use fs_client::connect;
 use metadata::check::ScanFact;
 use partition_replica::inspect::StoppedNode;
 use partition_replica::status::{GroupStatus, MembershipRole};
 use partition_replica::{DiskInventory, Error, ErrorClass, FirstStart, FolderLock, NodeConfig, NodeFailure};
 use tokio::runtime::Runtime;
 
-use crate::exit::Exit;
-use crate::output::tell;
-use crate::tool;
 use folder::Phase;
 use rejoin::{PeerReport, ask, replicas};
 
-pub use rejoin::{LAG_MAX, Rejoin};
+pub use rejoin::Rejoin;
 
 /// The file in which a running node records that its state is damaged, and how.
 const MARKER: &str = "damaged";
@@ -47,7 +47,13 @@ pub struct RunningNode {
 }
 
 /// Starts the node. Sets damaged files aside if no acknowledged update depends on them.
-pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime) -> Result<RunningNode> {
+pub fn start(
+    cluster: &Cluster,
+    me: &Node,
+    config: NodeConfig,
+    runtime: &Runtime,
+    progress: &Progress,
+) -> Result<RunningNode> {
     let data = &config.data_dir;
     let mut phase = folder::phase(data)?;
     if let Some(Phase::SetAside(into)) = &phase {
@@ -65,31 +71,34 @@ pub fn start(cluster: &Cluster, me: &Node, config: NodeConfig, runtime: &Runtime
     let problem = match fs::read_to_string(data.join(MARKER)) {
         Ok(problem) => problem,
         Err(_) => match open(phase.is_some()) {
-            Ok(node) => return started(cluster, me, data, (node, phase.is_some()), runtime),
+            Ok(node) => return started(cluster, me, data, node, phase.is_some(), runtime),
             Err(error) if is_damage(&error) => error.to_string(),
             Err(error) => return Err(start_failure(error)),
         },
     };
     let is_old = phase.is_none();
-    match discard_state(cluster, me, &config, runtime, (phase, &problem)) {
+    match discard_state(cluster, me, &config, runtime, phase, &problem, progress) {
         Ok(()) => {
             let node = open(true).map_err(start_failure)?;
-            started(cluster, me, data, (node, true), runtime)
+            started(cluster, me, data, node, true, runtime)
         }
         // A disk that was out of reach for a moment has lost nothing.
-        Err(_) if is_old && data.join(MARKER).exists() && is_intact(&config) => {
-            tell!("globalfs: node {}: {problem}. Everything can be read now, and others need it: it goes on", me.name);
+        Err(_) if is_old && data.join(MARKER).exists() && is_intact(&config, progress) => {
+            progress.warn(format!(
+                "node {}: {problem}. Everything can be read now, and others need it: it goes on",
+                me.name
+            ));
             fs::remove_file(data.join(MARKER)).with_context(|| data.display().to_string())?;
             let node = open(false).map_err(start_failure)?;
-            started(cluster, me, data, (node, false), runtime)
+            started(cluster, me, data, node, false, runtime)
         }
         Err(failure) => Err(failure),
     }
 }
 
 /// Reads the whole folder and returns whether it is undamaged.
-fn is_intact(config: &NodeConfig) -> bool {
-    tell!("globalfs: reading all that is in {}, as others need it", config.data_dir.display());
+fn is_intact(config: &NodeConfig, progress: &Progress) -> bool {
+    progress.warn(format!("reading all that is in {}, as others need it", config.data_dir.display()));
     let read = || -> std::result::Result<(), String> {
         let text = |error: Error| error.to_string();
         let mut node = StoppedNode::open(config.clone()).map_err(text)?;
@@ -110,7 +119,8 @@ fn started(
     cluster: &Cluster,
     me: &Node,
     data: &Path,
-    (node, is_new): (partition_replica::Node, bool),
+    node: partition_replica::Node,
+    is_new: bool,
     runtime: &Runtime,
 ) -> Result<RunningNode> {
     let rejoin = is_new.then(|| Rejoin::begin(cluster, me, data, runtime.handle().clone())).transpose()?;
@@ -123,7 +133,9 @@ fn discard_state(
     me: &Node,
     config: &NodeConfig,
     runtime: &Runtime,
-    (phase, problem): (Option<Phase>, &str),
+    phase: Option<Phase>,
+    problem: &str,
+    progress: &Progress,
 ) -> Result {
     let data = &config.data_dir;
     // Hold the lock until the folder is empty: another process would decide the same, and discard the new replicas.
@@ -137,12 +149,12 @@ fn discard_state(
     })?;
     let into = folder::begin_set_aside(data)?;
     let aside = folder::set_aside(data, &into)?;
-    tell!(
-        "globalfs: node {}: {problem}. All its groups go on without it, so it begins anew, as on a new disk; what \
+    progress.warn(format!(
+        "node {}: {problem}. All its groups go on without it, so it begins anew, as on a new disk; what \
          is damaged is kept in {}",
         me.name,
         aside.display()
-    );
+    ));
     Ok(())
 }
 
@@ -181,12 +193,12 @@ async fn wait_until_dispensable(cluster: &Cluster, me: &Node, config: &NodeConfi
     let until = Instant::now() + PEERS_TIMEOUT;
     let mut answer = Err(String::new());
     let client_options = rejoin::client_options(me);
-    let asked = tool::with_client(cluster, &client_options, async |client| {
+    let asked = connect::with_client(cluster, &client_options, async |client| {
         loop {
             let others = cluster.nodes.iter().filter(|node| node.id != me.id);
             answer = is_dispensable(me, &groups, &ask(client, others).await);
             if answer.is_ok() || Instant::now() >= until {
-                return Ok(Exit::Done);
+                return Ok(());
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -246,7 +258,7 @@ fn is_dispensable(
         }
     }
     for (&group, HostedGroup { name, is_alone }) in &groups {
-        works_without(me, (group, name), others).map_err(|why| if *is_alone { only_voter(name) } else { why })?;
+        works_without(me, group, name, others).map_err(|why| if *is_alone { only_voter(name) } else { why })?;
     }
     Ok(())
 }
@@ -262,7 +274,8 @@ fn alone(groups: &BTreeMap<u16, HostedGroup>) -> Option<String> {
 /// Fails unless the group has a primary with a quorum that excludes this node.
 fn works_without(
     me: &Node,
-    (group, name): (u16, &str),
+    group: u16,
+    name: &str,
     others: &BTreeMap<u32, PeerReport>,
 ) -> std::result::Result<(), String> {
     let Some(primary) = rejoin::primary(group, others) else {
@@ -296,7 +309,7 @@ mod tests {
 
     use super::rejoin::tests::{me, members, node};
     use super::*;
-    use crate::commands::node as node_command;
+    use crate::node::config_of;
     use admin::init;
 
     fn named(groups: &[u16]) -> BTreeMap<u16, HostedGroup> {
@@ -319,14 +332,18 @@ mod tests {
         let good = BTreeMap::from([node(2, "primary", &three), node(3, "follower", &three)]);
         let with_third = |change: &dyn Fn(&mut GroupStatus)| {
             let mut others = good.clone();
-            others.get_mut(&3).into_iter().for_each(|report| change(&mut report.status.groups[0]));
+            if let Some(report) = others.get_mut(&3) {
+                change(&mut report.status.groups[0]);
+            }
             is_dispensable(&me(), &BTreeMap::new(), &others)
         };
         assert_eq!(with_third(&|_| {}), Ok(()));
         assert!(with_third(&|third| third.incarnation = "77".into()).is_err(), "another disk than the group knows");
         assert!(with_third(&|third| third.ballot_round = 7).is_err(), "it knows of a later primary");
         let mut behind = good.clone();
-        behind.get_mut(&2).into_iter().for_each(|report| report.status.groups[0].lag = BTreeMap::from([(3, 2000)]));
+        if let Some(report) = behind.get_mut(&2) {
+            report.status.groups[0].lag = BTreeMap::from([(3, 2000)]);
+        }
         assert!(is_dispensable(&me(), &BTreeMap::new(), &behind).is_err(), "only this node may have what it lacks");
     }
 
@@ -336,7 +353,9 @@ mod tests {
         assert!(is_dispensable(&me(), &named(&[0]), &others).is_ok());
         let why = is_dispensable(&me(), &named(&[0, 1]), &others).expect_err("the members of group 1 are all down");
         assert!(why.contains("g1"), "{why}");
-        others.get_mut(&2).into_iter().for_each(|report| report.directory.groups.push(members(1, &[1])));
+        if let Some(report) = others.get_mut(&2) {
+            report.directory.groups.push(members(1, &[1]));
+        }
         assert!(is_dispensable(&me(), &BTreeMap::new(), &others).is_err(), "another node knows it as a member");
     }
 
@@ -391,19 +410,19 @@ mod tests {
             let place = tempfile::tempdir()?;
             let cluster = Cluster { wan: None, ..init::create(place.path(), &plan, true).expect("a cluster") };
             let me = &cluster.nodes[0];
-            let mut config = node_command::config_of(&cluster, me)?;
+            let mut config = config_of(&cluster, me)?;
             config.listen.set_port(0);
             // A node of the founding, whose log is damaged.
             partition_replica::Node::start(config.clone()).map_err(start_failure)?.shutdown();
             interrupt(&config.data_dir)?;
-            let RunningNode { node, rejoin } = start(&cluster, me, config.clone(), &runtime)?;
+            let RunningNode { node, rejoin } = start(&cluster, me, config.clone(), &runtime, &Progress::default())?;
             assert!(rejoin.is_some(), "{at}: nobody has said what it is to its groups");
             let incarnations = node.status().groups.into_iter().map(|group| group.incarnation).collect::<Vec<_>>();
             assert!(!incarnations.is_empty() && incarnations.iter().all(|disk| *disk != "0"), "{at}: {incarnations:?}");
             assert_eq!(folder::phase(&config.data_dir)?, Some(Phase::NewDisk));
             node.shutdown();
             // Killed before the groups have spoken, it asks again, and is on the same disk.
-            let RunningNode { node, rejoin } = start(&cluster, me, config, &runtime)?;
+            let RunningNode { node, rejoin } = start(&cluster, me, config, &runtime, &Progress::default())?;
             let again = node.status().groups.into_iter().map(|group| group.incarnation).collect::<Vec<_>>();
             assert!(rejoin.is_some() && again == incarnations, "{at}: {again:?}");
             node.shutdown();

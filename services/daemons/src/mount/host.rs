@@ -22,7 +22,7 @@ pub fn default_log(region: &str) -> Option<PathBuf> {
 }
 
 /// Opens a log for appending, creating its folder if needed.
-pub fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
+pub(super) fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
     if let Some(folder) = log.parent() {
         std::fs::create_dir_all(folder)?;
     }
@@ -31,7 +31,7 @@ pub fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
 
 /// A mount's entry in libmount's own table, `/run/mount/utab`. Without one, a plain `umount DIR` by root takes the type
 /// from statfs(2), which only says `fuse`, and never calls `umount.fuse.globalfs`.
-pub struct UtabEntry(PathBuf);
+pub(super) struct UtabEntry(PathBuf);
 
 impl UtabEntry {
     /// Adds the entry of an existing mount. Only root can, and only root's umount(8) takes that shortcut.
@@ -69,7 +69,7 @@ pub fn may_allow_other() -> bool {
 }
 
 /// The warning for a mount that is private only because of [`may_allow_other`].
-pub fn private_warning() -> String {
+pub(super) fn private_warning() -> String {
     format!(
         "only you can access this mount, because {FUSE_CONF} lacks the line user_allow_other; -o only_me avoids this \
          warning"
@@ -77,7 +77,7 @@ pub fn private_warning() -> String {
 }
 
 /// Warnings about this machine's setup.
-pub fn warnings() -> Vec<String> {
+pub(super) fn warnings() -> Vec<String> {
     std::fs::read_to_string(UPDATEDB_CONF).ok().and_then(|conf| updatedb_warning(&conf)).into_iter().collect()
 }
 

@@ -4,12 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cluster::progress::Progress;
 use fs_fuse::mounts::{self, MountEntry};
 use rustix::fs::statfs;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
-
-use crate::output::tell;
 
 /// How long to wait before SIGKILL. Children of a dead supervisor have had SIGTERM and are exiting already.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -20,7 +19,7 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
 /// Stops this configuration's processes and removes its mounts: those at `points`, and dead ones elsewhere. The caller
 /// must hold the data folder's lock, so that no other supervisor owns them.
-pub fn clear(run: &Path, points: &[PathBuf], config: &Path) {
+pub fn clear(run: &Path, points: &[PathBuf], config: &Path, progress: &Progress) {
     let left: Vec<Pid> = fs::read_dir(run)
         .into_iter()
         .flatten()
@@ -36,22 +35,22 @@ pub fn clear(run: &Path, points: &[PathBuf], config: &Path) {
         })
         .collect();
     if !left.is_empty() {
-        tell!("globalfs: ending {} processes of a former `globalfs up`", left.len());
+        progress.warn(format!("ending {} processes of a former `globalfs up`", left.len()));
         end(&left, config);
     }
     let stale = mounts::table().unwrap_or_default();
     let is_ours = |entry: &&MountEntry| entry.origin().is_some_and(|(_, file)| file == config);
     // Spare live mounts that `globalfs mount` made elsewhere: they resume when the nodes are back.
     for entry in stale.iter().filter(is_ours).filter(|entry| points.contains(&entry.point) || is_dead(&entry.point)) {
-        tell!("globalfs: unmounting {}, which somebody has left", entry.point.display());
-        detach(&entry.point);
+        progress.warn(format!("unmounting {}, which somebody has left", entry.point.display()));
+        detach(&entry.point, progress);
     }
 }
 
-/// Unmounts all GlobalFS mounts at this point, and prints any error.
-pub fn detach(point: &Path) {
+/// Unmounts all GlobalFS mounts at this point, and reports any error.
+pub fn detach(point: &Path, progress: &Progress) {
     if let Err(error) = mounts::detach_all(point) {
-        tell!("globalfs: {}", cluster::error::message(&error));
+        progress.warn(cluster::error::message(&error));
     }
 }
 

@@ -22,7 +22,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A mount's metrics.
-pub fn metrics(report: &MountReport) -> String {
+pub(super) fn metrics(report: &MountReport) -> String {
     let mut all = String::new();
     let (text, plain) = (&mut all, |value: u64| Sample::new(&[], value as f64));
     put_histogram(text, "mount_operation_seconds", "The kernel's requests, from arrival to reply", &report.operations);
@@ -57,7 +57,7 @@ pub fn metrics(report: &MountReport) -> String {
 }
 
 /// Appends a mount's accesses to a file until it is dropped.
-pub struct AccessFile {
+pub(super) struct AccessFile {
     stop: Sender<()>,
     thread: Option<JoinHandle<()>>,
 }

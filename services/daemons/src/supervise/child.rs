@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use cluster::error::ErrorKind;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::commands::service::READY;
-use crate::exit::Exit;
+use crate::program::{self, Program, READY};
 
 const PAUSE_FIRST: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ pub struct Spec {
 
 /// The supervisor's stop request to a child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stop {
+pub(crate) enum Stop {
     /// Keep running.
     Run,
     /// Stop with SIGTERM.
@@ -69,7 +69,7 @@ pub enum Stop {
 
 /// A change in a child's state.
 #[derive(Debug)]
-pub struct Event {
+pub(crate) struct Event {
     /// The child's index in the supervisor.
     pub child: usize,
     /// The change.
@@ -78,7 +78,7 @@ pub struct Event {
 
 /// The stages of a child's life.
 #[derive(Debug)]
-pub enum EventKind {
+pub(crate) enum EventKind {
     /// The process was spawned.
     Started {
         /// The process id.
@@ -90,8 +90,8 @@ pub enum EventKind {
     Ended {
         /// A description of the exit status.
         how: String,
-        /// Its exit code, if it is one of ours.
-        exit: Option<Exit>,
+        /// The kind of failure, if the exit code is one of ours.
+        failure: Option<ErrorKind>,
         /// The last message in its log.
         last_error: String,
         /// The pause before the restart.
@@ -100,18 +100,19 @@ pub enum EventKind {
 }
 
 /// Keeps a child running until a stop is requested. Returns its log if it then fails or has to be killed.
-pub async fn keep(
+pub(crate) async fn keep(
     child: usize,
     spec: Spec,
     events: mpsc::Sender<Event>,
     mut stop: watch::Receiver<Stop>,
+    program: Program,
 ) -> Option<PathBuf> {
     let mut pause = PAUSE_FIRST;
     let mut again = false;
     while *stop.borrow_and_update() == Stop::Run {
         let born = Instant::now();
         if let (true, Kind::Mount { point }) = (again, &spec.kind) {
-            super::leftovers::detach(point);
+            super::leftovers::detach(point, &program.progress);
         }
         let ended = match spawn(&spec) {
             Ok(process) => {
@@ -127,7 +128,7 @@ pub async fn keep(
         }
         again = true;
         pause = if born.elapsed() >= LIFE_LONG { PAUSE_FIRST } else { pause };
-        let kind = exit_report(&spec, ended, pause);
+        let kind = exit_report(&spec, ended, pause, &program);
         let _ = events.send(Event { child, kind }).await;
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -139,7 +140,7 @@ pub async fn keep(
 }
 
 /// A command for the running executable, even if its file has since been replaced.
-pub fn this_program() -> Command {
+pub(crate) fn this_program() -> Command {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("globalfs");
     command
@@ -147,7 +148,7 @@ pub fn this_program() -> Command {
 
 fn spawn(spec: &Spec) -> io::Result<Child> {
     let mut command = this_program();
-    command.args(&spec.args).arg("--die-with").arg(std::process::id().to_string());
+    command.args(&spec.args).args(program::child_options());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(open_log(&spec.log)?);
     // A group of its own: a terminal's Ctrl-C reaches the supervisor alone, which ends children in order.
     command.process_group(0);
@@ -216,18 +217,17 @@ fn signal(pid: Pid, stop_mode: Stop) {
     };
 }
 
-fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration) -> EventKind {
-    let (how, exit) = match &ended {
+fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration, program: &Program) -> EventKind {
+    let (how, failure) = match &ended {
         Err(error) => (format!("cannot be started: {error}"), None),
         Ok(status) => match (status.code(), status.signal()) {
-            (Some(code), _) => (format!("ended with exit code {code}"), Exit::from_code(code)),
+            (Some(code), _) => (format!("ended with exit code {code}"), (program.error_kind)(code)),
             (None, signal) => (format!("was ended by signal {}", signal.unwrap_or(0)), None),
         },
     };
     // A killed process has printed no error; one in the log would be stale.
-    let failed = exit.is_some_and(|exit| exit != Exit::Done);
-    let last_error = if failed { stderr_tail(&spec.log).unwrap_or_default() } else { String::new() };
-    EventKind::Ended { how, exit, last_error, retry_in }
+    let last_error = if failure.is_some() { stderr_tail(&spec.log).unwrap_or_default() } else { String::new() };
+    EventKind::Ended { how, failure, last_error, retry_in }
 }
 
 /// The last message with [`MESSAGE_PREFIX`] near the end of the log.

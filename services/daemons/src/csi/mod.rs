@@ -1,4 +1,4 @@
-//! `globalfs csi`: a driver for Kubernetes. It has no state, and serves no file itself: volumes are bind mounts of
+//! The CSI driver for Kubernetes. It has no state, and serves no file itself: volumes are bind mounts of
 //! directories in a mount that another process serves. So the driver can restart at any time.
 
 mod messages;
@@ -9,7 +9,6 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use hyper::body::Incoming;
@@ -22,28 +21,18 @@ use tonic::body::Body;
 
 use self::messages::{Capabilities, Capability, Empty, Enumerated, NodeInfo, PluginInfo};
 use self::volumes::Volumes;
-use super::service;
-use crate::exit::Exit;
+use crate::program::Program;
 
 const DRIVER: &str = "csi.globalfs.io";
 
-/// Command-line arguments.
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:
-  globalfs csi --endpoint unix:///csi/csi.sock --mount /var/lib/globalfs-csi/mount --node-id worker-1
-
-The manifests in packaging/kubernetes start it, and the mount beside it. A volume's id is its path in the file \
-system.")]
-pub struct CsiArgs {
-    /// The socket to listen on
-    #[arg(long, value_name = "unix://PATH", env = "CSI_ENDPOINT", hide_env_values = true)]
-    endpoint: String,
-    /// The point at which GlobalFS is mounted, or will be
-    #[arg(long, value_name = "DIR")]
-    mount: PathBuf,
-    /// This machine's name in Kubernetes [default: its host name]
-    #[arg(long, value_name = "NAME")]
-    node_id: Option<String>,
+/// The settings of the driver.
+pub struct Plan {
+    /// The socket to listen on, as `unix://PATH` or as a path.
+    pub endpoint: String,
+    /// The mount point of the file system.
+    pub mount: PathBuf,
+    /// This machine's name in Kubernetes; by default its host name.
+    pub node_id: Option<String>,
 }
 
 struct Driver {
@@ -52,14 +41,15 @@ struct Driver {
 }
 
 /// Serves until a signal arrives.
-pub fn run(args: &CsiArgs) -> Result<Exit> {
-    let socket = Path::new(args.endpoint.strip_prefix("unix://").unwrap_or(&args.endpoint));
+pub fn run(plan: &Plan, program: &Program) -> Result {
+    let socket = Path::new(plan.endpoint.strip_prefix("unix://").unwrap_or(&plan.endpoint));
     if !socket.is_absolute() {
         return Err(Failure::new(ErrorKind::InvalidInput, "--endpoint must be a socket, such as unix:///csi/csi.sock"));
     }
     let node_id =
-        args.node_id.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
-    let (driver, runtime) = (Arc::new(Driver { node_id, volumes: Volumes::new(&args.mount) }), process::runtime()?);
+        plan.node_id.clone().unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned());
+    let (driver, runtime) =
+        (Arc::new(Driver { node_id, volumes: Volumes::new(&plan.mount, program.error_kind) }), process::runtime()?);
     let served = runtime.block_on(async {
         let mut signals = process::signals()?;
         // An earlier driver has left it.
@@ -68,11 +58,11 @@ pub fn run(args: &CsiArgs) -> Result<Exit> {
         }
         let listener = UnixListener::bind(socket)
             .or_kind_with(ErrorKind::Conflict, || format!("--endpoint {}", socket.display()))?;
-        service::announce(&json!({ "csi": DRIVER, "endpoint": args.endpoint, "pid": std::process::id() }));
+        program.announce(&json!({ "csi": DRIVER, "endpoint": plan.endpoint, "pid": std::process::id() }));
         loop {
             let (stream, _) = tokio::select! {
                 accepted = listener.accept() => accepted.or_kind(ErrorKind::Other)?,
-                _ = signals.recv() => return Ok(Exit::Done),
+                _ = signals.recv() => return Ok(()),
             };
             let driver = driver.clone();
             let answer = hyper::service::service_fn(move |request| route(driver.clone(), request));
@@ -89,35 +79,39 @@ pub fn run(args: &CsiArgs) -> Result<Exit> {
 
 async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::Result<Response<Body>, Infallible> {
     let method = request.uri().path().strip_prefix("/csi.v1.").unwrap_or_default().to_owned();
-    let call = (driver, request);
     Ok(match method.as_str() {
         "Identity/GetPluginInfo" => {
-            unary(call, |_, _: Empty| {
+            unary(driver, request, |_, _: Empty| {
                 Ok(PluginInfo { name: DRIVER.into(), vendor_version: env!("CARGO_PKG_VERSION").into() })
             })
             .await
         }
         // `CONTROLLER_SERVICE` and `CREATE_DELETE_VOLUME` are both 1.
         "Identity/GetPluginCapabilities" | "Controller/ControllerGetCapabilities" => {
-            unary(call, |_, _: Empty| {
+            unary(driver, request, |_, _: Empty| {
                 Ok(Capabilities { capabilities: vec![Capability { service: Some(Enumerated { value: 1 }) }] })
             })
             .await
         }
-        "Identity/Probe" | "Node/NodeGetCapabilities" => unary(call, |_, _: Empty| Ok(Empty {})).await,
-        "Node/NodeGetInfo" => unary(call, |driver, _: Empty| Ok(NodeInfo { node_id: driver.node_id.clone() })).await,
-        "Controller/CreateVolume" => unary(call, |driver, asked| driver.volumes.create(&asked)).await,
-        "Controller/DeleteVolume" => unary(call, |driver, asked| driver.volumes.delete(&asked)).await,
-        "Controller/ValidateVolumeCapabilities" => unary(call, |driver, asked| driver.volumes.validate(asked)).await,
-        "Node/NodePublishVolume" => unary(call, |driver, asked| driver.volumes.publish(&asked)).await,
-        "Node/NodeUnpublishVolume" => unary(call, |driver, asked| driver.volumes.unpublish(&asked)).await,
+        "Identity/Probe" | "Node/NodeGetCapabilities" => unary(driver, request, |_, _: Empty| Ok(Empty {})).await,
+        "Node/NodeGetInfo" => {
+            unary(driver, request, |driver, _: Empty| Ok(NodeInfo { node_id: driver.node_id.clone() })).await
+        }
+        "Controller/CreateVolume" => unary(driver, request, |driver, asked| driver.volumes.create(&asked)).await,
+        "Controller/DeleteVolume" => unary(driver, request, |driver, asked| driver.volumes.delete(&asked)).await,
+        "Controller/ValidateVolumeCapabilities" => {
+            unary(driver, request, |driver, asked| driver.volumes.validate(asked)).await
+        }
+        "Node/NodePublishVolume" => unary(driver, request, |driver, asked| driver.volumes.publish(&asked)).await,
+        "Node/NodeUnpublishVolume" => unary(driver, request, |driver, asked| driver.volumes.unpublish(&asked)).await,
         _ => Status::unimplemented(format!("GlobalFS does not support {method}")).into_http(),
     })
 }
 
 /// Decodes a call, and runs `work`, which may block.
 async fn unary<Asked, Answer>(
-    (driver, request): (Arc<Driver>, Request<Incoming>),
+    driver: Arc<Driver>,
+    request: Request<Incoming>,
     work: fn(&Driver, Asked) -> std::result::Result<Answer, Status>,
 ) -> Response<Body>
 where

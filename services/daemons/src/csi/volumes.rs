@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::fs;
-use std::io::ErrorKind;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
+use cluster::error::ErrorKind;
 use fs_fuse::mounts;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatVfsMountFlags, XattrFlags};
@@ -22,7 +22,6 @@ use super::messages::{
     Confirmed, CreateVolume, Created, DeleteVolume, Empty, Publish, Unpublish, Validate, Validated, Volume,
     VolumeCapability,
 };
-use crate::exit::Exit;
 
 /// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
 const CAPACITY: &str = "trusted.globalfs.capacity";
@@ -35,6 +34,8 @@ type Result<T> = std::result::Result<T, Status>;
 
 pub struct Volumes {
     mount: PathBuf,
+    /// Interprets the exit code of a child process.
+    error_kind: fn(i32) -> Option<ErrorKind>,
     /// The volumes and targets that calls are working on.
     busy: Mutex<BTreeSet<String>>,
 }
@@ -77,8 +78,8 @@ fn capacity(directory: &OwnedFd) -> Result<Option<i64>> {
 }
 
 impl Volumes {
-    pub fn new(mount: &Path) -> Volumes {
-        Volumes { mount: cluster::paths::absolute(mount), busy: Mutex::default() }
+    pub fn new(mount: &Path, error_kind: fn(i32) -> Option<ErrorKind>) -> Volumes {
+        Volumes { mount: cluster::paths::absolute(mount), error_kind, busy: Mutex::default() }
     }
 
     fn turn(&self, key: &str) -> Result<Turn<'_>> {
@@ -199,7 +200,7 @@ impl Volumes {
         let problem = format!("parameter group: {}", String::from_utf8_lossy(&output.stderr).trim());
         match output.status.code() {
             Some(0) => Ok(()),
-            Some(code) if code == Exit::Config as i32 => Err(Status::invalid_argument(problem)),
+            Some(code) if (self.error_kind)(code) == Some(ErrorKind::Config) => Err(Status::invalid_argument(problem)),
             _ => Err(Status::internal(problem)),
         }
     }
@@ -277,7 +278,7 @@ impl Volumes {
         let _turn = self.turn(target)?;
         mounts::detach_bound(target.as_ref()).map_err(failed(target))?;
         match fs::remove_dir(target) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(target)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(target)(error)),
             _ => Ok(Empty {}),
         }
     }
@@ -295,7 +296,9 @@ fn bind(source: &Path, target: &str, flags: MountFlags) -> std::io::Result<()> {
             .and_then(|()| rustix::mount::mount_bind(&stage, target));
         Ok(rustix::mount::unmount(&stage, UnmountFlags::DETACH).and(bound)?)
     });
-    [stage, private].iter().for_each(|folder| _ = fs::remove_dir(folder));
+    for directory in [stage, private] {
+        let _ = fs::remove_dir(directory);
+    }
     bound
 }
 

@@ -3,10 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use admin::init::FILE_NAME;
 use anyhow::Context;
 use cluster::error::Result;
-
-use crate::find;
 
 /// The folders of `globalfs up`.
 #[derive(Clone, Debug)]
@@ -38,7 +37,7 @@ impl Layout {
 
     /// `cluster.toml`.
     pub fn config(&self) -> PathBuf {
-        self.data.join(find::FILE_NAME)
+        self.data.join(FILE_NAME)
     }
 
     /// A process's log.

@@ -1,28 +1,22 @@
 //! `globalfs cache`: nodes that keep blobs on their disks for the mounts of a region.
 
-mod server;
-
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use admin::identity;
 use clap::{Args, Subcommand};
-use cluster::config::topology::{CacheEntry, Topology};
-use cluster::config::{self, Cluster};
-use cluster::error::{ErrorKind, Failure, OrKind, Result};
+use cluster::config::Cluster;
+use cluster::config::topology::CacheEntry;
+use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::ByteSize;
+use daemons::cache::{self, Added, Plan};
 use fs_client::Client;
-use fs_client::connect::cache_protocol::{Reply, Request};
-use fs_client::connect::cache_ring::Member;
-use fs_client::connect::{self, ClientOptions, topology};
+use fs_client::connect::{ClientOptions, topology};
 use indicatif::HumanBytes;
-use metadata::copies::COPIES_LEVEL;
-use net::{ClusterCa, Role};
 use serde_json::json;
 
-use super::service::Parent;
+use super::service::{self, Parent};
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, green, red, say, say_all};
@@ -126,8 +120,9 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
         if args.size.0 < SIZE_MIN.0 {
             return Err(Failure::new(ErrorKind::InvalidInput, format!("--size must be at least {SIZE_MIN}")));
         }
-        let folder = args.dir.clone().unwrap_or_else(|| file.file.with_file_name("cache").join(name));
-        return server::run(file, name, (&folder, args.size), args.listen);
+        let directory = args.dir.clone().unwrap_or_else(|| file.file.with_file_name("cache").join(name));
+        cache::run(Plan { file, name, directory, size: args.size, listen: args.listen }, &service::program())?;
+        return Ok(Exit::Done);
     };
     let cluster = topology::current(file.clone());
     let client_options = match action {
@@ -139,7 +134,7 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
         Action::Add { name, region, address, weight, json } => {
             let entry =
                 CacheEntry { name: name.clone(), region: region.clone(), address: address.clone(), weight: *weight };
-            add(client, (&file, &cluster), &entry, *json).await
+            add(client, &file, &cluster, &entry, *json).await
         }
         Action::Remove { name, json } => remove(client, &file, name, *json).await,
         Action::List { json } => list(&cluster, &client_options, *json).await,
@@ -147,50 +142,9 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
     process::runtime()?.block_on(tool::with_client(&cluster, &client_options, work))
 }
 
-async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &CacheEntry, json: bool) -> Result<Exit> {
+async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &CacheEntry, json: bool) -> Result<Exit> {
     let name = &entry.name;
-    net::pki::check_name(name).or_kind(ErrorKind::InvalidInput)?;
-    config::check_address(&entry.address)
-        .map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--address: {problem}")))?;
-    cluster.region(&entry.region)?;
-    let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
-    let ca = ca.or_kind_with(ErrorKind::Config, || "the cluster's authority, which signs the certificate")?;
-    let (certificate, key) = cluster.identity_files(Role::Node, name);
-    let mut is_readmitted = false;
-    let add = |next: &mut Topology, level| {
-        if level < COPIES_LEVEL {
-            return Err(Failure::new(
-                ErrorKind::Conflict,
-                format!("cache nodes need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
-            ));
-        }
-        // A certificate of a node's name could vote.
-        let mut names = next.nodes.iter().map(|node| &node.name).chain(next.caches.iter().map(|cache| &cache.name));
-        if names.any(|known| known == name) {
-            return Err(Failure::new(
-                ErrorKind::Conflict,
-                format!("there is a node {name:?} already, or was: choose another name"),
-            ));
-        }
-        if let Some(other) = next.caches.iter().find(|cache| cache.address == entry.address) {
-            return Err(Failure::new(ErrorKind::Conflict, format!("--address: {} has it already", other.name)));
-        }
-        is_readmitted = next.removed_caches.contains(name);
-        if is_readmitted {
-            identity::readmit(cluster, &ca, name, next)?;
-        } else if !certificate.exists() || !key.exists() {
-            // The certificate of an earlier attempt is kept: it may have been copied already.
-            ca.issue(Role::Node, name)
-                .and_then(|identity| identity.save(&certificate, &key))
-                .or_kind(ErrorKind::Other)?;
-        }
-        next.caches.push(entry.clone());
-        Ok(())
-    };
-    topology::change(client, file, add).await?;
-    if is_readmitted {
-        identity::record_replaced(cluster, format!("node.{name}"))?;
-    }
+    let Added { certificate, key } = cache::add(client, file, cluster, entry).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "cache": entry, "certificate": certificate, "key": key })),
         false => say!(
@@ -203,13 +157,7 @@ async fn add(client: &Client, (file, cluster): (&Cluster, &Cluster), entry: &Cac
 }
 
 async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Result<Exit> {
-    let remove = |next: &mut Topology, _| match next.caches.extract_if(.., |cache| cache.name == name).count() {
-        0 => {
-            Err(Failure::new(ErrorKind::Config, format!("there is no cache node {name:?}: see `globalfs cache list`")))
-        }
-        _ => Ok(()),
-    };
-    topology::change(client, file, remove).await?;
+    cache::remove(client, file, name).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "cache": name })),
         false => say!("mounts stop asking {name} within seconds; stop its process then"),
@@ -218,19 +166,7 @@ async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Resu
 }
 
 async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> Result<Exit> {
-    let (endpoint, _) = connect::endpoint(cluster, client_options)?;
-    let ask = async |entry: &CacheEntry| match tokio::time::timeout(
-        ANSWER_TIMEOUT,
-        Member::new(entry, &endpoint).ask(Request::Status),
-    )
-    .await
-    {
-        Ok(Ok(Reply::Status(usage))) => Ok(usage),
-        Ok(Err(why)) => Err(why),
-        Ok(Ok(_)) | Err(_) => Err("no answer".to_owned()),
-    };
-    let answers = futures::future::join_all(cluster.caches.iter().map(ask)).await;
-    endpoint.close().await;
+    let answers = cache::usage(cluster, client_options).await?;
     let mut table = Table::new(["cache", "region", "address", "weight", "state", "blobs", "bytes", "hits", "misses"])
         .right(&[3, 5, 6, 7, 8]);
     let mut rows = Vec::new();

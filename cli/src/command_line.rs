@@ -1,0 +1,184 @@
+//! The command line, and the dispatch to one module of `commands` for each subcommand.
+
+use clap::{CommandFactory, Parser, Subcommand};
+use cluster::error::Result;
+
+use crate::args::Globals;
+use crate::exit::{EXIT_CODES, Exit};
+use crate::{commands, telemetry};
+
+/// One POSIX file system over many regions.
+#[derive(Debug, Parser)]
+#[command(
+    name = "globalfs",
+    version,
+    about,
+    long_about = "One POSIX file system over many regions: every region mounts the same tree, updates are strongly \
+                  consistent, and a subtree is fast where it is placed.",
+    after_help = format!("Start here:\n  globalfs up                       an embedded cluster of three regions, \
+                          mounted\n  globalfs up --wan geo3-fast       the same with distances between the \
+                          regions\n\n{EXIT_CODES}"),
+    max_term_width = 110,
+    subcommand_required = true,
+    arg_required_else_help = true
+)]
+pub struct Cli {
+    /// Options of every command.
+    #[command(flatten)]
+    pub globals: Globals,
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Start an embedded cluster on this machine and mount it
+    Up(commands::up::UpArgs),
+    /// Write a new cluster's configuration and certificates
+    Init(commands::init::InitArgs),
+    /// Run a node, or add, drain and remove nodes
+    Node(commands::node::NodeArgs),
+    /// Mount the volume
+    Mount(commands::mount::MountArgs),
+    /// Unmount the volume
+    Umount(commands::umount::UmountArgs),
+    /// Commit a mount's writes and catch up with all other mounts
+    Sync(commands::sync::SyncArgs),
+    /// Show nodes, groups and unfinished multi-group commands
+    Status(commands::status::StatusArgs),
+    /// Show regions, groups and this machine's mounts, live
+    Top(commands::top::TopArgs),
+    /// Show which operations, paths and processes cost a mount's time
+    Profile(commands::profile::ProfileArgs),
+    /// Show where a path's metadata and blobs are
+    Info(commands::info::InfoArgs),
+    /// Write an archive for a bug report, without secrets
+    Debug(commands::debug::DebugArgs),
+    /// Show or change where subtrees live
+    Place(commands::place::PlaceArgs),
+    /// Show or change in which regions file contents are kept
+    Data(commands::data::DataArgs),
+    /// Copy file contents into a region's bucket, beside its nodes
+    Replicate(commands::replicate::ReplicateArgs),
+    /// Run a cache node, or add, list and remove them
+    Cache(commands::cache::CacheArgs),
+    /// Load files into the cache before they are read
+    Warmup(commands::warmup::WarmupArgs),
+    /// Show, add or remove regions; make mirrors; go on without a lost region
+    Region(commands::region::RegionArgs),
+    /// Create or delete replica groups, show or change their members
+    Group(commands::group::GroupArgs),
+    /// Show or finish a rolling upgrade
+    Upgrade(commands::upgrade::UpgradeArgs),
+    /// List, issue, renew and revoke certificates, and replace the authority
+    Identity(commands::identity::IdentityArgs),
+    /// Show what reads and updates of a path cost, and what still works when a region is lost
+    Explain(commands::explain::ExplainArgs),
+    /// Check the namespace, link counts, blobs and replica digests
+    Fsck(commands::fsck::FsckArgs),
+    /// Show or change the emulated network between regions
+    Wan(commands::wan::WanArgs),
+    /// Run benchmarks
+    Bench(commands::bench::BenchArgs),
+    /// Run the storage driver for Kubernetes
+    Csi(commands::csi::CsiArgs),
+    /// Write the manual pages
+    Man(commands::man::ManArgs),
+    /// Write a completion script for a shell
+    #[command(alias = "completions")]
+    Completion(commands::completion::CompletionArgs),
+    /// Show the version
+    Version(commands::version::VersionArgs),
+}
+
+/// Default log levels: services log their activity, tools print their own messages.
+const LOG_SERVICE: &str = "info";
+const LOG_TOOL: &str = "error,cluster=warn";
+
+/// Runs a command. An error has a code of its own; a command that worked may still have found problems.
+pub fn run(cli: Cli) -> Result<Exit> {
+    let service = match &cli.command {
+        Command::Node(args) => args.is_service(),
+        Command::Cache(args) => args.is_service(),
+        command => matches!(command, Command::Mount(_) | Command::Replicate(_) | Command::Csi(_)),
+    };
+    telemetry::init(cli.globals.log_format, if service { LOG_SERVICE } else { LOG_TOOL });
+    let globals = &cli.globals;
+    match cli.command {
+        Command::Up(args) => commands::up::run(globals, args),
+        Command::Init(args) => commands::init::run(&args),
+        Command::Node(args) => commands::node::run(globals, &args),
+        Command::Mount(args) => commands::mount::run(globals, &args),
+        Command::Umount(args) => commands::umount::run(&args),
+        Command::Sync(args) => commands::sync::run(&args),
+        Command::Status(args) => commands::status::run(globals, &args),
+        Command::Top(args) => commands::top::run(globals, &args),
+        Command::Profile(args) => commands::profile::run(&args),
+        Command::Info(args) => commands::info::run(globals, &args),
+        Command::Debug(args) => commands::debug::run(globals, &args),
+        Command::Place(args) => commands::place::run(globals, &args),
+        Command::Data(args) => commands::data::run(globals, &args),
+        Command::Replicate(args) => commands::replicate::run(globals, &args),
+        Command::Cache(args) => commands::cache::run(globals, &args),
+        Command::Warmup(args) => commands::warmup::run(&args),
+        Command::Region(args) => commands::region::run(globals, &args),
+        Command::Group(args) => commands::group::run(globals, &args),
+        Command::Upgrade(args) => commands::upgrade::run(globals, &args),
+        Command::Identity(args) => commands::identity::run(globals, &args),
+        Command::Explain(args) => commands::explain::run(globals, &args),
+        Command::Fsck(args) => commands::fsck::run(globals, &args),
+        Command::Wan(args) => commands::wan::run(globals, &args),
+        Command::Bench(args) => commands::bench::run(&args),
+        Command::Csi(args) => commands::csi::run(&args),
+        Command::Man(args) => commands::man::run(&args, Cli::command()),
+        Command::Completion(args) => commands::completion::run(&args, Cli::command()),
+        Command::Version(args) => commands::version::run(&args),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use clap::CommandFactory;
+
+    use super::Cli;
+
+    /// Lines such as `group list COMMAND`, `mount --region VALUE`, `status --json`, `mount --on-cut = block`.
+    const RELEASED: &str = include_str!("../tests/released/options.txt");
+
+    #[test]
+    fn released_commands_and_options_are_still_understood() {
+        let mut cli = Cli::command();
+        // Building propagates global options to subcommands.
+        cli.build();
+        for line in RELEASED.lines() {
+            let words: Vec<&str> = line.split(' ').collect();
+            let option = words.iter().position(|word| word.starts_with('-'));
+            let path = &words[..option.unwrap_or(words.len() - 1)];
+            let command = path.iter().try_fold(&cli, |command, name| command.find_subcommand(name));
+            let command = command.unwrap_or_else(|| panic!("there is no command for {line:?}"));
+            let Some(name) = option.map(|at| words[at]) else { continue };
+            let is_it = |arg: &&clap::Arg| match name.strip_prefix("--") {
+                Some(long) => {
+                    arg.get_long() == Some(long) || arg.get_all_aliases().is_some_and(|names| names.contains(&long))
+                }
+                None => arg.get_short() == name.chars().nth(1),
+            };
+            let arg = command.get_arguments().find(is_it).unwrap_or_else(|| panic!("there is no option for {line:?}"));
+            match words[option.unwrap() + 1..] {
+                [] => assert!(!arg.get_action().takes_values(), "{line:?} wants a value now"),
+                ["VALUE"] => assert!(arg.get_action().takes_values(), "{line:?} takes none any more"),
+                ["=", value] => {
+                    let possible = arg.get_possible_values();
+                    assert!(
+                        possible.iter().any(|known| known.matches(value, false)),
+                        "{line:?} is not possible any more"
+                    );
+                }
+                _ => panic!("{line:?}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! A mount's process, and the procedures that unmount, remount and synchronise a running mount.
+
+pub mod background;
+mod end;
+pub mod host;
+mod log;
+pub mod observe;
+pub mod remount;
+pub mod sync;
+pub mod umount;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use cluster::units::ByteSize;
+use datastore::{BlobStore, BucketConfig};
+use fs_client::connect::cache_ring::{Asker, Ring};
+use fs_client::connect::renewal::CertificateWatcher;
+use fs_client::connect::{self, ClientOptions, topology};
+use fs_client::{Cause, Client};
+use fs_fuse::{Mount, MountConfig, MountOptions, mounts};
+use serde_json::json;
+use tokio::sync::Notify;
+
+use crate::http::{Address, Server};
+use crate::program::{self, Program};
+use crate::replicate;
+use host::UtabEntry;
+use log::Log;
+use observe::AccessFile;
+
+/// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
+const STOP_TIMEOUT: Duration = Duration::from_secs(9);
+/// How often the mount polls for added or removed regions and groups.
+const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A mount's configuration with all options and defaults resolved.
+#[derive(Debug)]
+pub struct Plan {
+    /// The cluster as `cluster.toml` describes it.
+    pub file: Cluster,
+    /// The cluster from [`locate`], which may also include the topology.
+    pub cluster: Cluster,
+    /// The options of the mount's client.
+    pub client_options: ClientOptions,
+    /// The options for the kernel.
+    pub options: MountOptions,
+    /// The mount point, absolute.
+    pub point: PathBuf,
+    /// The log file of a background mount, if it is not the default one.
+    pub log: Option<PathBuf>,
+    /// The rate of the mount's replicator, if it has one.
+    pub replicate: Option<ByteSize>,
+    /// Where to serve metrics.
+    pub metrics: Option<Address>,
+    /// The file that receives a line for each request.
+    pub access_log: Option<PathBuf>,
+    /// Other users have no access, although no option says so.
+    pub is_private_by_default: bool,
+}
+
+/// What a mount must know about its region before it starts.
+pub struct Location {
+    /// A description of the cluster that contains the region.
+    pub cluster: Cluster,
+    /// The region is a read-only mirror.
+    pub is_mirror: bool,
+}
+
+/// Looks a region up in the file and, if needed, in the topology. `will_serve` is false in a process that only starts
+/// the background process.
+pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location> {
+    // The region may have been added after this file was written, or from another machine.
+    let is_in_file = file.region(region).is_ok_and(|found| found.bucket.url != BucketConfig::UNCHOSEN);
+    // The process that serves must also know whether the region is a mirror.
+    let present = match file.region(region) {
+        Ok(_) if !is_in_file => topology::required(file).map_err(|failure| {
+            Failure::new(failure.kind, format!("no bucket is configured for region {region}: {}", failure.message()))
+        })?,
+        Ok(_) if !will_serve => file.clone(),
+        _ => topology::current(file.clone()),
+    };
+    let cluster = if is_in_file && present.region(region).is_err() { file.clone() } else { present.clone() };
+    let own = present.region(region).or_else(|_| cluster.region(region))?;
+    if own.lost.is_some() {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            format!("region {region} was given up: mount from another one, or see `globalfs region return`"),
+        ));
+    }
+    let is_mirror = own.is_read_only();
+    Ok(Location { cluster, is_mirror })
+}
+
+/// Mounts and serves until a signal or an unmount. `detached` is set in a background process.
+pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
+    let metrics = plan.metrics.map(|address| Server::bind(address, "metrics")).transpose()?;
+    plan.access_log.as_deref().map(AccessFile::check).transpose()?;
+    let runtime = process::runtime()?;
+    runtime.block_on(async move {
+        let mut signals = process::signals()?;
+        let log = Log::of(plan.log.as_deref(), &plan.client_options.region, detached)?;
+        let mut ended = async || {
+            loop {
+                match signals.recv().await {
+                    // The log was moved away, for example by logrotate(8).
+                    Some("SIGHUP") if log.is_used() => log.reopen(),
+                    signal => break signal.unwrap_or("a signal"),
+                }
+            }
+        };
+        // umount(2) does not wait for a FUSE server, whose journals may not be committed yet.
+        let has_journals = plan.client_options.durability == fs_client::Durability::Fsync;
+        let _unfinished = has_journals.then(|| mounts::note_unfinished(&plan.point));
+        if let Some(rate) = plan.replicate {
+            // A client of its own, with none of the mount's options for waiting and reading.
+            let client_options = ClientOptions {
+                identity: plan.client_options.identity.clone(),
+                label: format!("replicator of {}", plan.client_options.label),
+                ..ClientOptions::tool(&plan.cluster, Some(&plan.client_options.region), plan.cluster.timeouts.deadline)?
+            };
+            tokio::spawn(replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
+        }
+        let (mount, store, ring, mut warnings) = tokio::select! {
+            started = start(&plan) => started?,
+            signal = ended() => return Err(Failure::new(ErrorKind::Interrupted, format!("{signal} while mounting"))),
+        };
+        let _listed = has_journals.then(|| UtabEntry::add(&plan.options.source, &plan.point));
+        let point = plan.point.display().to_string();
+        if detached {
+            program::unbind_from_parent()?;
+        }
+        warnings.extend([mount.warnings(), &host::warnings()].concat());
+        warnings.extend(log.warning());
+        if plan.cluster.is_topology_unknown {
+            warnings.push(format!(
+                "at the mount's start, {}; mount anew if it is a mirror",
+                topology::unknown(&plan.cluster)
+            ));
+        }
+        warnings.extend(plan.is_private_by_default.then(host::private_warning));
+        if let (None, None, Some((place, _))) =
+            (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
+        {
+            let remedy = "choose a folder on a local disk with cache_dir=, or set cache_size=0";
+            warnings.push(format!("this mount has no disk cache, as {} cannot hold one: {remedy}", place.display()));
+        }
+        let (region, pid) = (&plan.client_options.region, std::process::id());
+        let mut details = json!({ "mount": point, "region": region, "pid": pid });
+        if !warnings.is_empty() {
+            details["warnings"] = warnings.clone().into();
+        }
+        if let Some(server) = metrics {
+            details["metrics"] = format!("http://{}/metrics", server.address).into();
+            let observer = mount.observer();
+            server.serve_metrics(move || observe::metrics(&observer.report()))?;
+        }
+        let _access_log = plan.access_log.clone().map(|path| AccessFile::start(path, mount.observer())).transpose()?;
+        program.announce(&details);
+        tokio::spawn(async {
+            while program::feed_watchdog() {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+        if detached {
+            program::detach_stdio()?;
+            log.reopen();
+        }
+        for warning in &warnings {
+            tracing::warn!("{warning}");
+        }
+        tracing::info!(region = plan.client_options.region, point, "ready");
+        let is_removed = follow(&plan, mount.client().clone(), store, ring);
+        let mut unmounted = None;
+        tokio::select! {
+            signal = ended() => tracing::info!(signal, "unmounting"),
+            () = is_removed.notified() => {
+                tracing::error!(
+                    region,
+                    "the region is removed from the cluster or given up: unmounting; mount from another region"
+                );
+            }
+            waited = mount.wait() => {
+                tracing::info!("unmounted");
+                unmounted = Some(waited);
+            }
+        }
+        let give_up = async {
+            // Nobody waits for this process, and its journals may have the only copy of closed files.
+            if has_journals && unmounted.is_some() {
+                ended().await;
+            }
+            tokio::time::sleep(mount.commit_patience()).await;
+        };
+        let left = end::commit(&mount, give_up).await;
+        program.end_within(STOP_TIMEOUT, Some(ErrorKind::Other));
+        let closed = mount.unmount().await;
+        // Closing makes a last attempt.
+        if let Some(left) = left.filter(|left| left.cause == Cause::Lost || closed.is_err()) {
+            return Err(end::last_words(&plan.point, &left));
+        }
+        unmounted.transpose()?;
+        closed.map_err(connect::client_failure)?;
+        Ok(())
+    })
+}
+
+/// Applies topology changes without a remount. The result is notified when the mount's own region is removed or
+/// given up: nothing more may be written to its bucket.
+fn follow(plan: &Plan, client: Client, store: BlobStore, ring: Arc<Ring>) -> Arc<Notify> {
+    let is_removed = Arc::new(Notify::new());
+    let (live, removal) = (LiveConfig::new(plan.file.clone(), Topology::default()), is_removed.clone());
+    let (own, follower) = (plan.client_options.region.clone(), client.clone());
+    let changed = move |live: &LiveConfig| {
+        let cluster = live.cluster();
+        connect::learn_regions(&cluster, &store);
+        client.forget_groups(&cluster.deleted_groups);
+        ring.follow(&cluster, &own);
+        for region in cluster.regions.iter().chain(&cluster.removed_regions).filter(|region| region.name == own) {
+            client.set_read_only(region.is_read_only());
+            if !region.is_in_use() {
+                removal.notify_one();
+            }
+        }
+    };
+    tokio::spawn(topology::follow(live, follower, TOPOLOGY_INTERVAL, changed));
+    is_removed
+}
+
+/// Also returns warnings about the buckets.
+async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>, Vec<String>)> {
+    let certificates =
+        CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
+    let (endpoint, wan) = connect::endpoint(&plan.cluster, &plan.client_options)?;
+    certificates.follow(endpoint.clone())?;
+    let (store, warnings) = connect::store(&plan.cluster, &plan.client_options, wan).await?;
+    let ring = Ring::new(endpoint.clone(), Asker::Mount);
+    store.share_cache(ring.clone());
+    let config = MountConfig {
+        client: connect::client_config(&plan.cluster, &plan.client_options),
+        options: plan.options.clone(),
+    };
+    let mount = Mount::start(config, endpoint, store.clone(), &plan.point).await.map_err(connect::client_failure)?;
+    if let Err(error) = mount.client().ready().await {
+        let failure = connect::diagnose_silence(mount.client(), connect::client_failure(error));
+        let unmounted = mount.unmount().await;
+        if let Err(error) = unmounted {
+            tracing::warn!(%error, "cannot unmount after a failed start; run `globalfs umount --force`");
+        }
+        return Err(failure);
+    }
+    // Contents may be in buckets of regions that the file does not have.
+    if let Ok(topology) = topology::fetch(mount.client()).await {
+        let cluster = plan.file.clone().with_topology(&topology);
+        connect::learn_regions(&cluster, &store);
+        ring.follow(&cluster, &plan.client_options.region);
+    }
+    Ok((mount, store, ring, warnings))
+}

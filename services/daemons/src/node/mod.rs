@@ -1,0 +1,174 @@
+//! A process that hosts replicas, with the background work that belongs to a node.
+
+mod rebuild;
+mod settings;
+mod tasks;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use admin::status;
+use anyhow::Context;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::config::{self, Cluster, denied};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use cluster::units::ByteSize;
+use datastore::BucketConfig;
+use fs_client::connect::{ClientOptions, topology};
+use maintenance::collect::{self, Deleter, Sweep};
+use net::Role;
+use partition_replica::{Limits, Node, NodeConfig};
+use serde_json::json;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use crate::console;
+use crate::http::{Address, Server};
+use crate::program::Program;
+use rebuild::RunningNode;
+use settings::limits;
+use tasks::Setup;
+
+pub use partition_replica::FirstStart;
+pub use settings::config_of;
+
+/// How often the node is asked whether it has failed, and which copies its groups lack.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit for a clean shutdown. State that is not flushed by then is recovered from the log.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The settings of a node process. Those that are optional override the configuration.
+pub struct Plan {
+    /// The node's name in the configuration.
+    pub name: String,
+    /// The address to listen on.
+    pub listen: Option<SocketAddr>,
+    /// The data directory.
+    pub data: Option<PathBuf>,
+    /// Whether an empty data directory may be initialised, and as what.
+    pub first_start: FirstStart,
+    /// The memory budget.
+    pub memory: Option<ByteSize>,
+    /// Where to serve metrics.
+    pub metrics: Option<Address>,
+    /// Where to serve the console.
+    pub console: Option<Address>,
+}
+
+/// Runs a node of the cluster that `file` describes, until a signal arrives or the node fails.
+pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
+    let name = plan.name.as_str();
+    let live = configuration(file, plan)?;
+    let cluster = live.cluster();
+    let (me, config) = (cluster.node(name)?, node_config(&cluster, plan)?);
+    denied::keep_in(&cluster, &config.data_dir);
+    denied::learn(&cluster, live.topology());
+    let listen = config.listen;
+    let metrics = plan.metrics.map(|address| Server::bind(address, "--metrics")).transpose()?;
+    let console = plan.console.map(|address| Server::bind(address, "--console")).transpose()?;
+    let runtime = process::runtime()?;
+    let data = config.data_dir.clone();
+    let RunningNode { mut node, rejoin } = rebuild::start(&cluster, me, config, &runtime, &program.progress)?;
+    // The node may have stopped before it had removed the replicas of deleted groups.
+    node.learn_groups(Vec::new(), &cluster.deleted_groups).map_err(rebuild::start_failure)?;
+    node.set_read_only(cluster.read_only_certificates());
+    // Install handlers only now: a start can take long, and a signal may safely abort it.
+    let mut signals = runtime.block_on(async { process::signals() })?;
+    collect(&cluster, me, &mut node, &runtime, &data)?;
+    let present = watch::Sender::new(cluster.clone());
+    let mut details = json!({ "node": name, "listen": listen, "pid": std::process::id() });
+    if let Some(server) = metrics {
+        details["metrics"] = format!("http://{}/metrics", server.address).into();
+        let (cluster, report) = (present.subscribe(), node.reporter());
+        server.serve_metrics(move || {
+            report().map(|own| status::node_metrics(&cluster.borrow(), &own)).unwrap_or_default()
+        })?;
+    }
+    if let Some(server) = console {
+        details["console"] = console::serve(server, me.clone(), present.subscribe())?.into();
+    }
+    program.announce(&details);
+    tracing::info!(node = name, %listen, "ready");
+    let setup = Setup { cluster: &cluster, me, data: &data, present: &present, runtime: &runtime };
+    let mut tasks = tasks::start(&setup, &node, live, rejoin, &program.progress)?;
+    let failure = loop {
+        let next_signal = async { tokio::time::timeout(WATCH_INTERVAL, signals.recv()).await };
+        if let Ok(Some(signal)) = runtime.block_on(next_signal) {
+            tracing::info!(signal, "stopping");
+            break None;
+        }
+        if let Some(failure) = node.failure() {
+            rebuild::note_failure(&data, &failure);
+            break Some(failure);
+        }
+        for task in &mut tasks {
+            task(&node)?;
+        }
+    };
+    program.end_within(STOP_TIMEOUT, failure.is_some().then_some(ErrorKind::Other));
+    node.shutdown();
+    // Other threads wait on the runtime's timers until the process ends, and would panic without them.
+    std::mem::forget(runtime);
+    match failure {
+        Some(failure) => Err(Failure::new(ErrorKind::Other, format!("node {name} has stopped: {failure}"))),
+        None => Ok(()),
+    }
+}
+
+/// The file plus the node's saved topology. A new node that these do not fully describe asks the cluster.
+fn configuration(file: Cluster, plan: &Plan) -> Result<LiveConfig> {
+    let name = plan.name.as_str();
+    let data = plan.data.clone().or_else(|| Some(file.node(name).ok()?.data.clone()));
+    let kept = data.map(|data| Topology::load(&data)).unwrap_or_default();
+    let known = file.clone().with_topology(&kept);
+    let region = known.node(name).and_then(|node| known.region(&node.region));
+    if plan.first_start == FirstStart::Founding
+        || region.is_ok_and(|region| region.bucket.url != BucketConfig::UNCHOSEN)
+    {
+        return Ok(LiveConfig::new(file, kept));
+    }
+    let client_options = ClientOptions {
+        identity: name.into(),
+        role: Role::Node,
+        ..ClientOptions::tool(&file, None, QUESTION_TIMEOUT)?
+    };
+    match topology::fetch_blocking(&file, &client_options) {
+        Ok(topology) => Ok(LiveConfig::new(file, topology)),
+        Err(failure) => {
+            tracing::warn!(
+                problem = failure.message(),
+                "cannot fetch the topology; using the local configuration. Check that other nodes are reachable"
+            );
+            Ok(LiveConfig::new(file, kept))
+        }
+    }
+}
+
+fn collect(cluster: &Cluster, me: &config::Node, node: &mut Node, runtime: &Runtime, data: &Path) -> Result {
+    let deleter = Deleter::new(cluster, me, data, runtime.handle().clone());
+    node.collect(deleter.clone(), collect::times(cluster)).map_err(rebuild::start_failure)?;
+    if let Some(sweep) = Sweep::of(cluster, me, &deleter, data) {
+        let handle = runtime.handle().clone();
+        let run = move || handle.block_on(sweep.run());
+        std::thread::Builder::new().name("sweep".into()).spawn(run).context("starting the sweep")?;
+    }
+    Ok(())
+}
+
+fn node_config(cluster: &Cluster, plan: &Plan) -> Result<NodeConfig> {
+    let mut node = cluster.node(&plan.name)?.clone();
+    // With `--listen` the node's own name need not resolve, as it may not early in a boot.
+    node.listen = plan.listen.map(|listen| listen.to_string()).or(node.listen);
+    let config = config_of(cluster, &node)?;
+    let memory = plan.memory.unwrap_or(cluster.limits.node_memory);
+    Ok(NodeConfig {
+        data_dir: plan.data.clone().unwrap_or(config.data_dir),
+        first_start: plan.first_start,
+        limits: Limits { log_bytes_max: cluster.limits.node_log.0, ..limits(memory, cluster.groups.len()) },
+        ..config
+    })
+}

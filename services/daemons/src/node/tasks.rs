@@ -1,0 +1,180 @@
+//! The periodic work of a node process, as a list of tasks that its main loop runs in turn.
+
+use std::path::Path;
+use std::sync::mpsc::channel;
+use std::time::Duration;
+
+use anyhow::Context;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::config::{self, Cluster};
+use cluster::error::Result;
+use cluster::progress::Progress;
+use fs_client::Client;
+use fs_client::connect::renewal::{self, CertificateWatcher};
+use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::replicator::Replicator;
+use maintenance::scrub_schedule::Schedule;
+use maintenance::{bucket_watch, mirror};
+use net::{Endpoint, Role};
+use partition_replica::Node;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use super::QUESTION_TIMEOUT;
+use super::rebuild::{self, Rejoin};
+use super::settings::{group_infos, node_infos};
+use crate::program;
+
+/// How often the node polls the topology. `group create` waits for the next poll.
+const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// One step of periodic work. It must not wait for the network, and an error ends the process.
+pub type Task = Box<dyn FnMut(&Node) -> Result>;
+
+/// What the tasks are made from.
+pub struct Setup<'a> {
+    /// The cluster at the node's start.
+    pub cluster: &'a Cluster,
+    pub me: &'a config::Node,
+    pub data: &'a Path,
+    /// Publishes the cluster as it is now.
+    pub present: &'a watch::Sender<Cluster>,
+    pub runtime: &'a Runtime,
+}
+
+/// Starts the background work, and returns the tasks that connect it to the node.
+pub fn start(
+    setup: &Setup<'_>,
+    node: &Node,
+    live: LiveConfig,
+    rejoin: Option<Rejoin>,
+    progress: &Progress,
+) -> Result<Vec<Task>> {
+    let client_options = ClientOptions::of_node(setup.me, "configuration", QUESTION_TIMEOUT);
+    let (endpoint, client) = {
+        let _inside = setup.runtime.enter();
+        let (endpoint, _) = connect::endpoint(setup.cluster, &client_options)?;
+        let config = connect::client_config(setup.cluster, &client_options);
+        (endpoint.clone(), Client::connect(config, endpoint, None).map_err(connect::client_failure)?)
+    };
+    let tasks = [
+        Some(follow_topology(setup, live, client)),
+        Some(feed_watchdog()),
+        Some(hold_orphans(setup, node, endpoint.clone())),
+        Some(scrub(setup)?),
+        (setup.cluster.limits.replicate.0 > 0).then(|| replicate(setup)),
+        Some(probe_bucket(setup)?),
+        Some(renew_certificate(setup, endpoint)),
+        rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
+    ];
+    Ok(tasks.into_iter().flatten().collect())
+}
+
+/// Applies changes of the configuration to the node, and publishes them.
+fn follow_topology(setup: &Setup<'_>, live: LiveConfig, client: Client) -> Task {
+    let (sender, changes) = channel();
+    let changed = move |live: &LiveConfig| _ = sender.send((live.cluster(), live.topology().clone()));
+    setup.runtime.spawn(topology::follow(live, client, TOPOLOGY_INTERVAL, changed));
+    let (data, present) = (setup.data.to_owned(), setup.present.clone());
+    Box::new(move |node| {
+        if let Ok((cluster, topology)) = changes.try_recv() {
+            learn(node, &cluster, &topology, &data).map_err(rebuild::start_failure)?;
+            node.set_read_only(cluster.read_only_certificates());
+            present.send_replace(cluster);
+        }
+        Ok(())
+    })
+}
+
+/// Passes new nodes and groups to the node. Saves the topology, which a restart needs before the cluster can be asked.
+fn learn(node: &Node, cluster: &Cluster, topology: &Topology, data: &Path) -> partition_replica::Result<()> {
+    node.forget_nodes(cluster.removed.iter().map(|removed| removed.id));
+    node.learn_nodes(node_infos(cluster));
+    if topology.version == 0 {
+        return Ok(());
+    }
+    if let Err(error) = topology.save(data) {
+        tracing::warn!(%error, data = %data.display(), "cannot save the topology; check the disk");
+    }
+    node.learn_groups(group_infos(cluster), &cluster.deleted_groups)
+}
+
+fn feed_watchdog() -> Task {
+    Box::new(|_| {
+        program::feed_watchdog();
+        Ok(())
+    })
+}
+
+/// Keeps deleted files alive while a mirror's mounts have them open.
+fn hold_orphans(setup: &Setup<'_>, node: &Node, endpoint: Endpoint) -> Task {
+    let hosted = watch::Sender::new(node.groups());
+    let watched = (setup.present.subscribe(), hosted.subscribe());
+    setup.runtime.spawn(mirror::hold_orphans(setup.me.clone(), endpoint, watched, node.open_files()));
+    Box::new(move |node| {
+        hosted.send_replace(node.groups());
+        Ok(())
+    })
+}
+
+/// Runs the scheduled scrubs on a thread, and puts their results into the node's status.
+fn scrub(setup: &Setup<'_>) -> Result<Task> {
+    let (schedule, scrubs) = Schedule::new(setup.me, setup.data, setup.present.subscribe());
+    let handle = setup.runtime.handle().clone();
+    let run = move || handle.block_on(schedule.run());
+    std::thread::Builder::new().name("scrub".into()).spawn(run).context("starting the scrub")?;
+    Ok(Box::new(move |node| {
+        node.note_scrubs(scrubs.borrow().clone());
+        Ok(())
+    }))
+}
+
+/// Copies the blobs that the node's groups list as missing.
+fn replicate(setup: &Setup<'_>) -> Task {
+    let client_options = ClientOptions::of_node(setup.me, "replicator", setup.cluster.timeouts.deadline);
+    let replicator = Replicator::new(client_options, setup.cluster.limits.replicate);
+    let (present, runtime) = (setup.present.subscribe(), setup.runtime.handle().clone());
+    Box::new(move |node| {
+        let _inside = runtime.enter();
+        for (group, status, is_primary) in node.copies() {
+            replicator.consider(&present.borrow(), group, &status, is_primary);
+        }
+        Ok(())
+    })
+}
+
+/// Puts the state of the region's bucket into the node's status.
+fn probe_bucket(setup: &Setup<'_>) -> Result<Task> {
+    let bucket = bucket_watch::watch(setup.present.subscribe(), setup.me, setup.runtime)?;
+    Ok(Box::new(move |node| {
+        if let Ok(status) = bucket.try_recv() {
+            node.note_bucket(status);
+        }
+        Ok(())
+    }))
+}
+
+/// Switches to a new certificate when its files change.
+fn renew_certificate(setup: &Setup<'_>, endpoint: Endpoint) -> Task {
+    let mut certificates = CertificateWatcher::watch(setup.cluster, Role::Node, &setup.me.name);
+    Box::new(move |node| {
+        if let Some(identity) = certificates.changed() {
+            renewal::note(node.renew(&identity).and_then(|()| Ok(endpoint.renew(&identity)?)));
+        }
+        Ok(())
+    })
+}
+
+/// On a new disk, starts and removes replicas as the other nodes report the memberships.
+fn rejoin_groups(setup: &Setup<'_>, rejoin: Rejoin, progress: Progress) -> Task {
+    let (name, mut unfinished) = (setup.me.name.clone(), Some(rejoin));
+    Box::new(move |node| {
+        if let Some(rejoin) = &mut unfinished
+            && rejoin.settle(&name, node, &progress)?
+        {
+            unfinished = None;
+        }
+        Ok(())
+    })
+}
