@@ -34,15 +34,15 @@ impl Target {
     /// A path in a mount, or with a configuration given a path in the volume.
     pub fn find(globals: &Globals, path: &Path) -> Result<Target> {
         if let Some(entry) = mounts::holding(path)? {
-            let (region, config) = entry
-                .origin()
-                .ok_or_else(|| Failure::new(ErrorKind::Config, "the mount does not name its configuration"))?;
+            let (region, config) = entry.origin().ok_or_else(|| {
+                Failure::new(ErrorKind::Config, "the mount that holds this path does not record its configuration file")
+            })?;
             // `GLOBALFS_CONFIG` may name another cluster in which the same path exists.
             let recorded = fs::canonicalize(&config).ok();
             let is_other = |given: &Path| recorded.is_some() && fs::canonicalize(given).ok() != recorded;
             if let Some(given) = globals.config.as_deref().filter(|given| is_other(given)) {
                 let problem = format!(
-                    "{} is in a mount of {}, but --config or GLOBALFS_CONFIG names {}: leave that out, or give a \
+                    "{} is in a mount of {}, but --config or GLOBALFS_CONFIG names {}: omit that setting, or give a \
                      path in the volume",
                     path.display(),
                     config.display(),

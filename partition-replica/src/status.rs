@@ -53,13 +53,13 @@ pub struct NodeStatus {
     /// The buckets that this node scrubs.
     #[serde(default)]
     pub scrubs: Vec<ScrubStatus>,
-    /// Its clients' requests since its start, by kind.
+    /// Client requests since the node started, by kind.
     #[serde(default)]
     pub requests: BTreeMap<String, net::latency::Reading>,
     /// The sessions that were opened at this node and not closed.
     #[serde(default)]
     pub sessions: Vec<SessionStatus>,
-    /// How its clock compares with others.
+    /// How the node's clock compares with others.
     #[serde(default)]
     pub clock: ClockStatus,
 }
@@ -67,22 +67,22 @@ pub struct NodeStatus {
 /// By how many ms a node's clock is ahead of others; negative if it is behind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockStatus {
-    /// Of the median of all nodes' clocks.
+    /// Relative to the median of all nodes' clocks.
     pub ahead_of_cluster_ms: i64,
-    /// Of its machine's wall clock, which the node reads only at its start.
+    /// Relative to the machine's wall clock, which the node reads only at its start.
     pub ahead_of_machine_ms: i64,
 }
 
 /// A session of a mount or a tool.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionStatus {
-    /// Its id.
+    /// The session's id.
     pub session: String,
-    /// The name in its certificate.
+    /// The name in the client's certificate.
     pub client: String,
-    /// What it calls itself.
+    /// The client's own description.
     pub label: String,
-    /// The time since its last keep-alive.
+    /// The time since the last keep-alive.
     pub silence_ms: u64,
 }
 
@@ -93,11 +93,11 @@ pub struct ScrubStatus {
     pub region: String,
     /// When the last scrub ended, in seconds since 1970.
     pub finished_unix_s: Option<u64>,
-    /// The blobs that it found lost or damaged.
+    /// The blobs that the last scrub found lost or damaged.
     pub repairs: u64,
-    /// The objects that it found and no file refers to.
+    /// The unreferenced objects that the last scrub found.
     pub unknown: u64,
-    /// Why the present one does not get on.
+    /// Why the current scrub makes no progress.
     pub problem: Option<String>,
 }
 
@@ -117,13 +117,13 @@ fn first_level() -> u16 {
 /// Collection of blobs that nothing refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectorStatus {
-    /// Blobs that wait for their deletion (more may wait behind those).
+    /// Blobs that are known to be waiting for deletion; there may be more.
     pub waiting: u64,
     /// Blobs deleted since the start.
     pub collected: u64,
     /// Blobs deleted that were uploaded and never referred to, since the start.
     pub strays: u64,
-    /// Why the last round did not delete what it should.
+    /// Why the last round left blobs undeleted.
     pub problem: Option<String>,
 }
 
@@ -195,7 +195,7 @@ pub struct GroupStatus {
     /// All members according to this replica's log, voters included.
     #[serde(default)]
     pub members: Vec<MemberStatus>,
-    /// Copies of the state under way.
+    /// State transfers in progress.
     #[serde(default)]
     pub copies: Vec<CopyStatus>,
     /// The replica's incarnation, in hexadecimal; 0 for a founding replica.
@@ -231,7 +231,7 @@ pub struct GroupStatus {
     /// The group's time at the applied index, in ns since 1970.
     #[serde(default)]
     pub time_ns: u64,
-    /// By how many ms that time is ahead of the cluster's clocks. File times stand still for so long.
+    /// By how many ms that time is ahead of the cluster's clocks. File times do not advance meanwhile.
     #[serde(default)]
     pub time_ahead_ms: u64,
     /// State digest at the applied index, in hexadecimal.
@@ -268,7 +268,7 @@ pub struct GroupStatus {
     /// The entry that the replica cannot execute, if any.
     #[serde(default)]
     pub halt: Option<HaltStatus>,
-    /// The entries that operators have had the group skip.
+    /// The entries that the group has skipped on an operator's command.
     #[serde(default)]
     pub skipped: Vec<u64>,
     /// One entry for each region that gets copies of the group's blobs, or has got some.
@@ -391,7 +391,7 @@ pub struct HaltStatus {
 
 impl fmt::Display for HaltStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "it cannot execute entry {}, {}", self.index, self.operation)?;
+        write!(f, "cannot execute entry {}, {}", self.index, self.operation)?;
         if !self.subjects.is_empty() {
             write!(f, " ({})", self.subjects.join(", "))?;
         }
@@ -404,11 +404,11 @@ impl fmt::Display for HaltStatus {
 pub struct MissingCopies {
     /// The region's number.
     pub region: u16,
-    /// How many.
+    /// The number of missing blobs.
     pub blobs: u64,
     /// Their bytes.
     pub bytes: u64,
-    /// Those that wait for another attempt.
+    /// The blobs that wait for another attempt.
     pub failed: u64,
     /// When the first of each queue was requested: the earliest of these times, in ns since 1970.
     pub since_ns: Option<i64>,
@@ -467,12 +467,12 @@ pub struct MemberStatus {
     pub incarnation: String,
 }
 
-/// The progress of a state copy.
+/// The progress of a state transfer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyStatus {
     /// The other node's number.
     pub peer: u32,
-    /// True for an outgoing copy, false for an incoming one.
+    /// True for an outgoing transfer, false for an incoming one.
     pub is_sent: bool,
     /// Bytes so far.
     pub bytes: u64,
@@ -508,7 +508,7 @@ pub struct UnfinishedStatus {
     pub label: Option<String>,
 }
 
-/// Most held commands listed in a status.
+/// The maximum number of held commands listed in a status.
 const HELD_MAX: usize = 256;
 
 /// The part of a replica's status that comes from its ordering core.
@@ -613,16 +613,16 @@ pub(crate) fn retention_reason(
     let most = group.lag.iter().max_by_key(|(_, lag)| **lag).filter(|(_, lag)| **lag > 0);
     let why = match (most, group.primary) {
         _ if group.flushed_index <= from && group.flushed_index < group.applied_index => {
-            "its state has not been flushed since".to_owned()
+            "the group's state has not been flushed since then".to_owned()
         }
         (Some((&voter, lag)), _) => {
-            format!("its voter {} lacks {lag} entries: start that node, or look at its log", node_name(voter))
+            format!("voter {} lacks {lag} entries: start that node, or check its log", node_name(voter))
         }
         (None, Some(primary)) if group.role != ReplicaRole::Primary => {
-            format!("its primary {} has not said that all voters have them: look there", node_name(primary))
+            format!("primary {} has not confirmed that all voters have them: check that node", node_name(primary))
         }
-        (None, Some(_)) => "its entries take most of the room".to_owned(),
-        (None, None) => "it has no primary".to_owned(),
+        (None, Some(_)) => "these entries take up most of the log".to_owned(),
+        (None, None) => "the group has no primary".to_owned(),
     };
     format!("group {name} needs its entries from {from} on; {why}")
 }

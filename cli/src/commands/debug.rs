@@ -21,13 +21,13 @@ use crate::progress::on_terminal;
   globalfs debug --output report.tar.gz --log /var/log/my-mount.log
 
 The archive has the configuration, the cluster's status, the totals of this machine's mounts, and the ends of their \
-logs and of the nodes' journal. It has no keys, credentials or file contents, and URLs lose their passwords and \
-queries. It does have addresses, and may have names of files: look into it before you send it.")]
+logs and of the nodes' journal. It has no keys, credentials or file contents, and passwords and queries are \
+removed from URLs. It does contain addresses and may contain file names: review it before you send it.")]
 pub struct DebugArgs {
     /// The archive, which must not exist [default: globalfs-debug-TIME.tar.gz]
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// A further log to include
+    /// An additional log to include
     #[arg(long, value_name = "FILE")]
     log: Vec<PathBuf>,
     /// Print one JSON object
@@ -48,7 +48,7 @@ pub fn run(globals: &Globals, args: &DebugArgs) -> Result<Exit> {
     let Archive { path, parts } = debug::write(&cluster, plan, &on_terminal(!args.json))?;
     match args.json {
         true => say!("{}", json!({ "schema": 1, "archive": path.display().to_string(), "parts": parts })),
-        false => say!("{} has {} files; look into it before you send it", path.display(), parts.len()),
+        false => say!("{} has {} files; review it before you send it", path.display(), parts.len()),
     }
     Ok(Exit::Done)
 }

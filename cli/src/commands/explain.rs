@@ -72,7 +72,7 @@ fn as_text(report: &Report<'_>) -> String {
         costs.row(row);
     }
     text.push_str(&costs.render());
-    text.push_str(&format!("\n{}\n", bold("if a region is lost, elsewhere")));
+    text.push_str(&format!("\n{}\n", bold("in the other regions, if one region is lost")));
     let mut losses = Table::with_heading(
         std::iter::once("action".to_owned()).chain(regions.iter().map(|region| format!("without {region}"))).collect(),
     );

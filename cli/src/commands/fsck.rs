@@ -20,8 +20,8 @@ const SHOWN_MAX: usize = 100;
 #[command(after_help = "Examples:
   globalfs fsck --online                                  a running cluster, while in use
   globalfs fsck --online --json | jq '.problems[]'
-  globalfs --config /etc/globalfs/cluster.toml fsck       the folders of stopped nodes on this machine
-  globalfs fsck --node us-1                               one node's folder only
+  globalfs --config /etc/globalfs/cluster.toml fsck       the data directories of stopped nodes on this machine
+  globalfs fsck --node us-1                               one node's data directory only
   globalfs fsck --online --repair                         shows what --repair --yes would do
   globalfs fsck --online --repair --yes
 
@@ -37,13 +37,13 @@ rest spills to temporary files: about 50 bytes per name, inode and extent.
 
 Exit code 0 if all is well, 5 if problems were found, 6 if none were found but the check is incomplete.")]
 pub struct FsckArgs {
-    /// Check a running cluster instead of the data folders of stopped nodes
+    /// Check a running cluster instead of the data directorys of stopped nodes
     #[arg(long)]
     online: bool,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// Only this node's folder; may be given several times [default: every node whose folder is on this machine]
+    /// Only this node's data directory; may be repeated [default: all that are on this machine]
     #[arg(long, value_name = "NAME", conflicts_with = "online")]
     node: Vec<String>,
     /// Plan repairs: delete unreferenced blobs and rebuild inconsistent replicas from their groups
@@ -103,15 +103,15 @@ fn show(report: &Report, as_json: bool) {
         say!("{note}");
     }
     for missing in &report.missing {
-        say!("{}", yellow(&format!("not looked at: {missing}")));
+        say!("{}", yellow(&format!("not checked: {missing}")));
     }
-    say_some(&yellow("Perhaps wrong, or an update that is not finished in the states on disk:"), &report.uncertain);
-    say_some(&red(&format!("Wrong ({}):", report.problems.len())), &report.problems);
+    say_some(&yellow("Possible errors (unfinished updates can cause these):"), &report.uncertain);
+    say_some(&red(&format!("Errors ({}):", report.problems.len())), &report.problems);
     for repair in &report.repairs {
         say!("{repair}");
     }
     if report.problems.is_empty() {
-        say!("{}", green("nothing wrong was found"));
+        say!("{}", green("no errors were found"));
     }
 }
 

@@ -146,12 +146,12 @@ fn list(cluster: &Cluster, json: bool) -> Result<Exit> {
     let mut table = Table::new(["certificate", "days left", "serial number", "state"]).right(&[1]);
     for (hash, facts) in &authorities {
         let name = format!("authority {}", short(*hash));
-        table.row(vec![name, days_left(facts), facts.serial.to_string(), green("believed")]);
+        table.row(vec![name, days_left(facts), facts.serial.to_string(), green("trusted")]);
     }
     for found in &found {
         let state = match (found.standing, found.is_replaced) {
             (CertificateStatus::Valid, false) => green("valid"),
-            (CertificateStatus::Valid, true) => yellow("replaced, and valid until it is revoked"),
+            (CertificateStatus::Valid, true) => yellow("replaced, valid until revoked"),
             (CertificateStatus::Revoked, _) => "revoked".into(),
             (standing, true) => standing.to_string(),
             (standing, false) => red(&standing.to_string()),
@@ -179,7 +179,7 @@ fn issue(cluster: &Cluster, name: &str, json: bool) -> Result<Exit> {
         }
         false => {
             say!("{}\n{}", certificate.display(), key.display());
-            say!("copy both, with ca.crt, to the machine that is to use them: globalfs mount -o identity={name} …");
+            say!("copy both files and ca.crt to the machine that will use them: globalfs mount -o identity={name} …");
         }
     }
     Ok(Exit::Done)
@@ -191,13 +191,16 @@ fn renew(cluster: &Cluster, members: &[String], all: bool, json: bool) -> Result
             say!("{}", issued.certificate.display());
         }
     };
-    let as_json = |Issued { member, certificate, key, serial }: &Issued| json!({ "member": member, "certificate": certificate, "key": key, "serial": serial.to_string() });
+    let as_json = |Issued { member, certificate, key, serial }: &Issued| {
+        let serial = serial.to_string();
+        json!({ "member": member, "certificate": certificate, "key": key, "serial": serial })
+    };
     let made: Vec<Value> = identity::renew(cluster, members, all, show)?.iter().map(as_json).collect();
     match json {
         true => say!("{}", json!({ "schema": 1, "renewed": made })),
         false => say!(
-            "copy them, with their keys, to the machines that use them; then `globalfs identity revoke --replaced` \
-             ends the old ones"
+            "copy the new certificates and keys to the machines that use them; then revoke the old ones with \
+             `globalfs identity revoke --replaced`"
         ),
     }
     Ok(Exit::Done)
@@ -224,8 +227,8 @@ fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, json: bool) -
 fn new_authority(cluster: &Cluster) -> Result<Exit> {
     identity::new_authority(cluster)?;
     let file = cluster.authority_file();
-    say!("{} has a new authority, beside the old one. Now:", file.display());
-    say!("  1. copy it to every machine");
+    say!("{} now has a new authority in addition to the old one. Next steps:", file.display());
+    say!("  1. copy that file to every machine");
     say!("  2. globalfs identity renew --all, and copy the new certificates and keys");
     say!("  3. globalfs identity authority drop, and copy ca.crt once more");
     Ok(Exit::Done)
@@ -233,6 +236,6 @@ fn new_authority(cluster: &Cluster) -> Result<Exit> {
 
 fn drop_authority(cluster: &Cluster) -> Result<Exit> {
     let (newest, file) = (identity::drop_authority(cluster)?, cluster.authority_file());
-    say!("only authority {} is believed from now on; copy {} to every machine", short(newest), file.display());
+    say!("only authority {} is trusted from now on; copy {} to every machine", short(newest), file.display());
     Ok(Exit::Done)
 }

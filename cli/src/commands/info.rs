@@ -57,9 +57,9 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
         }
         say!("{}  {kind}, inode {}, {} bytes, {} links", bold(&plain(path)), attr.ino.0, attr.size, attr.nlink);
         let learners = if learners.is_empty() { "none".into() } else { learners.join(", ") };
-        say!("its metadata are in group {group}; voters: {}; learners: {learners}", voters.join(", "));
+        say!("metadata: group {group}; voters: {}; learners: {learners}", voters.join(", "));
         if !policy.is_empty() {
-            say!("its own policy keeps contents in {}", policy.join(", "));
+            say!("own policy: contents are kept in {}", policy.join(", "));
         }
         if !pieces.is_empty() {
             say_all(&format!("\n{}", table(pieces).render()));

@@ -22,7 +22,7 @@ use crate::output::say;
 Then check the addresses and buckets in cluster.toml, copy it with tls/ca.crt and each machine's own certificate \
 and key to the machines, and run `globalfs node` and `globalfs mount` there.")]
 pub struct InitArgs {
-    /// The folder to write to; created if missing
+    /// The directory to write to; created if missing
     dir: PathBuf,
     /// The cluster's name
     #[arg(long, default_value = "globalfs")]
@@ -69,16 +69,17 @@ pub fn run(args: &InitArgs) -> Result<Exit> {
         return Ok(Exit::Done);
     }
     say!("{}", cluster.file.display());
-    say!("certificates are in {}; keep ca.key to yourself", cluster.tls.display());
+    say!("certificates are in {}; keep ca.key secret", cluster.tls.display());
     if !plan.is_on_one_machine() && plan.buckets.is_empty() {
-        say!("before anything is mounted, give each region a bucket there that every machine can reach, such as");
+        say!("before mounting, edit cluster.toml to give each region a bucket that all machines can reach, such as");
         say!("  bucket = {}", template::EXAMPLE_S3);
     }
     let single = cluster.groups.iter().filter(|group| group.voters.len() == 1).map(|group| group.name.as_str());
     let single = single.collect::<Vec<_>>().join(", ");
     if !single.is_empty() {
         say!(
-            "these groups have a single voter, and stop with its node: {single}; --nodes-per-region 3 gives them three"
+            "these groups have a single voter, and stop if its node fails: {single}; --nodes-per-region 3 gives them \
+             three"
         );
     }
     let name = &cluster.nodes[0].name;

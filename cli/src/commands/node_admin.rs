@@ -35,16 +35,16 @@ group`.")]
     Add(AddArgs),
     /// Move all replicas of a node elsewhere, one group after the other
     #[command(after_help = "Examples:
-  globalfs node drain eu-2                   to nodes that are up, those of its region first
+  globalfs node drain eu-2                   to running nodes, preferably in the same region
   globalfs node drain eu-2 --to eu-4
   globalfs node drain eu-2 --shrink          drop the voter where no node can replace it")]
     Drain(DrainArgs),
-    /// Take a node that hosts nothing out of the configuration
+    /// Remove a node without replicas from the configuration
     #[command(after_help = "Examples:
   globalfs node drain eu-2 && globalfs node remove eu-2
 
-Its entry stays, with `removed = true`: its name and number are never used again, and its certificates are refused. \
-In a region with `follow = true`, the node may still have learners: they move to the region's other nodes.")]
+The node's entry stays, with `removed = true`: its name and number are never used again, and its certificates are \
+refused. In a region with `follow = true`, the node may still have learners: they move to the region's other nodes.")]
     Remove(RemoveArgs),
 }
 
@@ -61,7 +61,7 @@ pub struct AddArgs {
     /// Listen address, if different from --address
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// The node's data folder [default: nodes/NAME]
+    /// The node's data directory [default: nodes/NAME]
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Print the result as one JSON object
@@ -73,10 +73,10 @@ pub struct AddArgs {
 pub struct DrainArgs {
     /// The node; it may be down
     node: String,
-    /// Candidates for its replicas; the first suitable one is used
+    /// Candidates for the replicas; the first suitable one is used
     #[arg(long, value_name = "NODE")]
     to: Vec<String>,
-    /// If no node can replace it in a group, continue with one voter fewer
+    /// If a group has no replacement for the node, continue with one voter fewer
     #[arg(long)]
     shrink: bool,
     /// How long to wait for each replica to catch up
@@ -150,7 +150,11 @@ fn add(file: &Cluster, known: &Cluster, args: &AddArgs) -> Result {
         false => {
             say!("{}: node {} has number {number}", file.file.display(), args.node);
             say!("{}", certificate.display());
-            say!("next: copy both to where they are needed, then globalfs node --name {} --initialise", args.node);
+            say!(
+                "next: copy the configuration, certificate and key to the node's machine, then run globalfs node \
+                 --name {} --initialise",
+                args.node
+            );
         }
     }
     Ok(())
@@ -161,7 +165,7 @@ async fn drain(operator: &Operator<'_>, args: &DrainArgs) -> Result<Exit> {
     let moved = nodes::drain(operator, node, &args.to, args.shrink).await?;
     match args.json {
         true => say!("{}", json!({ "schema": 1, "node": node.name, "moved": moved })),
-        false => say!("{} is a member of no group", node.name),
+        false => say!("{} is no longer a member of any group", node.name),
     }
     Ok(Exit::Done)
 }
@@ -171,7 +175,7 @@ async fn remove(operator: &Operator<'_>, file: &Cluster, args: &RemoveArgs) -> R
     nodes::remove(operator, file, node, args.lost).await?;
     match args.json {
         true => say!("{}", json!({ "schema": 1, "node": node.name, "config": operator.cluster.file })),
-        false => say!("{} is no node of the cluster any more: end its process", node.name),
+        false => say!("{} was removed from the cluster: stop its process", node.name),
     }
     Ok(Exit::Done)
 }

@@ -94,7 +94,6 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let client_options = ClientOptions::tool(&target.cluster, target.region.as_deref(), args.deadline.0)?;
             runtime.block_on(tool::with_client(&target.cluster, &client_options, async |client| {
                 target.await_seen(client).await;
-
                 set(client, &target, &group, !no_move, *json).await
             }))
         }
@@ -110,8 +109,7 @@ pub fn run(globals: &Globals, args: &PlaceArgs) -> Result<Exit> {
             let (file, region) = find::cluster_and_region(globals.config.as_deref(), None)?;
             let client_options = ClientOptions::tool(&file, region.as_deref(), args.deadline.0)?;
             runtime.block_on(tool::with_client(&file, &client_options, async |client| {
-                let progress = &on_terminal(false);
-                place::apply(client, &file, &client_options, progress).await?;
+                place::apply(client, &file, &client_options, &on_terminal(false)).await?;
                 Ok(Exit::Done)
             }))
         }

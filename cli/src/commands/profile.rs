@@ -27,11 +27,11 @@ const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs profile /mnt/globalfs                         live, until Ctrl-C
-  globalfs profile /mnt/globalfs --for 30s --depth 2     by the first two names of each path
-  globalfs profile --log /var/log/globalfs-access.log    what a mount with -o access_log=FILE has written
+  globalfs profile /mnt/globalfs --for 30s --depth 2     by the first two components of each path
+  globalfs profile --log /var/log/globalfs-access.log    the log of a mount with -o access_log=FILE
 
-Times are from the kernel's request to the mount's reply. What the kernel answers from its own caches is not counted. \
-Only root and the mount's owner may watch it.")]
+Times are from the kernel's request to the mount's reply. Requests that the kernel answers from its own caches are \
+not counted. Only root and the mount's owner may watch it.")]
 pub struct ProfileArgs {
     /// A mount point, or any path in the mount
     #[arg(required_unless_present = "log")]
@@ -39,10 +39,10 @@ pub struct ProfileArgs {
     /// Read this access log instead; - is the standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = ["mount", "time"])]
     log: Option<PathBuf>,
-    /// End after so long
+    /// Stop after this time
     #[arg(long = "for", value_name = "TIME")]
     time: Option<TimeSpan>,
-    /// Count paths by their first N names
+    /// Group paths by their first N components
     #[arg(long, value_name = "N")]
     depth: Option<usize>,
     /// Rows in each table
@@ -92,7 +92,7 @@ fn read_log(profile: &mut Profile, log: &Path, args: &ProfileArgs) -> anyhow::Re
 async fn watch(profile: &mut Profile, path: &Path, args: &ProfileArgs) -> Result {
     let entry = mounts::holding(path)?;
     let point = entry
-        .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, format!("{} is in no mount of GlobalFS", path.display())))?
+        .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, format!("{} is not in a GlobalFS mount", path.display())))?
         .point;
     let (mut signals, mut after) = (process::signals()?, String::new());
     let (began, mut drawn, is_live) = (Instant::now(), Instant::now(), !args.json && std::io::stdout().is_terminal());
@@ -139,8 +139,8 @@ fn render(profile: &Profile, rows: usize) -> String {
     let mut text = tables.join("\n");
     for (count, what) in [
         (profile.missed, "requests came too fast to be counted"),
-        (profile.pauses, "times this command stood still, and requests went uncounted"),
-        (profile.unreadable, "lines are no accesses"),
+        (profile.pauses, "times this command was paused, and requests were not counted"),
+        (profile.unreadable, "lines are not access records"),
     ] {
         text.extend((count > 0).then(|| format!("\n{count} {what}\n")));
     }

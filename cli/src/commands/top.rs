@@ -35,13 +35,13 @@ const OPERATIONS_SHOWN: usize = 8;
   globalfs top --count 1 --interval 10s
   globalfs top --json | jq -c '.groups[] | [.name, .updates_per_second]'
 
-Regions and groups are those of the whole cluster; mounts and operations are this machine's. What the kernel answers \
-from its own caches is not counted. Ctrl-C ends it.")]
+Regions and groups are those of the whole cluster; mounts and operations are this machine's. Requests that the kernel \
+answers from its own caches are not counted. Press Ctrl-C to stop.")]
 pub struct TopArgs {
-    /// The time between updates
+    /// The time between screen updates
     #[arg(long, value_name = "TIME", default_value = "2s")]
     interval: TimeSpan,
-    /// End after so many updates
+    /// Stop after this many updates
     #[arg(long, value_name = "N")]
     count: Option<u64>,
     /// Print one JSON object per update

@@ -81,7 +81,7 @@ async fn finish(operator: &Operator<'_>, json: bool) -> Result<Exit> {
     upgrade::finish(operator).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "level": Level::NEWEST.0 })),
-        false => say!("all groups are at level {}: older programs cannot open this cluster any more", Level::NEWEST),
+        false => say!("all groups are at level {}: older versions can no longer open this cluster", Level::NEWEST),
     }
     Ok(Exit::Done)
 }
@@ -93,7 +93,7 @@ fn show(cluster: &Cluster, survey: &Survey<'_>) {
         Some(level) => level.to_string(),
         None => red(none),
     };
-    let mut nodes = Table::new(["NODE", "KNOWS LEVEL"]);
+    let mut nodes = Table::new(["NODE", "SUPPORTS LEVEL"]);
     for node in &cluster.nodes {
         nodes.row(vec![node.name.clone(), cell(survey.knows(node.id), "does not answer")]);
     }
@@ -105,8 +105,8 @@ fn show(cluster: &Cluster, survey: &Survey<'_>) {
     match (survey.is_finished(), survey.obstacle()) {
         (true, _) => say!("the upgrade to level {newest} is finished"),
         (false, None) => {
-            say!("every node knows level {newest}: once all mounts are upgraded, run `globalfs upgrade finish`")
+            say!("every node supports level {newest}: once all mounts are upgraded, run `globalfs upgrade finish`")
         }
-        (false, Some(obstacle)) => say!("not yet: {}", obstacle.message()),
+        (false, Some(obstacle)) => say!("the upgrade cannot be finished yet: {}", obstacle.message()),
     }
 }

@@ -23,23 +23,23 @@ const PROBLEMS_SHOWN: usize = 10;
   globalfs warmup /mnt/globalfs/models/*.safetensors --check
   find /mnt/globalfs/logs -mtime +30 -type f | globalfs warmup --from-list - --evict
 
-The mount uses its region's cache nodes if there are any, else its own disk cache. After loading, the command looks \
-again, because a cache that is too small pushes out what was loaded first. Exit code 6 if not everything is cached \
-then, or something could not be done; 5 if --check finds that not everything is.")]
+The mount uses its region's cache nodes if there are any, else its own disk cache. After loading, the command checks \
+again, because a cache that is too small evicts the files that were loaded first. Exit code 6 if not everything is \
+cached then, or something could not be done; 5 if --check finds that not everything is.")]
 pub struct WarmupArgs {
     /// Files and directories in a mount
     #[arg(required_unless_present = "from_list")]
     paths: Vec<PathBuf>,
-    /// Take further paths from this file, one per line; - is the standard input
+    /// Read additional paths from this file, one per line; - is the standard input
     #[arg(long, value_name = "FILE")]
     from_list: Option<PathBuf>,
-    /// Only say how much is cached
+    /// Only report how much is cached
     #[arg(long)]
     check: bool,
     /// Remove the files' blobs from the cache
     #[arg(long, conflicts_with = "check")]
     evict: bool,
-    /// Files that are worked on at once
+    /// Number of files to process in parallel
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     threads: u16,
     /// Print one JSON object
@@ -80,7 +80,7 @@ pub fn run(args: &WarmupArgs) -> Result<Exit> {
         _ if !problems.is_empty() => Ok(Exit::Partly),
         Warm::Load if cached < bytes => Err(Failure::new(
             ErrorKind::Incomplete,
-            "the cache has pushed out some again: it is too small for these files",
+            "the cache is too small for these files, and has already evicted some of them",
         )),
         Warm::Check if cached < bytes => Ok(Exit::Problems),
         Warm::Load | Warm::Check | Warm::Evict => Ok(Exit::Done),

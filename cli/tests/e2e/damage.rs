@@ -253,7 +253,7 @@ fn halted_group_goes_on_by_a_skip_or_from_a_learner_that_has_executed_the_entry(
 
     let fatal = mkdir(&cluster, "us/everywhere/new");
     let (entry, said) = await_halt(&cluster, 3);
-    assert!(said.contains(&format!("group us on us-1 is halted: it cannot execute entry {entry}, Create")), "{said}");
+    assert!(said.contains(&format!("group us on us-1 is halted: cannot execute entry {entry}, Create")), "{said}");
     assert!(said.contains(&format!("group skip us --entry {entry}")), "{said}");
     let metrics = String::from_utf8(cluster.globalfs(&["status", "--metrics"]).stdout).unwrap();
     assert!(metrics.contains(&format!(r#"halted_index{{group="us",node="us-1",operation="Create"}} {entry}"#)));

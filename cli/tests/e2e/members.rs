@@ -279,12 +279,12 @@ fn voter_is_removed_while_another_is_down_only_if_a_quorum_is_left() {
     cluster.globalfs_ok(&["group", "promote", "eu", "us-2"]);
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter"), ("eu-2", "voter"), ("us-2", "voter")]));
     let (code, why) = refused(&cluster, &["group", "recover", "eu", "--from", "eu-1", "--yes"]);
-    assert!(code == 9 && why.contains("it lives"), "{code} {why}");
+    assert!(code == 9 && why.contains("needs no recovery"), "{code} {why}");
     cluster.kill_for_good(&["eu-2"]);
     // Long enough for the primary to miss it.
     std::thread::sleep(Duration::from_secs(3));
     let (code, why) = refused(&cluster, &["group", "remove-voter", "eu", "us-2"]);
-    assert!(code == 4 && why.contains("stand still"), "{code} {why}");
+    assert!(code == 4 && why.contains("would stall"), "{code} {why}");
     cluster.globalfs_ok(&["group", "remove-voter", "eu", "eu-2"]);
     assert_eq!(members(&cluster, "eu"), roles(&[("eu-1", "voter"), ("us-2", "voter")]));
     cluster.release_supervisor();
@@ -315,7 +315,7 @@ fn group_whose_region_is_lost_goes_on_from_its_learner_when_an_operator_says_so(
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-1", "--yes"]);
     assert!(code == 9 && why.contains("no replica"), "{code} {why}");
     let (code, why) = refused(&cluster, &["group", "recover", "us", "--from", "eu-2", "--keep", "ap-2", "--yes"]);
-    assert!(code == 9 && why.contains("ap-2 is no member"), "{code} {why}");
+    assert!(code == 9 && why.contains("ap-2 is not a member"), "{code} {why}");
     cluster.globalfs_ok(&["group", "recover", "us", "--from", "eu-2", "--yes"]);
     assert_eq!(members(&cluster, "us"), roles(&[("eu-2", "voter")]));
     check(&in_eu);

@@ -18,7 +18,7 @@ use fs_client::activity::MountReport;
 use fs_fuse::mounts::MountEntry;
 use serde_json::json;
 
-/// Of a longer log only the end is taken.
+/// Only the end of a longer log is included.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 const COMMANDS: [&str; 8] = [
     "version",
@@ -122,7 +122,7 @@ fn gather(cluster: &Cluster, plan: Plan, progress: &Progress) -> Vec<(String, St
 fn output_of(command: &mut Command) -> String {
     match command.stdin(Stdio::null()).output() {
         Ok(output) => String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
-        Err(error) => format!("it cannot be run: {error}\n"),
+        Err(error) => format!("cannot run the command: {error}\n"),
     }
 }
 
@@ -132,5 +132,5 @@ fn end_of(path: &Path) -> String {
         file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES_MAX)))?;
         file.take(LOG_BYTES_MAX).read_to_end(&mut bytes).map(|_| String::from_utf8_lossy(&bytes).into_owned())
     };
-    read().unwrap_or_else(|error| format!("it cannot be read: {error}\n"))
+    read().unwrap_or_else(|error| format!("cannot read the file: {error}\n"))
 }

@@ -1,8 +1,9 @@
 //! Manages certificates while the cluster runs.
 //!
-//! All state is in the certificate folder: `ca.crt` (the trusted authorities), `revoked`, `ROLE.NAME.crt` and `.key`,
-//! and `replaced/`, which keeps old certificates because they stay valid until revoked. Running nodes and mounts reload
-//! their files when these change. Revocations also travel in the topology; see [`cluster::config::denied`].
+//! All state is in the certificate directory: `ca.crt` (the trusted authorities), `revoked`, `ROLE.NAME.crt` and
+//! `.key`, and `replaced/`, which keeps old certificates because they stay valid until revoked. Running nodes and
+//! mounts reload their files when these change. Revocations also travel in the topology; see
+//! [`cluster::config::denied`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,7 +28,7 @@ const SERIAL_DIGITS_MIN: usize = 16;
 /// Limit for each step of publishing a revocation.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A member's certificate in the certificate folder.
+/// A member's certificate in the certificate directory.
 pub struct Certificate {
     /// The holder.
     pub peer: PeerName,
@@ -93,10 +94,10 @@ fn trust(cluster: &Cluster) -> Result<Trust> {
 
 fn authority(cluster: &Cluster) -> Result<ClusterCa> {
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
-    ca.or_kind_with(ErrorKind::Config, || "certificates are made where ca.key is")
+    ca.or_kind_with(ErrorKind::Config, || "issuing certificates requires ca.key: run this on the machine that has it")
 }
 
-/// All certificates in the folder, current ones before replaced ones.
+/// All certificates in the directory, current ones before replaced ones.
 fn found(cluster: &Cluster, trust: &Trust) -> Result<Vec<Certificate>> {
     let mut found = Vec::new();
     for (folder, is_replaced) in [(cluster.tls.clone(), false), (cluster.tls.join(REPLACED), true)] {
@@ -179,7 +180,7 @@ fn member(text: &str) -> Result<(Role, String)> {
         Some(_) => {
             return Err(Failure::new(
                 ErrorKind::InvalidInput,
-                format!("{text:?} is no member: say client.NAME or node.NAME"),
+                format!("{text:?} is not a member name: use client.NAME or node.NAME"),
             ));
         }
         None => (Role::Client, text),
@@ -188,7 +189,8 @@ fn member(text: &str) -> Result<(Role, String)> {
     Ok((role, name.to_owned()))
 }
 
-/// Replaces the certificates of `members`, or of `all`. Calls `on_issued` for each at once, because a later one may fail.
+/// Replaces the certificates of `members`, or of `all`. Calls `on_issued` for each at once, because a later one may
+/// fail.
 pub fn renew(cluster: &Cluster, members: &[String], all: bool, on_issued: impl Fn(&Issued)) -> Result<Vec<Issued>> {
     let ca = authority(cluster)?;
     let present: Vec<Certificate> =
@@ -196,7 +198,7 @@ pub fn renew(cluster: &Cluster, members: &[String], all: bool, on_issued: impl F
     let wanted = members.iter().map(|text| member(text)).collect::<Result<Vec<_>>>()?;
     if let Some((role, name)) = wanted.iter().find(|(role, name)| !present.iter().any(|found| found.is(*role, name))) {
         let (certificate, _) = cluster.identity_files(*role, name);
-        return Err(Failure::new(ErrorKind::Config, format!("there is no {}", certificate.display())));
+        return Err(Failure::new(ErrorKind::Config, format!("certificate {} does not exist", certificate.display())));
     }
     let mut made = Vec::new();
     for found in present.iter().filter(|found| all || wanted.iter().any(|(role, name)| found.is(*role, name))) {
@@ -237,7 +239,7 @@ pub fn readmit(cluster: &Cluster, ca: &ClusterCa, name: &str, topology: &mut Top
         return Err(Failure::new(ErrorKind::Conflict, problem));
     };
     if !topology.revoke(earlier.iter().map(|found| &found.facts.serial)) {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{LIST_IS_FULL}: choose another name than {name:?}")));
+        return Err(Failure::new(ErrorKind::Conflict, format!("{LIST_IS_FULL}: choose a name other than {name:?}")));
     }
     topology.removed_caches.remove(name);
     replace(cluster, ca, last).map(drop)
@@ -265,7 +267,8 @@ fn select(cluster: &Cluster, what: &[String], only_replaced: bool) -> Result<Vec
         let before = revoked.len();
         revoked.extend(of_it.map(|found| (found.facts.serial.clone(), found.member())));
         if revoked.len() == before {
-            let problem = format!("no such certificate of {role}.{name} is here: give its serial number");
+            let problem =
+                format!("no matching certificate of {role}.{name} is on this machine: give its serial number");
             return Err(Failure::new(ErrorKind::Config, problem));
         }
     }
@@ -292,7 +295,8 @@ fn publish(file: &Cluster, revoked: &[(Serial, String)], progress: &Progress) ->
     let serials: BTreeSet<&Serial> = revoked.iter().map(|(serial, _)| serial).chain(trust.revoked()).collect();
     let add = |next: &mut Topology, level| {
         if level < REVOCATION_LEVEL {
-            let problem = format!("that needs level {REVOCATION_LEVEL}, see `globalfs upgrade status`");
+            let problem =
+                format!("publishing a revocation requires level {REVOCATION_LEVEL}; see `globalfs upgrade status`");
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         match next.revoke(serials.iter().copied()) {
@@ -319,8 +323,8 @@ pub fn revoke(cluster: &Cluster, what: &[String], only_replaced: bool, progress:
     let file = record(cluster, &revoked)?;
     if let Err(failure) = &published {
         progress.warn(format!(
-            "the revocation is not published, and holds only on this machine ({}). Repeat the command \
-             later, or copy {} to every machine",
+            "the revocation is not published, and applies only on this machine ({}). Repeat the command later, or \
+             copy {} to every machine",
             failure.message(),
             file.display()
         ));
@@ -344,7 +348,7 @@ pub fn drop_authority(cluster: &Cluster) -> Result<Fingerprint> {
     let authorities = trust.authorities().or_kind(ErrorKind::Config)?;
     let Some(((newest, _), old)) = authorities.split_last().filter(|(_, old)| !old.is_empty()) else {
         let problem =
-            format!("{} has one authority only: `globalfs identity authority new` makes another", file.display());
+            format!("{} has only one authority: create another with `globalfs identity authority new`", file.display());
         return Err(Failure::new(ErrorKind::Conflict, problem));
     };
     for (hash, _) in old {
@@ -355,7 +359,8 @@ pub fn drop_authority(cluster: &Cluster) -> Result<Fingerprint> {
         found(cluster, &trust)?.iter().filter(|found| is_left_out(found)).map(Certificate::member).collect();
     if !left_out.is_empty() {
         let problem = format!(
-            "{} would count no more: `globalfs identity renew --all` first, and copy the new ones; nothing was changed",
+            "{} would no longer be trusted: first run `globalfs identity renew --all` and copy the new certificates; \
+             nothing was changed",
             left_out.join(", ")
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -376,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_are_issued_renewed_and_revoked_and_the_authority_is_replaced() {
+    fn certificates_and_authority_can_be_rotated() {
         let folder = tempfile::tempdir().unwrap();
         let plan = init::plan_of_one_machine(&["us".to_owned(), "eu".to_owned()], 1).unwrap();
         let cluster = init::create(folder.path(), &plan, false).unwrap();
@@ -421,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn tools_that_only_look_show_any_certificate() {
+    fn read_only_tools_use_any_client_certificate() {
         let folder = tempfile::tempdir().unwrap();
         let plan = init::plan_of_one_machine(&["us".to_owned(), "eu".to_owned()], 1).unwrap();
         let cluster = init::create(folder.path(), &plan, false).unwrap();

@@ -68,7 +68,10 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
         let Ok(ReadAnswer::Content { content, .. }) =
             client.query(attr.home, question).await.map_err(connect::client_failure)?
         else {
-            return Err(Failure::new(ErrorKind::Other, "the file was moved or removed meanwhile: try again"));
+            return Err(Failure::new(
+                ErrorKind::Other,
+                "the file was moved or removed while it was being read: try again",
+            ));
         };
         let (extents, inline, more) = match content {
             Content::Inline(bytes) => (Vec::new(), vec![(0, bytes)], false),

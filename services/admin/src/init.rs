@@ -58,8 +58,7 @@ fn addresses(layout: &Layout) -> Result<Vec<(String, Vec<String>)>> {
     let (hosts, regions) = (layout.hosts.len(), layout.regions.len());
     let per_region = usize::from(layout.nodes_per_region);
     if ![1, regions, regions * per_region].contains(&hosts) {
-        let problem =
-            format!("{hosts} hosts with --listen for {regions} regions: give one, or one for each region or node");
+        let problem = format!("{hosts} --listen hosts for {regions} regions: give one, or one for each region or node");
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let mut used = std::collections::BTreeMap::<String, u32>::new();
@@ -71,7 +70,10 @@ fn addresses(layout: &Layout) -> Result<Vec<(String, Vec<String>)>> {
             let host = host.replace("{region}", region).replace("{node}", &template::node_name(region, number + 1));
             let taken = used.entry(host.clone()).or_default();
             let port = u16::try_from(u32::from(layout.port) + *taken).map_err(|_| {
-                Failure::new(ErrorKind::InvalidInput, format!("--port {}: too high for all nodes", layout.port))
+                Failure::new(
+                    ErrorKind::InvalidInput,
+                    format!("--port {}: too high to give every node a port", layout.port),
+                )
             })?;
             *taken += 1;
             // An IPv6 host needs brackets.
@@ -88,7 +90,7 @@ fn buckets(layout: &Layout) -> Result<Vec<BucketConfig>> {
     let is_pattern = given == 1 && layout.buckets[0].contains("{region}");
     if given != 0 && given != regions && !is_pattern {
         let problem =
-            format!("{given} --bucket for {regions} regions: give one for each, or one with {{region}} in it");
+            format!("{given} --bucket options for {regions} regions: give one for each, or one with {{region}} in it");
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let texts =
@@ -96,8 +98,8 @@ fn buckets(layout: &Layout) -> Result<Vec<BucketConfig>> {
     texts.map(|text| config::bucket_option(&text)).collect()
 }
 
-/// Creates a cluster in a folder. With `starts_here`, its nodes are marked for their first start. Otherwise they need
-/// `--found`, because an empty disk counts as a lost one.
+/// Creates a cluster in a directory. With `starts_here`, its nodes are marked for their first start. Otherwise they
+/// need `--found`, because an empty disk counts as a lost one.
 ///
 /// Files get their final names only when complete. Leftovers of an interrupted call are replaced.
 pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
@@ -133,7 +135,7 @@ pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
     Cluster::load(&file)
 }
 
-/// Marks these data folders for the cluster's first start. None of their nodes may have run before.
+/// Marks these data directorys for the cluster's first start. None of their nodes may have run before.
 pub fn begin(folders: impl Iterator<Item = PathBuf>) -> Result {
     for data in folders {
         fs::create_dir_all(&data).with_context(|| data.display().to_string())?;
@@ -190,7 +192,10 @@ pub fn free_addresses(count: usize) -> Result<Vec<String>> {
         }
     }
     if held.len() < count {
-        return Err(Failure::new(ErrorKind::Unavailable, format!("no {count} free UDP ports in {FREE_PORTS:?}")));
+        return Err(Failure::new(
+            ErrorKind::Unavailable,
+            format!("cannot find {count} free UDP ports in {FREE_PORTS:?}"),
+        ));
     }
     Ok(held.iter().map(|(_, port)| format!("127.0.0.1:{port}")).collect())
 }
@@ -249,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_others_or_to_a_cluster_without_its_configuration_stays() {
+    fn create_refuses_to_overwrite_existing_keys_and_data() {
         let plan = plan_of_one_machine(&["us".into()], 1).unwrap();
         for path in ["tls/mine.key", "nodes/us-1/stamp"] {
             let folder = tempfile::tempdir().unwrap();
@@ -263,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_creation_is_begun_anew_or_finished() {
+    fn interrupted_creation_is_restarted_or_finished() {
         let folder = tempfile::tempdir().unwrap();
         let (plan, at) = (plan_of_one_machine(&["us".into()], 1).unwrap(), |name: &str| folder.path().join(name));
         fs::create_dir(at("tls.unfinished")).unwrap();

@@ -1,4 +1,4 @@
-//! What an operator does to a cluster: creates, inspects, changes and checks it.
+//! The operator's procedures, which create, inspect, change and check a cluster.
 //!
 //! A procedure takes a plan and a [`Progress`](cluster::progress::Progress), usually inside an [`operator::Operator`],
 //! and returns a report. Nothing here parses arguments, prints or chooses an exit code.

@@ -35,7 +35,7 @@ pub struct Operator<'a> {
     pub cluster: &'a Cluster,
     /// A client of that cluster.
     pub client: &'a Client,
-    /// How long to wait for a new member to catch up, which may need a copy of the state.
+    /// How long to wait for a new member to catch up, which may need a state transfer.
     pub timeout: Duration,
     /// Receives steps, warnings and counts.
     pub progress: &'a Progress,
@@ -110,12 +110,13 @@ impl Operator<'_> {
             }
             if heard.elapsed() >= SILENCE_MAX {
                 // This says nothing about the group itself.
-                let problem = "no node answers: they cannot be reached from here, or none runs; see `globalfs status`";
+                let problem =
+                    "no node answers: the nodes are down, or unreachable from this machine; see `globalfs status`";
                 return Err(Failure::new(ErrorKind::Unavailable, problem));
             }
             if Instant::now() >= until {
                 let problem = format!(
-                    "group {} has no primary: start its nodes; if a quorum of its disks is lost for good, see \
+                    "group {} has no primary: start its nodes; if a quorum of its disks is permanently lost, see \
                      `globalfs group recover --help`",
                     group.name
                 );
@@ -161,7 +162,7 @@ impl Operator<'_> {
                     if let Some(members) = self.await_members(group, &is_done).await? {
                         return Ok(members);
                     }
-                    "another primary has undone it".to_owned()
+                    "a new primary has discarded the change".to_owned()
                 }
                 Ok(Reply::Operated(Operated::Refused(Refusal::Change(refused)))) if is_transient(refused) => {
                     refused.to_string()
@@ -171,7 +172,7 @@ impl Operator<'_> {
                     let members = self.members(group).await?;
                     return if is_done(&members) { Ok(members) } else { Err(self.refused(group, change, &refusal)) };
                 }
-                Ok(_) => "its primary has changed".to_owned(),
+                Ok(_) => "the group's primary has changed".to_owned(),
                 Err(error) => error.to_string(),
             };
             if Instant::now() >= until {
@@ -207,11 +208,11 @@ impl Operator<'_> {
         };
         let problem = match refusal {
             Refusal::Change(ChangeRefused::NoQuorumLeft) => {
-                "too few of the voters that would be left answer: the group would stand still".to_owned()
+                "too few of the voters that would remain answer, so the group would stall".to_owned()
             }
-            Refusal::Change(ChangeRefused::LastVoter) => format!("{name} is its last voter"),
-            Refusal::Change(ChangeRefused::AlreadyThere(_)) => format!("{name} is that already"),
-            Refusal::Change(ChangeRefused::NotAMember(_)) => format!("{name} is no member of it"),
+            Refusal::Change(ChangeRefused::LastVoter) => format!("{name} is the group's last voter"),
+            Refusal::Change(ChangeRefused::AlreadyThere(_)) => format!("{name} already has that role"),
+            Refusal::Change(ChangeRefused::NotAMember(_)) => format!("{name} is not a member"),
             refusal => refusal.to_string(),
         };
         Failure::new(kind, format!("group {group}: {problem}; nothing was changed"))
@@ -256,7 +257,7 @@ impl Operator<'_> {
             Reply::Operated(Operated::Refused(refusal)) => {
                 Failure::new(ErrorKind::Other, format!("{}: {refusal}", node.name))
             }
-            other => Failure::new(ErrorKind::Other, format!("{}: an answer of the wrong kind: {other:?}", node.name)),
+            other => Failure::new(ErrorKind::Other, format!("{}: unexpected reply: {other:?}", node.name)),
         }
     }
 
@@ -269,7 +270,7 @@ impl Operator<'_> {
         let change = match (known.map(|member| (member.role, member.incarnation == incarnation)), wanted) {
             (Some((MemberRole::Voter, true)), _) | (Some((MemberRole::Learner, true)), TargetRole::Learner) => {
                 let role = if known.is_some_and(|member| member.is_voter()) { "voter" } else { "learner" };
-                let problem = format!("{} is a {role} of group {} already", node.name, group.name);
+                let problem = format!("{} is already a {role} of group {}", node.name, group.name);
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             (Some((MemberRole::Joining, true)), TargetRole::Voter) => return Ok(()),
@@ -320,8 +321,8 @@ impl Operator<'_> {
             }
             if Instant::now() >= until {
                 let problem = format!(
-                    "{} has not caught up with group {} in time: it goes on by itself, `globalfs group list` shows \
-                     how far",
+                    "{} has not caught up with group {} in time and continues in the background; `globalfs group \
+                     list` shows the progress",
                     node.name, group.name
                 );
                 return Err(Failure::new(ErrorKind::TimedOut, problem));
@@ -394,7 +395,7 @@ fn catch_up(name: &str, own: Option<&GroupStatus>, committed: u64) -> String {
     let Some(own) = own else { return format!("{name} does not answer") };
     match own.copies.iter().find(|copy| !copy.is_sent) {
         Some(copy) => {
-            format!("{name} gets a copy of the state: {}, about {} %", ByteSize(copy.bytes), copy.percent)
+            format!("{name} is receiving a state transfer: {}, about {} %", ByteSize(copy.bytes), copy.percent)
         }
         None => format!("{name} lacks {} of {committed} entries", committed.saturating_sub(own.applied_index)),
     }

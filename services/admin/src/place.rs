@@ -20,8 +20,7 @@ pub fn check(path: &str, group: &Group, moves: bool) -> Result {
     }
     let is_root = path.split('/').all(|name| matches!(name, "" | "."));
     if is_root && moves {
-        let problem = "the root stays where it is, and so do the subtrees placed below it; with --no-move \
-                               what is created in it from now on lives on that group";
+        let problem = "the root directory cannot be moved; with --no-move, only its new entries live on that group";
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     Ok(())
@@ -49,7 +48,7 @@ pub async fn set(
     };
     drop(counter);
     if done.is_err() && has_begun.into_inner() {
-        progress.warn(format!("{path} has moved in part and stays usable; the same command moves the rest"));
+        progress.warn(format!("{path} was partly moved and stays usable; repeat the command to move the rest"));
     }
     done.map_err(|error| connect::path_failure(path, error))
 }

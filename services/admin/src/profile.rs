@@ -35,9 +35,9 @@ pub struct Profile {
     last_number: Option<u64>,
     /// Accesses that the mount dropped before they were read.
     pub missed: u64,
-    /// How often this command stood still for so long that the mount stopped recording.
+    /// How often the watcher paused for so long that the mount stopped recording.
     pub pauses: u64,
-    /// Lines that are no accesses.
+    /// Lines that are not access records.
     pub unreadable: u64,
 }
 
@@ -58,8 +58,8 @@ impl Profile {
 
     /// Fails if a log had lines and none of them was an access.
     pub fn check_log(&self) -> anyhow::Result<()> {
-        let problem =
-            "no line of it is an access: it must be uncompressed UTF-8, as a mount with access_log= writes it";
+        let problem = "the file contains no access records: it must be uncompressed UTF-8, as written by a mount with \
+             access_log=";
         anyhow::ensure!(self.last_number.is_some() || self.unreadable == 0, problem);
         Ok(())
     }

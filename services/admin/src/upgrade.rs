@@ -52,15 +52,14 @@ impl<'a> Survey<'a> {
         self.operator.cluster.nodes.iter().find_map(|node| match self.knows(node.id) {
             None => {
                 let problem = format!(
-                    "node {} does not answer, so nobody knows what its program can do: start it, or remove it from \
-                     the cluster",
+                    "node {} does not answer, so its version is unknown: start it, or remove it from the cluster",
                     node.name
                 );
                 Some(Failure::new(ErrorKind::Unavailable, problem))
             }
             Some(known) if known < Level::NEWEST.0 => {
                 let problem =
-                    format!("node {} still runs an older program: install the new one and restart it", node.name);
+                    format!("node {} still runs an older version: install the new one and restart the node", node.name);
                 Some(Failure::new(ErrorKind::Conflict, problem))
             }
             Some(_) => None,
@@ -116,7 +115,9 @@ async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
         }
         let operation = Operation::RaiseLevel { group: group.id, level: Level::NEWEST };
         match operator.client.operate(primary.node, operation).await {
-            Ok(Reply::Operated(Operated::Logged(_))) => "its log has not been committed".clone_into(&mut problem),
+            Ok(Reply::Operated(Operated::Logged(_))) => {
+                "the change of level has not been committed".clone_into(&mut problem)
+            }
             Ok(Reply::Operated(Operated::Refused(Refusal::NotPermitted))) => {
                 return Err(Failure::new(ErrorKind::NotPermitted, Refusal::NotPermitted));
             }
@@ -126,7 +127,7 @@ async fn raise(operator: &Operator<'_>, group: &Group) -> Result {
             Ok(Reply::Operated(Operated::Refused(refusal))) => {
                 return Err(Failure::new(ErrorKind::Unavailable, format!("group {}: {refusal}", group.name)));
             }
-            Ok(_) => "its primary has changed".clone_into(&mut problem),
+            Ok(_) => "the group's primary has changed".clone_into(&mut problem),
             Err(error) => problem = error.to_string(),
         }
         tokio::time::sleep(PAUSE).await;

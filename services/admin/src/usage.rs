@@ -17,10 +17,10 @@ use crate::operator::Operator;
 
 /// A node that accepts no connection within this time counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Most inodes whose paths are resolved.
+/// The maximum number of inodes whose paths are resolved.
 const PATHS_MAX: usize = 100_000;
 
-/// What the files depend on.
+/// The thing that files depend on.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Location<'a> {
     /// File contents in the bucket of the region with this number.
@@ -55,7 +55,7 @@ impl Usage {
         self.output_paths(progress);
         let some = self.paths.iter().take(3).map(|path| plain(path)).collect::<Vec<_>>().join(", ");
         let such_as = match self.paths.len() {
-            0 => " without a name, which are open somewhere or were removed only just".to_owned(),
+            0 => " without a name, which are still open or were just removed".to_owned(),
             _ => format!(", such as {some}"),
         };
         Failure::new(
@@ -76,7 +76,9 @@ pub async fn files_of(
     }
     let usage = scan(operator, client_options, Location::Blobs(blobs)).await;
     usage
-        .inspect_err(|failure| operator.progress.warn(format!("the blobs' files are not known: {}", failure.message())))
+        .inspect_err(|failure| {
+            operator.progress.warn(format!("cannot find the files of the affected blobs: {}", failure.message()))
+        })
         .unwrap_or_default()
         .by_blob
 }
@@ -86,13 +88,14 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
     let (endpoint, _) = connect::endpoint(operator.cluster, client_options)?;
     let (mut cross, mut count) = (CrossCheck::new(Spill::default()), 0);
     let mut found: BTreeSet<InodeId> = BTreeSet::new();
+    let is_wanted = |blob: &BlobId| matches!(location, Location::Blobs(all) if all.contains(blob));
     let (mut last, mut references) = (None, BTreeSet::new());
     for group in &operator.cluster.groups {
         let unseen = |why: &str| {
             let problem = match location {
-                Location::Blobs(_) => format!("group {} cannot be looked through: {why}", group.name),
+                Location::Blobs(_) => format!("cannot scan group {}: {why}", group.name),
                 _ => format!(
-                    "group {} cannot be looked through, and may need it: {why}; nothing was removed",
+                    "cannot scan group {} for files that prevent the removal: {why}; nothing was removed",
                     group.name
                 ),
             };
@@ -100,14 +103,13 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
         };
         let primary = operator.primary(group).await.map_err(|failure| unseen(&failure.message()))?;
         let node = operator.cluster.nodes.iter().find(|node| node.id == primary.node);
-        let node = node.ok_or_else(|| unseen("its primary is no node of the cluster"))?;
+        let node = node.ok_or_else(|| unseen("the primary is not a known node of the cluster"))?;
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
         let connection = connecting.map_err(|_| unseen("no answer"))?.map_err(|error| unseen(&error.to_string()))?;
         let mut see = |seen: ScanFact| {
             let ino = match &seen {
                 ScanFact::Reference { ino, blob, .. } if location == Location::Bucket(blob.origin) => Some(*ino),
-                ScanFact::Reference { ino, blob, .. } if matches!(location, Location::Blobs(all) if all.contains(blob)) =>
-                {
+                ScanFact::Reference { ino, blob, .. } if is_wanted(blob) => {
                     references.extend((references.len() < PATHS_MAX).then_some((*blob, *ino)));
                     Some(*ino)
                 }

@@ -16,7 +16,7 @@ use fs_fuse::mounts;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-/// Problems that are kept by name.
+/// The maximum number of problems that are recorded.
 const PROBLEMS_MAX: usize = 100;
 const LIST_BYTES_MAX: u64 = 1 << 30;
 
@@ -66,7 +66,7 @@ pub fn read_list(list: &Path) -> anyhow::Result<Vec<PathBuf>> {
         if list == Path::new("-") { Box::new(std::io::stdin()) } else { Box::new(fs::File::open(list)?) };
     let mut bytes = Vec::new();
     reader.take(LIST_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    anyhow::ensure!(bytes.len() as u64 <= LIST_BYTES_MAX, "it is too long to be a list: name directories instead");
+    anyhow::ensure!(bytes.len() as u64 <= LIST_BYTES_MAX, "the list exceeds the size limit: name directories instead");
     parse_list(&bytes)
 }
 
@@ -74,7 +74,7 @@ pub fn read_list(list: &Path) -> anyhow::Result<Vec<PathBuf>> {
 fn parse_list(bytes: &[u8]) -> anyhow::Result<Vec<PathBuf>> {
     anyhow::ensure!(
         !bytes.starts_with(b"\xff\xfe") && !bytes.starts_with(b"\xfe\xff"),
-        "it is UTF-16: save it as UTF-8"
+        "the list is encoded as UTF-16: save it as UTF-8"
     );
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let ends: &[u8] = if bytes.contains(&0) { b"\0" } else { b"\r\n" };
@@ -96,7 +96,7 @@ fn walk(paths: &[PathBuf], tally: &mut Tally) -> Result<Vec<(PathBuf, u64)>> {
         if !devices.contains(&found.dev()) {
             let real = fs::canonicalize(top).or_kind_with(ErrorKind::InvalidInput, || top.display().to_string())?;
             mounts::holding(&real)?.ok_or_else(|| {
-                Failure::new(ErrorKind::InvalidInput, format!("{} is in no mount of GlobalFS", top.display()))
+                Failure::new(ErrorKind::InvalidInput, format!("{} is not in a GlobalFS mount", top.display()))
             })?;
             devices.push(found.dev());
         }
@@ -128,7 +128,7 @@ fn pass(files: &[(PathBuf, u64)], action: Warm, threads: u16, progress: &Progres
     counter.set_total(total);
     counter.set_subject(match action {
         Warm::Load => "loading",
-        Warm::Check => "looking",
+        Warm::Check => "checking",
         Warm::Evict => "evicting",
     });
     let (tally, next) = (Mutex::new(Tally::default()), AtomicUsize::new(0));
@@ -158,10 +158,10 @@ fn pass(files: &[(PathBuf, u64)], action: Warm, threads: u16, progress: &Progres
 fn step(path: &Path, action: Warm, offset: u64) -> std::result::Result<Warmed, String> {
     let mut value = [0; WARMED_BYTES_MAX];
     match rustix::fs::getxattr(path, Warmed::attribute(action, offset), &mut value[..]) {
-        Ok(len) => Warmed::decode(&value[..len]).ok_or_else(|| "its mount gave an answer that makes no sense".into()),
+        Ok(len) => Warmed::decode(&value[..len]).ok_or_else(|| "the mount sent an invalid reply".into()),
         // It was removed meanwhile.
         Err(Errno::NOENT | Errno::STALE) => Ok(Warmed::default()),
-        Err(Errno::NODATA) => Err("the program that serves it is older than this one: unmount and mount again".into()),
+        Err(Errno::NODATA) => Err("the mount runs an older version of globalfs: remount it".into()),
         Err(errno) => Err(errno.to_string()),
     }
 }

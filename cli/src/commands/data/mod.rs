@@ -69,7 +69,7 @@ their copies stay until `globalfs data trim`.")]
         #[arg(long, default_value_t = 2, value_name = "N")]
         depth: usize,
     },
-    /// Compare buckets with the metadata, and have lost and damaged blobs copied again
+    /// Compare buckets with the metadata, and request new copies of lost and damaged blobs
     #[command(after_help = "Examples:
   globalfs data scrub
   globalfs data scrub ap --content      also compare checksums, which reads the whole bucket
@@ -78,7 +78,7 @@ their copies stay until `globalfs data trim`.")]
 Nodes do the same, without --content, every `timeouts.scrub`. Exit code 5 if blobs were lost, damaged or unknown; 6 if \
 a bucket could not be compared to its end.")]
     Scrub(scrub::ScrubArgs),
-    /// Scrub, and delete the copies that no policy asks for any more
+    /// Scrub, and delete the copies that no policy requires any more
     #[command(after_help = "Examples:
   globalfs data set /mnt/globalfs --regions us,eu && globalfs data status --wait
   globalfs data trim ap
@@ -125,7 +125,7 @@ pub fn run(globals: &Globals, args: &DataArgs) -> Result<Exit> {
                 scrub::run(operator, client_options, scrub_args, trims, json).await
             }
             Action::List { depth } => list(client, cluster, *depth, json).await,
-            Action::Set(_) => unreachable!("it has a client of its own"),
+            Action::Set(_) => unreachable!("`data set` has its own client"),
         }
     }))
 }

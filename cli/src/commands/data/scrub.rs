@@ -22,7 +22,7 @@ pub struct ScrubArgs {
     /// Also read every blob and compare its checksum
     #[arg(long)]
     content: bool,
-    /// Go on at this shard of the first region, after an interruption
+    /// Resume at this shard of the first region, after an interruption
     #[arg(long, value_name = "SHARD", default_value_t = 0)]
     #[arg(value_parser = clap::value_parser!(u16).range(0..i64::from(SHARDS)))]
     from: u16,
@@ -49,7 +49,7 @@ pub async fn run(
     }
     let stopped = all.iter().filter_map(|Scrubbed { region, findings, problem }| {
         Some(format!(
-            "bucket of {}: {}; to go on, name it with --from {}",
+            "bucket of {}: {}; to resume, name that region and pass --from {}",
             region.name,
             problem.as_ref()?,
             findings.next_shard
@@ -91,8 +91,8 @@ fn show(all: &[Scrubbed<'_>], trims: bool) {
         say!("no file refers to unknown blobs: `globalfs fsck --online --repair --yes` deletes those written here");
     }
     match any(|found| found.unwanted - found.trimmed) {
-        true if trims => say!("some copies stay, because no region that is meant to have them does"),
-        true => say!("no policy asks for unwanted copies: `globalfs data trim` deletes them"),
+        true if trims => say!("some copies were kept, because no region in their policy has them yet"),
+        true => say!("unwanted copies are not required by any policy: `globalfs data trim` deletes them"),
         false => {}
     }
 }

@@ -30,7 +30,7 @@ pub struct SetArgs {
     /// Drop these regions, and keep the others
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     remove: Vec<String>,
-    /// `close` and `fsync` wait until so many of these regions, other than the writer's, have the file
+    /// `close` and `fsync` wait until this many of these regions, other than the writer's, have the file
     #[arg(long, value_name = "K", default_value_t = 0, conflicts_with_all = ["none", "add", "remove"])]
     sync: u8,
     /// Make no further copies
@@ -72,13 +72,13 @@ pub async fn run(client: &Client, target: &Target, args: &SetArgs, json: bool) -
         say!("dropped from the policy: --sync {sync}. `close` and `fsync` wait for fewer regions, or none");
     }
     if let Some(GroupPolicy { group, regions }) = report.still_copied(client, cluster).await? {
-        say!("the policy of group {group} still copies them to {}", regions.join(", "));
+        say!("the policy of group {group} still copies the contents to {}", regions.join(", "));
     }
     if report.adds_copies {
         say!("`globalfs data status --wait` returns when the copies are made");
     }
     if let Some(others) = report.others_waited_for {
-        say!("writers in these regions wait for only {others} others: name one region more than --sync says");
+        say!("writers in these regions wait for only {others} others: name one region more than the value of --sync");
     }
     Ok(Exit::Done)
 }

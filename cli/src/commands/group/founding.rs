@@ -35,8 +35,11 @@ pub struct DeleteArgs {
 pub async fn create(operator: &Operator<'_>, file: &Cluster, args: &CreateArgs) -> Result<Exit> {
     let cluster = founding::create(operator, file, &args.group, &args.on, !args.options.no_wait).await?;
     let (group, operator) = (cluster.group(&args.group)?, &Operator { cluster: &cluster, ..*operator });
-    let summary =
-        format!("group {} works on {}; `globalfs place set` puts directories there", group.name, args.on.join(", "));
+    let summary = format!(
+        "group {} is running on {}; `globalfs place set` puts directories there",
+        group.name,
+        args.on.join(", ")
+    );
     conclude(operator, group, &args.options, &summary).await
 }
 

@@ -32,9 +32,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 #[command(after_help = "Examples:
   globalfs group list
   globalfs group create sa --on sa-1         a new group
-  globalfs group add-learner eu us-2         us-2 gets a replica of what is placed on eu
+  globalfs group add-learner eu us-2         us-2 gets a replica of group eu
   globalfs group replace eu eu-2 eu-4        eu-4 votes in place of eu-2
-  globalfs group recover eu --from ap-1      a quorum of eu's disks is lost for good
+  globalfs group recover eu --from ap-1      a quorum of eu's disks is permanently lost
   globalfs group skip eu --entry 5712        no replica of eu can execute that entry
 
 Members change one at a time while the group stays available. An interrupted command can be run again. Changes \
@@ -103,10 +103,10 @@ In a region with `follow = true`, the next `globalfs place apply`, `group create
         #[command(flatten)]
         options: ChangeOptions,
     },
-    /// Make one replica the only voter of a group that has lost a quorum of its disks for good
+    /// Make one replica the only voter of a group that has permanently lost a quorum of its disks
     #[command(after_help = recover::HELP)]
     Recover(recover::RecoverArgs),
-    /// Pass over a log entry at which all replicas of a group are halted
+    /// Skip a log entry at which all replicas of a group are halted
     #[command(after_help = skip::HELP)]
     Skip(skip::SkipArgs),
 }
@@ -196,14 +196,14 @@ async fn promote(operator: &Operator<'_>, change: &Change) -> Result<Exit> {
 
 fn added(Change { group, node, options }: &Change, role: TargetRole) -> String {
     let kind = if role == TargetRole::Voter { "voter" } else { "learner" };
-    let state = if options.no_wait { "is to be" } else { "is" };
+    let state = if options.no_wait { "will become" } else { "is" };
     format!("{node} {state} a {kind} of group {group}")
 }
 
 async fn remove(operator: &Operator<'_>, change: &Change, kind: TargetRole) -> Result<Exit> {
     let (group, node) = (operator.cluster.group(&change.group)?, operator.cluster.node(&change.node)?);
     membership::remove(operator, group, node, kind).await?;
-    let summary = format!("{} is no member of group {} any more", node.name, group.name);
+    let summary = format!("{} is no longer a member of group {}", node.name, group.name);
     conclude(operator, group, &change.options, &summary).await
 }
 
@@ -211,7 +211,9 @@ async fn replace(operator: &Operator<'_>, name: &str, old: &str, new: &str, opti
     let (cluster, group) = (operator.cluster, operator.cluster.group(name)?);
     membership::replace(operator, group, cluster.node(old)?, cluster.node(new)?, !options.no_wait).await?;
     let summary = match options.no_wait {
-        true => format!("{new} is to be a voter of group {name}; when it is: globalfs group remove-voter {name} {old}"),
+        true => format!(
+            "{new} will become a voter of group {name}; after that, run: globalfs group remove-voter {name} {old}"
+        ),
         false => format!("{new} votes in group {name} in place of {old}"),
     };
     conclude(operator, group, options, &summary).await

@@ -13,14 +13,14 @@ use crate::exit::Exit;
 use crate::output::{say, tell};
 
 pub const HELP: &str = "Examples:
-  globalfs group recover eu --from ap-1            says what may be lost, and asks
+  globalfs group recover eu --from ap-1            shows the possible losses and asks for confirmation
   globalfs group recover eu --from ap-1 --yes      for scripts
   globalfs group recover eu --from eu-3 --keep ap-1 --yes
 
 Use this only if a quorum of the group's disks is permanently lost. The replica named by --from, a voter or a \
-learner, becomes the only voter. Kept members (by default those that answer now) follow it, and former voters among \
-them vote again once they have caught up. Acknowledged updates that did not reach that replica are lost. A voter \
-that is not kept must never run again with its old disk.";
+learner, becomes the only voter. Kept members (by default those that answer now) follow it, and former voters \
+among them vote again once they have caught up. Acknowledged updates that did not reach that replica are lost. A \
+voter that is not kept must never run again with its old disk.";
 
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
@@ -29,7 +29,7 @@ pub struct RecoverArgs {
     /// The node with the surviving replica
     #[arg(long, value_name = "NODE")]
     from: String,
-    /// Members to keep as its followers [default: those that answer now]
+    /// Members to keep as followers [default: those that answer now]
     #[arg(long, value_name = "NODE")]
     keep: Vec<String>,
     /// Do not ask for confirmation
@@ -54,7 +54,7 @@ pub async fn run(operator: &Operator<'_>, args: &RecoverArgs) -> Result<Exit> {
             json!({ "schema": 1, "group": group.name, "from": from.name, "kept": kept,
             "lost_behind": survivor.last_index })
         ),
-        false => say!("group {} goes on with {} as its only voter", group.name, from.name),
+        false => say!("group {} continues with {} as its only voter", group.name, from.name),
     }
     Ok(Exit::Done)
 }
@@ -65,11 +65,11 @@ pub fn confirm(group: &Group, yes: bool) -> Result {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        let problem = "nothing was changed: nobody is there to confirm it; give --yes if you mean it";
+        let problem = "nothing was changed: standard input is not a terminal, so pass --yes to confirm";
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
     let mut stderr = std::io::stderr();
-    let _ = write!(stderr, "Type the group's name to go on: ").and_then(|()| stderr.flush());
+    let _ = write!(stderr, "Type the group's name to continue: ").and_then(|()| stderr.flush());
     let mut typed = String::new();
     std::io::stdin().read_line(&mut typed)?;
     if typed.trim() != group.name {

@@ -11,18 +11,18 @@ use crate::exit::Exit;
 use crate::output::{say, tell};
 
 pub const HELP: &str = "Examples:
-  globalfs group skip eu --entry 5712          says what the entry does and what may be lost, and asks
+  globalfs group skip eu --entry 5712          shows the entry and the possible losses, and asks
   globalfs group skip eu --entry 5712 --yes    for scripts
 
-`globalfs status` names the entry. A version of globalfs that can execute it loses nothing, so prefer that if there is \
-one. The skipped update fails with EIO. Replicas that are down skip it when they return. Run `globalfs fsck --online` \
-afterwards.";
+`globalfs status` names the entry. A version of globalfs that can execute it loses nothing, so prefer that if there \
+is one. The skipped update fails with EIO. Replicas that are down skip it when they return. Run `globalfs fsck \
+--online` afterwards.";
 
 #[derive(Debug, Args)]
 pub struct SkipArgs {
     /// The group
     group: String,
-    /// The index of the entry at which its replicas are halted
+    /// The index of the entry at which the group's replicas are halted
     #[arg(long, value_name = "INDEX")]
     entry: u64,
     /// Do not ask for confirmation
@@ -33,7 +33,7 @@ pub struct SkipArgs {
     json: bool,
 }
 
-/// Checks that no replica has executed the entry, asks for confirmation, and waits until the group has gone on.
+/// Checks that no replica has executed the entry, asks for confirmation, and waits until the group has continued.
 pub async fn run(operator: &Operator<'_>, args: &SkipArgs) -> Result<Exit> {
     let (group, entry) = (operator.cluster.group(&args.group)?, args.entry);
     if let Some(warning) = skip::check(operator, group, entry).await? {

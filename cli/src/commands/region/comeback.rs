@@ -17,13 +17,13 @@ use crate::output::{say, tell};
 pub struct ReturnArgs {
     /// The region that was given up
     region: String,
-    /// Write the files that only its old replicas have into this folder, which is new or from an earlier attempt
+    /// Write the files that only the old replicas have into this directory, new or from an earlier attempt
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
-    /// Let it return even if some of them are not saved
+    /// Let the region return even if some of these files are not saved
     #[arg(long)]
     discard: bool,
-    /// Delete its old replicas and let it return; without this nothing in the cluster changes
+    /// Delete the old replicas and let the region return; without this nothing in the cluster changes
     #[arg(long)]
     yes: bool,
     /// Print one JSON object
@@ -72,6 +72,6 @@ fn show(region: &Region, updates: &[Update], has_returned: bool) {
         true => tell!(
             "{name} is back: run `globalfs data scrub {name}`, and `globalfs group replace` to move its groups home"
         ),
-        false => tell!("with --save DIR --yes they are saved, its old replicas are deleted, and it returns"),
+        false => tell!("pass --save DIR --yes to save the files, delete the region's old replicas and let it return"),
     }
 }

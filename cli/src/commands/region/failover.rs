@@ -17,10 +17,10 @@ use crate::output::{say, tell};
 pub struct FailoverArgs {
     /// The region that is lost
     pub region: String,
-    /// Do it; without this the plan is only shown
+    /// Carry out the failover; without this only the plan is shown
     #[arg(long)]
     yes: bool,
-    /// The region whose bucket gets what can still be rescued [default: the first other one]
+    /// The region whose bucket gets the blobs that can be rescued [default: the first other one]
     #[arg(long, value_name = "REGION")]
     to: Option<String>,
     /// Where the list of lost files is kept [default: failover-REGION.json]
@@ -45,9 +45,9 @@ pub async fn run(
             false => {
                 risk::show(&plan.risk, region);
                 tell!(
-                    "with --yes: what the bucket of {0} still gives is copied to {1}; groups that need a failover \
-                     go on from their best replica elsewhere; the mounts of {0} end; no blob is deleted until \
-                     `globalfs region return {0}`",
+                    "with --yes: blobs that are still readable in the bucket of {0} are copied to {1}; groups that \
+                     need a failover continue from their best replica elsewhere; the mounts of {0} are unmounted; no \
+                     blob is deleted until `globalfs region return {0}`",
                     region.name,
                     plan.refuge.name
                 );
@@ -64,7 +64,7 @@ pub async fn run(
     } else {
         risk::show(&after, &region);
         tell!(
-            "the cluster goes on without {}; {rescued} blobs were rescued, and the list is in {}",
+            "the cluster continues without {}; {rescued} blobs were rescued, and the list is in {}",
             region.name,
             list.display()
         );
@@ -82,7 +82,10 @@ pub async fn run(
             tell!("mounts that have seen lost updates may hang or show files that are gone: remount them");
         }
         for why in unfenced {
-            tell!("globalfs: if the nodes of {} still run, they may delete there: {why}", region.name);
+            tell!(
+                "globalfs: if the nodes of {} still run, they may delete blobs from a bucket that is not fenced: {why}",
+                region.name
+            );
         }
     }
     Ok(if after.is_any() { Exit::Partly } else { Exit::Done })

@@ -15,7 +15,7 @@ use crate::output::{Table, say, say_all};
 pub struct FollowArgs {
     /// The region whose nodes get the replicas
     region: String,
-    /// Only these groups, and `global`, which every path leads through [default: all]
+    /// Only these groups, and `global`, which every lookup needs [default: all]
     groups: Vec<String>,
     /// Return without waiting until the learners have caught up
     #[arg(long)]
@@ -39,7 +39,7 @@ pub async fn run(operator: &Operator<'_>, args: &FollowArgs) -> Result<Exit> {
     } else {
         let mut table = Table::new(["group", "node", "replica"]);
         for Replica { group, node, is_added } in replicas {
-            let state = if is_added { "new learner" } else { "was there" };
+            let state = if is_added { "new learner" } else { "existing" };
             table.row(vec![group.name.clone(), node.name.clone(), state.to_owned()]);
         }
         say_all(&table.render());

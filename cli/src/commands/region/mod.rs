@@ -68,19 +68,19 @@ their learners.")]
     Add {
         /// Name of the new region
         region: String,
-        /// The region's bucket: a folder shared by all machines, s3://, gs://, az://, or a table as in cluster.toml
+        /// The region's bucket: a directory shared by all machines, s3://, gs://, az://, or a table as in cluster.toml
         #[arg(long, value_name = "URL|TABLE", required_unless_present = "bucket_of")]
         bucket: Option<String>,
         /// Use this other region's bucket
         #[arg(long, value_name = "REGION", conflicts_with = "bucket")]
         bucket_of: Option<String>,
-        /// What the region's mounts may do
+        /// The access that the region's mounts have
         #[arg(long, value_parser = access_parser(), default_value = "write")]
         access: Access,
         /// Skip the bucket check, for example if this machine cannot reach the bucket
         #[arg(long)]
         no_check: bool,
-        /// The region is to have a replica of every group [default: if another region has `follow = true`]
+        /// Give the region a replica of every group [default: if another region has `follow = true`]
         #[arg(long, conflicts_with = "no_follow")]
         follow: bool,
         /// Give the region no learners
@@ -107,11 +107,11 @@ undoes it.")]
   globalfs region set sa --bucket-of eu
 
 Nodes refuse updates that come with the certificate of a read-only region, and its mounts answer them with EROFS \
-within 5 s. Mount them anew after either change: only then do they drop or regain their sessions at the source.
+within 5 s. Remount them after either change: only then do they drop or regain their sessions at the source.
 
 A new bucket gets the contents that only the old one has from this command, and the others from replicators. Running \
-nodes and mounts switch by themselves; regions that use the region's bucket move with it. Run the command again after \
-an interruption. Nothing is deleted in the old bucket.")]
+nodes and mounts switch by themselves; regions that use the region's bucket move with it. Run the command again \
+after an interruption. Nothing is deleted in the old bucket.")]
     Set(set::SetArgs),
     /// List the files that would be lost with a region
     #[command(after_help = "Examples:
@@ -121,8 +121,8 @@ an interruption. Nothing is deleted in the old bucket.")]
   while IFS= read -r path; do ls -l \"/mnt/globalfs$(printf %b \"$path\")\"; done <files
 
 The command reads every group where it would survive, and lists the other regions' buckets. It also works when the \
-region is gone already. Exit code 5 if anything is only there. In paths, also in JSON, a backslash is doubled, and \
-control characters and bytes that are not UTF-8 are written as \\xHH.")]
+region is already lost. Exit code 5 if anything exists only in that region. In paths, also in JSON, a backslash is \
+doubled, and control characters and bytes that are not UTF-8 are written as \\xHH.")]
     Risk {
         /// The region
         region: String,
@@ -130,23 +130,23 @@ control characters and bytes that are not UTF-8 are written as \\xHH.")]
         #[arg(long)]
         json: bool,
     },
-    /// Go on without a region that is lost
+    /// Continue without a region that is lost
     #[command(after_help = "Examples:
   globalfs region failover us          shows what would be lost
   globalfs region failover us --yes
 
-Groups with a quorum elsewhere are left alone. Each other group goes on from its most advanced replica elsewhere, \
+Groups with a quorum elsewhere are left alone. Every other group continues from its most advanced replica elsewhere, \
 and loses the updates that did not reach it. Run the command again after an interruption. Exit code 6 if files or \
 groups are known to have been only in that region. Exit code 0 does not rule out a loss: while the region does not \
 answer, the command can only say how old each surviving replica is.")]
     Failover(failover::FailoverArgs),
-    /// Save the updates that only a region which was given up has, and let it return
+    /// Let a region return after a failover, and save the updates that only it has
     #[command(after_help = "Examples:
   globalfs region return us                       lists them
   globalfs region return us --save saved --yes
 
-Start the region's nodes on their old disks first; the others make them stand by. Contents are saved as plain files, \
-with owner and mode, to be copied back by hand. A file that the cluster has changed too gets the suffix \
+First start the region's nodes on their old disks; the other nodes keep them inactive. Contents are saved as plain \
+files, with owner and mode, to be copied back by hand. A file that the cluster has changed too gets the suffix \
 .conflict-REGION. A directory is listed if its names or attributes have changed.")]
     Return(comeback::ReturnArgs),
     /// Remove a region without nodes; if files still need its bucket, list them instead
@@ -287,10 +287,16 @@ fn show_added(cluster: &Cluster, region: &Region, json: bool) -> Exit {
             say!("{name} is a region of the cluster; its bucket is {}", shown(&region.bucket));
             let (certificate, _) = cluster.identity_files(net::Role::Client, name);
             if !certificate.exists() {
-                say!("next: globalfs identity issue {name}, and copy that to its machines: their mounts show it");
+                say!(
+                    "next: globalfs identity issue {name}, and copy the certificate and key to the region's machines \
+                     for their mounts"
+                );
             }
             if follow {
-                say!("once it has a running node, `globalfs group create` or `globalfs place apply` adds its learners");
+                say!(
+                    "once the region has a running node, `globalfs group create` or `globalfs place apply` adds its \
+                     learners"
+                );
             }
         }
     }
@@ -310,7 +316,7 @@ async fn remove(
         say!("{}", json!({ "schema": 1, "region": name, "bucket": region.bucket, "bucket_used_by": users }));
         return Ok(Exit::Done);
     }
-    say!("{name} is no region of the cluster any more; {fate}");
+    say!("region {name} was removed from the cluster; {fate}");
     for user in users.iter().filter(|_| region.lost.is_some()) {
         say!("if that bucket is lost, give {user} another: `globalfs region set {user} --bucket-of REGION`");
     }

@@ -11,13 +11,14 @@ pub fn show(risk: &Risk<'_>, region: &Region) {
         say!("{path}");
     }
     let mut table =
-        Table::new(["group", "without it", "best replica elsewhere", "up to entry", "entries behind"]).right(&[3, 4]);
+        Table::new(["group", "without the region", "best replica elsewhere", "up to entry", "entries behind"])
+            .right(&[3, 4]);
     for one in &risk.standings {
         let (fate, node, index) = match one.outside.first() {
             None => ("is lost", "none".to_owned(), "-".to_owned()),
             Some((node, replica)) => (
                 match (one.goes_on, one.has_quorum) {
-                    (true, _) => "goes on",
+                    (true, _) => "continues",
                     (false, true) => "needs voters that are down",
                     (false, false) => "needs a failover",
                 },

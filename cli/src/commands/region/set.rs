@@ -18,10 +18,10 @@ use crate::output::say;
 pub struct SetArgs {
     /// The region
     region: String,
-    /// What its mounts may do
+    /// The access that the region's mounts have
     #[arg(long, value_parser = super::access_parser())]
     access: Option<Access>,
-    /// Its new bucket, as for `region add`
+    /// The new bucket, as for `region add`
     #[arg(long, value_name = "URL|TABLE")]
     bucket: Option<String>,
     /// Use this other region's bucket
@@ -54,9 +54,9 @@ async fn set_access(client: &Client, file: &Cluster, region: &Region, access: Ac
     match (json, access) {
         (true, _) => say!("{}", json!({ "schema": 1, "region": name, "access": access })),
         (false, Access::Read) => {
-            say!("{name} is a read-only mirror; mount it anew, so that its mounts need no sessions")
+            say!("{name} is a read-only mirror; remount its mounts, so that they need no sessions")
         }
-        (false, Access::Write) => say!("{name} may write; mounts that began read-only must be mounted anew"),
+        (false, Access::Write) => say!("{name} may write; mounts that began read-only must be remounted"),
     }
     Ok(Exit::Done)
 }
@@ -88,7 +88,10 @@ async fn set_bucket(
     }
     if let Some(fate) = fate {
         say!("{fate}");
-        say!("mounts that are cut off or of an older release still write to the old one: remount, then repeat this");
+        say!(
+            "mounts that are cut off or of an older release still write to the old bucket: remount them, then repeat \
+             this command"
+        );
     }
     Ok(Exit::Done)
 }

@@ -102,7 +102,7 @@ fn as_tables(
         .flat_map(|(view, best)| best.unfinished.iter().chain(&best.held).map(move |command| (view, command)))
         .collect();
     if !unfinished.is_empty() {
-        text.push_str(&format!("\n{}\n", bold("unfinished multi-group commands, and what waits for them")));
+        text.push_str(&format!("\n{}\n", bold("unfinished multi-group commands, and the commands that they block")));
         text.push_str(&unfinished_table(cluster, &unfinished).render());
     }
     text.push_str(&remarks::silences(cluster, groups));

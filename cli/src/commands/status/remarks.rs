@@ -30,14 +30,14 @@ pub fn silences(cluster: &Cluster, groups: &[GroupView<'_>]) -> String {
         }
         for silent in &best.silent_groups {
             let (other, since) = (cluster.group_name(GroupId(silent.group)), since(silent.elapsed_ms));
-            let refused = "new commands with it are refused, and their clients ask again";
+            let refused = "new commands that involve both groups are refused, and clients retry them";
             text.push_str(&yellow(&format!("\ngroup {name}: group {other} has not answered for {since}: {refused}\n")));
         }
     }
     text
 }
 
-/// Copies of states under way, as their receivers see them.
+/// State transfers in progress, as their receivers see them.
 pub fn transfers(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     for node in nodes {
@@ -46,7 +46,7 @@ pub fn transfers(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
                 let (name, from) = (&group.name, node_name(cluster, copy.peer));
                 let (size, percent) = (ByteSize(copy.bytes), copy.percent);
                 text.push_str(&format!(
-                    "\n{}: its replica of group {name} gets a copy of the state from {from}: {size}, about \
+                    "\n{}: the replica of group {name} is receiving a state transfer from {from}: {size}, about \
                      {percent} %\n",
                     node.name
                 ));
@@ -60,7 +60,8 @@ pub fn transfers(cluster: &Cluster, nodes: &[NodeReport<'_>]) -> String {
 pub fn connectivity(nodes: &[NodeReport<'_>]) -> String {
     let mut text = String::new();
     if nodes.iter().all(|node| node.answer.is_err()) {
-        let hint = "no node answers: do they run, and does UDP pass between here and their ports, both ways?";
+        let hint = "no node answers: check that the nodes run, and that UDP passes in both directions between this \
+                    machine and their ports";
         text.push_str(&format!("\n{}\n", yellow(hint)));
     }
     for sentence in links::describe(&links::broken(nodes), nodes) {
@@ -80,16 +81,16 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
         for group in late {
             let name = &group.name;
             text.push_str(&yellow(&format!(
-                "\n{}: its replica of group {name} has not said in time how it is\n",
+                "\n{}: the replica of group {name} did not report its status in time\n",
                 node.name
             )));
         }
         for (group, why) in quarantined(node) {
-            text.push_str(&red(&format!("\n{}: its replica of group {group} is quarantined: {why}\n", node.name)));
+            text.push_str(&red(&format!("\n{}: the replica of group {group} is quarantined: {why}\n", node.name)));
         }
         let Ok(status) = &node.answer else { continue };
         if status.storage.state_stalled {
-            let stalled = "its disk is too slow for its state store: all its groups wait until that has caught up";
+            let stalled = "the disk is too slow for the state store: all groups on this node wait until it catches up";
             text.push_str(&format!("\n{}: {}\n", node.name, yellow(stalled)));
         }
         if let Some(problem) = &status.storage.log_problem {
@@ -98,10 +99,10 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
         let Some(collector) = &status.collector else { continue };
         if collector.waiting > 0 || collector.problem.is_some() {
             let (waiting, collected) = (collector.waiting, collector.collected);
-            text.push_str(&format!("\n{}: {waiting} blobs wait for their deletion, {collected} deleted\n", node.name));
+            text.push_str(&format!("\n{}: {waiting} blobs are waiting for deletion, {collected} deleted\n", node.name));
         }
         if let Some(problem) = &collector.problem {
-            text.push_str(&yellow(&format!("{}: collection of blobs: {problem}\n", node.name)));
+            text.push_str(&yellow(&format!("{}: blob collection: {problem}\n", node.name)));
         }
     }
     text
@@ -121,7 +122,7 @@ pub fn missing_copies(
             format!("{region} lacks {} blobs ({bytes}) of group {group}, the oldest for {age} s", missing.blobs);
         let Some((blob, reason)) = &missing.failure else { return format!("{lacks}\n") };
         let of = files.get(blob).and_then(|files| files.first()).map_or_else(String::new, |file| format!(" of {file}"));
-        red(&format!("{lacks}; `globalfs data status` lists those that fail, such as blob {blob}{of}: {reason}\n"))
+        red(&format!("{lacks}; `globalfs data status` lists the failed copies, such as blob {blob}{of}: {reason}\n"))
     };
     let scrub = |ScrubStatus { region, repairs, unknown, problem, .. }: &ScrubStatus| match problem {
         Some(problem) => Some(yellow(&format!("the scrub of {region} is postponed: {problem}\n"))),

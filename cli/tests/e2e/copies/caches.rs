@@ -80,7 +80,7 @@ fn without_cache_nodes_a_warmup_fills_the_disk_cache_or_says_why_not() {
     assert!(code == Some(0) && report["cached_bytes"] == content.len(), "{report}");
     let (code, said) = refusal(&cluster, &format!("warmup {}", cluster.second_mount("ap", &[]).display()));
     assert!(code == 6 && said.contains("cache"), "{said}");
-    assert!(refusal(&cluster, &format!("warmup {}", list.display())).1.contains("no mount"));
+    assert!(refusal(&cluster, &format!("warmup {}", list.display())).1.contains("not in a GlobalFS mount"));
 
     fs::remove_dir_all(bucket(&cluster, "us").join("blobs")).unwrap();
     assert!(fs::read(&file).unwrap() == content);

@@ -127,7 +127,7 @@ fn a_policy_that_cannot_be_kept_is_refused() {
         ("/us --regions eu,mars", "mars"),
         ("/none --regions eu", "No such"),
         ("/us/link --regions eu", "neither a directory nor a file"),
-        ("/us --regions eu --sync 2", "needs so many buckets"),
+        ("/us --regions eu --sync 2", "needs that many buckets"),
         ("/us --regions eu --sync 1", "region follow eu"),
     ] {
         let (_, said) = refusal(&cluster, &format!("data set {command}"));
@@ -162,7 +162,7 @@ fn regions_are_added_and_removed_singly_and_a_replacement_says_what_it_drops() {
     assert_eq!(refusal(&cluster, "data set /us/top/orders --remove us,eu,ap").0, 2, "--sync needs a region");
     assert_eq!(refusal(&cluster, "data set /us/top --add eu --remove eu").0, 2);
     let said = cluster.globalfs_ok(&["data", "set", "/us/top", "--remove", "us"]);
-    assert!(said.contains("the policy of group us still copies them to us"), "{said}");
+    assert!(said.contains("the policy of group us still copies the contents to us"), "{said}");
     let replaced = set("/us/top --regions ap");
     assert_eq!((&replaced["dropped"], &replaced["dropped_sync"]), (&json!(["eu"]), &json!(1)), "{replaced}");
 }

@@ -119,11 +119,11 @@ fn bucket_in(source: &Source<'_>, base: &Path, raw: Spanned<BucketConfig>) -> Ch
 /// Resolves a bucket's relative paths against `base`.
 pub fn located(base: &Path, mut bucket: BucketConfig) -> Result<BucketConfig, &'static str> {
     if bucket.url.is_empty() {
-        return Err("the bucket's `url` is missing; give a folder, s3://, gs:// or az://");
+        return Err("the bucket's `url` is missing; give a directory, s3://, gs:// or az://");
     }
     if !bucket.url.contains("://") {
         let folder = base.join(&bucket.url);
-        let folder = folder.to_str().ok_or("the bucket's folder has a name that is not UTF-8")?;
+        let folder = folder.to_str().ok_or("the path of the bucket's directory is not UTF-8")?;
         bucket.url = folder.to_owned();
     }
     bucket.credentials_file = bucket.credentials_file.map(|file| base.join(file));
@@ -158,7 +158,7 @@ fn nodes(source: &Source<'_>, base: &Path, raw: Vec<Spanned<file::Node>>, region
         let data = base.join(raw.data.get_ref());
         let host = raw.address.get_ref().rsplit_once(':').map_or("", |(host, _)| host);
         if !is_removed {
-            let folders = folders.entry(host.to_owned()).or_insert_with(|| Unique::new("node", "data folder"));
+            let folders = folders.entry(host.to_owned()).or_insert_with(|| Unique::new("node", "data directory"));
             folders.insert(source, data.display().to_string(), raw.data.span())?;
         }
         let node = Node {
@@ -216,7 +216,7 @@ fn voters(
     }
     if !VOTERS.contains(&raw.voters.len()) {
         let count = raw.voters.len();
-        return Err(source.error(section, format!("group {group:?} has {count} voters; 1, 3 or 5 make sense")));
+        return Err(source.error(section, format!("group {group:?} has {count} voters; use 1, 3 or 5")));
     }
     Ok(raw.voters.iter().map(|voter| voter.get_ref().clone()).collect())
 }
@@ -259,13 +259,13 @@ fn volume(source: &Source<'_>, raw: file::Volume) -> Checked<Volume> {
     };
     let created = raw.created_unix_s.map(|created| match *created.get_ref() {
         seconds if seconds <= CREATED_MAX_S => Ok(seconds),
-        _ => Err(source.error(created.span(), "`created_unix_s` is not a time of this age")),
+        _ => Err(source.error(created.span(), "`created_unix_s` is out of range")),
     });
     let level = raw.level.map(|level| match Level(*level.get_ref()) {
         known if (Level::FIRST..=Level::NEWEST).contains(&known) => Ok(known),
         Level(found) => {
             let problem = format!(
-                "`level` = {found}: this program knows {} to {}; a newer one is needed",
+                "`level` = {found}: this version supports {} to {}; a newer one is needed",
                 Level::FIRST,
                 Level::NEWEST
             );

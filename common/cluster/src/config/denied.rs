@@ -18,13 +18,13 @@ use super::topology::Topology;
 
 const FILE_NAME: &str = "denied.json";
 
-/// By certificate folder.
+/// By certificate directory.
 static LISTS: Mutex<BTreeMap<PathBuf, List>> = Mutex::new(BTreeMap::new());
 
-/// What all topologies so far have said. A failover can lose the latest changes, so entries accumulate.
+/// The union of all topologies so far. A failover can lose the latest changes, so entries accumulate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Learnt {
-    /// The cluster's fingerprint: a folder may outlive its cluster, and the next one may use the same names.
+    /// The cluster's fingerprint: a directory may outlive its cluster, and the next one may use the same names.
     cluster: String,
     revoked: BTreeSet<String>,
     removed_nodes: BTreeSet<String>,
@@ -81,7 +81,7 @@ impl Learnt {
 struct List {
     enforced: Denylist,
     learnt: Learnt,
-    /// Where it is saved, and what that folder has.
+    /// The directory in which the list is saved, and the saved list.
     folder: PathBuf,
     saved: Learnt,
 }
@@ -105,8 +105,8 @@ pub fn list(cluster: &Cluster) -> Denylist {
     with_list(cluster, |list| list.enforced.clone())
 }
 
-/// Loads the list from a service's own folder, and saves it there from now on. The default is the certificate folder,
-/// which a node may be unable to write.
+/// Loads the list from a service's own directory, and saves it there from now on. The default is the certificate
+/// directory, which a node may be unable to write.
 pub fn keep_in(cluster: &Cluster, folder: &Path) {
     with_list(cluster, |list| {
         let empty = Learnt { cluster: list.learnt.cluster.clone(), ..Learnt::default() };
@@ -117,7 +117,7 @@ pub fn keep_in(cluster: &Cluster, folder: &Path) {
     });
 }
 
-/// Refuses whom `topology` revokes or removes, and the removed nodes of `cluster`, which its file may have.
+/// Refuses the peers that `topology` revokes or removes, and the removed nodes of `cluster`, which its file may have.
 pub fn learn(cluster: &Cluster, topology: &Topology) {
     with_list(cluster, |list| {
         list.learnt.learn(topology);
@@ -127,7 +127,7 @@ pub fn learn(cluster: &Cluster, topology: &Topology) {
     });
 }
 
-/// Saves what has been learnt, if that is new.
+/// Saves the list if it has changed.
 pub fn save(cluster: &Cluster) {
     let unsaved = |list: &mut List| (list.learnt != list.saved).then(|| (list.learnt.clone(), list.folder.clone()));
     let Some((learnt, folder)) = with_list(cluster, unsaved) else { return };
@@ -137,7 +137,7 @@ pub fn save(cluster: &Cluster) {
             %error,
             folder = %folder.display(),
             "cannot save the revoked certificates and removed nodes; after a restart they are accepted until the \
-             cluster answers. Make the folder writable, or copy the file `revoked` to this machine"
+             cluster answers. Make the directory writable, or copy the file `revoked` to this machine"
         ),
     }
 }

@@ -29,7 +29,7 @@ impl fmt::Display for ConfigError {
 pub struct Source<'a> {
     /// The file's path.
     pub file: &'a Path,
-    /// Its whole text.
+    /// The file's whole text.
     pub text: &'a str,
 }
 

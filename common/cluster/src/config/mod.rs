@@ -63,7 +63,7 @@ pub struct Cluster {
     pub caches: Vec<topology::CacheEntry>,
     /// The number of failovers so far.
     pub epoch: u64,
-    /// The cluster was asked for its topology in vain, so all of the above may be out of date.
+    /// The cluster did not return its topology, so all of the above may be out of date.
     pub is_topology_unknown: bool,
     /// The topology's bucket of each region number, even where the file overrides it.
     pub recorded_buckets: BTreeMap<u16, BucketConfig>,
@@ -71,7 +71,7 @@ pub struct Cluster {
     pub placements: Vec<Placement>,
     /// The initial attributes of the root directory.
     pub volume: Volume,
-    /// Folder of certificates and keys, absolute.
+    /// Directory of certificates and keys, absolute.
     pub tls: PathBuf,
     /// The `[limits]` section.
     pub limits: Limits,
@@ -84,11 +84,11 @@ pub struct Cluster {
 /// A region with its bucket.
 #[derive(Clone, Debug)]
 pub struct Region {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The number used in blob ids: the position in the file, unless the topology overrides it.
     pub number: u16,
-    /// Its bucket; folders are absolute.
+    /// The region's bucket; directories are absolute.
     pub bucket: BucketConfig,
     /// The `follow` setting; `None` if the file leaves it to the topology.
     pub follow: Option<bool>,
@@ -123,17 +123,17 @@ pub enum Access {
 /// A process that hosts replicas.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Its number, that of its replicas too.
+    /// The node's number, which also identifies its replicas.
     pub id: ReplicaId,
-    /// Its name, also in its certificate.
+    /// The name, which is also in the certificate.
     pub name: String,
-    /// Its region's name.
+    /// The name of the node's region.
     pub region: String,
     /// The address at which other machines reach the node, `HOST:PORT`.
     pub address: String,
     /// The listen address, if different from `address`.
     pub listen: Option<String>,
-    /// Its folder, absolute.
+    /// The data directory, absolute.
     pub data: PathBuf,
 }
 
@@ -142,7 +142,7 @@ pub struct Node {
 pub struct Group {
     /// The position in the file, unless the topology overrides it.
     pub id: GroupId,
-    /// Its name.
+    /// The name.
     pub name: String,
     /// Names of the founding voters, the preferred primary first.
     pub voters: Vec<String>,
@@ -166,11 +166,11 @@ pub struct Placement {
 pub struct Volume {
     /// Creation time, in seconds since 1970.
     pub created_unix_s: u64,
-    /// Its owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Its owning group.
+    /// The owning group's id.
     pub gid: u32,
-    /// Its permissions.
+    /// The permission bits.
     pub mode: u16,
     /// The level at which groups are founded.
     pub level: Level,
@@ -202,7 +202,7 @@ pub struct Limits {
 pub struct Timeouts {
     /// How long a call on a mount may wait for nodes or buckets.
     pub deadline: Duration,
-    /// How long a group does without its primary before another voter takes over.
+    /// How long a group waits for its primary before another voter takes over.
     pub election: Duration,
     /// How long a silent mount keeps its session.
     pub session: Duration,
@@ -256,19 +256,22 @@ impl Cluster {
     pub fn load(path: &Path) -> Result<Cluster> {
         let shown = path.display().to_string();
         let mut file = fs::canonicalize(path).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
-        // Kubernetes links a secret's files into a folder `..TIME`, which differs by pod and goes with each update.
+        // Kubernetes links a secret's files into a directory `..TIME`, which differs by pod and goes with each update.
         if file.parent().and_then(Path::file_name).is_some_and(|name| name.as_encoded_bytes().starts_with(b"..")) {
             file = crate::paths::absolute(path);
         }
         let length = fs::metadata(&file).map_or(0, |metadata| metadata.len());
         if length > FILE_BYTES_MAX {
-            return Err(Failure::new(ErrorKind::Config, format!("configuration {shown} is too long to be one")));
+            return Err(Failure::new(
+                ErrorKind::Config,
+                format!("{shown} exceeds the size limit for a configuration file"),
+            ));
         }
         let text = fs::read_to_string(&file).or_kind_with(ErrorKind::Config, || format!("configuration {shown}"))?;
         Cluster::parse(&file, &text).or_kind(ErrorKind::Config)
     }
 
-    /// Checks a file's text. Relative paths in it count from the file's folder.
+    /// Checks a file's text. Relative paths in it start at the file's directory.
     pub fn parse(file: &Path, text: &str) -> std::result::Result<Cluster, ConfigError> {
         check::checked(&error::Source { file, text })
     }
@@ -307,7 +310,7 @@ impl Cluster {
         group.voters.iter().filter_map(|name| self.nodes.iter().chain(&self.removed).find(|node| node.name == *name))
     }
 
-    /// The number of the region of that name; the check has seen that it exists.
+    /// The number of the region of that name; validation has ensured that it exists.
     pub fn region_number(&self, name: &str) -> u16 {
         self.regions.iter().find(|region| region.name == name).map_or(0, |region| region.number)
     }
@@ -325,7 +328,8 @@ impl Cluster {
     /// The owner that a region's bucket must be marked with.
     pub fn owner_of_bucket(&self, region: &Region) -> Result<Owner> {
         // The fingerprint distinguishes clusters of the same name, even after the authority is replaced.
-        let trust = Trust::load(&self.tls.join("ca.crt")).or_kind_with(ErrorKind::Config, || "the authority")?;
+        let trust = Trust::load(&self.tls.join("ca.crt"))
+            .or_kind_with(ErrorKind::Config, || "cannot load the cluster's authority")?;
         // The stamp keeps the name of a region that has been removed.
         let shared_with = self.ever_sharing(region).map(|other| other.number).filter(|other| *other != region.number);
         Ok(Owner {
@@ -387,7 +391,8 @@ impl Cluster {
         let (certificate, key) = self.identity_files(role, name);
         let identity = Identity::load(&certificate, &key, &self.authority_file());
         let is_missing = role == Role::Client && !certificate.exists();
-        let remedy = if is_missing { "; where ca.key is, `globalfs identity issue` makes one" } else { "" };
+        let remedy =
+            if is_missing { "; run `globalfs identity issue` on the machine with ca.key to create one" } else { "" };
         let identity =
             identity.or_kind_with(ErrorKind::Config, || format!("certificate of {role} {name:?}{remedy}"))?;
         if fs::metadata(&key).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
@@ -395,7 +400,7 @@ impl Cluster {
         }
         if identity.cluster() != self.name {
             let problem = format!(
-                "{} is of cluster {:?}, but {} describes {:?}",
+                "{} belongs to cluster {:?}, but {} describes {:?}",
                 certificate.display(),
                 identity.cluster(),
                 self.file.display(),
@@ -495,5 +500,5 @@ pub fn bucket_option(text: &str) -> Result<BucketConfig> {
 /// Resolves `HOST:PORT`.
 pub fn resolve(address: &str) -> anyhow::Result<SocketAddr> {
     let mut found = address.to_socket_addrs().with_context(|| format!("{address:?}"))?;
-    found.next().with_context(|| format!("{address:?} stands for no address"))
+    found.next().with_context(|| format!("{address:?} does not resolve to any address"))
 }

@@ -20,7 +20,7 @@ const EXAMPLE_FOLDER: &str = r#"{ url = "/mnt/shared/us", create = true }"#;
 /// The parameters of a new cluster.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Its name.
+    /// The name.
     pub cluster: String,
     /// Regions with the addresses of their nodes.
     pub regions: Vec<(String, Vec<String>)>,
@@ -102,7 +102,7 @@ macro_rules! put {
 
 fn head(out: &mut String, plan: &Plan) {
     put!(out, "# A GlobalFS cluster. Every node and every mount reads this file; keep it the same everywhere.");
-    put!(out, "# Relative paths count from this file's folder. Sizes and times need units: 64MiB, 30s.");
+    put!(out, "# Relative paths start at this file's directory. Sizes and times need units: 64MiB, 30s.");
     put!(out, "# An unknown key is an error.");
     put!(out, "");
     put!(out, "# The cluster's name, also in its certificates.");
@@ -112,8 +112,11 @@ fn head(out: &mut String, plan: &Plan) {
 
 fn regions(out: &mut String, plan: &Plan) {
     put!(out, "# Regions are numbered by their order here: add new ones at the end, never reorder.");
-    put!(out, "# A bucket is a folder, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Further keys:");
-    put!(out, "#   endpoint = \"https://host:9000\"  another server than the cloud's own");
+    put!(
+        out,
+        "# A bucket is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. Further keys:"
+    );
+    put!(out, "#   endpoint = \"https://host:9000\"  a server other than the cloud's own");
     put!(out, "#   region = \"eu-central-1\"         the cloud's name of the region (s3)");
     put!(out, "#   path_style = true               the bucket's name in the path of requests");
     put!(out, "#   allow_http = true               allow an endpoint without TLS");
@@ -122,20 +125,20 @@ fn regions(out: &mut String, plan: &Plan) {
         "#   credentials_file = \"FILE\"       instead of the environment (AWS_ACCESS_KEY_ID, ...); `profile` \
          chooses a section"
     );
-    put!(out, "#   credentials = \"machine\"         this machine's role, also with an endpoint of one's own");
+    put!(out, "#   credentials = \"machine\"         this machine's role, even with a custom endpoint");
     put!(out, "#   anonymous = true                requests without a signature");
-    put!(out, "#   create = true                   the bucket may be a new one; a missing folder is created");
+    put!(out, "#   create = true                   the bucket may be a new one; a missing directory is created");
     let is_on_one_machine = plan.is_on_one_machine();
     if !is_on_one_machine && plan.buckets.is_empty() {
         put!(out, "#");
         put!(
             out,
-            "# Every machine must reach the same bucket of a region: with a folder of its own on each, files would be"
+            "# Every machine must reach the same bucket of a region: with a local directory on each, files would be"
         );
-        put!(out, "# lost. So none is chosen yet, and nothing can be mounted before. For example:");
+        put!(out, "# lost. None is chosen yet, and nothing can be mounted until one is. For example:");
         put!(out, "#   bucket = {EXAMPLE_S3}");
         put!(out, "#   bucket = {EXAMPLE_MINIO}");
-        put!(out, "#   bucket = {EXAMPLE_FOLDER}    on a file system that all machines have there");
+        put!(out, "#   bucket = {EXAMPLE_FOLDER}    on a file system that all machines share");
     }
     put!(out, "#");
     put!(
@@ -234,8 +237,7 @@ fn rest(out: &mut String, plan: &Plan) {
     let (limits, times) = (plan.limits, Timeouts::default());
     put!(
         out,
-        "# The root directory of the volume when it is started for the first time; later changes here count for \
-         nothing."
+        "# The root directory of the volume when it is started for the first time; later changes here have no effect."
     );
     put!(out, "[volume]");
     put!(out, "created_unix_s = {}", plan.volume.created_unix_s);
@@ -244,8 +246,7 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "mode = \"{:04o}\"", plan.volume.mode);
     put!(
         out,
-        "# What the groups' logs may hold from their beginning: the programs of all nodes must know it. It is \
-         raised later with"
+        "# The level at which groups are founded; the version on every node must support it. Raise it later with"
     );
     put!(out, "# `globalfs upgrade`, not here.");
     put!(out, "level = {}", plan.volume.level);
@@ -264,7 +265,8 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "node_memory = \"{}\"", limits.node_memory);
     put!(
         out,
-        "# A node's log on disk: beyond it `globalfs status` says what keeps it (as a rule a voter that is away)."
+        "# Size of a node's log beyond which `globalfs status` warns and names the cause, usually an unreachable \
+         voter."
     );
     put!(out, "node_log = \"{}\"", limits.node_log);
     put!(out, "# Memory of a mount for caches and buffers.");
@@ -276,12 +278,12 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "inline = \"{}\"", limits.inline);
     put!(out, "# A mount's cache of blobs on its local disk; 0 turns it off.");
     put!(out, "cache = \"{}\"", limits.cache);
-    put!(out, "# Blobs that a node deletes per second, at most, once nothing refers to them any more.");
+    put!(out, "# Maximum number of unreferenced blobs that a node deletes per second.");
     put!(out, "collect_rate = {}", limits.collect_rate);
     put!(
         out,
-        "# Objects of its bucket that a region looks at per second, to find those that were uploaded and never \
-         referred to;"
+        "# Objects of its bucket that a region checks per second, to find those that were uploaded and never referred \
+         to;"
     );
     put!(out, "# 0 turns it off.");
     put!(out, "sweep_rate = {}", limits.sweep_rate);
@@ -291,15 +293,18 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "[timeouts]");
     put!(out, "# How long a call on a mount waits for nodes or buckets before it fails with ETIMEDOUT or EIO.");
     put!(out, "deadline = \"{}\"", TimeSpan(times.deadline));
-    put!(out, "# How long a group does without its primary before another voter takes over.");
+    put!(out, "# How long a group waits for its primary before another voter takes over.");
     put!(out, "election = \"{}\"", TimeSpan(times.election));
-    put!(out, "# How long a mount that is not heard of keeps its locks and open files.");
+    put!(out, "# How long an unreachable mount keeps its locks and open files.");
     put!(out, "session = \"{}\"", TimeSpan(times.session));
-    put!(out, "# How long a blob stays in its bucket after nothing refers to it any more: readers may still be at it.");
+    put!(
+        out,
+        "# How long a blob stays in its bucket after nothing refers to it any more: readers may still be using it."
+    );
     put!(out, "collect = \"{}\"", TimeSpan(times.collect));
-    put!(out, "# How long a blob stays that was uploaded and never referred to (see sweep_rate).");
+    put!(out, "# How long a blob is kept that was uploaded and never referred to (see sweep_rate).");
     put!(out, "stray = \"{}\"", TimeSpan(times.stray));
-    put!(out, "# How often each bucket is compared with the metadata, and what it has lost is copied again.");
+    put!(out, "# How often each bucket is compared with the metadata. Lost blobs are then copied again.");
     put!(out, "scrub = \"{}\"", TimeSpan(times.scrub));
     put!(out, "# `globalfs status` reports a problem if a region is further behind a group than this.");
     put!(out, "lag = \"{}\"", TimeSpan(times.lag));

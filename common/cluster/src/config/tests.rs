@@ -63,7 +63,7 @@ fn template_is_a_valid_configuration() {
 }
 
 #[test]
-fn cluster_of_several_machines_has_no_bucket_that_each_would_have_for_itself() {
+fn multi_machine_cluster_gets_no_local_bucket() {
     for (host, is_here) in
         [("127.0.0.1", true), ("localhost", true), ("[::1]", true), ("192.0.2.7", false), ("eu.example", false)]
     {
@@ -130,14 +130,14 @@ fn machine_of_a_removed_node_can_be_added_again() {
     let numbers: Vec<u32> = cluster.nodes.iter().map(|node| node.id.0).collect();
     assert_eq!(numbers, [1, 2, 3, 5, 6]);
     let twice = [text, node("us-5", 7, "192.0.2.8:4401")].concat();
-    assert!(parse(&twice).unwrap_err().contains("two nodes have the data folder"));
+    assert!(parse(&twice).unwrap_err().contains("two nodes have the data directory"));
 }
 
 #[test]
 fn duplicate_names_and_folders_are_refused() {
     assert!(complaint("name = \"eu-1\"", "name = \"us-1\"").contains("two nodes have the name \"us-1\""));
     assert!(complaint("number = 2", "number = 1").contains("two nodes have the number \"1\""));
-    assert!(complaint("nodes/eu-1", "nodes/us-1").contains("two nodes have the data folder"));
+    assert!(complaint("nodes/eu-1", "nodes/us-1").contains("two nodes have the data directory"));
     assert!(complaint("name = \"eu\"\nbucket", "name = \"us\"\nbucket").contains("two regions have the name"));
     assert!(complaint("name = \"eu\"\nvoters", "name = \"us\"\nvoters").contains("two groups have the name"));
     assert!(complaint("path = \"/eu\"", "path = \"/us\"").contains("two placements have the path"));
@@ -152,7 +152,7 @@ fn group_without_quorum_is_refused() {
     let message = complaint("voters = [\"eu-1\"]", "voters = [\"eu-1\", \"eu-1\"]");
     assert!(message.contains("names voter \"eu-1\" twice"), "{message}");
     let message = complaint("voters = [\"eu-1\"]", "voters = [\"eu-1\", \"us-1\"]");
-    assert!(message.contains("group \"eu\" has 2 voters; 1, 3 or 5 make sense"), "{message}");
+    assert!(message.contains("group \"eu\" has 2 voters; use 1, 3 or 5"), "{message}");
     let message = complaint("name = \"global\"", "name = \"root\"");
     assert!(message.contains("is called \"global\""), "{message}");
 }

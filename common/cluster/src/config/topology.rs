@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::check::{GROUPS_MAX, REGIONS_MAX};
 use super::{Access, Cluster, Group, Node, Placement, Region, located, place_of};
 
-/// The copy in a node's data folder, which the node may need before it can ask the cluster.
+/// The copy in a node's data directory, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
 /// From this level on the topology has revocations and removed cache nodes, and older programs may not change it.
 pub const REVOCATION_LEVEL: Level = Level(5);
@@ -38,7 +38,7 @@ pub struct Topology {
     /// The cache nodes. Unlike the others they have no numbers, so a removed one is taken out.
     #[serde(default)]
     pub caches: Vec<CacheEntry>,
-    /// The number of failovers so far. Whoever finds a higher one in a bucket must not delete.
+    /// The number of failovers so far. A process that finds a higher one in a bucket must not delete.
     #[serde(default)]
     pub epoch: u64,
     /// The serial numbers of revoked certificates.
@@ -52,17 +52,17 @@ pub struct Topology {
 /// A cache node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheEntry {
-    /// Its name, also in its certificate.
+    /// The name, which is also in the certificate.
     pub name: String,
     /// The region whose mounts use it.
     pub region: String,
-    /// The address at which they reach it.
+    /// The address that mounts use to reach the cache node.
     pub address: String,
-    /// Its share of the blobs.
+    /// The cache node's share of the blobs.
     pub weight: u32,
 }
 
-/// What a failover has recorded about a region.
+/// A failover's record about a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {
     /// For each group that was forced, the time of the last entry that its survivor had.
@@ -81,7 +81,7 @@ pub struct KnownLog {
     pub end: (u64, Option<u32>, u64),
 }
 
-/// What `region set --bucket` has recorded about a region.
+/// The record that `region set --bucket` keeps about a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketHistory {
     /// The region's earlier buckets, the oldest first.
@@ -93,14 +93,14 @@ pub struct BucketHistory {
 /// A region.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegionEntry {
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its bucket. Relative paths count from the folder of `cluster.toml`, on every machine.
+    /// The region's bucket. Relative paths start at the directory of `cluster.toml`, on every machine.
     pub bucket: BucketConfig,
     /// The region is to have a replica of every group.
     #[serde(default)]
     pub follow: bool,
-    /// What its mounts may do.
+    /// The access that the region's mounts have.
     #[serde(default)]
     pub access: Access,
     /// Set from a failover until the region's return.
@@ -120,18 +120,18 @@ pub struct RegionEntry {
 /// A node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeEntry {
-    /// Its number.
+    /// The node's number.
     pub number: u32,
-    /// Its name.
+    /// The name.
     pub name: String,
-    /// Its region's name.
+    /// The name of the node's region.
     pub region: String,
     /// The address at which other machines reach the node.
     pub address: String,
     /// The listen address, if different from `address`.
     #[serde(default)]
     pub listen: Option<String>,
-    /// Its folder.
+    /// The data directory.
     pub data: PathBuf,
     /// The node has been removed.
     #[serde(default)]
@@ -141,7 +141,7 @@ pub struct NodeEntry {
 /// A group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupEntry {
-    /// Its name.
+    /// The name.
     pub name: String,
     /// The founding voters.
     pub voters: Vec<String>,
@@ -161,9 +161,8 @@ pub struct GroupEntry {
 impl Topology {
     /// Decodes the row of the global group.
     pub fn parse(row: &rows::Topology) -> Result<Topology, String> {
-        let parsed: Topology = serde_json::from_slice(&row.document).map_err(|error| {
-            format!("what the cluster says of its regions, nodes and groups needs a newer program: {error}")
-        })?;
+        let parsed: Topology = serde_json::from_slice(&row.document)
+            .map_err(|error| format!("reading the cluster's topology requires a newer version of globalfs: {error}"))?;
         Ok(Topology { version: row.version, ..parsed })
     }
 
@@ -243,7 +242,7 @@ impl Topology {
             if let Some(other) = next.nodes.iter().find(|known| known.number == node.id.0) {
                 let (file, name, number) = (file.file.display(), &node.name, node.id.0);
                 return Err(format!(
-                    "{file}: node {name:?} has the number {number}, which is {}'s: give it another",
+                    "{file}: node {name:?} has the number {number}, which belongs to {}: choose another number",
                     other.name
                 ));
             }
@@ -266,7 +265,7 @@ impl Topology {
         }
         if next.regions.len() > REGIONS_MAX || next.groups.len() > GROUPS_MAX {
             return Err(format!(
-                "a cluster can have {REGIONS_MAX} regions and {GROUPS_MAX} groups, removed ones counted"
+                "a cluster can have {REGIONS_MAX} regions and {GROUPS_MAX} groups, including removed ones"
             ));
         }
         Ok(next)
@@ -293,7 +292,7 @@ impl Cluster {
         self.with_topology(&saved.unwrap_or_default())
     }
 
-    /// Applies the topology. The file still decides machine-local settings of its entries: addresses, folders and
+    /// Applies the topology. The file still decides machine-local settings of its entries: addresses, directories and
     /// access to buckets. A region's `follow` and `access` in the file win too, so that editing them takes effect.
     #[must_use]
     pub fn with_topology(self, topology: &Topology) -> Cluster {
@@ -389,7 +388,7 @@ pub fn portable(base: &Path, bucket: &BucketConfig) -> BucketConfig {
         && let Some(folder) = relative(Path::new(&bucket.url)).to_str()
     {
         bucket.url = folder.to_owned();
-        // Otherwise a machine that has not mounted the shared disk would write to a local folder.
+        // Otherwise a machine that has not mounted the shared disk would write to a local directory.
         bucket.create = false;
     }
     bucket.credentials_file = bucket.credentials_file.map(|file| relative(&file));
@@ -433,7 +432,9 @@ mod tests {
         assert!(file.regions[1].bucket.create && !topology.regions[1].bucket.create, "others may lack its disk");
         assert_eq!(topology.with_file(&file, Level(2)), Ok(topology.clone()), "nothing is new");
         let mut joined = file.clone().with_topology(&topology);
-        joined.regions.iter_mut().for_each(|region| assert_eq!(region.access.take(), Some(Access::Write)));
+        for region in &mut joined.regions {
+            assert_eq!(region.access.take(), Some(Access::Write));
+        }
         assert_eq!(
             format!("{:?}", (&joined.nodes, &joined.regions, &joined.placements)),
             format!("{:?}", (&file.nodes, &file.regions, &file.placements))
@@ -474,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn follow_is_as_the_file_says_or_else_the_topology_and_off_without_both() {
+    fn follow_comes_from_file_then_topology_then_is_off() {
         let with = |follow| {
             let mut file = file(&["us"]);
             file.regions[0].follow = follow;
@@ -511,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn shared_bucket_is_lost_with_its_first_region_even_after_that_is_removed() {
+    fn shared_bucket_stays_lost_after_its_host_is_removed() {
         let mut file = file(&["us", "eu", "ap"]);
         file.regions[2].bucket = file.regions[1].bucket.clone();
         let gone_with = |file: &Cluster, topology: &Topology, region: &str| {

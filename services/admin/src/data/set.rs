@@ -18,13 +18,13 @@ use crate::names::region_names;
 /// Region numbers.
 type Regions = BTreeSet<u16>;
 
-/// What a plan does to a policy.
+/// The effect of a plan on a policy.
 enum Change {
     Replace { regions: Regions, sync: u8 },
     Edit { add: Regions, remove: Regions },
 }
 
-/// What the policies had before and have no more.
+/// The settings that a change has dropped from policies.
 #[derive(Default)]
 struct Dropped {
     regions: Regions,
@@ -229,7 +229,7 @@ async fn set_tree(
     drop(counter);
     set.map_err(|error| {
         let failure = connect::path_failure(path, error);
-        Failure::new(failure.kind, format!("{}; the same command sets the rest", failure.message()))
+        Failure::new(failure.kind, format!("{}; repeat the command to set the rest", failure.message()))
     })
 }
 
@@ -255,7 +255,7 @@ async fn check_sync(
     if usize::from(sync) > buckets {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
-            format!("--sync {sync} needs so many buckets, and these regions have {buckets}"),
+            format!("--sync {sync} needs that many buckets, but these regions have only {buckets}"),
         ));
     }
     if sync == 0 {

@@ -142,7 +142,7 @@ impl Report {
                 for queue in Queue::ALL.into_iter().filter(|queue| backlog.queue(*queue).count > 0) {
                     let answer = client.query(group.id, ReadOp::PendingCopies { direction, queue }).await;
                     let Ok(ReadAnswer::PendingCopies(first)) = answer.map_err(connect::client_failure)? else {
-                        return Err(Failure::new(ErrorKind::Other, "it does not list its pending copies"));
+                        return Err(Failure::new(ErrorKind::Other, "the group did not return its pending copies"));
                     };
                     for PendingCopy { task, since, failures: attempts, reason } in first {
                         row.lag_s = row.lag_s.max(age(since).unwrap_or_default().as_secs_f64());

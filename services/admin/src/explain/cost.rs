@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_regions_take_their_own_groups_along_only() {
+    fn lost_region_stops_only_its_own_groups() {
         let cluster = cluster();
         let distances = geo3(&cluster);
         assert!(distances.quorum_without(GLOBAL, "us") && distances.readable_without(GLOBAL, "us"));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_have_changed_count_as_they_are_now() {
+    fn costs_follow_the_current_membership() {
         let cluster = cluster();
         let moved = Membership::genesis(&[cluster.node("ap-1").unwrap().id]);
         let learner = Member { role: MemberRole::Learner, ..moved.members[0] };
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_links_have_no_price() {
+    fn read_across_a_cut_link_is_impossible() {
         let cluster = cluster();
         let mut matrix = Matrix::preset("geo3", &cluster.region_names()).unwrap();
         matrix.cut("us", "eu").unwrap();

@@ -14,7 +14,7 @@ use crate::names::region_name;
 
 pub use cost::Cost;
 
-/// What `--json` prints.
+/// The document that `--json` prints.
 pub fn document<'a>(cluster: &'a Cluster, path: &'a str, facts: Explanation, members: Members<'a>) -> Value {
     Report::new(cluster, path, facts, members).as_json()
 }
@@ -89,14 +89,14 @@ impl<'a> Report<'a> {
     pub fn describe_content(&self) -> String {
         let parts = self.buckets();
         let place = |regions: &Vec<&str>| match regions[..] {
-            [] => "in no bucket that counts".to_owned(),
+            [] => "in no usable bucket".to_owned(),
             [region] => format!("in the bucket of {region}"),
             _ => format!("in the buckets of {}", regions.join(" and ")),
         };
         let stored = match &parts[..] {
             [] => {
-                return "Content beyond the inline limit is in the bucket of its writer's region, and \
-                          where a policy says."
+                return "Content beyond the inline limit is in the bucket of its writer's region, and in the regions of \
+                     its data policy."
                     .into();
             }
             [whole] => place(whole),
@@ -106,7 +106,7 @@ impl<'a> Report<'a> {
             regions if regions.is_empty() => regions,
             regions => format!("; copies to {regions} are pending"),
         };
-        format!("Its content is {stored}{pending}. The tables count no caches.")
+        format!("The content is {stored}{pending}. The tables ignore caches.")
     }
 
     /// The cost of an action from a region; `None` if the region is cut off.
@@ -144,10 +144,10 @@ impl<'a> Report<'a> {
         };
         match &facts.attr {
             Some(attr) if attr.placement != attr.home => {
-                format!("lives on {}; what is created in it lives on {}", describe(attr.home), describe(attr.placement))
+                format!("lives on {}; new entries in it live on {}", describe(attr.home), describe(attr.placement))
             }
             Some(attr) => format!("lives on {}", describe(attr.home)),
-            None => format!("does not exist; created there it would live on {}", describe(facts.parent.placement)),
+            None => format!("does not exist; if created, it would live on {}", describe(facts.parent.placement)),
         }
     }
 

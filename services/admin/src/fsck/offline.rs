@@ -1,4 +1,4 @@
-//! Checks the data folders of stopped nodes.
+//! Checks the data directorys of stopped nodes.
 
 use std::collections::BTreeMap;
 use std::sync::PoisonError;
@@ -21,7 +21,7 @@ use super::scan::Scan;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const WHAT_TO_DO: &str = "see \"A node whose disk is lost or damaged\" in docs/operations.md";
 
-/// Checks the named nodes or, without names, all whose folder is on this machine.
+/// Checks the named nodes or, without names, all whose directory is on this machine.
 /// `config_of` gives the configuration with which a node runs.
 pub fn check_offline(
     cluster: &Cluster,
@@ -45,14 +45,14 @@ pub fn check_offline(
             Err(error @ partition_replica::Error::Locked { .. }) => {
                 return Err(Failure::new(
                     ErrorKind::Conflict,
-                    format!("{error}; look at a cluster that runs with --online"),
+                    format!("{error}; use --online to check a running cluster"),
                 ));
             }
             Err(error) => report.problems.push(Problem::new(format!("node {}: {error}", node.name))),
         }
     }
     if nodes.is_empty() && report.problems.is_empty() {
-        return Err(Failure::new(ErrorKind::Config, "none of the nodes' folders is on this machine"));
+        return Err(Failure::new(ErrorKind::Config, "no node has a data directory on this machine"));
     }
     let mut replicas = Vec::new();
     for (name, stopped) in &mut nodes {
@@ -110,7 +110,7 @@ fn scan(
     let runtime = process::runtime()?;
     report.missing.extend(runtime.block_on(buckets::list(cluster, &client_options, &mut scan))?);
     for group in cluster.groups.iter().filter(|group| !newest.contains_key(&group.id)) {
-        report.missing.push(format!("group {}: none of its replicas is here", group.name));
+        report.missing.push(format!("group {}: no replica is on this machine", group.name));
     }
     let is_certain = scan.is_of_one_moment();
     let scanned = scan.conclude()?;
@@ -136,7 +136,9 @@ fn check_replicas(cluster: &Cluster, replicas: &[(&str, StoppedReplica)], report
             digests.entry((replica.standing.index.0, replica.standing.digest)).or_default().push(node);
             if !replica.unfinished.is_empty() {
                 let (count, name) = (replica.unfinished.len(), &group.name);
-                report.notes.push(format!("group {name} on {node}: {count} commands go on when the nodes run"));
+                report
+                    .notes
+                    .push(format!("group {name} on {node}: {count} unfinished commands continue when the nodes run"));
             }
         }
         let at: Vec<(u64, String)> = digests.into_iter().map(|((index, _), nodes)| (index, nodes.join(", "))).collect();

@@ -138,9 +138,9 @@ impl Check<'_> {
         }
         for bucket in scanned.buckets.iter().filter(|bucket| bucket.undecided > 0) {
             let (count, region) = (bucket.undecided, &bucket.region);
-            report.notes.push(format!(
-                "bucket of {region}: {count} blobs that nothing refers to, too new to tell whether something will"
-            ));
+            report
+                .notes
+                .push(format!("bucket of {region}: {count} blobs that nothing refers to, too new to count as garbage"));
         }
         (report.groups, report.buckets) = (scanned.groups, scanned.buckets);
         Ok(())
@@ -200,8 +200,9 @@ impl Check<'_> {
                 unfinished.into_iter().filter(|(_, elapsed_ms)| *elapsed_ms >= unfinished_ms_max)
             {
                 let since = TimeSpan(Duration::from_secs(elapsed_ms / 1000));
-                let what =
-                    format!("command {command} is unfinished since {since}: `globalfs status` tells what it waits for");
+                let what = format!(
+                    "command {command} has been unfinished for {since}: `globalfs status` shows what it waits for"
+                );
                 report.problems.push(Problem::of(&group.name, what));
             }
         }
@@ -249,7 +250,7 @@ impl Check<'_> {
             let newest =
                 sound.iter().max_by_key(|(_, replica)| (replica.applied_index, replica.role != ReplicaRole::Primary));
             let Some(newest) = newest.map(|(node, _)| node.node) else {
-                report.missing.push(format!("group {}: none of its replicas can be asked", group.name));
+                report.missing.push(format!("group {}: no healthy replica is reachable", group.name));
                 continue;
             };
             for (status, _) in sound {
@@ -308,12 +309,13 @@ impl Check<'_> {
         let of_replicas = report.problems.iter().filter(|problem| !problem.on.is_empty()).count();
         if with_orphans + of_replicas < report.problems.len() {
             let others = "only blobs that nothing refers to, and replicas that differ from their groups, can be \
-                          mended from here; docs/operations.md tells what to do about the rest";
+                          repaired by this command; see docs/operations.md for the other problems";
             report.repairs.push(others.to_owned());
         }
         if of_replicas > 0 && !orphans.is_empty() {
             // A replica that has lost rows makes referenced blobs look unreferenced.
-            let what = "blobs that nothing refers to are deleted once no replica is wrong: check again";
+            let what =
+                "blobs that nothing refers to are deleted only when all replicas are consistent: run the check again";
             report.repairs.push(what.to_owned());
             return Ok(());
         }
@@ -327,12 +329,16 @@ impl Check<'_> {
             match deleter.delete_strays(batch).await {
                 Ok((gone, problem)) => {
                     deleted += gone;
-                    report.missing.extend(problem.map(|problem| format!("not all could be deleted: {problem}")));
+                    report.missing.extend(
+                        problem.map(|problem| format!("some unreferenced blobs could not be deleted: {problem}")),
+                    );
                 }
-                Err(failure) => report.missing.push(format!("not all could be deleted: {}", failure.message())),
+                Err(failure) => {
+                    report.missing.push(format!("some unreferenced blobs could not be deleted: {}", failure.message()))
+                }
             }
         }
-        report.repairs.push(format!("{deleted} blobs deleted that nothing referred to"));
+        report.repairs.push(format!("{deleted} unreferenced blobs deleted"));
         Ok(())
     }
 }

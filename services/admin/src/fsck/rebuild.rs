@@ -1,5 +1,5 @@
-//! Rebuilds diverged replicas from a copy of their group's state: one at a time, and only while the rest of the group
-//! is sound and has a quorum.
+//! Rebuilds diverged replicas by a state transfer from their group: one at a time, and only while the rest of the group
+//! is healthy and has a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::operator::LAG_MAX;
 
 /// How long a primary may take to hand over before it is rebuilt.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
-/// A copy may be large.
+/// A state transfer may be large.
 const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_millis(300);
 
@@ -33,7 +33,7 @@ impl Check<'_> {
                 let done = self.rebuild_one(group, &name, &wrong, &report.inspected).await;
                 report.repairs.push(match &done {
                     Ok(true) => format!("{what} was rebuilt from its group"),
-                    Ok(false) => format!("--repair --yes would have {what} rebuilt from its group"),
+                    Ok(false) => format!("--repair --yes would rebuild {what} from its group"),
                     Err(why) => format!("{what} is not rebuilt: {why}"),
                 });
                 if done != Ok(true) {
@@ -44,7 +44,7 @@ impl Check<'_> {
         }
     }
 
-    /// Picks the next replica to rebuild. The primary goes first, because it is the source of copies.
+    /// Picks the next replica to rebuild. The primary goes first, because it is the source of state transfers.
     async fn next(&self, group: &Group, wrong: &BTreeSet<String>) -> Option<String> {
         let first = wrong.first()?;
         let (statuses, _) = self.statuses().await;
@@ -74,10 +74,10 @@ impl Check<'_> {
             let problem = match self.client.operate(node.id, operation).await.map_err(|error| error.to_string())? {
                 Reply::Operated(Operated::Rebuilding) => break,
                 Reply::Operated(Operated::Refused(Refusal::Change(ChangeRefused::NotReady))) => {
-                    "no other voter has begun to lead in time"
+                    "no other voter became primary in time"
                 }
                 Reply::Operated(Operated::Refused(refusal)) => return Err(refusal.to_string()),
-                _ => "an answer of the wrong kind",
+                _ => "the node sent an unexpected reply",
             };
             if Instant::now() >= until {
                 return Err(problem.into());
@@ -91,7 +91,7 @@ impl Check<'_> {
         let until = Instant::now() + COPY_TIMEOUT;
         let counter = self.progress.count("%");
         counter.set_total(100);
-        counter.set_subject(format!("a copy of group {} for {}", group.name, node.name));
+        counter.set_subject(format!("state transfer of group {} to {}", group.name, node.name));
         while Instant::now() < until {
             tokio::time::sleep(PAUSE).await;
             let (statuses, _) = self.statuses().await;
@@ -104,7 +104,9 @@ impl Check<'_> {
                 counter.set_done(copy.percent.min(100));
             }
         }
-        Err("it has given up its state, and has not got a copy in time: it goes on asking for one".into())
+        Err("the replica has discarded its state, and the state transfer did not finish in time; the node keeps \
+             retrying"
+            .into())
     }
 }
 
@@ -120,12 +122,12 @@ fn may_be_rebuilt(
     statuses: &BTreeMap<u32, NodeStatus>,
     is_sound: impl Fn(&str) -> bool,
 ) -> Result<Incarnation, String> {
-    let (leads, best) = primary(group, statuses).ok_or("its group has no primary")?;
+    let (leads, best) = primary(group, statuses).ok_or("the group has no primary")?;
     let own = replicas(statuses, group.id).find(|(status, _)| status.node == node.id.0);
-    let (_, own) = own.ok_or("its node does not answer")?;
+    let (_, own) = own.ok_or("the replica's node does not answer")?;
     if leads.node != node.id.0 && !is_sound(&leads.name) {
         return Err(format!(
-            "{}, which leads the group and would send it a copy, is not known to be sound",
+            "{}, which leads the group and would transfer its state, is not known to be healthy",
             leads.name
         ));
     }
@@ -138,12 +140,14 @@ fn may_be_rebuilt(
     };
     let (sound, needed) = (best.voters.iter().filter(can_stand_in).count(), best.voters.len() / 2 + 1);
     if sound < needed {
-        return Err(format!("the group needs {needed} sound voters to go on without it, and has {sound}"));
+        return Err(format!(
+            "the group needs {needed} healthy voters to continue without this replica, and has {sound}"
+        ));
     }
     let incarnation = u64::from_str_radix(&own.incarnation, 16).map(Incarnation);
     let is_member =
         best.members.iter().any(|member| ReplicaId(member.node) == node.id && member.incarnation == own.incarnation);
-    incarnation.ok().filter(|_| is_member).ok_or_else(|| "it is no member of its group".into())
+    incarnation.ok().filter(|_| is_member).ok_or_else(|| "the replica is not a member of its group".into())
 }
 
 #[cfg(test)]
@@ -162,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_is_given_up_only_if_a_sound_primary_and_a_quorum_of_sound_voters_are_left() {
+    fn rebuild_needs_a_healthy_primary_and_quorum() {
         let folder = tempfile::tempdir().unwrap();
         let cluster =
             init::create(folder.path(), &init::plan_of_one_machine(&["us".into()], 3).unwrap(), true).unwrap();
@@ -182,12 +186,12 @@ mod tests {
             may_be_rebuilt(group, node, statuses, |name| sound.contains(&name)).unwrap_err()
         };
         assert!(refused(&all, &["us-3"]).contains("us-1, which leads"));
-        assert!(refused(&all, &["us-1"]).contains("needs 2 sound voters"));
+        assert!(refused(&all, &["us-1"]).contains("needs 2 healthy voters"));
         let lagging = statuses(|number| GroupStatus { lag: BTreeMap::from([(3, 2000)]), ..replica(number) });
-        assert!(refused(&lagging, &["us-1", "us-3"]).contains("needs 2 sound voters"));
+        assert!(refused(&lagging, &["us-1", "us-3"]).contains("needs 2 healthy voters"));
         let mut down = all.clone();
         down.remove(&3);
-        assert!(refused(&down, &["us-1", "us-3"]).contains("needs 2 sound voters"));
+        assert!(refused(&down, &["us-1", "us-3"]).contains("needs 2 healthy voters"));
         let headless = statuses(|number| GroupStatus { role: ReplicaRole::Follower, ..replica(number) });
         assert!(refused(&headless, &["us-1", "us-3"]).contains("no primary"));
     }

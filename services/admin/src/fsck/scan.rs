@@ -13,7 +13,7 @@ use partition_replica::inspect::StatePosition;
 use super::failed;
 use super::report::{BucketSummary, Problem, ScanResult};
 
-/// Most inodes whose paths are resolved for the report.
+/// The maximum number of inodes whose paths are resolved for the report.
 const PATHS_MAX: usize = 1000;
 
 /// Accumulates the findings of one pass.

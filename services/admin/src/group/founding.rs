@@ -34,7 +34,7 @@ pub async fn create(
         return Err(Failure::new(ErrorKind::InvalidInput, format!("group {name} needs at least one voter")));
     };
     let Some(status) = operator.node_status(founder.id).await else {
-        let problem = format!("node {} does not answer, and the group is to begin there", founder.name);
+        let problem = format!("node {} does not answer, and the group must be founded there", founder.name);
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     };
     let disk = status.disk.filter(|disk| disk != "0");
@@ -46,7 +46,8 @@ pub async fn create(
                 Ok(())
             }
             Some(_) => {
-                let problem = format!("there is a group {:?} already, or was: choose another name", name);
+                let problem =
+                    format!("the group name {:?} is already in use or was used before: choose another name", name);
                 Err(Failure::new(ErrorKind::Conflict, problem))
             }
             None => {
@@ -88,7 +89,7 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
     if group.id == multicast::ids::GroupId::GLOBAL {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
-            "the group global holds the root, and what is common to the cluster",
+            "group global cannot be deleted: it holds the root directory and the topology",
         ));
     }
     let mark = async |closing: bool, removed: bool| {
@@ -116,9 +117,10 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
     let statuses = operator.statuses().await;
     let silent = operator.cluster.nodes.iter().filter(|node| statuses.iter().all(|(id, _)| *id != node.id));
     for node in silent {
-        operator
-            .progress
-            .step(format!("{} does not answer: what it has of the group is deleted when it is back", node.name));
+        operator.progress.step(format!(
+            "{} does not answer: any replica of the group there is deleted when the node returns",
+            node.name
+        ));
     }
     Ok(())
 }
@@ -141,8 +143,7 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
     let statuses = operator.statuses().await;
     let unfinished = statuses.iter().flat_map(|(_, status)| &status.groups).flat_map(|replica| &replica.unfinished);
     if unfinished.flat_map(|command| &command.destinations).any(|destination| *destination == group.id.0) {
-        let problem =
-            format!("group {} takes part in updates that are not finished: try again; nothing was removed", group.name);
+        let problem = format!("group {} is involved in unfinished updates: try again; nothing was removed", group.name);
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     Ok(())

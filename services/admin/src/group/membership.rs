@@ -21,11 +21,11 @@ pub async fn promote(operator: &Operator<'_>, group: &Group, node: &Node, waits:
     match members.member(node.id).map(|member| member.role) {
         Some(MemberRole::Learner | MemberRole::Joining) => add(operator, group, node, TargetRole::Voter, waits).await,
         Some(MemberRole::Voter) => {
-            Err(Failure::new(ErrorKind::Conflict, format!("{} is a voter of group {} already", node.name, group.name)))
+            Err(Failure::new(ErrorKind::Conflict, format!("{} is already a voter of group {}", node.name, group.name)))
         }
         None => {
             let problem = format!(
-                "{} is no learner of group {}; `globalfs group add-voter` makes a voter of a node that is no member",
+                "{} is not a learner of group {}; use `globalfs group add-voter` for a node that is not a member",
                 node.name, group.name
             );
             Err(Failure::new(ErrorKind::Conflict, problem))
@@ -38,18 +38,20 @@ pub async fn remove(operator: &Operator<'_>, group: &Group, node: &Node, kind: T
     let members = operator.members(group).await?;
     match (members.member(node.id).map(|member| member.role), kind) {
         (Some(MemberRole::Voter), TargetRole::Learner) => {
-            let problem = format!("{} is a voter of group {}: see remove-voter", node.name, group.name);
+            let problem =
+                format!("{} is a voter of group {}: use `globalfs group remove-voter`", node.name, group.name);
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         (Some(MemberRole::Learner), TargetRole::Voter) => {
-            let problem = format!("{} is a learner of group {}: see remove-learner", node.name, group.name);
+            let problem =
+                format!("{} is a learner of group {}: use `globalfs group remove-learner`", node.name, group.name);
             return Err(Failure::new(ErrorKind::Conflict, problem));
         }
         (Some(_), _) => {}
         (None, _) => {
             // An earlier command may have left a replica behind.
             if operator.replica(group.id, node.id).await.is_none() {
-                let problem = format!("{} is no member of group {}", node.name, group.name);
+                let problem = format!("{} is not a member of group {}", node.name, group.name);
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
         }
@@ -62,8 +64,8 @@ pub async fn remove(operator: &Operator<'_>, group: &Group, node: &Node, kind: T
 fn note_left(operator: &Operator<'_>, group: &Group, node: &Node, is_deleted: bool) {
     if !is_deleted {
         operator.progress.step(format!(
-            "{} does not answer: its copy of group {} is still there, and does nothing; give the command again when \
-             it is back, to have it deleted",
+            "{} does not answer: its inactive replica of group {} remains; repeat the command when the node is back \
+             to delete the replica",
             node.name, group.name
         ));
     }
@@ -72,7 +74,7 @@ fn note_left(operator: &Operator<'_>, group: &Group, node: &Node, is_deleted: bo
 /// Replaces the voter `old` with `new`. Unless it `waits`, it only adds `new`.
 pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &Node, waits: bool) -> Result {
     if old.id == new.id {
-        return Err(Failure::new(ErrorKind::InvalidInput, "a node cannot take its own place"));
+        return Err(Failure::new(ErrorKind::InvalidInput, "a node cannot replace itself"));
     }
     let members = operator.members(group).await?;
     // An interrupted run may have done half of the work.
@@ -81,12 +83,12 @@ pub async fn replace(operator: &Operator<'_>, group: &Group, old: &Node, new: &N
     let has_room_for_one = members.voters().count() + 1 == multicast::membership::VOTERS_MAX;
     let is_begun = known.is_some_and(|known| known.role != MemberRole::Learner || has_room_for_one);
     if members.member(old.id).is_none() && !is_begun {
-        return Err(Failure::new(ErrorKind::Conflict, format!("{} is no member of group {}", old.name, group.name)));
+        return Err(Failure::new(ErrorKind::Conflict, format!("{} is not a member of group {}", old.name, group.name)));
     }
     if !waits && members.is_full() && known.is_none_or(|known| !known.is_voter()) {
         let problem = format!(
-            "group {} has as many voters as there can be: {} has to go before {} can vote, so this cannot be begun \
-             and left; nothing was changed",
+            "group {} has the maximum number of voters: {} must leave before {} can vote, so --no-wait is not \
+             possible; nothing was changed",
             group.name, old.name, new.name
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));

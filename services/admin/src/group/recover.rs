@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::operator::{Operator, primary_of};
 
-/// A replica that has heard its primary within so many ms has one.
+/// A replica that has heard from its primary within this many ms still has one.
 pub const SILENCE_MIN_MS: u64 = 1000;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -37,8 +37,8 @@ pub async fn plan<'a>(operator: &Operator<'a>, group: &Group, from: &Node, named
     let warning = warning(operator, group, from, &survivor, &keep, &statuses);
     if primary_of(group.id, statuses).is_some() {
         let problem = format!(
-            "group {} has a primary: it lives. Lost voters are replaced with `globalfs group replace`; nothing was \
-             changed",
+            "group {} has a primary and needs no recovery. Replace lost voters with `globalfs group replace`; nothing \
+             was changed",
             group.name
         );
         return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -55,7 +55,8 @@ pub async fn force(
     keep: &[&Node],
 ) -> Result {
     let incarnation = u64::from_str_radix(&survivor.incarnation, 16).map(Incarnation);
-    let incarnation = incarnation.map_err(|_| Failure::new(ErrorKind::Other, "the node names no incarnation"))?;
+    let incarnation = incarnation
+        .map_err(|_| Failure::new(ErrorKind::Other, "the surviving replica reports no valid incarnation"))?;
     let force =
         Operation::Force { group: group.id, replica: from.id, incarnation, keep: keep.iter().map(|n| n.id).collect() };
     // A replica counts on its primary for an election timeout after the last message.
@@ -77,7 +78,9 @@ pub async fn force(
                 format!("group {}: {refusal}; nothing was changed", group.name),
             ));
         }
-        other => return Err(Failure::new(ErrorKind::Other, format!("an answer of the wrong kind: {other:?}"))),
+        other => {
+            return Err(Failure::new(ErrorKind::Other, format!("unexpected reply to the recovery request: {other:?}")));
+        }
     }
     await_primary(operator, group, from).await
 }
@@ -95,7 +98,7 @@ pub async fn complete_statuses(operator: &Operator<'_>, group: &Group) -> Result
         };
         if Instant::now() >= until {
             let problem = format!(
-                "{} does not say how long its log of group {} is, and it may be the longest: wait, or stop that \
+                "{} does not report the length of its log of group {}, which may be the longest: wait, or stop that \
                  node; nothing was changed",
                 operator.name(late),
                 group.name
@@ -127,10 +130,10 @@ fn keep<'a>(
     if !named.is_empty() {
         for name in named {
             let node = operator.cluster.node(name)?;
-            // A non-member would be ignored silently, while the operator believes that it follows.
+            // A non-member would be ignored silently, while the operator assumes that it follows.
             if survivor.members.iter().all(|member| member.node != node.id.0) {
                 let problem = format!(
-                    "{name} is no member of group {}: it can be added once the group goes on; nothing was changed",
+                    "{name} is not a member of group {}: add it after the recovery; nothing was changed",
                     group.name
                 );
                 return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -170,22 +173,21 @@ fn warning(
         let replica = status.groups.iter().find(|found| found.group == group.id.0)?;
         (*id != from.id && log_end(replica) > own_end).then(|| {
             let (name, end) = (operator.name(*id), replica.last_index);
-            format!("\n  {name} has a log up to {end}, of a later ballot or longer: it loses less, name it instead.")
+            format!("\n  {name} has a log up to {end}, which is more advanced: use it with --from to lose less.")
         })
     });
     let further: String = further.collect();
     let (group, from) = (&group.name, &from.name);
     format!(
-        "Group {group} goes on from the replica on {from}, whose log ends at entry {last_index} (it knows \
-         {committed_index} to be committed).{further}
+        "Group {group} will continue from the replica on {from}, whose log ends at entry {last_index} (committed up \
+         to {committed_index}).{further}
 What may be lost:
-  - every update of group {group} that was acknowledged and did not reach {from}: of a voter's log that may be \
-    some, of a
-    learner's all that was committed within its lag;
-  - the other half of updates of several groups that other groups have executed: they end there and not here;
-  - mounts that have seen what is lost may hang or show files that are gone: remount them.
-Members that follow: {kept}. Voters that are given up: {given_up}. Those must never run again with their old disks;
-what they have on them and {from} has not is lost to the group."
+  - every update of group {group} that was acknowledged and did not reach {from}: a voter may lack a few, and a
+    learner lacks all within its lag;
+  - this group's part of multi-group updates that other groups have already executed;
+  - mounts that have seen lost updates may hang or show files that are gone: remount them.
+Members that follow: {kept}. Voters that are given up: {given_up}.
+Those voters must never run again with their old disks; updates that only they have are lost."
     )
 }
 
@@ -203,7 +205,7 @@ async fn await_primary(operator: &Operator<'_>, group: &Group, from: &Node) -> R
         }
         tokio::time::sleep(PAUSE).await;
     }
-    let problem = format!("group {} was told to go on from {}, but has no primary yet", group.name, from.name);
+    let problem = format!("group {} was recovered from {}, but has no primary yet", group.name, from.name);
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 

@@ -34,7 +34,7 @@ pub async fn check(operator: &Operator<'_>, group: &Group, entry: u64) -> Result
 /// Repeats the request until the group has a primary past the entry. Returns the next halt, if one comes first.
 pub async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<Option<HaltStatus>> {
     let until = Instant::now() + TIMEOUT;
-    let mut obstacle = "it has no primary: start a quorum of its voters".to_owned();
+    let mut obstacle = "no primary is elected: start a quorum of its voters".to_owned();
     while Instant::now() < until {
         let replicas = replicas(operator, group).await?;
         let mut past = replicas.iter().map(|(_, replica)| replica).filter(|replica| replica.skipped.contains(&entry));
@@ -58,7 +58,7 @@ pub async fn skip(operator: &Operator<'_>, group: &Group, entry: u64) -> Result<
         }
         tokio::time::sleep(PAUSE).await;
     }
-    let problem = format!("group {} has not gone past entry {entry}: {obstacle}; then repeat this command", group.name);
+    let problem = format!("group {} has not skipped entry {entry}: {obstacle}; then repeat this command", group.name);
     Err(Failure::new(ErrorKind::Unavailable, problem))
 }
 
@@ -97,8 +97,8 @@ fn candidate<'a>(
     };
     match replicas.iter().find(|(_, replica)| replica.has_executed(entry)) {
         Some((node, _)) => refuse(format!(
-            "{} has executed entry {entry} of group {name}, so it must not be skipped: `globalfs status` says how the \
-             halted replicas get its state",
+            "{} has executed entry {entry} of group {name}, so it must not be skipped: `globalfs status` shows how \
+             the halted replicas can recover",
             operator.name(*node)
         )),
         None => Ok(voter),
@@ -112,7 +112,8 @@ fn warning(
     voter: &GroupStatus,
     halt: &HaltStatus,
 ) -> String {
-    let mut lines = vec![format!("Group {} is halted: {halt}", group.name), "If it skips that entry:".to_owned()];
+    let mut lines =
+        vec![format!("Group {} is halted: {halt}", group.name), "If the group skips that entry:".to_owned()];
     lines.push(match (&halt.command, halt.is_decided) {
         (Some(_), false) => "  - the update fails with EIO and changes nothing".to_owned(),
         (Some(_), true) => {
@@ -120,15 +121,15 @@ fn warning(
                             file that it moves into this group is lost"
                 .to_owned()
         }
-        (None, _) => "  - its work stays undone: a session that it closes keeps its locks and orphans".to_owned(),
+        (None, _) => "  - the entry has no effect: a session that it closes keeps its locks and orphans".to_owned(),
     });
     let members = voter.members.iter().map(|member| ReplicaId(member.node));
     let absent: Vec<String> =
         members.filter(|id| replicas.iter().all(|(node, _)| node != id)).map(|id| operator.name(id)).collect();
     if !absent.is_empty() {
         lines.push(format!(
-            "  - it is lost also if a member that does not answer ({}) has executed and acknowledged it; start those \
-             first if you can",
+            "  - the update is lost even if an unreachable member ({}) has executed and acknowledged it; start those \
+             members first if you can",
             absent.join(", ")
         ));
     }

@@ -42,7 +42,7 @@ pub async fn drain(operator: &Operator<'_>, node: &Node, to: &[String], shrink: 
             Ok(None) => {}
             Err(failure) if moved.is_empty() => return Err(failure),
             Err(failure) => {
-                let problem = format!("{}; the groups before that are done", failure.message());
+                let problem = format!("{}; the earlier groups were drained", failure.message());
                 return Err(Failure::new(ErrorKind::Incomplete, problem));
             }
         }
@@ -67,7 +67,7 @@ async fn drain_group(
     };
     if member.role == MemberRole::Learner {
         operator.remove(group, node.id).await?;
-        return Ok(Some(format!("{}: {} follows no more", group.name, node.name)));
+        return Ok(Some(format!("{}: {} is no longer a learner", group.name, node.name)));
     }
     // An interrupted drain leaves one extra voter, current or joining, and so an even number. Two voters may also be
     // intended.
@@ -85,10 +85,10 @@ async fn drain_group(
     if targets.is_empty() && is_spare && (voters >= 4 || group.voters.len() == 1) {
         operator.remove(group, node.id).await?;
         let rest = match voters {
-            2 => "the other one is left, as the group began with one",
-            _ => "the others are as safe without it",
+            2 => "one voter remains, as when the group was founded",
+            _ => "the remaining voters tolerate as many failures",
         };
-        return Ok(Some(format!("{}: {} votes no more; {rest}", group.name, node.name)));
+        return Ok(Some(format!("{}: {} is no longer a voter; {rest}", group.name, node.name)));
     }
     if let Some(successor) = successor {
         operator.remove(group, node.id).await?;
@@ -98,11 +98,11 @@ async fn drain_group(
     let Some(target) = target(operator, node, targets, &taken, is_joining).await else {
         if shrink {
             operator.remove(group, node.id).await?;
-            return Ok(Some(format!("{}: goes on with one voter less", group.name)));
+            return Ok(Some(format!("{}: continues with one voter fewer", group.name)));
         }
         let problem = format!(
-            "group {}: no node can take the place of {}: name one with --to, or let the group go on with fewer \
-             voters with --shrink",
+            "group {}: no node can replace {}: name one with --to, or let the group continue with fewer voters with \
+             --shrink",
             group.name, node.name
         );
         return Err(Failure::new(ErrorKind::Unavailable, problem));

@@ -64,7 +64,8 @@ pub fn publish_topology(file: &Cluster, progress: &Progress) -> Result {
     if let Err(failure) = process::runtime()?.block_on(telling) {
         let problem = failure.message();
         progress.notice(format!(
-            "the cluster does not know of it yet ({problem}): when it runs, `globalfs place apply` tells it"
+            "the new node is not published to the cluster yet ({problem}): run `globalfs place apply` once the \
+             cluster is up"
         ));
     }
     Ok(())
@@ -79,7 +80,8 @@ pub fn add(file: &Cluster, known: &Cluster, new: &NewNode<'_>) -> Result<Added> 
     // A cache node's certificate, even a removed one's, could vote under its name.
     let is_cache = known.caches.iter().any(|cache| cache.name == new.name) || denied::is_removed_cache(known, new.name);
     if all().any(|node| node.name == new.name) || is_cache {
-        let problem = format!("{}: there is a node {:?} already, or was", cluster.file.display(), new.name);
+        let problem =
+            format!("{}: the node name {:?} is already in use or was used before", cluster.file.display(), new.name);
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     let region = known.region(new.region).or_else(|_| cluster.region(new.region))?;
@@ -93,7 +95,8 @@ pub fn add(file: &Cluster, known: &Cluster, new: &NewNode<'_>) -> Result<Added> 
     check(cluster, &text)?;
     let (ca_certificate, ca_key) = (cluster.tls.join("ca.crt"), cluster.tls.join("ca.key"));
     let ca = ClusterCa::load(&ca_certificate, &ca_key);
-    let ca = ca.or_kind_with(ErrorKind::Config, || "the cluster's authority, which signs the certificate")?;
+    let ca =
+        ca.or_kind_with(ErrorKind::Config, || "cannot load the cluster's authority to sign the node's certificate")?;
     let identity = ca.issue(Role::Node, new.name).or_kind(ErrorKind::InvalidInput)?;
     let (certificate, key) = cluster.identity_files(Role::Node, new.name);
     // Keep the certificate of an earlier attempt: it may have been copied already.
@@ -156,8 +159,7 @@ pub async fn remove(operator: &Operator<'_>, file: &Cluster, node: &Node, is_los
         None if is_lost => {}
         None => {
             let problem = format!(
-                "{} does not answer, so whether it hosts anything is not known: start it, or give --lost if it \
-                 never comes back",
+                "{} does not answer and may still host replicas: start it, or pass --lost if it is permanently down",
                 node.name
             );
             return Err(Failure::new(ErrorKind::Unavailable, problem));
@@ -200,7 +202,7 @@ fn marked(text: &str, name: &str) -> Option<String> {
     Some(document.to_string())
 }
 
-/// Serialises changes of the configuration. Locks the folder, because the file gets replaced.
+/// Serialises changes of the configuration. Locks the directory, because the file gets replaced.
 fn lock(file: &Path) -> Result<File> {
     let lock = || {
         let file = fs::canonicalize(file)?;
@@ -254,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn added_node_has_a_number_of_its_own_a_certificate_and_an_entry() {
+    fn added_node_gets_a_number_certificate_and_entry() {
         let (_folder, cluster) = cluster();
         add(&cluster, &cluster, &in_eu("eu-3")).unwrap();
         let after = Cluster::load(&cluster.file).unwrap();
@@ -273,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_are_added_at_once_have_numbers_of_their_own() {
+    fn concurrently_added_nodes_get_distinct_numbers() {
         let (_folder, cluster) = cluster();
         std::thread::scope(|scope| {
             for number in 3..9 {
@@ -288,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_that_is_replaced_keeps_its_permissions_and_its_place() {
+    fn replaced_configuration_keeps_its_mode_and_symlink() {
         use std::os::unix::fs::{PermissionsExt, symlink};
 
         let folder = tempfile::tempdir().unwrap();
@@ -303,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_node_is_none_any_more_but_its_name_and_number_stay_taken() {
+    fn removed_node_keeps_its_name_and_number_reserved() {
         let (_folder, cluster) = cluster();
         let text = marked(&read(&cluster.file).unwrap(), "eu-2").unwrap();
         replace(&cluster.file, &text).unwrap();

@@ -17,7 +17,7 @@ pub struct NewRegion<'a> {
     pub bucket: BucketConfig,
     /// The region is to have a replica of every group.
     pub follow: bool,
-    /// What its mounts may do.
+    /// The access that the region's mounts have.
     pub access: Access,
     /// Check that the bucket works, and stamp it.
     pub is_checked: bool,
@@ -31,9 +31,9 @@ pub async fn run(client: &Client, file: &Cluster, cluster: &Cluster, new: NewReg
     let number = known.clone().map(|region| region.number + 1).max().unwrap_or(0);
     if let Some(taken) = known.clone().find(|region| region.name == name) {
         let problem = match cluster.is_removed(taken.number) {
-            true => format!("there was a region {name:?} already, and names are not reused: choose another"),
+            true => format!("a region {name:?} existed before, and names are not reused: choose another"),
             false => {
-                format!("there is a region {name:?} already; `globalfs region set {name} --bucket` changes its bucket")
+                format!("region {name:?} already exists; `globalfs region set {name} --bucket` changes its bucket")
             }
         };
         return Err(Failure::new(ErrorKind::Conflict, problem));

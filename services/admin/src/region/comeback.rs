@@ -23,7 +23,7 @@ use partition_replica::status::ReplicaRole;
 use serde::Serialize;
 
 use super::risk::{self, Standing};
-use super::saving::{Changed, Folder};
+use super::saving::{Changed, SaveDirectory};
 use crate::follow;
 use crate::group::recover::log_end;
 use crate::operator::Operator;
@@ -49,7 +49,7 @@ pub struct Plan<'a> {
     pub region: &'a Region,
     /// The directory that gets the files which only its old replicas have.
     pub save: Option<&'a Path>,
-    /// Let it return even if some of them are not saved.
+    /// Let the region return even if some of these files are not saved.
     pub discards: bool,
     /// Without this nothing in the cluster changes.
     pub is_confirmed: bool,
@@ -82,7 +82,7 @@ pub async fn run(
     let (standings, members) = replicas(operator, region).await?;
     let changed = changed(operator, client_options, lost, &standings).await?;
     let store = connect::store_unchecked(cluster, client_options, None)?;
-    let folder = plan.save.map(|path| Folder::open(path, &store)).transpose()?;
+    let folder = plan.save.map(|path| SaveDirectory::open(path, &store)).transpose()?;
     let directories: BTreeMap<Vec<u8>, Attr> = changed
         .iter()
         .filter(|(_, inode)| inode.attr.kind == FileKind::Directory)
@@ -108,7 +108,7 @@ pub async fn run(
                 Some(saved.map_err(|error| format!("{error:#}")))
             }
             None if kind == "other" && plan.save.is_some() => {
-                Some(Err("it is a symbolic link or a special file".into()))
+                Some(Err("symbolic links and special files cannot be saved".into()))
             }
             None => None,
         };
@@ -130,14 +130,18 @@ pub async fn run(
     let failure = if plan.is_confirmed && !returns {
         let problem = match (unsaved, plan.save) {
             _ if failed > 0 => format!(
-                "saving {failed} files has failed, so nothing was changed: try again, or give them up with \
-                 --discard and without --save"
+                "saving {failed} files has failed, so nothing was changed: try again, or discard them by passing \
+                 --discard without --save"
             ),
-            (0, _) => "some updates cannot be listed, so nothing was changed: --discard gives them up".to_owned(),
-            (_, None) => {
-                format!("{unsaved} files are not saved, so nothing was changed: give --save DIR, or --discard")
+            (0, _) => {
+                "some updates cannot be listed, so nothing was changed: pass --discard to discard them".to_owned()
             }
-            (_, Some(_)) => format!("{unsaved} files are not saved, so nothing was changed: --discard gives them up"),
+            (_, None) => {
+                format!("{unsaved} files are not saved, so nothing was changed: pass --save DIR, or --discard")
+            }
+            (_, Some(_)) => {
+                format!("{unsaved} files are not saved, so nothing was changed: pass --discard to discard them")
+            }
         };
         Some(Failure::new(ErrorKind::Conflict, problem))
     } else {
@@ -153,8 +157,8 @@ fn most_applied<'a>(one: &Standing<'a>, lost: &Lost) -> Option<&'a Node> {
     known.is_none_or(|known| replica.applied_index > known.committed).then_some(*node)
 }
 
-/// Says so if the old replicas have entries that they have not applied and the survivor lacked. After a crash a replica
-/// knows only from a quorum that they were committed.
+/// Returns a warning if the old replicas have entries that they have not applied and the survivor lacked. After a crash
+/// a replica knows only from a quorum that they were committed.
 fn unread(Standing { group, inside, .. }: &Standing<'_>, lost: &Lost) -> Option<String> {
     let (node, longest) = inside.first()?;
     let applied = inside.iter().map(|(_, replica)| replica.applied_index).max()?;
@@ -175,7 +179,7 @@ fn unread_entries(end: (u64, Option<u32>, u64), applied: u64, known: Option<&Kno
     }
 }
 
-/// The groups with their present members. Only replicas that are no members any more are left as `inside`.
+/// The groups with their present members. Only replicas that are no longer members are left as `inside`.
 async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<Standing<'a>>, Vec<Membership>)> {
     for node in operator.cluster.nodes.iter().filter(|node| node.region == region.name) {
         if operator.node_status(node.id).await.is_none() {
@@ -191,7 +195,7 @@ async fn replicas<'a>(operator: &Operator<'a>, region: &Region) -> Result<(Vec<S
             inside.iter().find(|(_, replica)| matches!(replica.role, ReplicaRole::Primary | ReplicaRole::Late))
         {
             let problem = format!(
-                "{} may still take updates of group {}: connect it to the others, and try again",
+                "{} may still accept updates of group {}: reconnect it to the other nodes, and try again",
                 node.name, group.name
             );
             return Err(Failure::new(ErrorKind::Unavailable, problem));

@@ -1,7 +1,7 @@
 //! Lets the cluster continue without a region.
 //!
 //! The region may only be cut off, so the order matters: the buckets are fenced before any group is forced, and the
-//! topology says that the region is lost before its groups go on elsewhere. Every step can be repeated.
+//! topology says that the region is lost before its groups continue elsewhere. Every step can be repeated.
 
 use std::path::Path;
 
@@ -26,7 +26,7 @@ pub struct Plan<'a> {
     pub region: &'a Region,
     /// The region whose bucket gets the blobs that can still be read.
     pub refuge: &'a Region,
-    /// What is only in the lost region.
+    /// The data that exist only in the lost region.
     pub risk: Risk<'a>,
 }
 
@@ -34,7 +34,7 @@ pub struct Plan<'a> {
 pub struct Outcome<'a> {
     /// The region, marked as lost.
     pub region: Region,
-    /// What is still only there.
+    /// The data that still exist only there.
     pub risk: Risk<'a>,
     /// The number of blobs that were copied to the refuge.
     pub rescued: usize,
@@ -145,7 +145,7 @@ fn refuge<'a>(cluster: &'a Cluster, lost: &Region, named: Option<&str>) -> Resul
     found.ok_or_else(|| {
         Failure::new(
             ErrorKind::InvalidInput,
-            format!("name another region than {}, with a bucket of its own", lost.name),
+            format!("--to must name a region other than {} that has its own bucket", lost.name),
         )
     })
 }
@@ -172,7 +172,7 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
         if let Some((busy, _)) = outside.iter().find(|(_, replica)| replica.role == ReplicaRole::Late) {
             return refuse(
                 ErrorKind::Unavailable,
-                format!("{} does not say how long its log of group {name} is: try again", busy.name),
+                format!("{} does not report the length of its log of group {name}: try again", busy.name),
             );
         }
         if group.id == GroupId::GLOBAL && *has_quorum && !goes_on {
@@ -189,8 +189,8 @@ fn check(standings: &[Standing<'_>], region: &Region) -> Result {
             );
         }
         if hears_lost_primary(standing) {
-            let remedy =
-                "if it has just failed, try again; else `globalfs node drain` moves its replicas without any loss";
+            let remedy = "if the region has just failed, try again; otherwise `globalfs node drain` moves its \
+                          replicas without any loss";
             return refuse(
                 ErrorKind::Conflict,
                 format!("{} still hears the primary of group {name}: {remedy}", node.name),

@@ -30,7 +30,7 @@ pub fn chosen_bucket(cluster: &Cluster, bucket: Option<&str>, other: Option<&str
     located.map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--bucket: {problem}")))
 }
 
-/// The folder from which relative paths count.
+/// The directory at which relative paths start.
 fn base(cluster: &Cluster) -> &Path {
     cluster.file.parent().unwrap_or(Path::new("/"))
 }
@@ -43,7 +43,8 @@ pub fn shown(bucket: &BucketConfig) -> String {
     }
 }
 
-/// Says whether a bucket that `leaving` regions have given up may be deleted. Also returns the regions that need it.
+/// Describes whether a bucket that `leaving` regions have given up may be deleted. Also returns the regions that need
+/// it.
 fn fate_of<'a>(bucket: &BucketConfig, cluster: &'a Cluster, leaving: &[&Region]) -> (String, Vec<&'a str>) {
     let (url, endpoint) = config::place_of(bucket);
     let is_inside = |other: &&Region| {

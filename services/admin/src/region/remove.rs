@@ -12,7 +12,7 @@ use crate::data;
 use crate::operator::Operator;
 use crate::usage::{self, Location, Usage};
 
-/// What becomes of a removed region's bucket.
+/// The fate of a removed region's bucket.
 pub struct Removed<'a> {
     /// Whether the bucket may be deleted, in words.
     pub fate: String,
@@ -40,7 +40,7 @@ pub async fn run<'a>(
     let host = operator.cluster.host_of_bucket(region);
     let is_needed = async || {
         let groups = data::groups_kept_in(operator.client, operator.cluster, region).await?.join(", ");
-        let leave_out = format!("leave it out with `globalfs data set PATH --remove {name}`");
+        let leave_out = format!("drop it from the policy with `globalfs data set PATH --remove {name}`");
         if !groups.is_empty() {
             let problem = format!("region {name} keeps copies for the groups {groups}: {leave_out}");
             return Err(Failure::new(ErrorKind::Conflict, problem));
@@ -88,7 +88,7 @@ pub async fn run<'a>(
         mark(true, false).await?;
         operator
             .progress
-            .step(format!("its mounts are given {} s to write what they have, and to end", GRACE.as_secs()));
+            .step(format!("waiting {} s for the region's mounts to flush their writes and unmount", GRACE.as_secs()));
         tokio::time::sleep(GRACE).await;
         is_needed().await
     };

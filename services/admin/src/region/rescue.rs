@@ -10,7 +10,7 @@ use metadata::types::BlobId;
 
 const COPIES_AT_ONCE: usize = 16;
 
-/// After so many failures in a row the bucket counts as gone.
+/// After this many consecutive failures the bucket counts as gone.
 const FAILURES_MAX: usize = 64;
 
 /// Copies blobs into a region's bucket. Returns those that are there now, and the first failure.

@@ -27,9 +27,9 @@ use crate::operator::Operator;
 pub struct Standing<'a> {
     /// The group.
     pub group: &'a Group,
-    /// The most advanced first.
+    /// The replicas in other regions, the most advanced first.
     pub outside: Vec<(&'a Node, GroupStatus)>,
-    /// Likewise.
+    /// The replicas in the region, the most advanced first.
     pub inside: Vec<(&'a Node, GroupStatus)>,
     /// A quorum of its voters is outside, whether it answers or not.
     pub has_quorum: bool,
@@ -37,7 +37,7 @@ pub struct Standing<'a> {
     pub goes_on: bool,
 }
 
-/// What is in one region only.
+/// The files, blobs and groups that exist in only one region.
 pub struct Risk<'a> {
     /// One for each group.
     pub standings: Vec<Standing<'a>>,
@@ -58,7 +58,7 @@ impl Standing<'_> {
     }
 }
 
-/// The point up to which the other regions know a group that cannot go on without the region.
+/// The point up to which the other regions know a group that cannot continue without the region.
 #[derive(Serialize)]
 pub struct Horizon<'a> {
     group: &'a str,
@@ -89,7 +89,8 @@ impl<'a> Horizon<'a> {
     /// One sentence about the updates that may be missing.
     pub fn describe(&self, region: &str) -> String {
         let Horizon { group, last_entry_age_seconds: age, .. } = self;
-        let silence = self.silence_seconds.map(|silence| format!(", and it has heard no primary for {silence} s"));
+        let silence =
+            self.silence_seconds.map(|silence| format!(", and it has not heard from a primary for {silence} s"));
         let later = match self.later_entries {
             Some(0) => format!("{region} has no later one"),
             Some(count) => format!("{region} has {count} later entries, whose files are not in the list"),
@@ -164,7 +165,7 @@ async fn assess_with<'a>(
         let Some((node, _)) = outside.first().or(inside.first()) else { continue };
         let see = |fact| match fact {
             ScanFact::Held { ino, blob, places } => {
-                // A blob that was lost before is none of this region's business.
+                // A blob that was lost before does not concern this region.
                 let is_gone = |region: u16| gone.contains(&region);
                 if places.stored.iter().copied().all(is_gone) && places.wanted().any(is_concerned) {
                     blobs.entry(blob.id).or_insert_with(|| (blob, BTreeSet::new())).1.insert(ino);
@@ -191,7 +192,8 @@ async fn assess_with<'a>(
     for other in cluster.regions.iter().filter(|other| !gone.contains(&other.number)) {
         counter.set_subject(format!("bucket of {}", other.name));
         if let Err(error) = strike_found(&store, other, &mut blobs).await {
-            problems.push(format!("the bucket of {} may have more than the metadata say: {error}", other.name));
+            problems
+                .push(format!("the bucket of {} may hold more blobs than the metadata record: {error}", other.name));
         }
     }
     drop(counter);
@@ -236,7 +238,8 @@ impl Risk<'_> {
         !self.paths.is_empty() || self.standings.iter().any(|one| one.outside.is_empty())
     }
 
-    /// The groups that cannot continue without the region. Also returns whether the list of paths is known to be complete.
+    /// The groups that cannot continue without the region. Also returns whether the list of paths is known to be
+    /// complete.
     pub fn horizons(&self, region: &Region) -> (Vec<Horizon<'_>>, bool) {
         let horizons: Vec<_> = self.standings.iter().filter_map(|one| Horizon::of(one, region)).collect();
         let is_complete = horizons.iter().all(|horizon| horizon.later_entries == Some(0));

@@ -1,5 +1,5 @@
-//! The folder into which `region return` saves the files of old replicas. It never overwrites a file, so an attempt
-//! can be repeated with the same folder.
+//! The directory into which `region return` saves the files of old replicas. It never overwrites a file, so an attempt
+//! can be repeated with the same directory.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -22,28 +22,32 @@ const PRIVATE: u32 = 0o700;
 /// An inode as only an old replica has it.
 pub struct Changed {
     pub attr: Attr,
-    /// Each with its offset and length.
+    /// The contents, each piece with its offset and length.
     pub pieces: Vec<(u64, u64, Source)>,
 }
 
-pub struct Folder<'a> {
+/// A private directory for saved files.
+pub struct SaveDirectory<'a> {
     path: &'a Path,
     store: &'a BlobStore,
 }
 
-impl<'a> Folder<'a> {
-    /// Nobody else may enter the folder: ACLs are not saved, and the owners of directories in it could redirect writes.
-    pub fn open(path: &'a Path, store: &'a BlobStore) -> Result<Folder<'a>> {
+impl<'a> SaveDirectory<'a> {
+    /// Nobody else may enter the directory: ACLs are not saved, and the owners of directories in it could redirect
+    /// writes.
+    pub fn open(path: &'a Path, store: &'a BlobStore) -> Result<SaveDirectory<'a>> {
         let open = || {
             DirBuilder::new().recursive(true).mode(PRIVATE).create(path)?;
             let found = fs::symlink_metadata(path)?;
             if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o077 != 0 {
-                return Err(io::Error::other("it exists, and other users have access to it: name a new folder"));
+                return Err(io::Error::other(
+                    "the directory exists, and other users have access to it: name a new one",
+                ));
             }
             File::open(path.join(".."))?.sync_all()
         };
         open().or_kind_with(ErrorKind::InvalidInput, || format!("--save {}", path.display()))?;
-        Ok(Folder { path, store })
+        Ok(SaveDirectory { path, store })
     }
 
     /// Saves a file under its `path` in the volume, and returns its place. `directory` gives the attributes of the
@@ -56,7 +60,7 @@ impl<'a> Folder<'a> {
     ) -> anyhow::Result<PathBuf> {
         // It gets its name when it is whole: after a crash, a part of it would pass for the file.
         let unfinished = tempfile::Builder::new().prefix(".unfinished-").tempfile_in(self.path);
-        let mut unfinished = unfinished.context("it cannot be created")?;
+        let mut unfinished = unfinished.context("cannot create a temporary file")?;
         self.fill(unfinished.as_file(), inode).await?;
         // This file system may refuse the name, and an earlier attempt may have saved other contents under it.
         let own = self.create_parents(path, directory).await.ok().map(|()| self.place_of(path));
@@ -73,7 +77,7 @@ impl<'a> Folder<'a> {
             }
             return Ok(place);
         }
-        Err(refusal).context("it cannot be named")
+        Err(refusal).context("cannot give the saved file its name")
     }
 
     fn place_of(&self, path: &[u8]) -> PathBuf {

@@ -21,7 +21,7 @@ use super::{GRACE, base, check_access, chosen_bucket, fate_of, risk, shown};
 use crate::operator::Operator;
 use crate::usage::{self, Location};
 
-/// Older nodes would go on using the old bucket.
+/// Older nodes would keep using the old bucket.
 const REPLACEMENT_LEVEL: Level = Level(5);
 
 /// Makes a region a read-only mirror, or lets it write.
@@ -107,7 +107,7 @@ pub async fn bucket(
     if let Some(problem) = left.filter(|_| !new.is_forced) {
         return Err(Failure::new(
             ErrorKind::Conflict,
-            format!("{problem}; nothing was changed, and --force gives them up"),
+            format!("{problem}; nothing was changed; pass --force to give up these files"),
         ));
     }
     let stored = portable(base(file), &bucket);
@@ -119,7 +119,7 @@ pub async fn bucket(
         Ok(())
     };
     topology::change(client, file, switch).await?;
-    operator.progress.step(format!("nodes and mounts are given {} s to switch to the new bucket", GRACE.as_secs()));
+    operator.progress.step(format!("waiting {} s for nodes and mounts to switch to the new bucket", GRACE.as_secs()));
     tokio::time::sleep(GRACE).await;
     let finish = async {
         let left = copy_sole_blobs(operator, client_options, &store, region, &mut copied).await?;
@@ -130,7 +130,7 @@ pub async fn bucket(
         let problem = failure.message();
         Failure::new(
             ErrorKind::Incomplete,
-            format!("{name} has its new bucket, but {problem}; the same command tries again"),
+            format!("{name} has its new bucket, but {problem}; repeat the command to retry"),
         )
     })?;
     let fate = (place_of(&bucket) != place_of(&region.bucket)).then(|| fate_of(&region.bucket, &planned, &[]).0);

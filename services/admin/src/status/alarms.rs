@@ -1,4 +1,4 @@
-//! What is wrong with a cluster, and what to do about it.
+//! A cluster's problems and warnings, each with a remedy.
 
 use cluster::config::Cluster;
 use serde::Serialize;
@@ -6,13 +6,13 @@ use serde::Serialize;
 use super::{GroupView, NodeReport, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
 use crate::names::region_name;
 
-/// A multi-group command that has waited for so long is worth a look.
+/// A multi-group command that has waited this long raises a warning.
 const WAIT_MS_MAX: u64 = 10_000;
 
 /// One finding.
 #[derive(Debug, Serialize)]
 pub struct Alarm {
-    /// It makes `status` fail. The others are warnings.
+    /// A problem makes `status` fail. The others are warnings.
     pub is_problem: bool,
     /// The finding.
     pub what: String,
@@ -36,25 +36,25 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
         match node.answer.as_ref().map(|status| &status.failure) {
             Err(down) => found.push((
                 format!("node {name} is down: {}", down.brief),
-                "Start it, and check that UDP reaches its port.",
+                "Start the node, and check that UDP reaches its port.",
             )),
-            Ok(Some(failure)) => {
-                found.push((format!("node {name} has failed: {failure}"), "Check its disk, and restart it."))
-            }
+            Ok(Some(failure)) => found
+                .push((format!("node {name} has failed: {failure}"), "Check the node's disk, and restart the node.")),
             Ok(None) => {}
         }
         for (group, why) in quarantined(node) {
             let what = format!("the replica of group {group} on {name} is quarantined: {why}");
-            found.push((what, "It repairs itself. Check the node's disk and memory."));
+            found.push((what, "The replica repairs itself. Check the node's disk and memory."));
         }
     }
     for view in groups {
         let (name, up, voters) = (&view.group.name, view.voters_up, view.voters.len());
         if !view.has_primary {
             let action = if halts::has_any(nodes, view.group.id.0) {
-                "Start any voter that is down, and see the alarms about its halted replicas."
+                "Start any voter that is down, and see the alarms about the group's halted replicas."
             } else {
-                "Start its voters. If their disks are gone, see `globalfs group recover` or `globalfs region failover`."
+                "Start the group's voters. If their disks are gone, see `globalfs group recover` or `globalfs region \
+                 failover`."
             };
             found.push((format!("group {name} has no primary; {up} of {voters} voters answer"), action));
         }
@@ -91,8 +91,8 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, 
         let name = &status.name;
         if status.storage.state_stalled {
             found.push((
-                format!("the disk of {name} is too slow for its state"),
-                "Give it a faster disk, or fewer groups.",
+                format!("the disk of {name} is too slow for the state store"),
+                "Give the node a faster disk, or fewer groups.",
             ));
         }
         if let Some(problem) = &status.storage.log_problem {
@@ -109,7 +109,10 @@ fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, 
     for (view, best) in groups.iter().filter_map(|view| Some((view, view.best?))) {
         if best.unfinished.iter().any(|command| command.elapsed_ms > WAIT_MS_MAX) {
             let what = format!("commands of group {} wait for another group", view.group.name);
-            found.push((what, "They go on when that answers. `globalfs status` says whose they are."));
+            found.push((
+                what,
+                "The commands continue when the other group answers. `globalfs status` lists their clients.",
+            ));
         }
     }
     found

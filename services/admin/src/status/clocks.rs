@@ -28,13 +28,14 @@ pub fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(Stri
             format!("the clock of node {} is {} its machine's", node.name, skew(node.clock.ahead_of_machine_ms)?);
         Some((
             what,
-            "A node reads the clock at its start. Restart it if the machine is right; else correct the machine.",
+            "A node reads the clock only at startup. Restart the node if the machine's clock is right; otherwise \
+             correct that clock.",
         ))
     });
     let ahead = groups.iter().filter_map(|view| {
         let ahead_ms = view.best.map(|best| best.time_ahead_ms).filter(|&ms| ms > GROUP_AHEAD_MS_MAX)?;
         let what = format!("the time of group {} is {} ahead of the nodes' clocks", view.group.name, span(ahead_ms));
-        Some((what, "Its file times stand still until the clocks reach it. Check that they are right."))
+        Some((what, "The group's file times do not advance until the clocks catch up. Check the nodes' clocks."))
     });
     set.chain(ahead).collect()
 }

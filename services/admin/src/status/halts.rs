@@ -17,7 +17,7 @@ pub(super) fn has_any(nodes: &[NodeReport<'_>], group: u16) -> bool {
     replicas(nodes).any(|(_, replica)| replica.group == group && replica.halt.is_some())
 }
 
-/// What is wrong and what to do, for each halted replica.
+/// The problem and the remedy for each halted replica.
 pub fn findings(nodes: &[NodeReport<'_>]) -> Vec<(String, String)> {
     let finding = |(node, replica): (&NodeStatus, &GroupStatus)| {
         let halt = replica.halt.as_ref()?;
@@ -31,7 +31,7 @@ fn action(nodes: &[NodeReport<'_>], halted: &GroupStatus, halt: &HaltStatus) -> 
     let (group, index) = (&halted.name, halt.index);
     let past = replicas(nodes).filter(|(_, other)| other.group == halted.group && other.has_executed(index));
     if past.clone().any(|(node, other)| other.voters.contains(&node.node)) {
-        return "Another voter is past that entry, and sends a copy of its state once it is primary.".into();
+        return "Another voter is past that entry, and transfers its state once it is primary.".into();
     }
     match past.max_by_key(|(_, other)| other.last_index) {
         Some((NodeStatus { name, .. }, _)) => format!(
@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn skipping_is_advised_only_if_no_replica_is_past_the_entry() {
         assert!(advice(&[1, 2], 7).contains("group skip eu --entry 8"));
-        assert!(advice(&[1, 2], 8).contains("sends a copy"));
+        assert!(advice(&[1, 2], 8).contains("transfers its state"));
         assert!(advice(&[1], 8).contains("group recover eu --from n2"));
     }
 }

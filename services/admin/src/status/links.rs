@@ -57,7 +57,7 @@ pub fn describe(broken: &[BrokenLink<'_>], nodes: &[NodeReport<'_>]) -> Vec<Stri
             sentences.push(format!("regions {one} and {other} cannot reach each other{why}"));
         } else {
             let pairs: Vec<_> = broken.iter().map(|link| format!("{} and {}", link.nodes.0, link.nodes.1)).collect();
-            sentences.push(format!("cannot reach each other: {}{why}", pairs.join(", ")));
+            sentences.push(format!("these nodes cannot reach each other: {}{why}", pairs.join(", ")));
         }
     }
     sentences
@@ -90,12 +90,12 @@ mod tests {
     }
 
     #[test]
-    fn regions_that_cannot_reach_each_other_are_told_from_single_nodes() {
+    fn broken_links_are_reported_by_region_or_by_node() {
         let nodes = [
             node("us-1", "us", &[("eu-1", false), ("eu-2", false), ("ap-1", true)]),
             node("eu-1", "eu", &[("us-1", false), ("eu-2", true), ("ap-1", false)]),
             node("eu-2", "eu", &[("us-1", false), ("eu-1", true), ("ap-1", true)]),
-            // It has not noticed that eu-1 is away.
+            // This node has not noticed that eu-1 is unreachable.
             node("ap-1", "ap", &[("us-1", true), ("eu-1", false), ("eu-2", true)]),
         ];
         let broken = broken(&nodes);
@@ -103,14 +103,14 @@ mod tests {
         assert_eq!(
             sentences,
             [
-                "cannot reach each other: eu-1 and ap-1: no way to ap-1",
+                "these nodes cannot reach each other: eu-1 and ap-1: no way to ap-1",
                 "regions us and eu cannot reach each other: no way to eu-1"
             ]
         );
     }
 
     #[test]
-    fn link_that_one_side_has_is_there() {
+    fn link_is_up_if_either_side_is_connected() {
         let nodes = [node("us-1", "us", &[("eu-1", false)]), node("eu-1", "eu", &[("us-1", true)])];
         assert!(broken(&nodes).is_empty());
     }

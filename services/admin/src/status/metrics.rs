@@ -24,7 +24,7 @@ pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
     let has_primary = of_group(|view| f64::from(u8::from(view.has_primary)));
     put(&mut text, "group_has_primary", "1 if a primary of the group answers", has_primary);
     let voters_up = of_group(|view| view.voters_up as f64);
-    put(&mut text, "group_voters_up", "Voters that answer, on the disks that the group knows", voters_up);
+    put(&mut text, "group_voters_up", "Voters that answer and still have their original replica", voters_up);
     let agree = of_group(|view| f64::from(u8::from(view.digests_agree)));
     put(&mut text, "group_digests_agree", "0 if the voters' states differ", agree);
     text + &details(cluster, nodes, groups)
@@ -33,18 +33,27 @@ pub fn render(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'
 /// The figures of one node's process and replicas.
 pub(super) fn of_node(status: &NodeStatus) -> String {
     let (mut text, storage) = (String::new(), &status.storage);
-    put_histogram(&mut text, "node_request_seconds", "Requests of clients, from arrival to reply", &status.requests);
+    put_histogram(
+        &mut text,
+        "node_request_seconds",
+        "Duration of client requests, from arrival to reply",
+        &status.requests,
+    );
     let bytes = status.requests.iter().map(|(op, reading)| Sample::new(&[("op", op)], reading.bytes as f64));
-    put(&mut text, "node_request_bytes_total", "Their bytes", bytes);
+    put(&mut text, "node_request_bytes_total", "Payload bytes of client requests", bytes);
     for (name, help, value) in [
-        ("node_uptime_seconds", "Time since its start", status.uptime_ms / 1000),
+        ("node_uptime_seconds", "Time since the node started", status.uptime_ms / 1000),
         ("node_clients", "Connected clients", status.clients as u64),
-        ("node_resident_bytes", "Its memory", storage.resident_bytes),
-        ("node_log_bytes", "Its log on disk", storage.log_bytes),
+        ("node_resident_bytes", "Resident memory of the node's process", storage.resident_bytes),
+        ("node_log_bytes", "Size of the node's log on disk", storage.log_bytes),
         ("node_log_flushes_total", "Flushes of the log", storage.log_flushes),
-        ("node_state_bytes", "Its state on disk", storage.state_bytes),
-        ("node_state_cache_bytes", "The state's cache", storage.state_cache_bytes),
-        ("node_state_stalled", "1 while its disk is too slow for the state", storage.state_stalled.into()),
+        ("node_state_bytes", "Size of the node's state store on disk", storage.state_bytes),
+        ("node_state_cache_bytes", "Size of the state store's block cache", storage.state_cache_bytes),
+        (
+            "node_state_stalled",
+            "1 while the state store stalls writes because the disk is too slow",
+            storage.state_stalled.into(),
+        ),
     ] {
         put(&mut text, name, help, [Sample::new(&[], value as f64)]);
     }
@@ -54,10 +63,12 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
     of_replicas("replica_is_primary", "1 if this node leads the group", |one| {
         u8::from(one.role == ReplicaRole::Primary).into()
     });
-    of_replicas("replica_is_quarantined", "1 if its state has diverged", |one| {
+    of_replicas("replica_is_quarantined", "1 if the replica's state has diverged from its group's", |one| {
         u8::from(one.role == ReplicaRole::Quarantined).into()
     });
-    of_replicas("replica_applied_entries_total", "Its position in the log", |one| one.applied_index as f64);
+    of_replicas("replica_applied_entries_total", "Index of the last log entry that the replica has applied", |one| {
+        one.applied_index as f64
+    });
     text
 }
 
@@ -71,7 +82,7 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
             Sample { labels, value: lag as f64 }
         })
     });
-    put(&mut text, "group_lag_entries", "Log entries that a member is behind, if any", lags);
+    put(&mut text, "group_lag_entries", "Log entries by which a member is behind its primary; absent if none", lags);
     waiting(&mut text, cluster, groups);
     connectivity(&mut text, nodes);
     halts::put_metrics(&mut text, nodes);
@@ -89,15 +100,17 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
         put(&mut text, name, help, samples);
     };
     of_copies("copies_missing", "Blobs of a group that a region lacks", |missing| missing.blobs as f64);
-    of_copies("copies_missing_bytes", "Their bytes", |missing| missing.bytes as f64);
-    of_copies("copies_missing_seconds", "For how long the oldest has been wanted", |missing| {
+    of_copies("copies_missing_bytes", "Bytes of a group's blobs that a region lacks", |missing| missing.bytes as f64);
+    of_copies("copies_missing_seconds", "Age of the oldest pending copy of a group's blobs to a region", |missing| {
         copies::age(missing).as_secs_f64()
     });
-    of_copies("copies_failed", "Those whose last attempt has failed", |missing| missing.failed as f64);
+    of_copies("copies_failed", "Pending blob copies whose last attempt failed", |missing| missing.failed as f64);
     // The gauges without `_total` are the released names of the same figures.
     for (blobs, bytes) in [("copies_made_total", "copies_made_bytes_total"), ("copies_made", "copies_made_bytes")] {
         of_copies(blobs, "Blobs of a group that were ever copied to a region", |missing| missing.copied as f64);
-        of_copies(bytes, "Their bytes", |missing| missing.copied_bytes as f64);
+        of_copies(bytes, "Bytes of a group's blobs that were ever copied to a region", |missing| {
+            missing.copied_bytes as f64
+        });
     }
     let mut of_scrubs = |name, help, value: fn(&ScrubStatus) -> Option<u64>| {
         let sample = |scrub: &ScrubStatus| {
@@ -106,7 +119,9 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
         put(&mut text, name, help, copies::scrubs(nodes).filter_map(sample));
     };
     of_scrubs("scrub_finished_unix_seconds", "When the last scrub of a bucket ended", |scrub| scrub.finished_unix_s);
-    of_scrubs("scrub_repairs", "Lost and damaged blobs that it found", |scrub| Some(scrub.repairs));
+    of_scrubs("scrub_repairs", "Lost and damaged blobs that the last scrub of a bucket found", |scrub| {
+        Some(scrub.repairs)
+    });
     text
 }
 
@@ -135,8 +150,8 @@ fn waiting(text: &mut String, cluster: &Cluster, groups: &[GroupView<'_>]) {
     let count = waiting.iter().map(|(labels, (count, _))| Sample { labels: labels.clone(), value: *count as f64 });
     put(text, "commands_waiting", "Commands that wait for another group", count);
     let oldest = waiting.iter().map(|(labels, (_, ms))| Sample { labels: labels.clone(), value: seconds(*ms) });
-    put(text, "commands_waiting_seconds_max", "For how long the oldest of them has waited", oldest);
-    put(text, "group_silent_seconds", "For how long a group has not answered another one", silent);
+    put(text, "commands_waiting_seconds_max", "Longest time that a command has waited for another group", oldest);
+    put(text, "group_silent_seconds", "Time since a group stopped answering another group", silent);
 }
 
 /// Metrics of the links between nodes, and of buckets.
@@ -152,7 +167,7 @@ fn connectivity(text: &mut String, nodes: &[NodeReport<'_>]) {
         let labels = labels(&[("node", node), ("peer", peer)]);
         Some(Sample { labels, value: link.rtt_us? as f64 / 1e6 })
     });
-    put(text, "link_rtt_seconds", "Round trip between two nodes", rtt);
+    put(text, "link_rtt_seconds", "Round-trip time between two nodes", rtt);
     let buckets = up().filter_map(|(_, status)| status.bucket.as_ref()).map(|bucket| {
         let value = f64::from(u8::from(bucket.problem.is_none()));
         Sample { labels: labels(&[("region", &bucket.region)]), value }

@@ -46,13 +46,13 @@ impl StatusError {
     pub fn new(error: &Error) -> Self {
         let brief = match error {
             Error::Net(error) => match **error {
-                net::Error::Refused(_) => "refuses us",
+                net::Error::Refused(_) => "connection refused",
                 net::Error::Resolve { .. } => "address unknown",
                 net::Error::Timeout { .. } => "no answer",
                 _ => "no connection",
             },
             Error::Timeout { .. } => "no answer",
-            _ => "cannot be asked",
+            _ => "request failed",
         };
         StatusError { brief, problem: error.to_string() }
     }
@@ -76,13 +76,13 @@ pub struct GroupView<'a> {
     pub digests_agree: bool,
 }
 
-/// What `--json` prints.
+/// The document that `--json` prints.
 pub async fn document(client: &Client, cluster: &Cluster, timeout: Duration) -> serde_json::Value {
     let nodes = ask(client, cluster, timeout).await;
     as_json(cluster, &nodes, &views(cluster, &nodes))
 }
 
-/// What one node knows by itself. It speaks for the groups that it leads.
+/// The metrics that one node can serve alone, including those of the groups that it leads.
 pub fn node_metrics(cluster: &Cluster, status: &NodeStatus) -> String {
     let nodes = [NodeReport {
         name: &status.name,
@@ -105,14 +105,14 @@ pub async fn ask<'a>(client: &Client, cluster: &'a Cluster, timeout: Duration) -
                 |_| StatusError { brief: "no answer", problem: format!("no answer within {}", TimeSpan(timeout)) };
             let document = answer.map_err(silent)?.map_err(|error| StatusError::new(&error))?;
             let unreadable =
-                |error| StatusError { brief: "another version", problem: format!("unreadable answer: {error}") };
+                |error| StatusError { brief: "incompatible version", problem: format!("unreadable answer: {error}") };
             serde_json::from_slice::<NodeStatus>(&document).map_err(unreadable)
         }));
     }
     let mut seen = Vec::new();
     for (node, asked) in cluster.nodes.iter().zip(asked) {
         let unasked =
-            |error: tokio::task::JoinError| StatusError { brief: "cannot be asked", problem: error.to_string() };
+            |error: tokio::task::JoinError| StatusError { brief: "request failed", problem: error.to_string() };
         let answer = asked.await.unwrap_or_else(|error| Err(unasked(error)));
         seen.push(NodeReport { name: &node.name, region: &node.region, address: &node.address, answer });
     }

@@ -6,7 +6,7 @@ use multicast::ids::GroupId;
 use super::GroupView;
 use super::alarms::Alarm;
 
-const ACTION: &str = "Give them three with `globalfs group add-voter`.";
+const ACTION: &str = "Give each group three voters with `globalfs group add-voter`.";
 /// The fewest voters that outlive one of them.
 const REDUNDANT: usize = 3;
 
@@ -28,7 +28,7 @@ fn single<'a>(groups: &[GroupView<'a>]) -> Vec<&'a Group> {
 
 fn sentence(groups: &[&Group]) -> String {
     let names: Vec<&str> = groups.iter().map(|group| group.name.as_str()).collect();
-    format!("these groups have a single voter, and stop with its node: {}", names.join(", "))
+    format!("these groups have a single voter, and stop if its node fails: {}", names.join(", "))
 }
 
 fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
@@ -38,7 +38,7 @@ fn alarms_of(cluster: &Cluster, single: &[&Group]) -> Vec<Alarm> {
         let mut losses = cluster.regions.iter().chain(&cluster.removed_regions).flat_map(|region| &region.lost);
         losses.any(|lost| lost.known_until_ns.contains_key(&group.name))
     };
-    // Nobody has chosen a failover's single voter, so that is a problem wherever it can be mended.
+    // Nobody has chosen a failover's single voter, so that is a problem wherever it can be fixed.
     let (problems, mut warnings): (Vec<&Group>, Vec<&Group>) =
         single.iter().partition(|group| was_forced(group) && has_nodes);
     warnings.retain(|group| was_forced(group) || group.voters.len() > 1 || (group.id == GroupId::GLOBAL && has_nodes));
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn single_voter_is_a_problem_after_a_failover_and_a_warning_after_shrinking() {
+    fn single_voter_is_a_problem_only_after_a_failover() {
         assert!(verdicts(&cluster(1)).is_empty(), "it was founded so");
         assert_eq!(verdicts(&cluster(3)), [false]);
         assert_eq!(verdicts(&without_us(cluster(3))), [true]);
