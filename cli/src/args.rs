@@ -10,7 +10,7 @@ const COMMON: &str = "Options of every command";
 /// Options of every command.
 #[derive(Clone, Debug, Args)]
 pub struct Globals {
-    /// The cluster's configuration file [default: that of the mount containing the current directory, else
+    /// The cluster's configuration file [default: the one of the mount that contains the current directory, or
     /// ./globalfs-data/cluster.toml]
     #[arg(
         long,

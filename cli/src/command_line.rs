@@ -16,8 +16,8 @@ use crate::{commands, telemetry};
     long_about = "One POSIX file system over many regions: every region mounts the same tree, updates are strongly \
                   consistent, and a subtree is fast where it is placed.",
     after_help = format!("Start here:\n  globalfs up                       an embedded cluster of three regions, \
-                          mounted\n  globalfs up --wan geo3-fast       the same with distances between the \
-                          regions\n\n{EXIT_CODES}"),
+                          mounted\n  globalfs up --wan geo3-fast       the same with emulated latency between \
+                          the regions\n\n{EXIT_CODES}"),
     max_term_width = 110,
     subcommand_required = true,
     arg_required_else_help = true
@@ -48,31 +48,31 @@ pub enum Command {
     Sync(commands::sync::SyncArgs),
     /// Show nodes, groups and unfinished multi-group commands
     Status(commands::status::StatusArgs),
-    /// Show regions, groups and this machine's mounts, live
+    /// Show a live view of regions, groups and this machine's mounts
     Top(commands::top::TopArgs),
-    /// Show which operations, paths and processes cost a mount's time
+    /// Show which operations, paths and processes take the most time on a mount
     Profile(commands::profile::ProfileArgs),
     /// Show where a path's metadata and blobs are
     Info(commands::info::InfoArgs),
     /// Write an archive for a bug report, without secrets
     Debug(commands::debug::DebugArgs),
-    /// Show or change where subtrees live
+    /// Show or change the placement of subtrees
     Place(commands::place::PlaceArgs),
     /// Show or change in which regions file contents are kept
     Data(commands::data::DataArgs),
-    /// Copy file contents into a region's bucket, beside its nodes
+    /// Run an additional replicator, which copies file contents into a region's bucket
     Replicate(commands::replicate::ReplicateArgs),
-    /// Run a cache node, or add, list and remove them
+    /// Run a cache node, or add, list and remove cache nodes
     Cache(commands::cache::CacheArgs),
     /// Load files into the cache before they are read
     Warmup(commands::warmup::WarmupArgs),
-    /// Show, add or remove regions; make mirrors; go on without a lost region
+    /// Show, add or remove regions; create mirrors; fail over from a lost region
     Region(commands::region::RegionArgs),
     /// Create or delete replica groups, show or change their members
     Group(commands::group::GroupArgs),
     /// Show or finish a rolling upgrade
     Upgrade(commands::upgrade::UpgradeArgs),
-    /// List, issue, renew and revoke certificates, and replace the authority
+    /// List, issue, renew and revoke certificates, and replace the certificate authority
     Identity(commands::identity::IdentityArgs),
     /// Show what reads and updates of a path cost, and what still works when a region is lost
     Explain(commands::explain::ExplainArgs),

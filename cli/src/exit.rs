@@ -13,7 +13,7 @@ pub enum Exit {
     Usage = 2,
     /// A configuration file, certificate or bucket is wrong or missing.
     Config = 3,
-    /// No quorum, a node or region that cannot be reached.
+    /// A quorum is missing, or a node or region is unreachable.
     Unavailable = 4,
     /// The command worked and found problems.
     Problems = 5,

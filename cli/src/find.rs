@@ -10,11 +10,11 @@ use fs_fuse::mounts;
 
 use crate::args::Globals;
 
-/// The default data folder of `globalfs up`.
+/// The default data directory of `globalfs up`.
 pub const DATA_DEFAULT: &str = "./globalfs-data";
 
-/// The cluster of `--config` or `GLOBALFS_CONFIG`, else of the mount that holds `path` or the current folder, else of
-/// the default data folder.
+/// The cluster of `--config` or `GLOBALFS_CONFIG`, else of the mount that holds `path` or the current directory, else
+/// of the default data directory.
 pub fn cluster(config: Option<&Path>, path: Option<&Path>) -> Result<Cluster> {
     cluster_and_region(config, path).map(|(cluster, _)| cluster)
 }
@@ -36,7 +36,8 @@ pub fn cluster_and_region(config: Option<&Path>, path: Option<&Path>) -> Result<
     Err(Failure::new(
         ErrorKind::Config,
         format!(
-            "no cluster is named: give --config FILE or GLOBALFS_CONFIG, or run this inside a mount or beside {}",
+            "no cluster configuration found: pass --config FILE, set GLOBALFS_CONFIG, or run this command \
+             inside a mount or in a directory that has {}",
             default.display()
         ),
     ))

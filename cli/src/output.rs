@@ -57,14 +57,14 @@ fn note(written: io::Result<()>) {
     }
 }
 
-/// Decides once whether there are colours.
+/// Decides once whether output is coloured.
 pub fn init(no_color: bool) {
     let refused = no_color || std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let terminal = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
     COLORED.store(!refused && terminal, Ordering::Relaxed);
 }
 
-/// Whether there are colours.
+/// Whether output is coloured.
 pub fn colored() -> bool {
     COLORED.load(Ordering::Relaxed)
 }
@@ -114,7 +114,7 @@ impl Table {
         Table { rows: vec![heading.iter().map(|cell| bold(cell)).collect()], right: Vec::new() }
     }
 
-    /// Columns with numbers: aligned to the right.
+    /// Aligns these columns to the right, as numbers need.
     #[must_use]
     pub fn right(mut self, columns: &[usize]) -> Self {
         self.right = columns.to_vec();
@@ -126,7 +126,7 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// The lines, columns two blanks apart.
+    /// Renders the table, with two spaces between columns.
     pub fn render(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let widths: Vec<usize> = (0..columns)
@@ -150,7 +150,7 @@ impl Table {
     }
 }
 
-/// Columns on the screen: colours take none.
+/// The width on the screen, excluding colour codes.
 fn width(cell: &str) -> usize {
     let mut width = 0;
     let mut escaped = false;

@@ -37,7 +37,7 @@ pub fn init(format: LogFormat, default: &str) {
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
-    // A second start (never in the binary) keeps the first.
+    // A second call, which only tests make, leaves the first subscriber in place.
     let _ = match tracer() {
         None => registry.try_init(),
         Some(tracer) => {
@@ -52,7 +52,7 @@ fn tracer() -> Option<SdkTracer> {
     datastore::install_tls_provider();
     let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().build();
     let exporter =
-        exporter.inspect_err(|error| tell!("globalfs: no traces are sent; check {}: {error}", ENDPOINTS[0])).ok()?;
+        exporter.inspect_err(|error| tell!("globalfs: cannot export traces; check {}: {error}", ENDPOINTS[0])).ok()?;
     let provider = SdkTracerProvider::builder()
         .with_span_processor(AddRegion)
         .with_batch_exporter(exporter)

@@ -16,12 +16,12 @@ groups:
           ) == 0
         for: 1m
         annotations:
-          summary: "Group {{ $labels.group }} takes no updates. Start the voters that `globalfs status` shows as down."
+          summary: "Group {{ $labels.group }} has no primary and accepts no updates. Start the voters that `globalfs status` shows as down."
       - alert: GlobalfsLinkDown
         expr: count by (peer) (globalfs_link_up == 0)
         for: 1m
         annotations:
-          summary: "{{ $value }} nodes do not reach {{ $labels.peer }}. If it runs, check that UDP passes both ways."
+          summary: "{{ $value }} nodes cannot reach {{ $labels.peer }}. If it is running, check that UDP is open in both directions."
       - alert: GlobalfsBucketFails
         # Only a region's first node probes its bucket. While that node is silent, its last result counts.
         expr: >-
@@ -31,13 +31,13 @@ groups:
           ) == 0
         for: 1m
         annotations:
-          summary: "The bucket of {{ $labels.region }} fails. `globalfs status` gives the reason."
+          summary: "The bucket of {{ $labels.region }} is failing. `globalfs status` shows the reason."
       - alert: GlobalfsMountBucketFails
         # The metric returns to 1 whenever the mount tries again.
         expr: min by (instance, region) (min_over_time(globalfs_mount_bucket_up[2m])) == 0
         for: 3m
         annotations:
-          summary: "The mount {{ $labels.instance }} cannot use the bucket of {{ $labels.region }}. Its log gives the reason."
+          summary: "The mount {{ $labels.instance }} cannot use the bucket of {{ $labels.region }}. The mount's log shows the reason."
       - alert: GlobalfsRegionLags
         expr: max by (region) (globalfs_region_lag_seconds) > 60
         annotations:
@@ -46,7 +46,7 @@ groups:
         expr: sum by (region) (globalfs_copies_failed) > 0
         for: 10m
         annotations:
-          summary: "Blobs cannot be copied to {{ $labels.region }}. `globalfs data status` names files and reasons."
+          summary: "Blobs cannot be copied to {{ $labels.region }}. `globalfs data status` lists the files and the reasons."
       - alert: GlobalfsReplicaDiverged
         expr: globalfs_replica_is_quarantined == 1
         annotations:
@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.node }} cannot execute entry {{ $value | printf "%.0f" }} ({{ $labels.operation }}) of group
-            {{ $labels.group }}. `globalfs status` says what to do.
+            {{ $labels.group }}. `globalfs status` shows what to do.
       - alert: GlobalfsClockWrong
         expr: abs(globalfs_node_clock_skew_seconds) > 10
         for: 1m
@@ -66,4 +66,4 @@ groups:
         expr: globalfs_group_time_ahead_seconds > 30
         for: 1m
         annotations:
-          summary: "File times in group {{ $labels.group }} stand still for {{ $value | humanizeDuration }}. Check the nodes' clocks."
+          summary: "File times in group {{ $labels.group }} will not advance for {{ $value | humanizeDuration }}. Check the nodes' clocks."

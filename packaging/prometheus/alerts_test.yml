@@ -17,7 +17,7 @@ tests:
         exp_alerts:
           - exp_labels: { group: eu }
             exp_annotations:
-              summary: "Group eu takes no updates. Start the voters that `globalfs status` shows as down."
+              summary: "Group eu has no primary and accepts no updates. Start the voters that `globalfs status` shows as down."
 
   - name: the node that probes a failing bucket goes down
     interval: 1m
@@ -32,7 +32,7 @@ tests:
         exp_alerts:
           - exp_labels: { region: eu }
             exp_annotations:
-              summary: "The bucket of eu fails. `globalfs status` gives the reason."
+              summary: "The bucket of eu is failing. `globalfs status` shows the reason."
 
   - name: only a mount sees that a bucket fails, and another bucket fails once
     interval: 1m
@@ -45,4 +45,4 @@ tests:
         exp_alerts:
           - exp_labels: { instance: laptop, region: eu }
             exp_annotations:
-              summary: "The mount laptop cannot use the bucket of eu. Its log gives the reason."
+              summary: "The mount laptop cannot use the bucket of eu. The mount's log shows the reason."

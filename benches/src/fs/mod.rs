@@ -20,7 +20,7 @@ pub struct Plan {
     pub threads: Vec<usize>,
     /// The time limit per run.
     pub time: Duration,
-    /// The most operations per thread and run.
+    /// The maximum number of operations per thread and run.
     pub count: u64,
     /// Length of the large file, in bytes.
     pub size: u64,
@@ -77,6 +77,6 @@ pub struct Report {
     pub rows: Vec<Row>,
     /// Error messages of the runs that failed.
     pub problems: Vec<String>,
-    /// Ctrl-C came; what was measured before is here.
+    /// Ctrl-C ended the benchmark; the rows are those measured before.
     pub interrupted: bool,
 }

@@ -73,7 +73,7 @@ pub fn run(plan: &Plan, progress: &Progress) -> Result<Report> {
                     for (site, measured) in sites.iter().zip(measure(&sites, workload, threads)) {
                         match measured {
                             Ok(row) => report.rows.push(row),
-                            // Between file systems nothing is renamed.
+                            // Files cannot be renamed between file systems.
                             Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {}
                             Err(error) => {
                                 report.problems.push(format!("{}: {}: {error}", site.dir.display(), workload.name()));
@@ -116,9 +116,9 @@ fn skipped(plan: &Plan, workload: Workload) -> bool {
 struct Site<'a> {
     plan: &'a Plan,
     dir: &'a Path,
-    /// Our folder in `dir`.
+    /// Our directory in `dir`.
     home: &'a Path,
-    /// Our folder in the next directory.
+    /// Our directory in the next directory.
     across: &'a Path,
     interrupted: &'a AtomicBool,
     runs: &'a Counter,
@@ -240,7 +240,7 @@ impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.path) {
             let path = self.path.display();
-            self.progress.warn(format!("{path} is left behind: {error}; remove it by hand"));
+            self.progress.warn(format!("cannot remove {path}: {error}; remove it manually"));
         }
     }
 }

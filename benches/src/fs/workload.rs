@@ -1,4 +1,4 @@
-//! The workloads: what one thread does over and over, and what it finds prepared.
+//! The workloads: the operation that a thread repeats, and the files that it needs.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -115,7 +115,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// A worker of a folder that exists, empty, like `other`. It will do at most `count` operations.
+    /// A worker for two existing, empty directories. It performs at most `count` operations.
     pub fn new(workload: Workload, folder: PathBuf, other: PathBuf, count: u64, size: u64) -> Worker {
         let len = if workload.moves_bytes() { SEQUENTIAL_LEN } else { SMALL_LEN };
         // Not all zeros: some file systems know how to make those cheap.
@@ -149,12 +149,12 @@ impl Worker {
         Ok(())
     }
 
-    /// The most operations that this worker does.
+    /// The maximum number of operations of this worker.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The `number`-th operation. Answers how many bytes it moved, or `None` when there is nothing left to do.
+    /// The `number`-th operation. Returns the number of bytes it moved, or `None` when there is nothing left to do.
     pub fn step(&mut self, number: u64) -> io::Result<Option<u64>> {
         if number >= self.count {
             return Ok(None);
@@ -198,7 +198,7 @@ impl Worker {
     /// Syncs a sequentially written file; returns whether there was one.
     pub fn finish(&mut self) -> io::Result<bool> {
         match &self.large {
-            // Durability belongs to the price, also of a part of the file.
+            // The cost of durability counts, even if only part of the file was written.
             Some((file, _)) if self.workload == Workload::SequentialWrite => file.sync_all().map(|()| true),
             _ => Ok(false),
         }

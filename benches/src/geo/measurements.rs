@@ -87,7 +87,7 @@ impl Measurements {
         Measurements { samples: CostSamples { parts }, ..Measurements::new(0, "", 0, 0) }
     }
 
-    /// Reads the file; `path` names it or its folder.
+    /// Reads the file; `path` names it or its directory.
     pub fn load(path: &Path) -> Result<Measurements> {
         let path = if path.is_dir() { path.join(FILE) } else { path.into() };
         let bad = |problem: String| {
@@ -96,7 +96,10 @@ impl Measurements {
         let bytes = std::fs::read(&path).map_err(|error| bad(error.to_string()))?;
         let found: Measurements = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if found.schema != SCHEMA {
-            return Err(bad(format!("version {} of such a file; this program knows {SCHEMA}", found.schema)));
+            return Err(bad(format!(
+                "the file has format version {}, but this program reads version {SCHEMA}",
+                found.schema
+            )));
         }
         Ok(found)
     }

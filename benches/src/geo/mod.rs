@@ -42,7 +42,7 @@ pub fn run(plan: &GeoPlan, progress: &Progress) -> Result<Report> {
     let _watch = interrupt::watch(stop.clone())?;
     let begun = Instant::now();
     let mut report = empty(plan.costs.clone(), plan.seed, true);
-    // Report a bad point or an unusable folder before simulating anything.
+    // Report a bad point or an unusable directory before simulating anything.
     let mut sweeps = Vec::new();
     for experiment in &plan.experiments {
         let points = experiment.points().or_kind(ErrorKind::InvalidInput)?;
@@ -89,9 +89,9 @@ pub fn run(plan: &GeoPlan, progress: &Progress) -> Result<Report> {
     Ok(report)
 }
 
-/// Makes the folder where a report is to go, if there is none.
+/// Creates the directory for a report if it is missing.
 fn make_folder(out: &Path) -> Result<()> {
-    std::fs::create_dir_all(out).with_context(|| format!("making {}", out.display()))?;
+    std::fs::create_dir_all(out).with_context(|| format!("creating {}", out.display()))?;
     Ok(())
 }
 

@@ -117,11 +117,17 @@ pub fn resimulate(plan: RepeatPlan, progress: &Progress) -> Result<Report> {
     let mut found = plan.measured;
     found.retain(|run| run.regions > 0);
     if found.is_empty() {
-        return Err(Failure::new(ErrorKind::InvalidInput, "--measured: only costs, and nothing to compare with them"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "--measured: these directories contain only cost samples; add the output of a --real run",
+        ));
     }
     let how = |run: &Measurements| (run.regions, run.voters, run.size);
     if found.iter().any(|run| how(run) != how(&found[0])) {
-        return Err(Failure::new(ErrorKind::InvalidInput, "--measured: runs with other regions, voters or sizes"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "--measured: the runs differ in regions, voters or file size",
+        ));
     }
     let stop = Arc::new(AtomicBool::new(false));
     let _watch = interrupt::watch(stop.clone())?;
@@ -188,11 +194,13 @@ fn one_round(
 fn names(plan: &RealPlan) -> Result<Vec<String>> {
     let name = |mount: &PathBuf| mount.file_name().map(|name| name.to_string_lossy().into_owned());
     let names: Option<Vec<String>> = plan.mounts.iter().map(name).collect();
-    let names =
-        names.ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "--real: mounts end with their region's name"))?;
+    let names = names.ok_or_else(|| {
+        Failure::new(ErrorKind::InvalidInput, "--real: each mount point must end with its region's name")
+    })?;
     for (mount, name) in plan.mounts.iter().zip(&names) {
         if !mount.join(name).is_dir() {
-            let problem = format!("--real: {} has no subtree {name:?}, as `globalfs up` makes it", mount.display());
+            let problem =
+                format!("--real: {} has no subtree {name:?}, which `globalfs up` would create", mount.display());
             return Err(Failure::new(ErrorKind::InvalidInput, problem));
         }
     }
@@ -259,7 +267,7 @@ impl Drop for Site<'_> {
                 && error.kind() != io::ErrorKind::NotFound
             {
                 let path = folder.display();
-                self.progress.warn(format!("{path} is left behind: {error}; remove it by hand"));
+                self.progress.warn(format!("cannot remove {path}: {error}; remove it manually"));
             }
         };
         // Remove through the nearest mount, and in parallel, because the global group is far from all of them.
@@ -300,7 +308,7 @@ impl<'a> Site<'a> {
         Ok(site)
     }
 
-    /// Work, region and group of each folder.
+    /// Work, region and group of each directory.
     fn folders(&self) -> impl Iterator<Item = (Case, usize, Option<usize>)> {
         let regions = self.names.len();
         self.cases.iter().flat_map(move |&work| {
@@ -309,7 +317,7 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// Through `mount`: where the applications of `region` work in a group's subtree; no group is the global one.
+    /// The path through `mount` where `region` works in a group's subtree; `None` is the global group.
     fn folder_of(&self, work: Case, mount: usize, region: usize, group: Option<usize>) -> PathBuf {
         let at = &self.plan.mounts[mount];
         let own = format!("{}-{}-{region}", self.tag, work.number);
@@ -358,7 +366,7 @@ struct Worker {
     folders: Vec<PathBuf>,
     /// The prefix of this worker's file names.
     name: String,
-    /// Files that are there, by folder.
+    /// The existing files, by directory.
     files: Vec<PathBuf>,
     /// The other end of moves.
     other: PathBuf,

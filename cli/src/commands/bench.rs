@@ -29,16 +29,16 @@ pub struct BenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Measure the file systems that directories are in
+    /// Measure the file systems that contain the given directories
     Fs(FsArgs),
-    /// Simulate a cluster over 1 to 9 regions, or compare one that runs with its simulation
+    /// Simulate a cluster over 1 to 9 regions, or compare a running cluster with its simulation
     Geo(bench_geo::GeoArgs),
     /// Measure the ordering protocol alone, on real processes
     Multicast(bench_multicast::MulticastArgs),
     /// One replica process of `bench multicast`
     #[command(hide = true)]
     MulticastMember,
-    /// Measure what work costs on this machine, for `bench geo`
+    /// Measure this machine's CPU, network and disk costs, for `bench geo`
     Calibrate(bench_geo::CalibrateArgs),
     /// Compare two reports of `bench geo`
     Report(bench_geo::ReportArgs),
@@ -48,14 +48,14 @@ enum Action {
 #[command(after_help = format!("Examples:
   globalfs bench fs /mnt/globalfs/eu
   globalfs bench fs ./globalfs-data/mnt/us/us ./globalfs-data/mnt/us/eu /var/tmp    side by side
-  globalfs bench fs ./globalfs-data/mnt/us/us ./globalfs-data/mnt/eu/eu --together     two regions at work
+  globalfs bench fs ./globalfs-data/mnt/us/us ./globalfs-data/mnt/eu/eu --together     load two regions at once
   globalfs bench fs /mnt/globalfs/eu --only create,stat --threads 8 --time 10s --json
 
-Each workload runs in a directory of its own, once for each number of threads, until its time or its count is used up, \
-and is removed afterwards. With several directories `rename-across` moves files from each to the next; where they are \
-different file systems it is left out. Latencies are in microseconds. The pace is what a small fixed piece of work \
-took the processors meanwhile: a virtual machine shares them with others, and rows of another pace do not compare; \
-nor do those during which its host has taken much of the processors' time away.
+Each workload runs in a temporary directory, once for each number of threads, until it reaches the time limit or the \
+count. With several directories, `rename-across` moves files from each to the next; it is skipped between different \
+file systems. Latencies are in microseconds. `pace` is the time that a small fixed computation took during the run, \
+and `taken` is the share of CPU time that the host of a virtual machine stole. Rows with a different pace or much \
+stolen time are not comparable.
 
 Workloads: {}", Workload::names().join(", ")))]
 struct FsArgs {
@@ -71,19 +71,19 @@ struct FsArgs {
     /// Limit of operations per thread in each run
     #[arg(long, default_value_t = 20_000, value_name = "N")]
     count: u64,
-    /// Length of the file that is written and read in one go
+    /// Size of the file for the sequential workloads
     #[arg(long, default_value = "256MiB", value_name = "SIZE")]
     size: ByteSize,
-    /// Only these workloads
+    /// Run only these workloads
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     only: Vec<String>,
     /// Load all directories at the same time, such as the mounts of several regions
     #[arg(long)]
     together: bool,
-    /// One JSON object
+    /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// No progress bar
+    /// Do not show progress
     #[arg(long)]
     quiet: bool,
 }
@@ -123,14 +123,14 @@ fn run_fs(args: &FsArgs) -> Result<Exit> {
 fn plan(args: &FsArgs) -> Result<Plan> {
     let usage = |problem: String| Failure::new(ErrorKind::InvalidInput, problem);
     if let Some(bad) = args.threads.iter().find(|threads| !(1..=THREADS_MAX).contains(*threads)) {
-        return Err(usage(format!("--threads {bad}: 1 to {THREADS_MAX} are possible")));
+        return Err(usage(format!("--threads {bad}: must be from 1 to {THREADS_MAX}")));
     }
     if args.time.0 < Duration::from_millis(10) || args.count == 0 {
         return Err(usage("--time must be at least 10ms and --count at least 1".into()));
     }
     let mut workloads = Vec::new();
     for name in &args.only {
-        let unknown = || usage(format!("no workload {name:?}{}", hint::suggestion(name, Workload::names())));
+        let unknown = || usage(format!("unknown workload {name:?}{}", hint::suggestion(name, Workload::names())));
         workloads.push(Workload::by_name(name).ok_or_else(unknown)?);
     }
     if workloads.is_empty() {
@@ -176,7 +176,7 @@ fn as_text(report: &Report) -> String {
     text
 }
 
-/// Three digits are all that a measurement like this is worth.
+/// These measurements have about three significant digits.
 fn rounded(value: f64) -> String {
     match value {
         value if value >= 100.0 => format!("{value:.0}"),

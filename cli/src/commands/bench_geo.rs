@@ -40,7 +40,7 @@ const SIMULATED_ONLY: [&str; 7] = ["regions", "locality", "elsewhere", "multi_gr
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs bench geo --experiment b --out b                throughput per region at 1, 3, 6 and 9 regions
-  globalfs bench geo --experiment a,c,d,e,f,g --out all    everything else that comes with the program
+  globalfs bench geo --experiment a,c,d,e,f,g --out all    the other built-in experiments
   globalfs bench geo --regions 1,3 --ops create --rtt 80ms --locality 1,0.9 --out mine
   globalfs bench geo --experiment my.toml --out mine
   globalfs bench geo --real ./globalfs-data/mnt/us,./globalfs-data/mnt/eu,./globalfs-data/mnt/ap --rtt geo3 --voters 1 \
@@ -53,25 +53,25 @@ the same seed gives the same numbers. With --real the workloads run on mounts of
 order of --rtt, and the report compares them with the simulation. Operations: read, reread, stat, create, write, \
 mkdir, chmod, rename, unlink, move.")]
 pub struct GeoArgs {
-    /// Experiments that come with the program, or files
+    /// Built-in experiments, or experiment files
     #[arg(long, value_delimiter = ',', value_name = "NAMES|FILES", conflicts_with_all = SET_BY_EXPERIMENTS)]
     experiment: Vec<String>,
-    /// How many regions
+    /// Numbers of regions, one run for each
     #[arg(long, value_delimiter = ',', value_name = "N,N", default_value = "1,3")]
     regions: Vec<usize>,
-    /// Distances: lan3, geo3, geo3-fast, ec2-9, a file, or a round trip for all pairs such as 80ms
+    /// Latencies: lan3, geo3, geo3-fast, ec2-9, a file, or a round trip for all pairs such as 80ms
     #[arg(long, value_delimiter = ',', value_name = "PRESET|FILE|TIME", default_value = "geo3")]
     rtt: Vec<String>,
     /// Operations, one run for each [default: read, create, write; all with --real]
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     ops: Vec<String>,
-    /// Length of a file, up to 4KiB
+    /// Size of a file, up to 4KiB
     #[arg(long, default_value = "1KiB", value_name = "SIZE")]
     size: ByteSize,
-    /// Share of operations in the own region's subtree, from 0 to 1
+    /// Share of operations in the subtree of the application's region, from 0 to 1
     #[arg(long, value_delimiter = ',', value_name = "SHARE", default_value = "1")]
     locality: Vec<f64>,
-    /// Where the other operations are: remote or global
+    /// Target of the other operations: remote or global
     #[arg(long, value_name = "PLACE", default_value = "remote")]
     elsewhere: String,
     /// Share of commands that move files between two regions' subtrees
@@ -86,13 +86,13 @@ pub struct GeoArgs {
     /// Applications in each region
     #[arg(long, default_value_t = 64, value_name = "N")]
     clients: usize,
-    /// How long it is measured, in virtual time
+    /// Duration of the measurement, in virtual time
     #[arg(long, default_value = "2s", value_name = "TIME")]
     duration: TimeSpan,
-    /// The same seed gives the same numbers
+    /// Seed of the simulation; the same seed gives the same numbers
     #[arg(long, default_value_t = 1, value_name = "S")]
     seed: u64,
-    /// Runs at a time [default: as many as there are CPUs]
+    /// Number of parallel runs [default: the number of CPUs]
     #[arg(long, value_name = "N")]
     threads: Option<usize>,
     /// Cost table from `globalfs bench calibrate` [default: measured on a machine with 2 CPUs]
@@ -105,14 +105,15 @@ pub struct GeoArgs {
     #[arg(long, default_value_t = 1, value_name = "N", requires = "real")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Simulate earlier --real runs again: their folders, plus any of `globalfs bench calibrate --keep` for the costs
+    /// Simulate earlier --real runs again: their directories, plus any of `globalfs bench calibrate --keep` for the
+    /// costs
     #[arg(long, value_delimiter = ',', value_name = "DIR,DIR", conflicts_with_all = SET_BY_EXPERIMENTS)]
     #[arg(conflicts_with_all = ["experiment", "threads"])]
     measured: Vec<PathBuf>,
-    /// Where report.html, report.json and report.csv go, and with --real what was measured
+    /// Directory for report.html, report.json and report.csv and, with --real, the measurements
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// No progress bar
+    /// Do not show progress
     #[arg(long)]
     quiet: bool,
 }
@@ -126,10 +127,10 @@ pub struct GeoArgs {
 Measures the cores, the codecs, messages and disk flushes. The other costs come from the built-in table; \
 CPU times are scaled by the speed of the cores here. Takes a few seconds. The machine should be idle.")]
 pub struct CalibrateArgs {
-    /// Where the figures go
+    /// File for the cost table
     #[arg(long, value_name = "FILE", default_value = "calibration.toml")]
     out: PathBuf,
-    /// A folder on the disk that will hold logs
+    /// A directory on the disk that will hold logs
     #[arg(long, value_name = "DIR", default_value = ".")]
     disk: PathBuf,
     /// Accepted for compatibility: calibration never starts a cluster
@@ -138,7 +139,7 @@ pub struct CalibrateArgs {
     /// Repeat all measurements N times and use medians
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Save the samples in this folder, for `globalfs bench geo --measured`, instead of writing a cost table
+    /// Save the samples in this directory, for `globalfs bench geo --measured`, instead of writing a cost table
     #[arg(long, value_name = "DIR", conflicts_with = "out")]
     keep: Option<PathBuf>,
 }
@@ -151,7 +152,7 @@ pub struct ReportArgs {
     a: PathBuf,
     /// The second run
     b: PathBuf,
-    /// One JSON object
+    /// Print one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -201,7 +202,8 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     let asked = ops(args)?;
     let ops = if asked.is_empty() { vec![Op::Read, Op::Create, Op::Write] } else { asked };
     let elsewhere = Scope::by_name(&args.elsewhere).filter(|scope| matches!(scope, Scope::Remote | Scope::Global));
-    let elsewhere = elsewhere.ok_or_else(|| usage(format!("--elsewhere {}: remote or global", args.elsewhere)))?;
+    let elsewhere =
+        elsewhere.ok_or_else(|| usage(format!("--elsewhere {}: must be remote or global", args.elsewhere)))?;
     let base = Point {
         size: usize::try_from(args.size.0).unwrap_or(usize::MAX),
         elsewhere,
@@ -231,7 +233,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
     };
     let points = experiment.points().or_kind(ErrorKind::InvalidInput)?;
     if points.is_empty() {
-        return Err(usage("nothing to run: one region has no others".into()));
+        return Err(usage("nothing to run: these settings need more than one region".into()));
     }
     Ok(vec![experiment])
 }
@@ -239,7 +241,7 @@ fn experiments(args: &GeoArgs) -> Result<Vec<Experiment>> {
 /// Parses `--ops`; empty if it was not given.
 fn ops(args: &GeoArgs) -> Result<Vec<Op>> {
     let unknown = |name: &String| {
-        let problem = format!("no operation {name:?}{}", hint::suggestion(name, Op::ALL.map(Op::name)));
+        let problem = format!("unknown operation {name:?}{}", hint::suggestion(name, Op::ALL.map(Op::name)));
         Failure::new(ErrorKind::InvalidInput, problem)
     };
     args.ops.iter().map(|name| Op::by_name(name).ok_or_else(|| unknown(name))).collect()
@@ -270,7 +272,7 @@ fn as_text(report: &Report) -> String {
             "operation",
             "applications",
             "real ms",
-            "least–most",
+            "min–max",
             "simulated",
             "ratio",
             "real ops/s",
@@ -302,7 +304,7 @@ fn as_text(report: &Report) -> String {
         };
         text.push_str(&format!(
             "Simulator against reality\n{}\n{} of {} medians agree within 15 % ({} with one of the rounds, or between \
-             them), {} throughputs within 25 %; (!): real medians of {} lines lie further apart\n",
+             them), {} throughputs within 25 %; (!): in {} lines the real medians differ by more than that\n",
             table.render(),
             within(Validation::median_ratio, MEDIAN_TOLERANCE),
             report.validation.len(),
@@ -334,7 +336,7 @@ pub fn report(args: &ReportArgs) -> Result<Exit> {
     let b = Report::load(&args.b).or_kind(ErrorKind::InvalidInput)?;
     let lines = compare(&a, &b);
     if lines.is_empty() {
-        return Err(Failure::new(ErrorKind::Damaged, "the two runs have no point in common"));
+        return Err(Failure::new(ErrorKind::Damaged, "the two reports have no settings in common"));
     }
     if args.json {
         say!("{}", serde_json::json!({ "schema": 1, "lines": lines }));

@@ -21,38 +21,38 @@ const MEMBER: [&str; 2] = ["bench", "multicast-member"];
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   globalfs bench multicast                                        1, 2 and 3 destinations, 16 outstanding per process
-  globalfs bench multicast --outstanding 1,4,16,64 --no-flush     written, not flushed to the disk
-  globalfs bench multicast --destinations 2,3 --contributions     as the file system's commands, not the order alone
+  globalfs bench multicast --outstanding 1,4,16,64 --no-flush     do not flush the log to disk
+  globalfs bench multicast --destinations 2,3 --contributions     exchange contributions, as file system commands do
   globalfs bench multicast --destinations 1 --rate 2000,8000      open loop, commands per second and group
   globalfs bench multicast --destinations 2 --share 0,0.1 --wan geo3 --rate 300 --json
 
 Each group has a process per voter on loopback, with the node's log, its QUIC links with mutual TLS, and the ordering \
-core; commands execute nothing and conflict with nothing unless --keys is given. Each group's primary is asked by \
-clients in its own process: in closed loop for as many commands as were outstanding if each of the group's processes \
-had so many. Latency is from asking (open loop: from when it was due) until the reply is there.")]
+core; commands execute nothing and conflict with nothing unless --keys is given. The clients run inside each \
+primary's process. In a closed loop they keep --outstanding commands in flight for each process of the group. Latency \
+is measured from submission (in an open loop: from the scheduled time) to the reply.")]
 pub struct MulticastArgs {
-    /// Groups
+    /// Number of groups
     #[arg(long, default_value_t = 3, value_name = "N")]
     groups: u16,
     /// Voters of each group: 1, 3 or 5
     #[arg(long, default_value_t = 3, value_name = "N")]
     voters: u32,
-    /// Groups that a command concerns; a run for each
+    /// Number of destination groups per command; one run for each
     #[arg(long, value_delimiter = ',', default_value = "1,2,3", value_name = "N,N")]
     destinations: Vec<u16>,
-    /// Share of commands that concern so many groups, the others one; a run for each
+    /// Share of commands with that many destinations, while the rest have one; one run for each
     #[arg(long, value_delimiter = ',', default_value = "1", value_name = "SHARE")]
     share: Vec<f64>,
-    /// Closed loop: commands under way per process; a run for each
+    /// Closed loop: commands in flight per process; one run for each
     #[arg(long, value_delimiter = ',', default_value = "16", value_name = "N,N")]
     outstanding: Vec<usize>,
-    /// Open loop: commands per second and group; a run for each
+    /// Open loop: commands per second and group; one run for each
     #[arg(long, value_delimiter = ',', value_name = "N,N")]
     rate: Vec<f64>,
-    /// Length of a command's payload; a run for each
+    /// Size of a command's payload; one run for each
     #[arg(long, value_delimiter = ',', default_value = "64B", value_name = "SIZE")]
     payload: Vec<ByteSize>,
-    /// Each command writes one of so many keys [default: each its own]
+    /// Each command writes one of N keys [default: a different key for each command]
     #[arg(long, value_name = "N")]
     keys: Option<u64>,
     /// Destinations exchange contributions and wait for them, as the file system's commands do
@@ -61,7 +61,7 @@ pub struct MulticastArgs {
     /// Do not flush the log to the disk
     #[arg(long)]
     no_flush: bool,
-    /// Emulated distances between the groups: a preset (geo3) or a file
+    /// Emulated network between the groups: a preset (geo3) or a file
     #[arg(long, value_name = "PRESET|FILE")]
     wan: Option<String>,
     /// Measured time of each run
@@ -73,10 +73,10 @@ pub struct MulticastArgs {
     /// Repeat all runs N times and report medians
     #[arg(long, default_value_t = 3, value_name = "N")]
     runs: usize,
-    /// Where logs go while it runs [default: a temporary folder]
+    /// Directory for the logs during the benchmark [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// One JSON object
+    /// Print one JSON object
     #[arg(long)]
     json: bool,
 }
@@ -150,8 +150,8 @@ fn as_text(points: &[Point], figures: &[Vec<Figures>]) -> String {
         "load",
         "payload",
         "per s",
-        "least",
-        "most",
+        "min",
+        "max",
         "CPU us",
         "local p50/p95/p99 ms",
         "multi p50/p95/p99 ms",

@@ -34,19 +34,19 @@ const SIZE_MIN: ByteSize = ByteSize(8 << 20);
   globalfs cache --name ap-c1 --dir /var/cache/globalfs/ap-c1 --size 2TiB      on that machine
   globalfs cache list
 
-The mounts of a region ask its cache nodes before any bucket, and pass over those that are down. A cache node needs \
-the credentials of the buckets. Killing it, or emptying its folder, loses nothing.")]
+The mounts of a region ask its cache nodes before any bucket, and skip those that are down. A cache node needs the \
+buckets' credentials. Killing it or emptying its directory loses no data.")]
 pub struct CacheArgs {
     /// The cache node's name
     #[arg(long, env = "GLOBALFS_NAME", hide_env_values = true, required = true)]
     name: Option<String>,
-    /// Its folder [default: cache/NAME beside the configuration]
+    /// Directory for the cached blobs [default: cache/NAME beside the configuration]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Most bytes in the folder
+    /// Maximum size of the cache
     #[arg(long, value_name = "SIZE", default_value = "100GiB")]
     size: ByteSize,
-    /// Listen address, such as 0.0.0.0:4500 [default: its address]
+    /// Listen address, such as 0.0.0.0:4500 [default: the address given to `cache add`]
     #[arg(long, env = "GLOBALFS_LISTEN", hide_env_values = true)]
     listen: Option<SocketAddr>,
     #[command(flatten)]
@@ -57,32 +57,33 @@ pub struct CacheArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Write a cache node's certificate, and tell the cluster of it
+    /// Issue a cache node's certificate and add the node to the cluster
     #[command(after_help = "Examples:
   globalfs cache add ap-c1 --region ap --address 10.0.3.7:4500
   globalfs cache add ap-c2 --region ap --address c2.example.org:4500 --weight 2
 
-Requires ca.key and client.admin.key. Copy node.NAME.crt and .key to its machine, and open the UDP port.")]
+Requires ca.key and client.admin.key. Copy node.NAME.crt and .key to the cache node's machine, and open the UDP port.")]
     Add {
         /// Name of the new cache node
         name: String,
-        /// The region whose mounts use it
+        /// Region whose mounts use the cache node
         #[arg(long)]
         region: String,
-        /// The address at which they reach it
+        /// Address that mounts use to reach the cache node
         #[arg(long, value_name = "HOST:PORT")]
         address: String,
-        /// Its share of the blobs, relative to the region's other cache nodes
+        /// The cache node's share of the blobs, relative to the region's other cache nodes
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
         weight: u32,
         /// Print the result as one JSON object
         #[arg(long)]
         json: bool,
     },
-    /// Take a cache node out of its region; the others take over its share
+    /// Remove a cache node from its region; the other cache nodes take over its share
     #[command(after_help = "Examples:\n  globalfs cache remove ap-c1
 
-Its certificates are refused from then on. Adding the name again issues a new one, and revokes the earlier ones.")]
+The cache node's certificates are rejected from then on. Adding the name again issues a new certificate and revokes \
+the earlier ones.")]
     Remove {
         /// The cache node
         name: String,
@@ -93,7 +94,7 @@ Its certificates are refused from then on. Adding the name again issues a new on
     /// Show the cache nodes with their contents and hits
     #[command(after_help = "Examples:\n  globalfs cache list\n  globalfs cache list --json | jq '.caches[].usage'
 
-Exit code 5 if one is down.")]
+The exit code is 5 if a cache node is down.")]
     List {
         /// Print one JSON object
         #[arg(long)]
@@ -116,7 +117,7 @@ pub fn run(globals: &Globals, args: &CacheArgs) -> Result<Exit> {
         let name = args
             .name
             .as_deref()
-            .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "no cache node is named: give --name"))?;
+            .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "the cache node's name is missing: pass --name"))?;
         if args.size.0 < SIZE_MIN.0 {
             return Err(Failure::new(ErrorKind::InvalidInput, format!("--size must be at least {SIZE_MIN}")));
         }
@@ -148,7 +149,7 @@ async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &CacheEn
     match json {
         true => say!("{}", json!({ "schema": 1, "cache": entry, "certificate": certificate, "key": key })),
         false => say!(
-            "{}\nnext: copy it with its key to {}, and run `globalfs cache --name {name}` there",
+            "{}\nnext: copy this certificate and its key to {}, and run `globalfs cache --name {name}` there",
             certificate.display(),
             entry.address
         ),
@@ -160,7 +161,7 @@ async fn remove(client: &Client, file: &Cluster, name: &str, json: bool) -> Resu
     cache::remove(client, file, name).await?;
     match json {
         true => say!("{}", json!({ "schema": 1, "cache": name })),
-        false => say!("mounts stop asking {name} within seconds; stop its process then"),
+        false => say!("mounts stop using {name} within seconds; then stop its process"),
     }
     Ok(Exit::Done)
 }
@@ -190,7 +191,7 @@ async fn list(cluster: &Cluster, client_options: &ClientOptions, json: bool) -> 
     }
     match (json, rows.is_empty()) {
         (true, _) => say!("{}", json!({ "schema": 1, "caches": rows })),
-        (false, true) => say!("there are no cache nodes; `globalfs cache add` makes one"),
+        (false, true) => say!("there are no cache nodes; `globalfs cache add` creates one"),
         (false, false) => say_all(&table.render()),
     }
     Ok(if answers.iter().all(|answer| answer.is_ok()) { Exit::Done } else { Exit::Problems })

@@ -14,13 +14,13 @@ use crate::exit::Exit;
 #[command(after_help = "Examples:
   globalfs csi --endpoint unix:///csi/csi.sock --mount /var/lib/globalfs-csi/mount --node-id worker-1
 
-The manifests in packaging/kubernetes start it, and the mount beside it. A volume's id is its path in the file \
+The manifests in packaging/kubernetes start the driver and its mount. A volume's ID is its path in the file \
 system.")]
 pub struct CsiArgs {
     /// The socket to listen on
     #[arg(long, value_name = "unix://PATH", env = "CSI_ENDPOINT", hide_env_values = true)]
     endpoint: String,
-    /// The point at which GlobalFS is mounted, or will be
+    /// The directory at which GlobalFS is or will be mounted
     #[arg(long, value_name = "DIR")]
     mount: PathBuf,
     /// This machine's name in Kubernetes [default: its host name]

@@ -12,7 +12,7 @@ use crate::exit::Exit;
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  globalfs man /usr/local/share/man/man1 && man globalfs-mount")]
 pub struct ManArgs {
-    /// The directory for the pages; it is created if need be
+    /// Directory for the pages; created if missing
     folder: PathBuf,
 }
 

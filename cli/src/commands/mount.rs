@@ -46,7 +46,8 @@ allow_other, remount, and the generic options of mount(8).
 only_me: only the mounting user may access the mount. `private` is a synonym, except in /etc/fstab, where mount(8) \
 takes it as its own option. For users other than root it is the default, unless /etc/fuse.conf has user_allow_other.
 
-remount: changes ro, nodev, nosuid, noexec or nosymfollow of a running mount. With ro it also commits everything.
+remount: changes ro, nodev, nosuid, noexec or nosymfollow of a running mount. With ro, all pending changes are \
+committed too.
 
 log=FILE: by default a background mount logs to /var/log/globalfs-REGION.log for root, and to \
 ~/.local/state/globalfs/mount-REGION.log for other users. SIGHUP reopens the file.
@@ -69,11 +70,12 @@ content, in one round trip instead of two. Other mounts see it when it is closed
 with O_EXCL.
 
 kernel_cache=on (the default): the kernel caches attributes, and names for up to a second at a time (Linux 6.5 or \
-newer), until the mount invalidates them. attributes: it asks for names every time. off: it asks for both every time. \
-names: it caches names for longer, also missing ones (Linux 6.16 or newer). In that mode a removal or rename on any \
-mount drops all cached names, which unmounts any file system mounted on a directory inside this mount.")]
+newer), until the mount invalidates them. attributes: the kernel looks names up every time. off: the kernel caches \
+neither. names: the kernel caches names for longer, including missing ones (Linux 6.16 or newer). In that mode a \
+removal or rename on any mount drops all cached names, which unmounts any file system mounted on a directory inside \
+this mount.")]
 pub struct MountArgs {
-    /// Where to mount: an empty directory
+    /// The mount point: an empty directory
     mountpoint: PathBuf,
     #[command(flatten)]
     settings: SettingArgs,
@@ -126,7 +128,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let file = find::cluster(config.as_deref(), None)?;
     let Some(region) = settings.region else {
         let regions = file.region_names().join(", ");
-        return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; there are {regions}")));
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("--region is missing; the regions are {regions}")));
     };
     telemetry::set_region(&region);
     let Location { cluster, is_mirror } = mount::locate(&file, &region, args.foreground || args.detached)?;
@@ -136,16 +138,13 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let deadline = settings.deadline.map_or(cluster.timeouts.deadline, |span| span.0);
     if deadline < DEADLINE_MIN {
-        return Err(Failure::new(
-            ErrorKind::InvalidInput,
-            format!("a deadline of at least {DEADLINE_MIN:?} is required"),
-        ));
+        return Err(Failure::new(ErrorKind::InvalidInput, format!("the deadline must be at least {DEADLINE_MIN:?}")));
     }
     let durability = settings.durability.map(Into::into).unwrap_or_default();
     let consistency = settings.consistency.map(Into::into).unwrap_or_default();
     let waits_always = list.sync || list.dirsync || consistency == fs_client::Consistency::Linearizable;
     if durability == fs_client::Durability::Fsync && waits_always {
-        let problem = "durability=fsync answers changes before they are committed, which sync, dirsync and \
+        let problem = "durability=fsync acknowledges changes before they are committed, which sync, dirsync and \
                        consistency=linearizable forbid: leave out one of the two options";
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
@@ -192,7 +191,10 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     let Settings { log, replicate, metrics, access_log, .. } = settings;
     let access_log = access_log.as_deref().map(cluster::paths::absolute);
     if access_log.as_ref().is_some_and(|log| log.starts_with(&point)) {
-        return Err(Failure::new(ErrorKind::InvalidInput, "the access log would log itself: put it outside the mount"));
+        return Err(Failure::new(
+            ErrorKind::InvalidInput,
+            "the access log must be outside the mount, or it would log its own writes",
+        ));
     }
     Ok(Plan {
         file,
@@ -295,14 +297,14 @@ fn parse_helper(arguments: &[OsString]) -> std::result::Result<HelperCall, Strin
                         's' => call.sloppy = true,
                         'f' => call.fake = true,
                         'n' | 'v' => {}
-                        _ => return Err(format!("flag -{flag} is not known")),
+                        _ => return Err(format!("unknown flag -{flag}")),
                     }
                 }
             }
             _ => positional.push(text.to_owned()),
         }
     }
-    let [spec, dir] = positional.try_into().map_err(|_| "a source and a directory are needed".to_owned())?;
+    let [spec, dir] = positional.try_into().map_err(|_| "a source and a directory are required".to_owned())?;
     Ok(HelperCall { spec, dir: dir.into(), ..call })
 }
 

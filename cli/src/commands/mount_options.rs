@@ -15,9 +15,9 @@ const THREADS_MAX: usize = 64;
 /// Behaviour of calls that need an unreachable region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum OnCut {
-    /// Wait until the region is back, or until Ctrl-C
+    /// Wait until the region is reachable again, or until Ctrl-C
     Block,
-    /// Fail at the deadline; fail at once if the region has already been silent for that long
+    /// Fail at the deadline; fail at once if the region has already been unreachable for that long
     Error,
 }
 
@@ -72,9 +72,9 @@ impl From<Creation> for fs_client::Creation {
 /// When a change is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Durability {
-    /// Before its call returns; written data before close returns
+    /// Commit before the call returns, and written data before close returns
     Call,
-    /// Moments after its call, and before fsync returns, as on a local disk
+    /// Weaker than call: commit shortly after the call, and before fsync returns, as on a local disk
     Fsync,
 }
 
@@ -94,7 +94,7 @@ pub enum KernelCache {
     On,
     /// Pages only
     Off,
-    /// Pages, attributes and, for long, names (Linux 6.16 or newer)
+    /// Pages, attributes and, for longer, names (Linux 6.16 or newer)
     Names,
     /// Pages and attributes
     Attributes,
@@ -165,10 +165,10 @@ pub struct Settings {
     /// Whether to prefetch metadata for programs that walk through directories [default: on]
     #[arg(long, value_enum, env = "GLOBALFS_PREFETCH", hide_env_values = true)]
     pub prefetch: Option<Prefetch>,
-    /// Also copy file contents into this region's bucket, up to so many bytes per second; see `globalfs data`
+    /// Also copy file contents into this region's bucket, at up to SIZE bytes per second; see `globalfs data`
     #[arg(long, value_name = "SIZE", value_parser = super::replicate::rate)]
     pub replicate: Option<ByteSize>,
-    /// Serve Prometheus metrics at /metrics: on this port of loopback, or at an address such as 0.0.0.0:9401
+    /// Serve Prometheus metrics at /metrics: on this loopback port, or at an address such as 0.0.0.0:9401
     #[arg(long, value_name = "PORT|ADDRESS")]
     pub metrics: Option<daemons::http::Address>,
     /// Append a line of JSON for each request to this file; see `globalfs profile`
@@ -198,7 +198,7 @@ impl Settings {
 
 fn thread_count(text: &str) -> Result<usize, String> {
     let threads = text.parse().ok().filter(|threads| (1..=THREADS_MAX).contains(threads));
-    threads.ok_or_else(|| format!("1 to {THREADS_MAX} are possible"))
+    threads.ok_or_else(|| format!("must be from 1 to {THREADS_MAX}"))
 }
 
 /// The [`Settings`] of the command line and the environment, both parsed and verbatim.
@@ -246,7 +246,7 @@ fn describe(error: &clap::Error) -> String {
     match (error.get(ContextKind::ValidValue), error.source()) {
         (Some(ContextValue::Strings(possible)), _) if !possible.is_empty() => {
             let (last, others) = possible.split_last().unwrap_or((&possible[0], &[]));
-            format!("{} and {last} are possible", others.join(", "))
+            format!("the possible values are {} and {last}", others.join(", "))
         }
         (_, Some(source)) => source.to_string(),
         _ => error.kind().to_string(),
@@ -279,7 +279,7 @@ pub struct OptionList {
     pub only_me: bool,
     /// `allow_other`: all users must have access, even if that makes the mount fail.
     pub allow_other: bool,
-    /// `remount`: changes the mount that is there.
+    /// `remount`: changes the existing mount.
     pub remount: bool,
     /// `noatime`: reads do not update access times.
     pub no_atime: bool,
@@ -370,7 +370,7 @@ impl OptionList {
         {
             return Ok(());
         }
-        Err(format!("not known{}", hint::suggestion(key, valued.iter().map(String::as_str).chain(FLAGS))))
+        Err(format!("unknown option{}", hint::suggestion(key, valued.iter().map(String::as_str).chain(FLAGS))))
     }
 
     /// Of conflicting flags the last one wins, as usual in fstab.

@@ -1,4 +1,4 @@
-//! `globalfs node`: one process that hosts replicas.
+//! `globalfs node`: runs a node, or one of the subcommands that manage nodes.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use crate::find;
   globalfs node --config /etc/globalfs/cluster.toml --name eu-1 --initialise    once, on a new disk in a running cluster
   globalfs node --name eu-1 --metrics 0.0.0.0:9400 --console 8400
   RUST_LOG=debug globalfs node --name eu-1 --log-format json
-  globalfs node drain eu-1                                                      all its replicas move elsewhere
+  globalfs node drain eu-1                                                      move all replicas off the node
 
 The node prints a line `ready …` on stdout once clients can connect. SIGTERM and Ctrl-C stop it cleanly. Killing it \
 at any moment loses no data.")]
@@ -47,7 +47,7 @@ pub struct NodeArgs {
     initialise: bool,
     /// Initialise an empty data directory at the very first start of the whole cluster
     ///
-    /// Never use this on a node that has run before: after losing its disk it would pass for the voter it was, and
+    /// Never use this on a node that has run before: after losing its disk it would be mistaken for the old voter, and
     /// acknowledged updates could be lost. `globalfs up` leaves a marker in the directories it creates, which has the
     /// same effect once.
     #[arg(long)]
@@ -55,11 +55,11 @@ pub struct NodeArgs {
     /// Memory budget; overrides limits.node_memory of the configuration
     #[arg(long, value_name = "SIZE", env = "GLOBALFS_NODE_MEMORY", hide_env_values = true)]
     memory: Option<ByteSize>,
-    /// Serve Prometheus metrics at /metrics: on this port of loopback, or at an address such as 0.0.0.0:9400
+    /// Serve Prometheus metrics at /metrics: on this loopback port, or at an address such as 0.0.0.0:9400
     #[arg(long, value_name = "PORT|ADDRESS", env = "GLOBALFS_METRICS", hide_env_values = true)]
     metrics: Option<Address>,
-    /// Serve the console: on this port of loopback, or by HTTPS to browsers with a client certificate at another
-    /// address
+    /// Serve the console: on this loopback port, or at another address over HTTPS to browsers that have a client
+    /// certificate
     #[arg(long, value_name = "PORT|ADDRESS", env = "GLOBALFS_CONSOLE", hide_env_values = true)]
     console: Option<Address>,
     #[command(flatten)]
@@ -75,7 +75,9 @@ impl NodeArgs {
     }
 
     fn name(&self) -> Result<&str> {
-        self.name.as_deref().ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "no node is named: give --name"))
+        self.name
+            .as_deref()
+            .ok_or_else(|| Failure::new(ErrorKind::InvalidInput, "the node's name is missing: pass --name"))
     }
 }
 

@@ -17,13 +17,13 @@ use crate::find;
   globalfs replicate --region ap
   globalfs replicate --region ap --rate 500MiB
 
-Every node is a replicator, too. Start more where the nodes' machines are too slow, or lack a bucket's credentials. \
-Stopping or killing one loses nothing. `globalfs data status` shows the progress.")]
+Every node runs a replicator. Start more if the nodes' machines are too slow or lack a bucket's credentials. Stopping \
+or killing a replicator loses no data. `globalfs data status` shows the progress.")]
 pub struct ReplicateArgs {
-    /// The region of this machine, whose bucket gets the copies
+    /// The region of this machine, whose bucket receives the copies
     #[arg(long, env = "GLOBALFS_REGION", hide_env_values = true)]
     region: String,
-    /// Most bytes per second
+    /// Maximum bytes per second
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = rate)]
     rate: ByteSize,
     /// Name of the client certificate to use [default: the region's name]
@@ -36,7 +36,11 @@ pub struct ReplicateArgs {
 /// Parses a replicator's bytes per second.
 pub fn rate(text: &str) -> std::result::Result<ByteSize, String> {
     let rate = text.parse::<ByteSize>().map_err(|error| error.to_string())?;
-    if rate.0 < REPLICATE_MIN.0 { Err(format!("at least {REPLICATE_MIN} per second are required")) } else { Ok(rate) }
+    if rate.0 < REPLICATE_MIN.0 {
+        Err(format!("the rate must be at least {REPLICATE_MIN} per second"))
+    } else {
+        Ok(rate)
+    }
 }
 
 /// Copies until a signal arrives.

@@ -12,7 +12,7 @@ use crate::progress;
 /// Options that the supervisor gives to its children.
 #[derive(Debug, Default, Args)]
 pub struct Parent {
-    /// Exit when this process, which must be the parent, exits
+    /// Exit when the parent process, which must have this ID, exits
     #[arg(long, hide = true, value_name = "PID")]
     die_with: Option<i32>,
 }

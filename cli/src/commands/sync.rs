@@ -14,8 +14,8 @@ use crate::exit::Exit;
   make -C /mnt/globalfs/project && globalfs sync /mnt/globalfs
 
 On return, all writes through this mount are committed, and the mount shows everything that was acknowledged on any \
-mount before the command began (file content is acknowledged by close or fsync). It sends one request to every \
-group. If a group has no quorum or is unreachable, it fails at the mount's deadline.")]
+mount before the command began (file content is acknowledged by close or fsync). The command sends one request to \
+every group. If a group has no quorum or is unreachable, the command fails at the mount's deadline.")]
 pub struct SyncArgs {
     /// Any path in the mount
     path: PathBuf,

@@ -25,13 +25,13 @@ use crate::progress;
   globalfs umount /mnt/globalfs
   globalfs umount --force /mnt/globalfs      even if it is in use, or its process is dead or hangs
 
-It first commits what the mount has accepted, and waits for that up to the mount's deadline. If changes remain, as \
-with a full bucket, it names them, leaves the mount in place and exits with 4. If the mount has lost changes, it \
-names them, unmounts and exits with 1.")]
+The command first commits the mount's pending changes, waiting up to the mount's deadline. If changes remain, for \
+example because the bucket is full, it lists them, leaves the mount in place and exits with code 4. If the mount has \
+lost changes, it lists them, unmounts and exits with code 1.")]
 pub struct UmountArgs {
     /// The mount point
     mountpoint: PathBuf,
-    /// Unmount even if in use or not committed after a few seconds; calls in progress fail
+    /// Unmount even if the mount is in use or still has uncommitted changes after a few seconds; calls in progress fail
     #[arg(long, short)]
     force: bool,
 }
@@ -42,7 +42,7 @@ pub struct UmountArgs {
 struct HelperCall {
     /// The mount point
     mountpoint: PathBuf,
-    /// As `globalfs umount --force`
+    /// Same as `globalfs umount --force`
     #[arg(short)]
     force: bool,
     /// Detach the mount even if it is in use; open files keep working

@@ -19,19 +19,19 @@ use crate::output::{Table, bold, green, say};
 /// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  globalfs up                                    three regions in ./globalfs-data and below it, mounted
+  globalfs up                                    three regions, stored and mounted in ./globalfs-data
   globalfs up --data /srv/gfs --mount /mnt/gfs   mounts at /mnt/gfs/us, /mnt/gfs/eu, /mnt/gfs/ap
   globalfs up --wan geo3-fast                    with 7, 8 and 14 ms between the regions
   globalfs up --regions us,eu --nodes-per-region 3
   globalfs up -o create=immediate,deadline=10s   options of the mounts: see `globalfs mount --help`
   globalfs up --console 8400                     with the console at http://localhost:8400/
-  globalfs up --json                             one JSON line with everything when it is ready
+  globalfs up --json                             print one line of JSON when the cluster is ready
 
-While it runs, try `globalfs status`, `globalfs wan cut us eu` and `globalfs explain PATH`. Logs are in DATA/log, \
-pid files in DATA/run. Ctrl-C or SIGTERM unmounts and stops everything; the next `up` on the same data resumes the \
-cluster.
+While the cluster runs, try `globalfs status`, `globalfs wan cut us eu` and `globalfs explain PATH`. Logs are in \
+DATA/log, pid files in DATA/run. Ctrl-C or SIGTERM unmounts and stops everything; the next `up` on the same data \
+resumes the cluster.
 
---wan FILE describes custom distances: a line `regions us eu ap`, then lines such as `rtt us eu 70ms`, `jitter us eu \
+--wan FILE describes custom latencies: a line `regions us eu ap`, then lines such as `rtt us eu 70ms`, `jitter us eu \
 5ms` and `loss us eu 0.1%`. '*' stands for every region; times without a unit are milliseconds.")]
 pub struct UpArgs {
     /// Directory for configuration, certificates, data, buckets and logs
@@ -49,13 +49,13 @@ pub struct UpArgs {
     /// In a new cluster, give the regions no learners of other regions' groups
     #[arg(long)]
     no_follow: bool,
-    /// Emulated distances: lan3, geo3, geo3-fast, ec2-9, none, or a file [default: as before; none for a new cluster]
+    /// Emulated network: lan3, geo3, geo3-fast, ec2-9, none, or a file [default: as before; none for a new cluster]
     #[arg(long, value_name = "PRESET|FILE", env = "GLOBALFS_WAN", hide_env_values = true)]
     wan: Option<String>,
     /// Comma-separated options for all mounts; they apply to this run only
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
-    /// Let the first node serve the console on this port of loopback
+    /// Serve the console from the first node on this loopback port
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     console: Option<u16>,
     /// When ready, print one line of JSON instead of tables
@@ -86,7 +86,7 @@ pub fn run(globals: &Globals, args: UpArgs) -> Result<Exit> {
         Stage::Ready(running) => announce(running, args.json, args.console),
         Stage::Stopping => {
             if !args.json {
-                say!("unmounting and ending all processes");
+                say!("unmounting and stopping all processes");
             }
             Ok(())
         }
@@ -103,7 +103,7 @@ fn check_options(options: &[String]) -> Result<OptionList> {
     if list.remount {
         return Err(Failure::new(
             ErrorKind::InvalidInput,
-            "-o remount changes a running mount; it is for `globalfs mount`",
+            "-o remount changes a running mount; use it with `globalfs mount`",
         ));
     }
     let settings = &list.settings;
@@ -117,7 +117,7 @@ fn check_options(options: &[String]) -> Result<OptionList> {
     match own.into_iter().find(|(_, is_said)| *is_said) {
         Some((option, _)) => Err(Failure::new(
             ErrorKind::InvalidInput,
-            format!("-o {option}=: each mount has its own; it is for `globalfs mount`"),
+            format!("-o {option}=: each mount has its own value; use this option with `globalfs mount`"),
         )),
         None => Ok(list),
     }
@@ -191,6 +191,6 @@ fn as_table(Running { children, layout, cluster }: Running<'_>, note: &str) -> S
         1 => "the mount answers".to_owned(),
         mounts => format!("{mounts} mounts answer"),
     };
-    text.push_str(&format!("{}: {mounts}; Ctrl-C ends everything\n", green("ready")));
+    text.push_str(&format!("{}: {mounts}; Ctrl-C stops everything\n", green("ready")));
     text
 }

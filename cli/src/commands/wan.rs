@@ -24,7 +24,7 @@ use crate::output::{Table, red, say, say_all};
   globalfs wan delay us eu 80ms     the round trip between us and eu takes 80 ms
   globalfs wan loss us eu 0.5%      half a percent of the datagrams is lost
 
-Every process of the cluster follows within 0.1 s. '*' stands for every region.")]
+Every process of the cluster applies the change within 0.1 s. '*' stands for every region.")]
 pub struct WanArgs {
     #[command(subcommand)]
     action: Action,
@@ -32,7 +32,7 @@ pub struct WanArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Cut a link, both ways
+    /// Cut a link in both directions
     #[command(after_help = "Examples:
   globalfs wan cut us eu
   globalfs wan cut ap '*'           ap is isolated
@@ -117,7 +117,7 @@ pub fn run(globals: &Globals, args: &WanArgs) -> Result<Exit> {
         return Ok(Exit::Done);
     }
     change(&file, &args.action)?;
-    // The user's next command must meet the changed network.
+    // The user's next command must see the changed network.
     std::thread::sleep(2 * wan::POLL_INTERVAL);
     Ok(Exit::Done)
 }

@@ -159,7 +159,7 @@ fn node_with_a_damaged_log_or_table_begins_anew_if_its_groups_go_on_without_it()
         let kept: Vec<_> = kept.filter(|name| name.to_string_lossy().starts_with("damaged-")).collect();
         assert_eq!(kept.len(), 1, "{node}: {kept:?}");
         let log = text(&cluster.data().join(format!("log/{node}.log")));
-        assert!(log.contains("it begins anew, as on a new disk"), "{log}");
+        assert!(log.contains("is being rebuilt as on a new disk"), "{log}");
     }
     cluster.check_digests();
     for home in ["us", "eu", ""] {
@@ -185,7 +185,7 @@ fn damaged_node_that_is_needed_does_not_begin_anew() {
     let output = cluster.globalfs(&["node", "--name", "us-1"]);
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(5), "{said}");
-    assert!(said.contains("does not begin anew by itself: it is the only voter of group us"), "{said}");
+    assert!(said.contains("cannot be rebuilt automatically: this node is the only voter of group us"), "{said}");
     assert!(node.join("stamp").exists() && node.join("log").exists(), "its files are where they were");
     fs::write(&segment, good).unwrap();
     // It has found damage while it ran; but what the disk could not read then, it can read now.

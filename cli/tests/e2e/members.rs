@@ -344,7 +344,7 @@ fn is_voter_anew(cluster: &Cluster, node: &str, group: &str) -> Option<()> {
     let is_it = |member: &&Value| member["incarnation"] == replica["incarnation"] && member["role"] == "voter";
     let log = text(&cluster.log(node));
     let is_known = replica["members"].as_array()?.iter().any(|member| is_it(&member));
-    (is_known && log.contains("it begins anew, as on a new disk")).then_some(())
+    (is_known && log.contains("is being rebuilt as on a new disk")).then_some(())
 }
 
 #[test]
@@ -375,7 +375,7 @@ fn damaged_nodes_are_what_their_groups_say_and_not_what_the_configuration_says()
     damage_log(&cluster, "ap-2");
     let ended = cluster.machine("ap-2", &[]).globalfs(&["node", "--name", "ap-2"]);
     let why = String::from_utf8_lossy(&ended.stderr);
-    assert!(ended.status.code() == Some(5) && why.contains("it is the only voter of group eu"), "{ended:?}");
+    assert!(ended.status.code() == Some(5) && why.contains("this node is the only voter of group eu"), "{ended:?}");
     assert!(cluster.node_data("ap-2").join("stamp").exists() && cluster.node_data("ap-2").join("log").exists());
 }
 

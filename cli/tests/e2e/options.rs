@@ -148,7 +148,7 @@ fn sync_commits_what_was_written_and_shows_what_was_done_elsewhere() {
         }
     }
     let elsewhere = cluster.globalfs(&["sync", "/"]);
-    assert!(!elsewhere.status.success() && String::from_utf8_lossy(&elsewhere.stderr).contains("no mount"));
+    assert!(!elsewhere.status.success() && String::from_utf8_lossy(&elsewhere.stderr).contains("not inside a"));
 }
 
 fn list(path: &Path) -> Child {

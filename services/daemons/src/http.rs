@@ -24,9 +24,9 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::timeout;
 
 const CONNECTIONS_MAX: usize = 64;
-/// The time for a handshake, and for a request's head.
+/// The timeout for a handshake, and for a request's headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Also the time for which a revoked certificate may go on.
+/// Also the maximum time for which a revoked certificate keeps working.
 const CONNECTION_LASTS: Duration = Duration::from_secs(60);
 const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
@@ -95,7 +95,7 @@ impl Server {
         let runtime = process::runtime()?;
         let listener = {
             let _inside = runtime.enter();
-            TcpListener::from_std(self.listener).context("listening")?
+            TcpListener::from_std(self.listener).context("setting up the HTTP listener")?
         };
         let is_local = self.address.ip().is_loopback();
         let accept = async move || {
@@ -110,7 +110,7 @@ impl Server {
                 let site = site.clone();
                 spawn_local(async move {
                     if let Ok(Err(error)) = timeout(CONNECTION_LASTS, site.accept(stream)).await {
-                        tracing::debug!(%error, "an HTTP connection has failed");
+                        tracing::debug!(%error, "an HTTP connection failed");
                     }
                     drop(turn);
                 });
@@ -148,15 +148,12 @@ impl<P: AsyncFn(&str) -> Option<Page>> Site<P> {
         let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let (status, (kind, body)) = if self.is_local && !is_loopback(host) {
             // Any site could point its own name at loopback, and then read the answers in a visitor's browser.
-            refusal(StatusCode::FORBIDDEN, "use the name localhost, or a loopback address\n")
+            refusal(StatusCode::FORBIDDEN, "invalid Host header: use localhost or a loopback address\n")
         } else if ![Method::GET, Method::HEAD].contains(request.method()) {
-            refusal(StatusCode::METHOD_NOT_ALLOWED, "nothing can be changed here\n")
+            refusal(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: this server is read-only\n")
         } else {
             let page = (self.pages)(request.uri().path()).await;
-            page.map_or_else(
-                || refusal(StatusCode::NOT_FOUND, "there is no such page\n"),
-                |page| (StatusCode::OK, page),
-            )
+            page.map_or_else(|| refusal(StatusCode::NOT_FOUND, "page not found\n"), |page| (StatusCode::OK, page))
         };
         let mut response = Response::new(Full::new(body));
         *response.status_mut() = status;

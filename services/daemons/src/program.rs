@@ -32,7 +32,7 @@ impl Program {
         (self.on_ready)(&format!("{READY} {details}"));
     }
 
-    /// Exits the process after `timeout`, so that a stuck shutdown cannot block its caller for ever.
+    /// Exits the process after `timeout`, so that a stuck shutdown cannot block its caller forever.
     pub(crate) fn end_within(&self, timeout: Duration, failure: Option<ErrorKind>) {
         let code = failure.map_or(0, self.exit_code);
         let ended = std::thread::Builder::new().name("end-within".into()).spawn(move || {
@@ -56,23 +56,23 @@ pub fn bind_to_parent(parent: i32) -> Result {
     set_parent_process_death_signal(Some(Signal::TERM)).context("setting the parent-death signal")?;
     // The parent may have died before the call.
     if getppid().map(Pid::as_raw_pid) != Some(parent) {
-        return Err(Failure::new(ErrorKind::Interrupted, "the process that started this one has ended"));
+        return Err(Failure::new(ErrorKind::Interrupted, "the parent process has exited"));
     }
     Ok(())
 }
 
 /// Lets this process outlive its parent.
 pub(crate) fn unbind_from_parent() -> Result {
-    Ok(set_parent_process_death_signal(None).context("leaving the parent")?)
+    Ok(set_parent_process_death_signal(None).context("clearing the parent-death signal")?)
 }
 
 /// Starts a new session, so that no terminal's Ctrl-C reaches this process.
 pub fn leave_terminal() -> Result {
-    rustix::process::setsid().context("leaving the terminal")?;
+    rustix::process::setsid().context("detaching from the terminal")?;
     Ok(())
 }
 
-/// Tells systemd's watchdog, if there is one, that the caller's loop still turns. Call it about once a second.
+/// Tells systemd's watchdog, if there is one, that the caller's loop is still running. Call it about once a second.
 /// Returns false if there is none.
 pub(crate) fn feed_watchdog() -> bool {
     let is_enabled = sd_notify::watchdog_enabled().is_some();

@@ -95,7 +95,7 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
         json!({ "width": 390, "height": 1200, "deviceScaleFactor": 1, "mobile": true }),
     );
     browser.call("Page.navigate", json!({ "url": format!("http://localhost:{port}/") }));
-    browser.await_text("all is well");
+    browser.await_text("healthy");
     assert_eq!(
         browser
             .ask("[...document.querySelectorAll('svg > text')].filter(text => / ms$/.test(text.textContent)).length"),
@@ -104,7 +104,7 @@ fn the_console_is_clicked_through_on_a_phone_and_tells_of_a_node_that_goes_down(
     browser.click("svg a[href$='/eu']");
     browser.await_text("Nodes in eu");
     for (view, text) in
-        [("groups", "Lag of each region"), ("buckets", "works"), ("mounts", "mnt/us pid"), ("placements", MARKUP)]
+        [("groups", "Lag of each region"), ("buckets", "working"), ("mounts", "mnt/us pid"), ("placements", MARKUP)]
     {
         browser.click(&format!("nav a[href='#{view}']"));
         browser.await_text(text);

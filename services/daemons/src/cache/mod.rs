@@ -33,7 +33,7 @@ pub async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &Cac
         .map_err(|problem| Failure::new(ErrorKind::InvalidInput, format!("--address: {problem}")))?;
     cluster.region(&entry.region)?;
     let ca = ClusterCa::load(&cluster.authority_file(), &cluster.tls.join("ca.key"));
-    let ca = ca.or_kind_with(ErrorKind::Config, || "the cluster's authority, which signs the certificate")?;
+    let ca = ca.or_kind_with(ErrorKind::Config, || "loading the cluster's certificate authority")?;
     let (certificate, key) = cluster.identity_files(Role::Node, name);
     let mut is_readmitted = false;
     let add = |next: &mut Topology, level| {
@@ -43,16 +43,19 @@ pub async fn add(client: &Client, file: &Cluster, cluster: &Cluster, entry: &Cac
                 format!("cache nodes need level {COPIES_LEVEL}: run `globalfs upgrade finish` first"),
             ));
         }
-        // A certificate of a node's name could vote.
+        // A certificate with the name of a node could be used to vote.
         let mut names = next.nodes.iter().map(|node| &node.name).chain(next.caches.iter().map(|cache| &cache.name));
         if names.any(|known| known == name) {
             return Err(Failure::new(
                 ErrorKind::Conflict,
-                format!("there is a node {name:?} already, or was: choose another name"),
+                format!("the name {name:?} belongs to a current or former node: choose another name"),
             ));
         }
         if let Some(other) = next.caches.iter().find(|cache| cache.address == entry.address) {
-            return Err(Failure::new(ErrorKind::Conflict, format!("--address: {} has it already", other.name)));
+            return Err(Failure::new(
+                ErrorKind::Conflict,
+                format!("--address: cache node {} already uses this address", other.name),
+            ));
         }
         is_readmitted = next.removed_caches.contains(name);
         if is_readmitted {

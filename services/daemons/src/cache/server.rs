@@ -1,4 +1,4 @@
-//! A cache node: serves blobs from its disk, and fetches each one once, whoever waits for it.
+//! A cache node: serves blobs from its disk, and fetches each missing blob only once, however many mounts wait for it.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -24,10 +24,10 @@ use tokio::time::timeout;
 
 use crate::program::Program;
 
-/// Blobs in memory on their way to mounts, and again to other cache nodes, which must not wait behind mounts that wait
-/// for them.
+/// The maximum number of replies in memory. Mounts and other cache nodes each have this many, because a cache node must
+/// not queue behind the mounts that wait for it.
 const REPLIES_MAX: usize = 64;
-/// The time that a peer has to ask, and to take the reply.
+/// The timeout for a peer to send its request, and to receive the reply.
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 /// At its start, a cache node waits this long for the topology before it uses the saved one.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,12 +68,12 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
         emulated: false,
         ..tool
     };
-    // A cache is needed most while the source is away.
+    // A cache is needed most while the source is unreachable.
     let starting = ClientOptions { deadline: START_TIMEOUT, ..asking.clone() };
     let known = topology::fetch_blocking(&file, &starting).unwrap_or_else(|_| Topology::load(folder));
     let cluster = file.clone().with_topology(&known);
     let Some(entry) = cluster.caches.iter().find(|entry| entry.name == name) else {
-        let problem = format!("the cluster does not answer, or has no cache node {name:?}: see `globalfs cache list`");
+        let problem = format!("the cluster is unreachable or has no cache node {name:?}: see `globalfs cache list`");
         return Err(Failure::new(ErrorKind::Config, problem));
     };
     let listen = listen.map_or_else(|| config::resolve(&entry.address), Ok).or_kind(ErrorKind::Config)?;
@@ -125,7 +125,8 @@ pub fn run(plan: Plan<'_>, program: &Program) -> Result {
     })
 }
 
-/// Saves the topology again if the folder loses it: without it the node cannot restart while the cluster is away.
+/// Saves the topology again if the directory loses it: without it the node cannot restart while the cluster is
+/// unreachable.
 async fn keep_saved(latest: &Mutex<Topology>, folder: &Path) {
     loop {
         tokio::time::sleep(TOPOLOGY_INTERVAL).await;
@@ -146,7 +147,7 @@ impl Server {
         receiver.limit_frames(REQUEST_BYTES_MAX);
         let Ok(Ok(Some(frame))) = timeout(PEER_TIMEOUT, receiver.recv()).await else { return };
         let Ok(request) = codec::decode(VERSION, &frame, REQUEST_BYTES_MAX) else {
-            return connection.close("a malformed request");
+            return connection.close("malformed request");
         };
         let _room = if peer.role == Role::Node { &self.for_nodes } else { &self.for_mounts }.acquire().await;
         let Ok(frame) = codec::encode(VERSION, &self.answer(request).await) else { return };
@@ -156,7 +157,7 @@ impl Server {
             receiver.recv().await
         };
         if timeout(PEER_TIMEOUT, delivered).await.is_err() {
-            connection.close("a reply was not taken");
+            connection.close("timed out sending the reply");
         }
     }
 

@@ -44,7 +44,7 @@ const answers = () => status.nodes.filter(node => node.up).map(node => node.stat
 const groupName = id => status.groups.find(group => group.id === id)?.name ?? id;
 const primariesOn = nodes => status.groups.filter(group => nodes.some(node => node.name === group.primary)).map(group => group.name);
 
-/** The shortest round trip in ms; Infinity if no link works; undefined if nobody knows. */
+/** The shortest round trip in ms; Infinity if no link works; undefined if no node reports one. */
 function roundTrip(one, other) {
   const links = (from, to) => nodesOf(from).flatMap(node => nodesOf(to).map(peer => node.status?.peers[peer.name])).filter(Boolean);
   const known = [...links(one, other), ...links(other, one)];
@@ -88,7 +88,7 @@ function overview(chosen) {
   });
   return [
     section('Regions', map(chosen)),
-    section(chosen ? `Nodes in ${chosen}` : 'Nodes', table(['node', 'state', 'primary of', 'address', 'up for', 'clients', 'memory', 'disk'], rows)),
+    section(chosen ? `Nodes in ${chosen}` : 'Nodes', table(['node', 'state', 'primary of', 'address', 'uptime', 'clients', 'memory', 'disk'], rows)),
   ];
 }
 
@@ -101,7 +101,7 @@ function groups() {
     section('Groups', table(['group', 'primary', 'voters up', 'voters', 'log entries'], status.groups.map(group =>
       [group.name, group.primary ?? mark('bad', 'none'), `${group.voters_up}/${group.voters.length}`, group.voters.join(', '), group.committed]))),
     section('Lag of each region', table(['group', ...regions()], status.groups.map(group => [group.name, ...regions().map(region => shown(lag(group, region)))]))),
-    section('Unfinished commands', table(['group', 'stage', 'waits for', 'since', 'client'], waiting)),
+    section('Unfinished commands', table(['group', 'stage', 'waiting for', 'age', 'client'], waiting)),
   ];
 }
 
@@ -109,7 +109,7 @@ function buckets() {
   const missing = answers().flatMap(node => node.groups.filter(group => group.role === 'primary').flatMap(group => group.missing_copies ?? []));
   const rows = status.buckets.map(({ region, number, url }) => {
     const probes = answers().map(node => node.bucket).filter(probe => probe?.region === region);
-    const state = !probes.length ? 'not probed' : probes.some(probe => probe.problem) ? mark('bad', 'fails') : mark('good', 'works');
+    const state = !probes.length ? 'not probed' : probes.some(probe => probe.problem) ? mark('bad', 'failing') : mark('good', 'working');
     const sum = figure => missing.filter(row => row.region === number).reduce((sum, row) => sum + row[figure], 0);
     const scrubbed = answers().flatMap(node => node.scrubs ?? []).find(scrub => scrub.region === region)?.finished_unix_s;
     return [region, state, `${sum('blobs')} (${bytes(sum('bytes'))})`, sum('failed'), scrubbed ? new Date(scrubbed * 1000).toLocaleString() : 'never', url];
@@ -122,26 +122,26 @@ function mounts() {
   const sessions = new Map(alive.sort((one, other) => other.silence_ms - one.silence_ms).map(session => [session.session, session]));
   const rows = [...sessions.values()].map(({ label, client, silence_ms }) => [label, client, `${span(silence_ms)} ago`]);
   const note = 'A mount is listed once it has opened a file or changed something. Mounts of a read-only mirror have no sessions.';
-  return [section('Mounts and other sessions', table(['client', 'certificate', 'heard'], rows.sort()), html('p', { class: 'faint' }, note))];
+  return [section('Mounts and other sessions', table(['client', 'certificate', 'last seen'], rows.sort()), html('p', { class: 'faint' }, note))];
 }
 
 function placements() {
-  const cost = ({ reachable, round_trips, ms }) => !reachable ? mark('bad', 'cut off') : !round_trips ? mark('good', 'local')
+  const cost = ({ reachable, round_trips, ms }) => !reachable ? mark('bad', 'unreachable') : !round_trips ? mark('good', 'local')
     : `${round_trips} round trip${round_trips > 1 ? 's' : ''}${ms ? `, ${span(ms)}` : ''}`;
   const root = html('div', {}), above = [];
   const names = ({ path }) => path.replaceAll('/', '\0');
   for (const { path, group, costs } of (placed?.placements ?? []).toSorted((one, other) => names(one) < names(other) ? -1 : 1)) {
     const row = ({ action, costs, without }) =>
       [action === 'name' ? 'create' : action, ...costs.map(cost), without.filter(loss => !loss.works).map(loss => loss.lost).join(', ') || 'no region'];
-    const heads = ['action', ...(costs?.actions[0].costs ?? []).map(({ from }) => `from ${from}`), 'stops without'];
+    const heads = ['action', ...(costs?.actions[0].costs ?? []).map(({ from }) => `from ${from}`), 'fails without'];
     const branch = html('details', { open: closedPaths.has(path) ? null : '' },
-      html('summary', {}, html('b', {}, path), mark('faint', ` on group ${group}`)), table(heads, costs?.actions.map(row) ?? [], 'Its costs are not known.'));
+      html('summary', {}, html('b', {}, path), mark('faint', ` on group ${group}`)), table(heads, costs?.actions.map(row) ?? [], 'The costs of this placement are unknown.'));
     branch.ontoggle = () => branch.open ? closedPaths.delete(path) : closedPaths.add(path);
     while (above.length && !path.startsWith(above.at(-1).prefix)) above.pop();
     (above.at(-1)?.branch ?? root).append(branch);
     above.push({ prefix: path.replace(/\/?$/, '/'), branch });
   }
-  const note = !placed ? 'asking…' : placed.problem && `The placements cannot be read now: ${placed.problem}`;
+  const note = !placed ? 'loading…' : placed.problem && `The placements cannot be read now: ${placed.problem}`;
   return [section('Placements', note && html('p', { class: 'warn' }, prose(note)), root,
     placed?.depth && html('p', {}, prose(`The search goes ${placed.depth} levels deep; \`globalfs place list --depth\` goes further.`)))];
 }
@@ -184,14 +184,14 @@ async function get(path) {
 }
 
 async function askStatus() {
-  const answer = await get('status.json').catch(() => ({ problem: 'this node does not answer; try another' }));
+  const answer = await get('status.json').catch(() => ({ problem: 'this node does not answer; open the console of another node' }));
   document.body.classList.toggle('stale', Boolean(answer.problem));
   if (answer.problem) return showHealth('bad', answer.problem);
   status = answer;
   const problems = status.alarms.filter(alarm => alarm.is_problem).length, count = problems || status.alarms.length;
-  showHealth(problems ? 'bad' : count ? 'warn' : 'good', count ? `${count} ${problems ? 'problem' : 'warning'}${count > 1 ? 's' : ''}` : 'all is well');
+  showHealth(problems ? 'bad' : count ? 'warn' : 'good', count ? `${count} ${problems ? 'problem' : 'warning'}${count > 1 ? 's' : ''}` : 'healthy');
   byId('cluster').textContent = status.cluster;
-  byId('footer').textContent = `As ${status.served_by} saw it at ${new Date().toLocaleTimeString()}. This page changes nothing.`;
+  byId('footer').textContent = `Reported by ${status.served_by} at ${new Date().toLocaleTimeString()}. This page is read-only.`;
   draw();
 }
 

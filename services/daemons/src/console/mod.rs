@@ -18,11 +18,11 @@ use tokio::time::{Instant, timeout};
 use crate::http::{Identities, Page, Server};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
-/// However many pages are open, the cluster is asked only so often.
+/// The minimum interval between queries to the cluster, however many pages are open.
 const STATUS_LASTS: Duration = Duration::from_secs(1);
 const PLACEMENTS_LAST: Duration = Duration::from_secs(10);
 const PLACEMENTS_TIMEOUT: Duration = Duration::from_secs(8);
-/// Placed directories are looked for so deep, and the first so many get their costs.
+/// The search depth for placed directories, and the maximum number of them whose costs are shown.
 const PLACEMENTS_DEPTH: usize = 3;
 const COSTS_MAX: usize = 100;
 
@@ -136,6 +136,6 @@ async fn placements(client: &Client, cluster: &Cluster) -> Value {
     match timeout(PLACEMENTS_TIMEOUT, find).await {
         Ok(Ok(rows)) => json!({ "placements": rows, "depth": PLACEMENTS_DEPTH }),
         Ok(Err(error)) => json!({ "problem": error.to_string() }),
-        Err(_) => json!({ "problem": "the search takes too long: see `globalfs place list`" }),
+        Err(_) => json!({ "problem": "the search for placements timed out: use `globalfs place list`" }),
     }
 }

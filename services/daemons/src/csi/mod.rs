@@ -52,7 +52,7 @@ pub fn run(plan: &Plan, program: &Program) -> Result {
         (Arc::new(Driver { node_id, volumes: Volumes::new(&plan.mount, program.error_kind) }), process::runtime()?);
     let served = runtime.block_on(async {
         let mut signals = process::signals()?;
-        // An earlier driver has left it.
+        // An earlier driver may have left its socket behind.
         if socket.symlink_metadata().is_ok_and(|found| found.file_type().is_socket()) {
             let _ = std::fs::remove_file(socket);
         }
@@ -126,7 +126,7 @@ where
             let answer = done.unwrap_or_else(|error| Err(Status::internal(error.to_string())));
             answer
                 .map(tonic::Response::new)
-                .inspect_err(|status| tracing::warn!(method, problem = status.message(), "a call has failed"))
+                .inspect_err(|status| tracing::warn!(method, problem = status.message(), "a CSI call failed"))
         }
     });
     tonic::server::Grpc::new(tonic_prost::ProstCodec::<Answer, Asked>::default()).unary(service, request).await

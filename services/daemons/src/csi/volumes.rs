@@ -85,7 +85,7 @@ impl Volumes {
     fn turn(&self, key: &str) -> Result<Turn<'_>> {
         match self.busy.lock().insert(key.into()) {
             true => Ok(Turn(self, key.into())),
-            false => Err(Status::aborted(format!("another call is working on {key}"))),
+            false => Err(Status::aborted(format!("another operation on {key} is in progress"))),
         }
     }
 
@@ -104,8 +104,8 @@ impl Volumes {
     fn check_writable(&self) -> Result<()> {
         if rustix::fs::fstatvfs(self.root()?).map_err(failed("the mount"))?.f_flag.contains(StatVfsMountFlags::RDONLY) {
             return Err(Status::failed_precondition(
-                "GlobalFS is mounted read-only here, as on a mirror: create and change volumes in a region that may \
-                 write, and use them here as static volumes with ReadOnlyMany",
+                "GlobalFS is mounted read-only here, as on a mirror: create and change volumes in a writable \
+                 region, and use them here as static volumes with ReadOnlyMany",
             ));
         }
         Ok(())
@@ -113,7 +113,7 @@ impl Volumes {
 
     fn open(&self, id: &str) -> Result<Option<OwnedFd>> {
         if id.split('/').any(|name| name == "..") {
-            return Err(Status::invalid_argument(format!("{id:?} has `..` in it")));
+            return Err(Status::invalid_argument(format!("the volume ID {id:?} must not contain `..`")));
         }
         let (root, path) = (self.root()?, format!("./{id}"));
         let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS);
@@ -129,7 +129,7 @@ impl Volumes {
             Ok(directory) => Ok(Some(directory)),
             Err(Errno::NOENT) => Ok(None),
             Err(Errno::LOOP | Errno::NOTDIR) => {
-                Err(Status::invalid_argument(format!("{id} is no directory, or is behind a symbolic link")))
+                Err(Status::invalid_argument(format!("{id} is not a directory, or its path contains a symbolic link")))
             }
             Err(errno) => Err(failed(id)(errno)),
         }
@@ -139,7 +139,7 @@ impl Volumes {
         self.open(id)?.ok_or_else(|| Status::not_found(format!("GlobalFS has no directory {id}")))
     }
 
-    /// Opens a directory, after making it and those above it if need be.
+    /// Opens a directory, after creating it and its parents if they are missing.
     fn make(&self, id: &str) -> Result<OwnedFd> {
         if let Some(directory) = self.open(id)? {
             return Ok(directory);
@@ -152,8 +152,8 @@ impl Volumes {
     }
 
     pub fn create(&self, asked: &CreateVolume) -> Result<Created> {
-        require(!asked.name.is_empty(), "the name")?;
-        require(!asked.volume_capabilities.is_empty(), "a capability")?;
+        require(!asked.name.is_empty(), "the volume name")?;
+        require(!asked.volume_capabilities.is_empty(), "the volume capability")?;
         check_capabilities(asked.volume_capabilities.iter())?;
         let id = id_for(asked)?;
         let (least, most) =
@@ -163,10 +163,14 @@ impl Volumes {
         let recorded = capacity(&directory)?;
         let capacity_bytes = match recorded {
             Some(has) if has >= least && (most == 0 || has <= most) => has,
-            Some(has) => return Err(Status::already_exists(format!("{id} exists with {has} bytes"))),
-            // It would be deleted with the volume.
+            Some(has) => {
+                return Err(Status::already_exists(format!(
+                    "volume {id} already exists with a capacity of {has} bytes"
+                )));
+            }
+            // The existing files would be deleted with the volume.
             None if !mounts::is_empty(&path_of(&directory)).map_err(failed(&id))? => {
-                return Err(Status::already_exists(format!("{id} has files, and is no volume of this driver")));
+                return Err(Status::already_exists(format!("{id} is not empty, and was not created by this driver")));
             }
             None => {
                 let size = if least > 0 { least } else { most.max(0) };
@@ -206,14 +210,14 @@ impl Volumes {
     }
 
     pub fn delete(&self, DeleteVolume { volume_id: id }: &DeleteVolume) -> Result<Empty> {
-        require(!id.is_empty(), "the volume's id")?;
+        require(!id.is_empty(), "the volume ID")?;
         let _turn = self.turn(id)?;
         let Some(directory) = self.open(id)? else { return Ok(Empty {}) };
         self.check_writable()?;
         let (parent, name) = id.rsplit_once('/').unwrap_or(("", id));
         if capacity(&directory)?.is_none() || ["", "."].contains(&name) {
             return Err(Status::failed_precondition(format!(
-                "this driver has not made {id}, so it does not delete it: use the policy Retain"
+                "this driver did not create {id} and will not delete it: use the reclaim policy Retain"
             )));
         }
         let parent = self.find(parent)?;
@@ -222,8 +226,8 @@ impl Volumes {
     }
 
     pub fn validate(&self, Validate { volume_id, volume_capabilities }: Validate) -> Result<Validated> {
-        require(!volume_id.is_empty(), "the volume's id")?;
-        require(!volume_capabilities.is_empty(), "a capability")?;
+        require(!volume_id.is_empty(), "the volume ID")?;
+        require(!volume_capabilities.is_empty(), "the volume capability")?;
         self.find(&volume_id)?;
         let only_reads = volume_capabilities.iter().all(VolumeCapability::only_reads);
         Ok(
@@ -240,9 +244,9 @@ impl Volumes {
         &self,
         Publish { volume_id: id, target_path: target, volume_capability, readonly }: &Publish,
     ) -> Result<Empty> {
-        require(!id.is_empty(), "the volume's id")?;
+        require(!id.is_empty(), "the volume ID")?;
         require(!target.is_empty(), "the target path")?;
-        require(volume_capability.is_some(), "the capability")?;
+        require(volume_capability.is_some(), "the volume capability")?;
         check_capabilities(volume_capability.iter())?;
         let mut flags =
             mount_flags(volume_capability.iter().flat_map(|one| &one.mount).flat_map(|mount| &mount.mount_flags))?;
@@ -264,7 +268,7 @@ impl Volumes {
                     return is_same.then_some(Empty {}).ok_or_else(problem);
                 }
                 Ok(_) => return Err(Status::already_exists(format!("another volume is mounted at {target}"))),
-                // It is of a mount whose process has ended.
+                // The target belongs to a mount whose process has exited.
                 Err(_) => rustix::mount::unmount(target, UnmountFlags::DETACH).map_err(failed(target))?,
             }
         }
@@ -273,7 +277,7 @@ impl Volumes {
     }
 
     pub fn unpublish(&self, Unpublish { volume_id, target_path: target }: &Unpublish) -> Result<Empty> {
-        require(!volume_id.is_empty(), "the volume's id")?;
+        require(!volume_id.is_empty(), "the volume ID")?;
         require(!target.is_empty(), "the target path")?;
         let _turn = self.turn(target)?;
         mounts::detach_bound(target.as_ref()).map_err(failed(target))?;
@@ -309,7 +313,7 @@ fn mount_flags<'a>(mut options: impl Iterator<Item = &'a String>) -> Result<Moun
         "noexec" => Ok(flags | MountFlags::NOEXEC),
         "rw" | "nodev" | "nosuid" => Ok(flags),
         _ => Err(Status::invalid_argument(format!(
-            "mount option {option:?} is not ro or noexec: give it to the mount's pod"
+            "mount option {option:?} is not supported on a volume, unlike ro and noexec: set it on the mount's pod"
         ))),
     })
 }
@@ -318,10 +322,12 @@ fn id_for(CreateVolume { name, parameters, volume_content_source, .. }: &CreateV
     let is_known =
         |key: &&String| ["parent", "group"].contains(&key.as_str()) || key.starts_with("csi.storage.k8s.io/");
     if let Some(key) = parameters.keys().find(|key| !is_known(key)) {
-        return Err(Status::invalid_argument(format!("parameter {key:?} is not known; there are parent and group")));
+        return Err(Status::invalid_argument(format!(
+            "unknown parameter {key:?}; the parameters are parent and group"
+        )));
     }
     if volume_content_source.is_some() {
-        return Err(Status::invalid_argument("GlobalFS has no snapshots or clones of volumes"));
+        return Err(Status::invalid_argument("GlobalFS does not support snapshots or clones of volumes"));
     }
     let is_plain =
         name.len() <= NAME_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');

@@ -38,7 +38,7 @@ pub fn start(mut command: Command, deadline: Duration, program: &Program) -> Res
         Err(_) => {
             let _ = child.kill();
             let _ = child.wait();
-            Err(Failure::new(ErrorKind::TimedOut, format!("no answer within {timeout:?}")))
+            Err(Failure::new(ErrorKind::TimedOut, format!("no answer from the mount's process within {timeout:?}")))
         }
         Ok(_) => {
             let mut last_error = String::new();
@@ -50,7 +50,7 @@ pub fn start(mut command: Command, deadline: Duration, program: &Program) -> Res
                 .trim_end()
                 .lines()
                 .last()
-                .unwrap_or("the mount's process has ended")
+                .unwrap_or("the mount's process exited without a message")
                 .trim_start_matches("globalfs: ");
             let kind = status.code().and_then(program.error_kind);
             Err(Failure::new(kind.unwrap_or(ErrorKind::Other), last))

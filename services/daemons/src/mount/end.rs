@@ -1,4 +1,4 @@
-//! The commit at the end of a mount, as its process makes it and as `umount` and `remount` ask for it.
+//! The final commit of a mount: performed by its process, and requested by `umount` and `remount`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub enum Wait {
 }
 
 impl Wait {
-    /// A process whose answer is so much overdue counts as hanging.
+    /// A process whose answer is overdue by this much counts as hanging.
     pub fn grace(self) -> Duration {
         Duration::from_secs(if self == Wait::Fully { 20 } else { 3 })
     }
@@ -35,15 +35,15 @@ impl Wait {
 /// A process's reaction to the request for a commit.
 #[derive(Debug)]
 pub enum Answer {
-    /// It has tried.
+    /// The process attempted the commit.
     Report(CommitReport),
-    /// It is dead, of an older release, or closed to this user.
+    /// The process is dead, runs an older release, or does not accept requests from this user.
     Unable,
-    /// It hangs.
+    /// The process hangs.
     Silence,
 }
 
-/// Has a mount's process commit everything.
+/// Asks a mount's process to commit everything.
 pub fn ask_commit(entry: &MountEntry, how_long: Wait, progress: &Progress) -> Answer {
     let ask = |wait: Duration| match entry.ask(Control::Commit { wait }, wait + how_long.grace()) {
         Ok(answer) => serde_json::from_slice(&answer).map_or(Answer::Unable, Answer::Report),
@@ -71,7 +71,7 @@ pub async fn commit(mount: &Mount, give_up: impl Future<Output = ()>) -> Option<
     let mut left = mount.commit(BRIEF).await;
     if let Some(left) = left.as_ref().filter(is_kept) {
         // The process may be killed before it can say more.
-        tracing::warn!("{}. They are lost if this process ends first", describe(left).1);
+        tracing::warn!("{}. These changes are lost if this process exits first", describe(left).1);
     }
     tokio::pin!(give_up);
     while left.as_ref().filter(is_kept).is_some() {
@@ -104,9 +104,9 @@ pub fn describe(left: &Uncommitted) -> (ErrorKind, String) {
             let remedy = "repeat the work that made them; the mount's log has the reason";
             return (ErrorKind::Other, format!("{changes} are lost: {remedy}"));
         }
-        Cause::BucketFull => "the bucket is full. Make room in it",
+        Cause::BucketFull => "the bucket is full. Free up space in the bucket",
         Cause::Waiting | Cause::Unavailable => {
-            "nodes or bucket do not answer. Restore them (`globalfs status` shows which)"
+            "nodes or the bucket are unreachable. Restore them (`globalfs status` shows which)"
         }
     };
     (ErrorKind::Unavailable, format!("{changes} are not committed, because {why}"))

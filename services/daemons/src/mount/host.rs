@@ -1,4 +1,4 @@
-//! A mount's host: the location of the log file, who may share a mount, umount(8), and indexers that would crawl the whole volume.
+//! A mount's host: the log file's location, access by other users, umount(8), and indexers that would crawl the volume.
 
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ pub fn default_log(region: &str) -> Option<PathBuf> {
     Some(state.join(format!("globalfs/mount-{region}.log")))
 }
 
-/// Opens a log for appending, creating its folder if needed.
+/// Opens a log for appending, creating its directory if needed.
 pub(super) fn open_log(log: &Path) -> std::io::Result<std::fs::File> {
     if let Some(folder) = log.parent() {
         std::fs::create_dir_all(folder)?;
@@ -88,8 +88,8 @@ fn updatedb_warning(conf: &str) -> Option<String> {
     let is_known = types.any(|fs_type| fs_type.eq_ignore_ascii_case(FS_TYPE));
     (!is_known).then(|| {
         format!(
-            "updatedb goes through all regions each night, from this machine too: add {FS_TYPE} to PRUNEFS in \
-             {UPDATEDB_CONF} if it should not"
+            "updatedb will scan the files of all regions every night: add {FS_TYPE} to PRUNEFS in \
+             {UPDATEDB_CONF} to prevent that"
         )
     })
 }

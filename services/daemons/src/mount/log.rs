@@ -29,7 +29,7 @@ impl Log {
     pub fn warning(&self) -> Option<String> {
         let path = self.path.as_deref()?;
         let error = open_log(path).err()?;
-        Some(format!("this mount has no log: {}: {error}; log=FILE names another one", path.display()))
+        Some(format!("this mount has no log: {}: {error}; choose another file with log=FILE", path.display()))
     }
 
     /// Whether stderr is redirected to the file.

@@ -91,7 +91,7 @@ pub fn locate(file: &Cluster, region: &str, will_serve: bool) -> Result<Location
     if own.lost.is_some() {
         return Err(Failure::new(
             ErrorKind::Conflict,
-            format!("region {region} was given up: mount from another one, or see `globalfs region return`"),
+            format!("region {region} was given up: mount from another region, or see `globalfs region return`"),
         ));
     }
     let is_mirror = own.is_read_only();
@@ -129,7 +129,9 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
         }
         let (mount, store, ring, mut warnings) = tokio::select! {
             started = start(&plan) => started?,
-            signal = ended() => return Err(Failure::new(ErrorKind::Interrupted, format!("{signal} while mounting"))),
+            signal = ended() => {
+                return Err(Failure::new(ErrorKind::Interrupted, format!("received {signal} while mounting")));
+            }
         };
         let _listed = has_journals.then(|| UtabEntry::add(&plan.options.source, &plan.point));
         let point = plan.point.display().to_string();
@@ -140,7 +142,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
         warnings.extend(log.warning());
         if plan.cluster.is_topology_unknown {
             warnings.push(format!(
-                "at the mount's start, {}; mount anew if it is a mirror",
+                "at the mount's start, {}; unmount and mount again if this region is a mirror",
                 topology::unknown(&plan.cluster)
             ));
         }
@@ -148,7 +150,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
         if let (None, None, Some((place, _))) =
             (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
         {
-            let remedy = "choose a folder on a local disk with cache_dir=, or set cache_size=0";
+            let remedy = "choose a directory on a local disk with cache_dir=, or set cache_size=0";
             warnings.push(format!("this mount has no disk cache, as {} cannot hold one: {remedy}", place.display()));
         }
         let (region, pid) = (&plan.client_options.region, std::process::id());
@@ -183,7 +185,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
             () = is_removed.notified() => {
                 tracing::error!(
                     region,
-                    "the region is removed from the cluster or given up: unmounting; mount from another region"
+                    "the region was removed from the cluster or given up: unmounting; mount from another region"
                 );
             }
             waited = mount.wait() => {

@@ -1,4 +1,4 @@
-//! Both ends of watching a mount: what its process serves, and how tools ask it.
+//! A mount's metrics and access log, and the queries with which tools read its reports.
 
 use std::fs::File;
 use std::io::Write;
@@ -25,34 +25,54 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) fn metrics(report: &MountReport) -> String {
     let mut all = String::new();
     let (text, plain) = (&mut all, |value: u64| Sample::new(&[], value as f64));
-    put_histogram(text, "mount_operation_seconds", "The kernel's requests, from arrival to reply", &report.operations);
+    put_histogram(
+        text,
+        "mount_operation_seconds",
+        "Latency of FUSE requests, from arrival to reply",
+        &report.operations,
+    );
     let moved = report.operations.iter().filter(|(op, _)| ["read", "write"].contains(&op.as_str()));
     let moved = moved.map(|(op, reading)| Sample::new(&[("op", op)], reading.bytes as f64));
-    put(text, "mount_bytes_total", "Bytes that the kernel has read and written", moved);
-    put(text, "mount_open_files", "Files that are open", [plain(report.open_files)]);
+    put(text, "mount_bytes_total", "Bytes read and written through the mount", moved);
+    put(text, "mount_open_files", "Files open on the mount", [plain(report.open_files)]);
     let answers = report.answers.iter().map(|(kind, count)| Sample::new(&[("kind", kind)], *count as f64));
-    put(text, "mount_answers_total", "Answers of nodes; each has cost a round trip", answers);
+    put(text, "mount_answers_total", "Replies received from nodes; each cost one round trip", answers);
     let rtt = report
         .nodes
         .iter()
         .map(|node| Sample::new(&[("node", &node.name), ("region", &node.region)], node.rtt_seconds));
-    put(text, "mount_rtt_seconds", "Round trip to a node", rtt);
+    put(text, "mount_rtt_seconds", "Round-trip time from the mount to a node", rtt);
     let cache = || report.cache.iter();
-    put(text, "mount_cache_bytes", "Size of the disk cache", cache().map(|cache| plain(cache.bytes)));
-    put(text, "mount_cache_hits_total", "Reads that it has answered", cache().map(|cache| plain(cache.hits)));
-    put(text, "mount_cache_misses_total", "Reads that it has not", cache().map(|cache| plain(cache.misses)));
-    put(text, "mount_uploading_bytes", "Bytes of blobs that are not in a bucket yet", [plain(report.uploading_bytes)]);
+    put(text, "mount_cache_bytes", "Bytes in the mount's disk cache", cache().map(|cache| plain(cache.bytes)));
+    put(text, "mount_cache_hits_total", "Reads served from the disk cache", cache().map(|cache| plain(cache.hits)));
+    put(text, "mount_cache_misses_total", "Reads that missed the disk cache", cache().map(|cache| plain(cache.misses)));
+    put(
+        text,
+        "mount_uploading_bytes",
+        "Bytes of blobs waiting to be uploaded to a bucket",
+        [plain(report.uploading_bytes)],
+    );
     let mut of_buckets = |name, help, value: fn(&BucketReport) -> f64| {
         put(text, name, help, report.buckets.iter().map(|one| Sample::new(&[("region", &one.region)], value(one))));
     };
-    of_buckets("mount_bucket_up", "0 while requests to a bucket pause after failures", |one| {
-        u8::from(one.is_up).into()
+    of_buckets(
+        "mount_bucket_up",
+        "1 if the bucket is in use, 0 while requests to it are paused after failures",
+        |one| u8::from(one.is_up).into(),
+    );
+    of_buckets("mount_bucket_requests_total", "Requests sent to the bucket", |one| one.traffic.requests as f64);
+    of_buckets("mount_bucket_failures_total", "Bucket requests that failed or found no object", |one| {
+        one.traffic.failures as f64
     });
-    of_buckets("mount_bucket_requests_total", "Requests to it", |one| one.traffic.requests as f64);
-    of_buckets("mount_bucket_failures_total", "Those that failed or found nothing", |one| one.traffic.failures as f64);
-    of_buckets("mount_bucket_seconds_total", "The sum of their durations", |one| one.traffic.microseconds as f64 / 1e6);
-    of_buckets("mount_bucket_read_bytes_total", "Bytes that were fetched", |one| one.traffic.read_bytes as f64);
-    of_buckets("mount_bucket_written_bytes_total", "Bytes that were put", |one| one.traffic.written_bytes as f64);
+    of_buckets("mount_bucket_seconds_total", "Total duration of bucket requests", |one| {
+        one.traffic.microseconds as f64 / 1e6
+    });
+    of_buckets("mount_bucket_read_bytes_total", "Bytes downloaded from the bucket", |one| {
+        one.traffic.read_bytes as f64
+    });
+    of_buckets("mount_bucket_written_bytes_total", "Bytes uploaded to the bucket", |one| {
+        one.traffic.written_bytes as f64
+    });
     all
 }
 
@@ -88,7 +108,8 @@ impl AccessFile {
                     if let Err(error) = &written
                         && !has_failed
                     {
-                        tracing::warn!(%error, path = %path.display(), "the access log has a gap; check its disk");
+                        let path = path.display();
+                        tracing::warn!(%error, %path, "cannot write the access log; entries are lost. Check the disk");
                     }
                     has_failed = written.is_err();
                 }
@@ -116,10 +137,12 @@ pub fn attribute(point: &Path, name: &str) -> anyhow::Result<Vec<u8>> {
     });
     match answered.recv_timeout(ANSWER_TIMEOUT) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(Errno::NODATA)) => Err(anyhow!("its program is older than this one: unmount and mount again")),
-        Ok(Err(Errno::ACCESS)) => Err(anyhow!("only root and the mount's owner may watch it")),
+        Ok(Err(Errno::NODATA)) => {
+            Err(anyhow!("the mount runs an older version of globalfs: unmount it and mount it again"))
+        }
+        Ok(Err(Errno::ACCESS)) => Err(anyhow!("only root and the mount's owner may inspect the mount")),
         Ok(Err(errno)) => Err(errno.into()),
-        Err(_) => Err(anyhow!("it does not answer")),
+        Err(_) => Err(anyhow!("the mount's process does not answer")),
     }
 }
 

@@ -10,17 +10,18 @@ use rustix::io::Errno;
 pub fn run(path: &Path) -> Result {
     let shown = path.display();
     if mounts::holding(path)?.is_none() {
-        return Err(Failure::new(ErrorKind::Other, format!("{shown} is in no mount of GlobalFS")));
+        return Err(Failure::new(ErrorKind::Other, format!("{shown} is not inside a GlobalFS mount")));
     }
     match rustix::fs::getxattr(path, fs_fuse::SYNC_ATTRIBUTE, &mut [0_u8; 1][..]) {
         Ok(_) => Ok(()),
         Err(Errno::NODATA) => {
-            let problem = format!("the program that serves {shown} is older than this one: unmount and mount again");
+            let problem =
+                format!("the mount of {shown} runs an older version of globalfs: unmount it and mount it again");
             Err(Failure::new(ErrorKind::Other, problem))
         }
         Err(Errno::TIMEDOUT | Errno::HOSTUNREACH) => {
-            let problem = "not every group has answered, so what was done there may not be seen yet; `globalfs \
-                           status` tells which have no quorum";
+            let problem = "some groups did not answer, so their latest changes may not be visible yet; \
+                `globalfs status` shows which groups have no quorum";
             Err(Failure::new(ErrorKind::Unavailable, problem))
         }
         Err(error) => Err(anyhow::Error::from(error).context(format!("sync {shown}")).into()),

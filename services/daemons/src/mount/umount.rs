@@ -23,7 +23,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(4);
 pub enum Mode {
     /// Refuses a mount that is in use or has uncommitted changes.
     Orderly,
-    /// Detaches the mount, which goes on serving its open files.
+    /// Detaches the mount, which continues to serve its open files.
     Lazy,
     /// Also makes the calls on it fail.
     Forced,
@@ -38,7 +38,7 @@ pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> 
         Answer::Silence if mode == Mode::Orderly => {
             let problem = format!(
                 "{shown} stays mounted: its process does not answer, and may have uncommitted changes; `globalfs \
-                 umount --force` unmounts it nevertheless"
+                 umount --force` unmounts it anyway"
             );
             return Err(Failure::new(ErrorKind::TimedOut, problem));
         }
@@ -54,13 +54,15 @@ pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> 
             match (detach(entry, mode), left.cause) {
                 (Err(failure), _) => format!("{}. Also, {what}", failure.message()),
                 (Ok(()), Cause::Lost) => format!("{shown} is unmounted, but {what}"),
-                (Ok(()), _) => format!("{shown} is unmounted, but {what}. They are lost if process {pid} ends first"),
+                (Ok(()), _) => {
+                    format!("{shown} is unmounted, but {what}. These changes are lost if process {pid} exits first")
+                }
             }
         };
         return Err(Failure::new(exit, problem));
     }
     detach(entry, mode)?;
-    // The process goes on while the file system is in use elsewhere.
+    // The process keeps running while the file system is in use elsewhere.
     if mode == Mode::Lazy || mounts::table()?.iter().any(|other| other.is_same_mount(entry)) {
         return Ok(());
     }
@@ -70,8 +72,8 @@ pub fn run(entry: &MountEntry, name: &Path, mode: Mode, progress: &Progress) -> 
         return Ok(());
     }
     let problem = format!(
-        "{shown} is unmounted, but its process still runs and may have uncommitted changes: keep the machine running \
-         until it ends, and check its log"
+        "{shown} is unmounted, but its process is still running and may have uncommitted changes: keep the \
+         machine running until the process exits, and check its log"
     );
     Err(Failure::new(ErrorKind::TimedOut, problem))
 }
@@ -86,7 +88,7 @@ fn detach(entry: &MountEntry, mode: Mode) -> Result {
     fs_fuse::unmount(&entry.point, flags).map_err(|error| match error.kind() {
         io::ErrorKind::ResourceBusy => Failure::new(
             ErrorKind::Conflict,
-            format!("{shown} is in use; `globalfs umount --force` unmounts it nevertheless"),
+            format!("{shown} is in use; `globalfs umount --force` unmounts it anyway"),
         ),
         _ => anyhow::Error::from(error).context(format!("unmount {shown}")).into(),
     })

@@ -152,7 +152,7 @@ fn spawn(spec: &Spec) -> io::Result<Child> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(open_log(&spec.log)?);
     // A group of its own: a terminal's Ctrl-C reaches the supervisor alone, which ends children in order.
     command.process_group(0);
-    // Few arenas: the allocator's default of eight per CPU costs memory and brings nothing to these processes.
+    // The allocator's default of eight arenas per CPU costs memory and does not speed these processes up.
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
         command.env("MALLOC_ARENA_MAX", "2");
     }
@@ -199,7 +199,7 @@ async fn watch_over(
     }
 }
 
-/// Waits for ever when there is nothing more to read.
+/// Never completes once there is nothing more to read.
 async fn next_line(lines: &mut Option<tokio::io::Lines<BufReader<tokio::process::ChildStdout>>>) -> Option<String> {
     match lines {
         Some(lines) => lines.next_line().await.ok().flatten(),
@@ -208,7 +208,7 @@ async fn next_line(lines: &mut Option<tokio::io::Lines<BufReader<tokio::process:
 }
 
 fn signal(pid: Pid, stop_mode: Stop) {
-    // The process is our child and not yet waited for: the number is still its own. It may have ended already.
+    // The child has not been waited for, so its pid cannot have been reused. It may have exited already.
     let _ = match stop_mode {
         Stop::Run => Ok(()),
         // A stopped process needs SIGCONT to shut down cleanly.
@@ -219,10 +219,10 @@ fn signal(pid: Pid, stop_mode: Stop) {
 
 fn exit_report(spec: &Spec, ended: io::Result<ExitStatus>, retry_in: Duration, program: &Program) -> EventKind {
     let (how, failure) = match &ended {
-        Err(error) => (format!("cannot be started: {error}"), None),
+        Err(error) => (format!("could not be started: {error}"), None),
         Ok(status) => match (status.code(), status.signal()) {
-            (Some(code), _) => (format!("ended with exit code {code}"), (program.error_kind)(code)),
-            (None, signal) => (format!("was ended by signal {}", signal.unwrap_or(0)), None),
+            (Some(code), _) => (format!("exited with code {code}"), (program.error_kind)(code)),
+            (None, signal) => (format!("was killed by signal {}", signal.unwrap_or(0)), None),
         },
     };
     // A killed process has printed no error; one in the log would be stale.

@@ -7,23 +7,23 @@ use admin::init::FILE_NAME;
 use anyhow::Context;
 use cluster::error::Result;
 
-/// The folders of `globalfs up`.
+/// The directories of `globalfs up`.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// The data folder, absolute.
+    /// The data directory, absolute.
     pub data: PathBuf,
-    /// The folder of the mount points, absolute.
+    /// The directory of the mount points, absolute.
     pub mounts: PathBuf,
 }
 
 impl Layout {
-    /// The folders, created if missing.
+    /// The directories, created if missing.
     pub fn prepare(data: &Path, mounts: Option<&Path>) -> Result<Layout> {
-        fs::create_dir_all(data).with_context(|| format!("data folder {}", data.display()))?;
+        fs::create_dir_all(data).with_context(|| format!("data directory {}", data.display()))?;
         let data = fs::canonicalize(data).with_context(|| data.display().to_string())?;
         let mounts = match mounts {
             Some(mounts) => {
-                fs::create_dir_all(mounts).with_context(|| format!("folder of mounts {}", mounts.display()))?;
+                fs::create_dir_all(mounts).with_context(|| format!("mount directory {}", mounts.display()))?;
                 fs::canonicalize(mounts).with_context(|| mounts.display().to_string())?
             }
             None => data.join("mnt"),
@@ -45,7 +45,7 @@ impl Layout {
         self.data.join("log").join(format!("{name}.log"))
     }
 
-    /// The folder of pid files.
+    /// The directory of pid files.
     pub fn run(&self) -> PathBuf {
         self.data.join("run")
     }
@@ -60,7 +60,7 @@ impl Layout {
         self.mounts.join(region)
     }
 
-    /// A mount's blobs on disk.
+    /// A mount's disk cache.
     pub fn cache(&self, region: &str) -> PathBuf {
         self.data.join("cache").join(region)
     }

@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
 /// Stops this configuration's processes and removes its mounts: those at `points`, and dead ones elsewhere. The caller
-/// must hold the data folder's lock, so that no other supervisor owns them.
+/// must hold the data directory's lock, so that no other supervisor owns them.
 pub fn clear(run: &Path, points: &[PathBuf], config: &Path, progress: &Progress) {
     let left: Vec<Pid> = fs::read_dir(run)
         .into_iter()
@@ -35,14 +35,14 @@ pub fn clear(run: &Path, points: &[PathBuf], config: &Path, progress: &Progress)
         })
         .collect();
     if !left.is_empty() {
-        progress.warn(format!("ending {} processes of a former `globalfs up`", left.len()));
+        progress.warn(format!("stopping {} processes left over from an earlier `globalfs up`", left.len()));
         end(&left, config);
     }
     let stale = mounts::table().unwrap_or_default();
     let is_ours = |entry: &&MountEntry| entry.origin().is_some_and(|(_, file)| file == config);
     // Spare live mounts that `globalfs mount` made elsewhere: they resume when the nodes are back.
     for entry in stale.iter().filter(is_ours).filter(|entry| points.contains(&entry.point) || is_dead(&entry.point)) {
-        progress.warn(format!("unmounting {}, which somebody has left", entry.point.display()));
+        progress.warn(format!("unmounting the leftover mount {}", entry.point.display()));
         detach(&entry.point, progress);
     }
 }

@@ -1,4 +1,4 @@
-//! One supervisor per data folder.
+//! One supervisor per data directory.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -29,7 +29,7 @@ impl DataLock {
                 let _ = (&file).take(32).read_to_string(&mut holder);
                 let holder = holder.trim();
                 let who = if holder.is_empty() { String::new() } else { format!(" (pid {holder})") };
-                let problem = format!("another `globalfs up` runs on {}{who}", data.display());
+                let problem = format!("another `globalfs up` is running on {}{who}", data.display());
                 return Err(Failure::new(ErrorKind::Conflict, problem));
             }
             Err(error) => return Err(anyhow::Error::from(error).context(path.display().to_string()).into()),

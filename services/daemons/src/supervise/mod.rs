@@ -21,7 +21,7 @@ use child::{Event, EventKind, Kind, Spec, Stop};
 const MOUNTS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nodes only have to flush; unflushed state is recovered from their logs.
 const NODES_TIMEOUT: Duration = Duration::from_secs(3);
-/// A killed process is gone at once, unless the disk holds it.
+/// A killed process exits at once, unless it is blocked on disk I/O.
 const KILLED_TIMEOUT: Duration = Duration::from_secs(1);
 const EVENTS_MAX: usize = 256;
 
@@ -77,7 +77,7 @@ impl Supervisor {
             Kind::Node => (self.stop_nodes.subscribe(), &mut self.nodes),
             Kind::Mount { .. } => (self.stop_mounts.subscribe(), &mut self.mounts),
         };
-        // The local set of a current-thread runtime: every child is started by the main thread.
+        // The runtime has one thread, so the main thread starts every child.
         tasks.spawn(child::keep(number, spec, self.sender.clone(), stop, self.program.clone()));
     }
 
@@ -115,7 +115,7 @@ impl Supervisor {
                 if state.ended.as_ref() != Some(&ended) {
                     let log = state.spec.log.display();
                     self.program.progress.warn(format!(
-                        "{name} {ended} (log: {log}); starting it again in {retry_in:?}, then ever later"
+                        "{name} {ended} (log: {log}); restarting in {retry_in:?}, with increasing delays"
                     ));
                 }
                 state.ended = Some(ended);
@@ -172,7 +172,7 @@ async fn end(
     before_kill();
     stop.send_replace(Stop::Kill);
     if timeout_at(Instant::now() + KILLED_TIMEOUT, drain(tasks, &mut failed)).await.is_err() {
-        progress.warn("some processes could not be ended");
+        progress.warn("some child processes did not exit after SIGKILL; check the disks");
     }
     failed
 }

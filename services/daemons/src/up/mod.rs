@@ -20,7 +20,7 @@ use crate::supervise::layout::Layout;
 use crate::supervise::lock::DataLock;
 use crate::supervise::{ChildState, Supervisor, leftovers};
 
-/// Mounts wait for all nodes, but not for ever: a majority is enough to work.
+/// Mounts wait for all nodes, but not forever: a majority is enough to work.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the children that are not ready yet are reported.
 const REMINDER: Duration = Duration::from_secs(10);
@@ -88,7 +88,7 @@ pub fn run(plan: &UpPlan, program: &Program, on_stage: OnStage<'_>) -> Result {
         let (given, own) = (given.display(), cluster.file.display());
         program
             .progress
-            .warn(format!("{given} is not used: `up` takes the configuration of its data folder, {own}; see --data"));
+            .warn(format!("{given} is not used: `up` uses the configuration in its data directory, {own}; see --data"));
     }
     let points: Vec<PathBuf> = cluster.region_names().iter().map(|region| layout.mount_point(region)).collect();
     leftovers::clear(&layout.run(), &points, &cluster.file, &program.progress);
@@ -126,7 +126,7 @@ async fn supervise(
     // Without journals, whatever was closed is committed.
     if plan.has_journals && !failed.is_empty() {
         let logs = failed.iter().map(|log| log.display().to_string()).collect::<Vec<_>>().join(" and ");
-        let problem = format!("not every mount has committed its changes: repeat the work that is named in {logs}");
+        let problem = format!("some mounts did not commit their changes: repeat the changes that are listed in {logs}");
         return Err(Failure::new(ErrorKind::Other, problem));
     }
     Ok(())
@@ -151,7 +151,7 @@ async fn bring_up_and_keep(
     }
     let nodes_up = wait_ready(supervisor, |kind| *kind == Kind::Node, Some(NODES_TIMEOUT), program).await?;
     if !nodes_up {
-        program.progress.warn("not all nodes are ready; mounting nevertheless");
+        program.progress.warn("not all nodes are ready; mounting anyway");
     }
     // Mounts that start after the learners read from them at once. An older cluster may have lost a group, which must
     // not keep the others from being mounted.
@@ -214,7 +214,7 @@ async fn pump_until(supervisor: &mut Supervisor, work: impl Future<Output = Resu
     }
 }
 
-/// Creates the placed directories and the learners by a process of its own: the supervisor stays small.
+/// Creates the placed directories and the learners in a separate process, so that the supervisor stays small.
 async fn place_all(cluster: &Cluster, program: &Program) -> Result {
     let mut last = String::new();
     loop {
@@ -226,7 +226,7 @@ async fn place_all(cluster: &Cluster, program: &Program) -> Result {
         let last_error = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         // The cluster works without the learners that are missing.
         if output.status.code().and_then(program.error_kind) == Some(ErrorKind::Incomplete) {
-            program.progress.notice(&last_error);
+            program.progress.notice(last_error);
             return Ok(());
         }
         if output.status.success() {

@@ -18,7 +18,7 @@ use crate::supervise::layout::Layout;
 
 const REGIONS_DEFAULT: &str = "us,eu,ap";
 
-/// The cluster of the data folder; made if there is none.
+/// Loads the cluster of the data directory, or creates one.
 pub fn cluster(layout: &Layout, plan: &UpPlan) -> Result<Cluster> {
     let file = layout.config();
     init::finish(&layout.data)?;
@@ -69,7 +69,7 @@ fn matrix(wanted: &str, regions: &[String]) -> Result<Matrix> {
     matrix.or_kind_with(ErrorKind::InvalidInput, || "--wan")
 }
 
-/// Writes the description of the emulated network: a new one, or the old one with its cuts mended.
+/// Writes the description of the emulated network: a new one, or the old one with its cut links restored.
 pub fn emulate(cluster: &Cluster, wanted: Option<&str>, progress: &Progress) -> Result {
     let Some(file) = &cluster.wan else {
         return match wanted {
@@ -87,7 +87,7 @@ pub fn emulate(cluster: &Cluster, wanted: Option<&str>, progress: &Progress) -> 
     };
     matrix.include(&regions).or_kind(ErrorKind::Config)?;
     if wanted.is_none() && !matrix.cuts().is_empty() {
-        progress.warn(format!("mending the links that were cut: {:?}", matrix.cuts()));
+        progress.warn(format!("restoring the links that were cut: {:?}", matrix.cuts()));
         matrix.heal();
     }
     wan::write_file(file, &matrix).or_kind(ErrorKind::Config)
@@ -101,8 +101,7 @@ pub async fn check(layout: &Layout, cluster: &Cluster) -> Result {
         } else {
             ErrorKind::Unavailable
         };
-        return Err(anyhow::Error::from(error).context("/dev/fuse, without which nothing can be mounted"))
-            .or_kind(exit);
+        return Err(anyhow::Error::from(error).context("cannot open /dev/fuse, which mounts need")).or_kind(exit);
     }
     for region in &cluster.regions {
         connect::open_bucket(cluster, region).await?;

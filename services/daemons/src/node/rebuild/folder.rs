@@ -1,9 +1,9 @@
-//! Resets a node's data folder in crash-safe phases. A file in the folder records the phase, and the next start resumes
-//! there: power may fail between phases or within one.
+//! Resets a node's data directory in crash-safe phases. A file in the directory records the phase, and the next start
+//! resumes there: power may fail between phases or within one.
 //!
-//! 1. The replicas' files move into a subfolder. This is decided once, before the first file moves. No replica runs
+//! 1. The replicas' files move into a subdirectory. This is decided once, before the first file moves. No replica runs
 //!    until all have moved, so they stay dispensable.
-//! 2. The folder counts as a new disk. It is formatted and the node runs, but knows its groups only from the
+//! 2. The directory counts as a new disk. It is formatted and the node runs, but knows its groups only from the
 //!    configuration until it has asked the other nodes.
 //! 3. The phase file is removed. The moved files remain for inspection.
 
@@ -21,7 +21,7 @@ use super::MARKER;
 /// Name of the phase file.
 const NAME: &str = "anew";
 /// The files to move, the stamp first: any version refuses data without a stamp, whereas an empty log under the old
-/// stamp would pass for a voter that has promised nothing.
+/// stamp would be mistaken for a voter that has promised nothing.
 const MOVED: [&str; 5] = ["stamp", "log", "state", "replicas", MARKER];
 const ASIDE: &str = "damaged-";
 
@@ -29,9 +29,9 @@ const ASIDE: &str = "damaged-";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// The files are being moved into this subfolder.
+    /// The files are being moved into this subdirectory.
     SetAside(String),
-    /// The disk is new, and the node's membership is not yet known for every group.
+    /// The disk is new, and the node's membership is not yet known forevery group.
     NewDisk,
 }
 
@@ -49,18 +49,18 @@ pub fn phase(data: &Path) -> Result<Option<Phase>> {
         Phase::NewDisk => true,
     };
     phase.filter(is_sane).map(Some).ok_or_else(|| {
-        let problem = "this file says how far the node has come that begins anew; it is damaged. Start the node \
-                       with an empty folder and --initialise";
+        let problem = "this file, which records the progress of the node's rebuild, is damaged. Start the node \
+            with an empty data directory and --initialise";
         Failure::new(ErrorKind::Damaged, format!("{}: {problem}", path.display()))
     })
 }
 
-/// Whether the folder holds no replica data.
+/// Whether the directory holds no replica data.
 pub fn is_empty(data: &Path) -> bool {
     MOVED.iter().all(|name| !data.join(name).exists())
 }
 
-/// Durably decides to set the folder's contents aside. Returns the subfolder's name.
+/// Durably decides to set the directory's contents aside. Returns the subdirectory's name.
 pub fn begin_set_aside(data: &Path) -> Result<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let into = format!("{ASIDE}{now}");
@@ -71,7 +71,7 @@ pub fn begin_set_aside(data: &Path) -> Result<String> {
 /// Moves the remaining files and enters [`Phase::NewDisk`].
 pub fn set_aside(data: &Path, into: &str) -> Result<PathBuf> {
     let aside = data.join(into);
-    let doing = || format!("setting damaged files aside in {}", aside.display());
+    let doing = || format!("moving damaged files to {}", aside.display());
     fs::create_dir_all(&aside).with_context(doing)?;
     for name in MOVED {
         let from = data.join(name);
@@ -84,20 +84,20 @@ pub fn set_aside(data: &Path, into: &str) -> Result<PathBuf> {
     Ok(aside)
 }
 
-/// Marks an empty folder as a new disk.
+/// Marks an empty directory as a new disk.
 pub fn prepare(data: &Path) -> Result {
     fs::create_dir_all(data).with_context(|| data.display().to_string())?;
     save_phase(data, &Phase::NewDisk)
 }
 
-/// Ends the reset, once the node's membership is known for every group.
+/// Ends the reset, once the node's membership is known forevery group.
 pub fn finish(data: &Path) -> Result {
     let path = data.join(NAME);
     fs::remove_file(&path).and_then(|()| sync(data)).with_context(|| path.display().to_string())?;
     Ok(())
 }
 
-/// Marks the folder as damaged. Durable on return: the next start must know, even after a power loss.
+/// Marks the directory as damaged. Durable on return: the next start must know, even after a power loss.
 pub fn mark(data: &Path, failure: &str) -> std::io::Result<()> {
     let mut file = File::create(data.join(MARKER))?;
     file.write_all(failure.as_bytes())?;
@@ -142,13 +142,13 @@ mod tests {
 
     #[test]
     fn damaged_files_are_kept_aside_wherever_the_power_went_off() {
-        // Not noted yet: everything is there, and is found damaged again.
+        // Before the phase is recorded, all files are in place and the damage is found again.
         let begun = folder(&MOVED);
         fs::write(begun.path().join("anew.new"), b"{").unwrap();
         assert_eq!(phase(begun.path()).unwrap(), None);
         let into = begin_set_aside(begun.path()).unwrap();
         assert_eq!(phase(begun.path()).unwrap(), Some(Phase::SetAside(into)));
-        // From then on, whatever has moved, and also before there is a folder for it.
+        // Afterwards the reset resumes, however many files have moved, even if the subdirectory is missing.
         for moved in 0..=MOVED.len() {
             let folder = folder(&[&MOVED[..], &["lock", "members"]].concat());
             let (data, into) = (folder.path(), begin_set_aside(folder.path()).unwrap());

@@ -5,8 +5,8 @@
 //! node, and that primary's log holds everything committed. The node's promises no longer matter, because its old
 //! incarnation never answers again.
 //!
-//! Members change, so the configuration does not tell which groups those are. They are taken from the node's folder, as
-//! far as it is readable, and from the other nodes. Each group's primary reports the current members.
+//! Members change, so the configuration does not tell which groups those are. They are taken from the node's directory,
+//! as far as it is readable, and from the other nodes. Each group's primary reports the current members.
 
 mod folder;
 mod rejoin;
@@ -82,10 +82,11 @@ pub fn start(
             let node = open(true).map_err(start_failure)?;
             started(cluster, me, data, node, true, runtime)
         }
-        // A disk that was out of reach for a moment has lost nothing.
+        // A disk that was only briefly unavailable has lost nothing.
         Err(_) if is_old && data.join(MARKER).exists() && is_intact(&config, progress) => {
             progress.warn(format!(
-                "node {}: {problem}. Everything can be read now, and others need it: it goes on",
+                "node {}: {problem}. All data are readable again and the node's groups need them, so the node \
+                 continues with its data",
                 me.name
             ));
             fs::remove_file(data.join(MARKER)).with_context(|| data.display().to_string())?;
@@ -96,9 +97,9 @@ pub fn start(
     }
 }
 
-/// Reads the whole folder and returns whether it is undamaged.
+/// Reads the whole directory and returns whether it is undamaged.
 fn is_intact(config: &NodeConfig, progress: &Progress) -> bool {
-    progress.warn(format!("reading all that is in {}, as others need it", config.data_dir.display()));
+    progress.warn(format!("verifying all data in {}, because the node's groups need them", config.data_dir.display()));
     let read = || -> std::result::Result<(), String> {
         let text = |error: Error| error.to_string();
         let mut node = StoppedNode::open(config.clone()).map_err(text)?;
@@ -112,7 +113,7 @@ fn is_intact(config: &NodeConfig, progress: &Progress) -> bool {
         }
         Ok(())
     };
-    read().inspect_err(|why| tracing::warn!(why, "the data folder is still damaged; check the disk")).is_ok()
+    read().inspect_err(|why| tracing::warn!(why, "the data directory is still damaged; check the disk")).is_ok()
 }
 
 fn started(
@@ -127,7 +128,7 @@ fn started(
     Ok(RunningNode { node, rejoin })
 }
 
-/// Empties the folder if it is still in `phase` and the node's groups can do without its data.
+/// Empties the directory if it is still in `phase` and the node's groups can do without its data.
 fn discard_state(
     cluster: &Cluster,
     me: &Node,
@@ -138,20 +139,20 @@ fn discard_state(
     progress: &Progress,
 ) -> Result {
     let data = &config.data_dir;
-    // Hold the lock until the folder is empty: another process would decide the same, and discard the new replicas.
+    // Hold the lock until the directory is empty: another process would decide the same, and discard the new replicas.
     let _lock = FolderLock::take(data).map_err(start_failure)?;
     if folder::phase(data)? != phase {
-        return Err(Failure::new(ErrorKind::Conflict, "another process has begun the node anew"));
+        return Err(Failure::new(ErrorKind::Conflict, "another process has started to rebuild this node"));
     }
     runtime.block_on(wait_until_dispensable(cluster, me, config)).map_err(|why| {
-        let what = format!("{problem}. The node does not begin anew by itself: {why}");
+        let what = format!("{problem}. The node cannot be rebuilt automatically: {why}");
         Failure::new(ErrorKind::Damaged, what)
     })?;
     let into = folder::begin_set_aside(data)?;
     let aside = folder::set_aside(data, &into)?;
     progress.warn(format!(
-        "node {}: {problem}. All its groups go on without it, so it begins anew, as on a new disk; what \
-         is damaged is kept in {}",
+        "node {}: {problem}. All of the node's groups work without it, so the node is being rebuilt as on a new \
+         disk; the damaged files are kept in {}",
         me.name,
         aside.display()
     ));
@@ -264,7 +265,7 @@ fn is_dispensable(
 }
 
 fn only_voter(group: &str) -> String {
-    format!("it is the only voter of group {group}")
+    format!("this node is the only voter of group {group}")
 }
 
 fn alone(groups: &BTreeMap<u16, HostedGroup>) -> Option<String> {
@@ -279,7 +280,7 @@ fn works_without(
     others: &BTreeMap<u32, PeerReport>,
 ) -> std::result::Result<(), String> {
     let Some(primary) = rejoin::primary(group, others) else {
-        return Err(format!("group {name} has no primary without it"));
+        return Err(format!("group {name} has no primary without this node"));
     };
     let voters = || primary.members.iter().filter(|member| member.role == MembershipRole::Voter);
     let up = voters().filter(|voter| {
@@ -296,7 +297,7 @@ fn works_without(
     let (up, all) = (up.count(), voters().count());
     if 2 * up <= all {
         return Err(format!(
-            "of the {all} voters of group {name} only {up} others are up and up to date, which is no quorum"
+            "group {name} has no quorum without this node: only {up} of its {all} voters are reachable and up to date"
         ));
     }
     Ok(())
@@ -371,7 +372,7 @@ mod tests {
 
     #[test]
     fn groups_on_a_damaged_disk_are_those_that_its_own_folder_names() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let folder = tempfile::tempdir().expect("a directory");
         let plan = init::plan_of_one_machine(&["us".into(), "eu".into()], 2).expect("a plan");
         let cluster = init::create(folder.path(), &plan, true).expect("a cluster");
         let me = cluster.nodes[0].clone();
@@ -412,7 +413,7 @@ mod tests {
             let me = &cluster.nodes[0];
             let mut config = config_of(&cluster, me)?;
             config.listen.set_port(0);
-            // A node of the founding, whose log is damaged.
+            // A founding node whose log is damaged.
             partition_replica::Node::start(config.clone()).map_err(start_failure)?.shutdown();
             interrupt(&config.data_dir)?;
             let RunningNode { node, rejoin } = start(&cluster, me, config.clone(), &runtime, &Progress::default())?;
@@ -421,7 +422,7 @@ mod tests {
             assert!(!incarnations.is_empty() && incarnations.iter().all(|disk| *disk != "0"), "{at}: {incarnations:?}");
             assert_eq!(folder::phase(&config.data_dir)?, Some(Phase::NewDisk));
             node.shutdown();
-            // Killed before the groups have spoken, it asks again, and is on the same disk.
+            // A node that is killed before its groups answer asks again, and keeps its incarnation.
             let RunningNode { node, rejoin } = start(&cluster, me, config, &runtime, &Progress::default())?;
             let again = node.status().groups.into_iter().map(|group| group.incarnation).collect::<Vec<_>>();
             assert!(rejoin.is_some() && again == incarnations, "{at}: {again:?}");

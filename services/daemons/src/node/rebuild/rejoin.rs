@@ -134,7 +134,7 @@ impl Rejoin {
                 Discovery::Done => return folder::finish(&self.data).map(|()| true),
             };
             if let Err(why) = done {
-                progress.warn(format!("node {name}: group {group}: {why}"));
+                progress.warn(format!("node {name} cannot start or remove its replica of group {group}: {why}"));
                 self.has_failed = true;
             }
         }
@@ -211,14 +211,14 @@ pub mod tests {
         assert_eq!(member_state(&[node(2, "primary", &[1, 2])]), Some(MemberState::Member));
         let outside = Membership::genesis(&[ReplicaId(2)]);
         assert_eq!(member_state(&[node(2, "primary", &[2])]), Some(MemberState::Outside(outside)));
-        // Removed in the primary's log, and it is not committed; added there, the same.
+        // An uncommitted removal or addition in the primary's log leaves the node a member.
         let mut removing = node(2, "primary", &[2]);
         removing.1.directory.groups = vec![members(0, &[1, 2])];
         assert_eq!(member_state(&[removing]), Some(MemberState::Member));
         let mut adding = node(2, "primary", &[1, 2]);
         adding.1.directory.groups = vec![members(0, &[2])];
         assert_eq!(member_state(&[adding]), Some(MemberState::Member));
-        // One that has just become primary has not applied what another one has.
+        // A new primary may not have applied as much as a follower.
         let mut other = node(3, "follower", &[2, 3]);
         other.1.directory.groups[0].members.version = 4;
         let (behind, newest) = (node(2, "primary", &[2, 3]), other.1.directory.groups[0].members.clone());
