@@ -59,7 +59,7 @@ impl Backends {
         is_new
     }
 
-    /// A snapshot of all buckets, sorted by region.
+    /// All current buckets, sorted by region.
     pub(crate) fn all(&self) -> Vec<Arc<Backend>> {
         self.present.read().values().cloned().collect()
     }

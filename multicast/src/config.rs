@@ -105,7 +105,7 @@ pub struct Limits {
     /// Open sessions of the group. Default 65536.
     pub sessions_max: usize,
     /// Bytes of log on disk, counting only those since the process started. Beyond this the oldest applied entries are
-    /// dropped even if a voter lacks them; that voter then needs a snapshot. Default 4 GiB.
+    /// dropped even if a voter lacks them; that voter then needs a state transfer. Default 4 GiB.
     pub log_bytes_max: u64,
     /// Like `log_bytes_max`, in entries, including those from before a restart. Default 16 Mi.
     pub log_entries_max: u64,

@@ -19,7 +19,7 @@
 //! 9. Drop log entries below [`Core::truncatable_below`] *and* below what the store has flushed, then call
 //!    [`Core::truncate_below`]. If what is left pins an old file, call [`Core::rewrite_kept`].
 //! 10. `ReadLog`: read entries back and call [`Core::handle_log_read`].
-//! 11. `SendSnapshot`: see [`crate::snapshot`] for the duties of sender and receiver.
+//! 11. `TransferState`: see [`crate::transfer`] for the duties of sender and receiver.
 //! 12. [`Event::UnknownGroup`]: find out who belongs to that group, and call [`Core::learn_members`]. Any node may
 //!     know; each may be asked by [`Message::AskMembers`], in the group's name.
 //! 13. If the machine fails on an entry: discard the core with its outputs, start another as in 8, and call
@@ -42,9 +42,9 @@ use crate::order::OrderState;
 use crate::output::{Applied, Change, Decline, Event, Output};
 use crate::record::{Entry, Record};
 use crate::sequencer::{CallContext, Sequencer};
-use crate::snapshot::{InstallRefused, Snapshot};
 use crate::subscribers::Subscribers;
 use crate::time::Time;
+use crate::transfer::{InstallRefused, TransferHeader};
 pub use status::{FollowerStatus, RoleName, Status, Unfinished, Wait};
 
 /// Most groups in a cluster.
@@ -322,7 +322,7 @@ impl Core {
         self.follow_role();
     }
 
-    /// Applies nothing from the committed entry `index` on, until that is skipped or a snapshot is installed. The
+    /// Applies nothing from the committed entry `index` on, until that is skipped or a state transfer is installed. The
     /// replica still votes and follows, but does not lead. Call it right after [`Core::new`].
     pub fn halt_before(&mut self, index: LogIndex) {
         self.log.halt_before(index);
@@ -383,24 +383,24 @@ impl Core {
 
     /// The header to send before a copy of the current state; `None` before the first entry.
     #[must_use]
-    pub fn snapshot(&self) -> Option<Snapshot> {
+    pub fn transfer_header(&self) -> Option<TransferHeader> {
         let entry = self.log.entry(self.order.applied())?;
-        Some(Snapshot { ballot: self.log.promised(), entry })
+        Some(TransferHeader { ballot: self.log.promised(), entry })
     }
 
-    /// Reports the result of an [`Output::SendSnapshot`]: the index that the receiver installed, or `None` if the
+    /// Reports the result of an [`Output::TransferState`]: the index that the receiver installed, or `None` if the
     /// transfer failed and may be requested again.
-    pub fn handle_snapshot_sent(&mut self, now: Time, to: ReplicaId, installed: Option<LogIndex>) {
+    pub fn handle_transfer_ended(&mut self, now: Time, to: ReplicaId, installed: Option<LogIndex>) {
         self.see_time(now);
-        self.log.snapshot_sent(self.now, to, installed);
+        self.log.transfer_ended(self.now, to, installed);
     }
 
-    /// Checks whether a snapshot at index `copy` could be installed. Call it before fetching the snapshot, and again
+    /// Checks whether a state transfer at index `copy` could be installed. Call it before fetching the state, and again
     /// before installing it.
     ///
     /// # Errors
     /// If the local state is at least as new, or this replica is primary.
-    pub fn check_snapshot(&self, copy: LogIndex) -> Result<(), InstallRefused> {
+    pub fn check_transfer(&self, copy: LogIndex) -> Result<(), InstallRefused> {
         let applied = self.order.applied();
         if copy <= applied {
             return Err(InstallRefused::Stale { applied, copy });
@@ -411,14 +411,14 @@ impl Core {
         Ok(())
     }
 
-    /// Switches to a snapshot that has already replaced the local state on disk; see [`crate::snapshot`]. Later log
-    /// entries are kept if the log agrees with the snapshot.
+    /// Switches to a transferred state that has already replaced the local state on disk; see [`crate::transfer`].
+    /// Later log entries are kept if the log agrees with the state transfer.
     ///
     /// # Errors
-    /// If the snapshot is refused. The core is then unchanged.
-    pub fn install_snapshot(&mut self, now: Time, order: OrderState) -> Result<(), InstallRefused> {
+    /// If the state transfer is refused. The core is then unchanged.
+    pub fn install_transfer(&mut self, now: Time, order: OrderState) -> Result<(), InstallRefused> {
         self.see_time(now);
-        self.check_snapshot(order.applied())?;
+        self.check_transfer(order.applied())?;
         let copied = order.copied().filter(|copied| copied.entry.index == order.applied());
         let copied = Arc::clone(copied.filter(|_| order.group() == self.config.group).ok_or(InstallRefused::Unfit)?);
         let installed = self.log.install(self.now, &copied, order.membership());
@@ -507,8 +507,8 @@ impl Core {
         self.with_sequencer(|sequencer, cx| sequencer.report_dependencies(cx));
     }
 
-    /// Logs an instruction for [`crate::Machine::instruct`], which needs level 5. Does nothing on a replica that does not
-    /// take commands.
+    /// Logs an instruction for [`crate::Machine::instruct`], which needs level 5. Does nothing on a replica that does
+    /// not take commands.
     pub fn handle_instruction(&mut self, now: Time, instruction: bytes::Bytes) {
         self.see_time(now);
         if self.is_ready() {
@@ -704,7 +704,7 @@ impl Core {
     }
 
     /// Like [`Core::truncatable_below`], for a disk that is short of space: keeps nothing for absent members, which
-    /// will get a snapshot.
+    /// will get a state transfer.
     #[must_use]
     pub fn droppable_below(&self) -> LogIndex {
         self.log.droppable_below()

@@ -26,9 +26,9 @@ pub mod planted;
 mod random;
 pub mod record;
 mod sequencer;
-pub mod snapshot;
 mod subscribers;
 pub mod time;
+pub mod transfer;
 
 pub use crate::core::Core;
 pub use by_group::ByGroup;
@@ -42,5 +42,5 @@ pub use order::OrderState;
 pub use output::{Applied, Change, Decline, Elsewhere, Event, Output, Reply, Writes};
 pub use record::{Entry, Position, Record, Refusal, Rejection};
 pub use sequencer::DESTINATIONS_MAX;
-pub use snapshot::{InstallRefused, Snapshot};
 pub use time::Time;
+pub use transfer::{InstallRefused, TransferHeader};

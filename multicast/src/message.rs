@@ -215,11 +215,11 @@ pub enum Message {
         /// The digest after applying that entry.
         digest: u128,
     },
-    /// Requests a snapshot because the sender's state has diverged. The driver handles it, like `Digest`.
+    /// Requests a state transfer because the sender's state has diverged. The driver handles it, like `Digest`.
     AskCopy {
         /// The incarnation of the sender's disk.
         incarnation: Incarnation,
-        /// The sender's applied index. Only a later snapshot can replace its state.
+        /// The sender's applied index. Only a later state transfer can replace its state.
         applied: LogIndex,
     },
     /// The sender has executed these commands, and needs nothing more about them.

@@ -55,9 +55,9 @@ pub enum Output {
         bytes_max: usize,
     },
     /// A member of this group needs entries that were dropped: send it a copy of this replica's state, with
-    /// [`crate::Core::snapshot`] in front, in the background; then, on success or failure, call
-    /// [`crate::Core::handle_snapshot_sent`]. Not requested again until then.
-    SendSnapshot {
+    /// [`crate::Core::transfer_header`] in front, in the background; then, on success or failure, call
+    /// [`crate::Core::handle_transfer_ended`]. Not requested again until then.
+    TransferState {
         /// The receiver.
         to: ReplicaId,
         /// The incarnation that the receiver must have.
@@ -75,8 +75,8 @@ pub struct Writes {
     /// The promised ballot, and the index up to which the log on disk is committed. Only set when the batch has other
     /// writes.
     pub committed: Option<(Ballot, LogIndex)>,
-    /// Discard the whole log and restart it at this index with the first entry of `append`, because a snapshot has
-    /// replaced the state. Atomic with the rest of the batch.
+    /// Discard the whole log and restart it at this index with the first entry of `append`, because a state transfer
+    /// has replaced the state. Atomic with the rest of the batch.
     pub begin_at: Option<LogIndex>,
     /// Discard the entries from this index on.
     pub truncate_from: Option<LogIndex>,
@@ -161,9 +161,9 @@ pub enum Event {
         /// The defect of the message.
         reason: &'static str,
     },
-    /// A voter needs entries that were dropped, so only a snapshot can bring it up to date. Emitted by the primary and
-    /// by the voter itself, once until it recovers.
-    FollowerNeedsSnapshot {
+    /// A voter needs entries that were dropped, so only a state transfer can bring it up to date. Emitted by the
+    /// primary and by the voter itself, once until it recovers.
+    FollowerNeedsTransfer {
         /// The voter.
         replica: ReplicaId,
         /// The first index that the voter needs.

@@ -19,7 +19,7 @@ use multicast::message::Facts;
 use multicast::record::{Contribution, Rejection};
 use multicast::{
     Config, Core, Entry, Inert, Level, Member, MemberRole, Membership, Message, OrderState, Output, Position, Record,
-    Refusal, Snapshot, Time,
+    Refusal, Time, TransferHeader,
 };
 use proptest::prelude::*;
 
@@ -206,7 +206,7 @@ fn messages_records_and_rows_keep_their_bytes() {
 
 /// What no group can have never gets beyond the decoder, whoever says it.
 #[test]
-fn absurd_memberships_and_snapshots_are_no_records_nor_messages() {
+fn invalid_memberships_and_transfer_headers_are_rejected() {
     let voters = |count: u32| (1..=count).map(|at| member(at, 0, MemberRole::Voter)).collect::<Vec<_>>();
     let learners = |count: u32| (101..=100 + count).map(|at| member(at, 0, MemberRole::Learner));
     let membership = |version, members: Vec<Member>| Membership { version, members };
@@ -234,18 +234,18 @@ fn absurd_memberships_and_snapshots_are_no_records_nor_messages() {
     assert!(!absurd.iter().any(decodes));
 
     let entry = Entry { index: LogIndex(7), ballot: Ballot { round: 3, owner: None }, record: Record::Noop.encode() };
-    let snapshot = Snapshot { ballot: Ballot { round: 4, owner: Some(ReplicaId(1)) }, entry };
-    assert_eq!(Snapshot::decode(&snapshot.encode()).unwrap(), snapshot);
-    let altered = |alter: fn(&mut Snapshot)| {
-        let mut absurd = snapshot.clone();
+    let transfer = TransferHeader { ballot: Ballot { round: 4, owner: Some(ReplicaId(1)) }, entry };
+    assert_eq!(TransferHeader::decode(&transfer.encode()).unwrap(), transfer);
+    let altered = |alter: fn(&mut TransferHeader)| {
+        let mut absurd = transfer.clone();
         alter(&mut absurd);
-        assert!(Snapshot::decode(&absurd.encode()).is_err(), "{absurd:?}");
+        assert!(TransferHeader::decode(&absurd.encode()).is_err(), "{absurd:?}");
     };
-    altered(|snapshot| snapshot.entry.index = LogIndex::ZERO);
-    altered(|snapshot| snapshot.entry.index = LogIndex(u64::MAX));
-    altered(|snapshot| snapshot.entry.ballot.round = 5);
-    altered(|snapshot| snapshot.ballot.round = u64::MAX);
-    altered(|snapshot| snapshot.entry.record = Bytes::from_static(b"none"));
+    altered(|transfer| transfer.entry.index = LogIndex::ZERO);
+    altered(|transfer| transfer.entry.index = LogIndex(u64::MAX));
+    altered(|transfer| transfer.entry.ballot.round = 5);
+    altered(|transfer| transfer.ballot.round = u64::MAX);
+    altered(|transfer| transfer.entry.record = Bytes::from_static(b"none"));
 }
 
 #[test]

@@ -210,7 +210,7 @@ fn log_is_cut_by_size_and_who_needs_it_is_told() {
         sim.run_for_ms(3_000);
         assert!(sim.core(dead).status().too_far_behind.is_some(), "the voter knows");
         let told = sim.events.iter().filter(
-            |(_, event)| matches!(event, multicast::Event::FollowerNeedsSnapshot { replica, .. } if *replica == dead.1),
+            |(_, event)| matches!(event, multicast::Event::FollowerNeedsTransfer { replica, .. } if *replica == dead.1),
         );
         assert_eq!(told.count(), 2, "itself and the primary say so, once");
         let followers = sim.core(primary).status().followers;

@@ -298,10 +298,10 @@ fn c17_copy_of_a_state_has_what_is_under_way() {
 fn copy_that_is_of_no_use_changes_nothing() {
     let mut sim = cluster(&[3], 0, |_| {});
     let follower = replica(&sim, 1);
-    let (snapshot, store) = sim.nodes.get_mut(&replica(&sim, 0)).unwrap().copy().unwrap();
-    assert!(sim.nodes.get_mut(&follower).unwrap().install(snapshot.clone(), store).is_none(), "it has all that");
+    let (transfer, store) = sim.nodes.get_mut(&replica(&sim, 0)).unwrap().copy().unwrap();
+    assert!(sim.nodes.get_mut(&follower).unwrap().install(transfer.clone(), store).is_none(), "it has all that");
     let mut order = multicast::OrderState::new(A);
-    assert!(order.begin_at(snapshot).is_err(), "the rows are of another place in the log");
+    assert!(order.begin_at(transfer).is_err(), "the rows are of another place in the log");
 }
 
 #[test]

@@ -226,7 +226,7 @@ impl OrderingNode {
                 Output::Reply(reply) => self.settled.push((reply.id, reply.result.is_ok())),
                 Output::Declined { id, .. } => self.settled.push((id, false)),
                 Output::Event(event) => tracing::info!(group = %self.group, ?event, "ordering event"),
-                Output::SessionDeclined { .. } | Output::SendSnapshot { .. } => {}
+                Output::SessionDeclined { .. } | Output::TransferState { .. } => {}
             }
         }
         if any {

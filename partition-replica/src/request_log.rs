@@ -47,7 +47,12 @@ pub fn parked(group: GroupId, read: &PendingRead, applied: LogIndex) {
 
 /// A read touches too many rows to be answered on the current thread.
 pub fn postponed(group: GroupId, ticket: &Ticket) {
-    debug!(connection = ticket.client().number(), request = ticket.request(), group = group.0, "read needs a snapshot");
+    debug!(
+        connection = ticket.client().number(),
+        request = ticket.request(),
+        group = group.0,
+        "read needs a read view"
+    );
 }
 
 /// One event for each entry of the batch that advances a command.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use metadata::MemStore;
 use metadata::store::stored_digest;
 use multicast::ids::{Incarnation, LogIndex, ReplicaId};
-use multicast::{OrderState, Snapshot, Time};
+use multicast::{OrderState, Time, TransferHeader};
 
 use crate::checks::ledger::Ledger;
 use crate::network::End;
@@ -20,7 +20,7 @@ use crate::world::{Address, Event, World};
 /// A replica's full state at one log index.
 #[derive(Debug)]
 pub struct StateCopy {
-    snapshot: Bytes,
+    transfer: Bytes,
     store: MemStore,
     order: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -44,7 +44,7 @@ impl Replica {
             return None;
         }
         let live = self.live.as_mut().filter(|live| !live.is_sending)?;
-        let snapshot = live.ordering().snapshot()?.encode();
+        let transfer = live.ordering().transfer_header()?.encode();
         let mut order = self.saved.order.clone();
         for (key, value) in &live.unflushed_order {
             match value {
@@ -53,7 +53,7 @@ impl Replica {
             };
         }
         live.is_sending = true;
-        Some(StateCopy { snapshot, store: live.store.rows.clone(), order })
+        Some(StateCopy { transfer, store: live.store.rows.clone(), order })
     }
 
     /// Replaces the durable state with a copy, or returns why it is refused. A crash leaves the old state, or the new
@@ -61,15 +61,15 @@ impl Replica {
     fn install(&mut self, copy: StateCopy, ledger: &mut Ledger) -> Result<OrderState, String> {
         let group = self.config.group;
         let live = self.live.as_mut().ok_or("it is down")?;
-        let StateCopy { snapshot, store, mut order } = copy;
-        let snapshot = Snapshot::decode(&snapshot).map_err(|error| error.to_string())?;
-        live.ordering().check_snapshot(snapshot.entry.index).map_err(|refused| refused.to_string())?;
-        let is_abandoned = ledger.is_abandoned(group, snapshot.entry.index, Some(snapshot.entry.ballot));
+        let StateCopy { transfer, store, mut order } = copy;
+        let transfer = TransferHeader::decode(&transfer).map_err(|error| error.to_string())?;
+        live.ordering().check_transfer(transfer.entry.index).map_err(|refused| refused.to_string())?;
+        let is_abandoned = ledger.is_abandoned(group, transfer.entry.index, Some(transfer.entry.ballot));
         if self.bug == Some(Bug::CopyWithoutOrder) {
             order.retain(|key, _| !matches!(key.first(), Some(b'p' | b'r')));
         }
         let mut loaded = OrderState::load(group, order.clone()).map_err(|error| error.to_string())?;
-        loaded.begin_at(snapshot).map_err(|refused| refused.to_string())?;
+        loaded.begin_at(transfer).map_err(|refused| refused.to_string())?;
         for (key, value) in loaded.drain_changes() {
             match value {
                 Some(value) => order.insert(key, value),
@@ -97,7 +97,7 @@ impl Replica {
         live.unflushed_order.clear();
         live.flushed = index;
         live.view.cut_off(&mut live.actions);
-        if let Err(refused) = live.core.install_snapshot(time, order, &mut live.view.header) {
+        if let Err(refused) = live.core.install_transfer(time, order, &mut live.view.header) {
             // The disk has it already.
             live.actions.push(Action::Violation(format!("a copy took the place of the state, but {refused}")));
         }
@@ -184,7 +184,7 @@ impl World {
         let time = node.clock.time(now);
         if let Some(live) = node.replicas.get_mut(&from.0).and_then(|replica| replica.live.as_mut()) {
             live.is_sending = false;
-            live.core.handle_snapshot_sent(time, to, installed);
+            live.core.handle_transfer_ended(time, to, installed);
         }
         self.wake(from);
     }

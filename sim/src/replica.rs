@@ -442,7 +442,7 @@ impl VolatileState {
                 }
                 Output::Send { to, message } => self.actions.push(Action::Send(to, message)),
                 Output::ReadLog { from, bytes_max } => self.actions.push(Action::ReadLog(from, bytes_max)),
-                Output::SendSnapshot { to, incarnation } => self.actions.push(Action::SendCopy(to, incarnation)),
+                Output::TransferState { to, incarnation } => self.actions.push(Action::SendCopy(to, incarnation)),
                 Output::Serve(read) => self.view.serve(&self.store, read, &mut self.actions),
                 Output::Primary(primary) => self.view.header.primary = primary,
                 Output::Progress => self.core.tell_progress(&self.view.header, &mut self.view.subscriptions),
@@ -465,7 +465,7 @@ impl VolatileState {
             LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
                 self.actions.push(Action::Violation(format!("{group} ignored a message from {from:?}: {reason}")));
             }
-            LogEvent::Ordering(Event::FollowerNeedsSnapshot { replica, from }) => {
+            LogEvent::Ordering(Event::FollowerNeedsTransfer { replica, from }) => {
                 self.actions.push(Action::BeyondHelp(*replica, *from));
             }
             LogEvent::Ordering(

@@ -339,7 +339,7 @@ impl Member {
                     let entries = self.read_log(from, bytes_max);
                     self.core.handle_log_read(now, entries);
                 }
-                Output::SendSnapshot { to, .. } => {
+                Output::TransferState { to, .. } => {
                     return Err(Error::Broken(format!("{to} of {} lacks a log that nobody cut", self.group)));
                 }
                 Output::Serve(read) => self.serve(read)?,
@@ -397,7 +397,7 @@ impl Member {
             LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
                 broken(format!("{group} ignored a message of {from:?}: {reason}"))
             }
-            LogEvent::Ordering(Event::FollowerNeedsSnapshot { replica, from }) => {
+            LogEvent::Ordering(Event::FollowerNeedsTransfer { replica, from }) => {
                 broken(format!("{replica} of {group} lacks the log from {from}"))
             }
             LogEvent::Ordering(Event::Expelled { .. } | Event::DiskReplaced { .. } | Event::Contradicted { .. }) => {

@@ -75,8 +75,8 @@ pub enum Operation {
         /// Members that may follow it.
         keep: Vec<ReplicaId>,
     },
-    /// Discards the diverged state of this node's replica, which then gets a snapshot. Allowed only if the group can
-    /// continue without it.
+    /// Discards the diverged state of this node's replica, which then gets a state transfer. Allowed only if the group
+    /// can continue without it.
     Rebuild {
         /// The group.
         group: GroupId,

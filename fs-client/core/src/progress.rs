@@ -237,7 +237,7 @@ impl Progress {
         LogIndex(self.group(group).map_or(0, |group| group.seen.load(Ordering::Acquire)))
     }
 
-    /// A snapshot of the client's vector clock.
+    /// The client's current vector clock.
     #[must_use]
     pub fn clock(&self) -> VectorClock {
         let mut clock = self.forwarded.lock().clone();

@@ -57,9 +57,9 @@ pub struct FollowerStatus {
     pub matched: LogIndex,
     /// When it last answered.
     pub heard: Time,
-    /// The member lacks entries that were dropped, and needs a snapshot.
+    /// The member lacks entries that were dropped, and needs a state transfer.
     pub beyond_help: bool,
-    /// A snapshot is being sent to the member.
+    /// A state transfer to the member is in progress.
     pub is_copying: bool,
     /// The new incarnation, if the member came back with another disk.
     pub other_disk: Option<Incarnation>,

@@ -65,7 +65,7 @@ impl Entries {
         }
         let len_bytes = entries.iter().map(Entry::len_bytes).sum();
         if let Some(entry) = entries.iter().find(|entry| entry.index == applied) {
-            // This entry goes into snapshots, so it must be valid too.
+            // This entry goes into transfer headers, so it must be valid too.
             Record::decode(&entry.record)?;
         }
         let unapplied = entries.iter().filter(|entry| entry.index > applied);

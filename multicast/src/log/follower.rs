@@ -85,7 +85,7 @@ impl Replicator {
 
     pub(super) fn become_too_far_behind(&mut self, first: LogIndex) {
         if self.too_far_behind.replace(first).is_none() {
-            let event = Event::FollowerNeedsSnapshot { replica: self.me, from: self.entries.last().index.next() };
+            let event = Event::FollowerNeedsTransfer { replica: self.me, from: self.entries.last().index.next() };
             self.outputs.push_back(Output::Event(event));
         }
     }

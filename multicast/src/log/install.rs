@@ -1,4 +1,4 @@
-//! Adjusts the log when a snapshot replaces the local state.
+//! Adjusts the log when a state transfer replaces the local state.
 
 use std::sync::Arc;
 
@@ -10,26 +10,26 @@ use crate::error::Error;
 use crate::ids::{Ballot, LogIndex};
 use crate::membership::{Membership, Memberships};
 use crate::record::Record;
-use crate::snapshot::Snapshot;
 use crate::time::Time;
+use crate::transfer::TransferHeader;
 
-/// True if a snapshot was installed, but a crash came before the log was restarted at its entry.
-pub(super) fn is_unfinished(copied: &Snapshot, durable: &Durable, applied: LogIndex) -> bool {
+/// True if a state transfer was installed, but a crash came before the log was restarted at its entry.
+pub(super) fn is_unfinished(copied: &TransferHeader, durable: &Durable, applied: LogIndex) -> bool {
     let position = copied.entry.position();
     copied.entry.index == applied && !durable.entries.iter().any(|entry| entry.position() == position)
 }
 
 impl Replicator {
-    /// Restarts the log on disk at the snapshot's entry, which it lacks.
-    pub(super) fn finish_install(&mut self, copied: &Snapshot) {
+    /// Restarts the log on disk at the state transfer's entry, which it lacks.
+    pub(super) fn finish_install(&mut self, copied: &TransferHeader) {
         self.first_on_disk = copied.entry.index;
         self.disk.begin_at(copied.entry.clone());
         self.size = LogSize::new(self.limits.log_bytes_max, self.limits.log_entries_max);
         self.size.push(copied.entry.index, copied.entry.len_bytes());
     }
 
-    /// Promises a ballot, such as a snapshot's: a replica that knows what was committed in it must not help a lower
-    /// ballot decide otherwise.
+    /// Promises a ballot, such as a state transfer's: a replica that knows what was committed in it must not help a
+    /// lower ballot decide otherwise.
     pub(super) fn promise_at_least(&mut self, ballot: Ballot) {
         if ballot > self.promised {
             self.promised = ballot;
@@ -38,11 +38,11 @@ impl Replicator {
         }
     }
 
-    /// Adopts a snapshot. The log is kept if it contains the snapshot's entry.
+    /// Adopts a transferred state. The log is kept if it contains the state transfer's entry.
     pub(crate) fn install(
         &mut self,
         now: Time,
-        copied: &Snapshot,
+        copied: &TransferHeader,
         membership: Option<&Arc<Membership>>,
     ) -> Result<(), Error> {
         self.now = now;

@@ -18,13 +18,13 @@ use crate::time::Time;
 /// A learner that lacks more than this many entries does not become a voter.
 const PROMOTE_LAG_MAX: u64 = 1000;
 
-/// Heartbeats to wait before a failed snapshot is sent again.
+/// Heartbeats to wait before a failed state transfer is repeated.
 const TRANSFER_PAUSE: u64 = 5;
 
 /// Rounds that a forced ballot skips, to exceed anything that the lost voters may have promised.
 const FORCED_ROUNDS: u64 = 1 << 40;
 
-/// The state of a snapshot transfer to a follower.
+/// The progress of a state transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
     Possible,
@@ -256,14 +256,14 @@ impl Replicator {
         Ok(self.entries.last().index)
     }
 
-    /// Starts a snapshot transfer to a follower that needs dropped entries, unless one is running or has just ended.
-    pub(super) fn offer_snapshot(&mut self, replica: ReplicaId, from: LogIndex) {
+    /// Starts a state transfer to a follower that needs dropped entries, unless one is running or has just ended.
+    pub(super) fn offer_transfer(&mut self, replica: ReplicaId, from: LogIndex) {
         let (now, applied) = (self.now, self.applied);
         let Role::Primary(primary) = &mut self.role else { return };
         let mut followers = primary.followers.iter_mut();
         let Some(follower) = followers.find(|follower| follower.member.replica == replica) else { return };
         if !std::mem::replace(&mut follower.beyond_help, true) {
-            self.outputs.push_back(Output::Event(Event::FollowerNeedsSnapshot { replica, from }));
+            self.outputs.push_back(Output::Event(Event::FollowerNeedsTransfer { replica, from }));
         }
         let may_send = match follower.transfer {
             Transfer::Possible => true,
@@ -273,12 +273,12 @@ impl Replicator {
         if may_send {
             follower.send_copy(applied);
             let incarnation: Incarnation = follower.member.incarnation;
-            self.outputs.push_back(Output::SendSnapshot { to: replica, incarnation });
+            self.outputs.push_back(Output::TransferState { to: replica, incarnation });
         }
     }
 
-    /// Ends a snapshot transfer. `installed` is the index that the follower has now, or `None` on failure.
-    pub(crate) fn snapshot_sent(&mut self, now: Time, replica: ReplicaId, installed: Option<LogIndex>) {
+    /// Ends a state transfer. `installed` is the index that the follower has now, or `None` on failure.
+    pub(crate) fn transfer_ended(&mut self, now: Time, replica: ReplicaId, installed: Option<LogIndex>) {
         self.now = now;
         let (last, first) = (self.entries.last().index, self.first_on_disk);
         let pause_ms = TRANSFER_PAUSE * self.timing.heartbeat_ms;

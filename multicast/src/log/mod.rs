@@ -45,8 +45,8 @@ use size::LogSize;
 /// Largest accepted round. Correct replicas never reach it; larger ones could overflow.
 pub(crate) const ROUND_MAX: u64 = u64::MAX / 2;
 
-/// Factor by which the log may exceed its limits while a member receives a snapshot.
-const SNAPSHOT_LOG_FACTOR: u64 = 4;
+/// Factor by which the log may exceed its limits while a member receives a state transfer.
+const TRANSFER_LOG_FACTOR: u64 = 4;
 
 /// Entries that a follower keeps for slightly lagging members when it drops its log for lack of space. Few enough to be
 /// rewritten.
@@ -550,18 +550,18 @@ impl Replicator {
     }
 
     /// Entries below this index are on every member's disk, or exceed the log's limits. The entry at it must stay for
-    /// others to match against. The limits are relaxed while a member receives a snapshot, or it would need one
-    /// snapshot after another.
+    /// others to match against. The limits are relaxed while a member receives a state transfer, or it would need one
+    /// state transfer after another.
     pub(crate) fn truncatable_below(&self) -> LogIndex {
         let last = self.entries.last().index;
         let too_many = self.size.cut(last, 1);
         let not_awaited =
-            self.awaited().map_or(too_many, |from| too_many.min(from).max(self.size.cut(last, SNAPSHOT_LOG_FACTOR)));
+            self.awaited().map_or(too_many, |from| too_many.min(from).max(self.size.cut(last, TRANSFER_LOG_FACTOR)));
         self.everywhere.max(not_awaited).min(self.applied)
     }
 
     /// Like `truncatable_below`, but keeps nothing for absent members. Entries are still kept for members that respond
-    /// or are receiving a snapshot.
+    /// or are receiving a state transfer.
     pub(crate) fn droppable_below(&self) -> LogIndex {
         let truncatable = self.truncatable_below();
         if self.awaited().is_some() {

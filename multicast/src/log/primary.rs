@@ -56,9 +56,9 @@ pub(super) struct Follower {
     gathering: Option<Time>,
     /// The follower needs entries that were dropped, and this has been reported.
     pub(super) beyond_help: bool,
-    /// The state of its snapshot transfer.
+    /// The progress of its state transfer.
     pub(super) transfer: Transfer,
-    /// The log must be kept from this index on, so that the follower can continue after its snapshot.
+    /// The log must be kept from this index on, so that the follower can continue after its state transfer.
     pub(super) awaits: Option<LogIndex>,
     /// Another incarnation that answers in this member's place, and since when.
     pub(super) other_disk: Option<(Incarnation, Time)>,
@@ -101,7 +101,7 @@ impl Follower {
         (self.searching, self.sent) = (true, None);
     }
 
-    /// Records the start of a transfer of a snapshot at index `from` or later.
+    /// Records the start of a state transfer at index `from` or later.
     pub(super) fn send_copy(&mut self, from: LogIndex) {
         (self.transfer, self.awaits) = (Transfer::UnderWay, Some(from));
     }
@@ -138,7 +138,7 @@ impl Follower {
 }
 
 impl Primary {
-    /// The lowest `matched` of the followers that responded recently and need no snapshot.
+    /// The lowest `matched` of the followers that responded recently and need no state transfer.
     pub(super) fn slowest_live_match(&self, now: Time, patience_ms: u64) -> Option<LogIndex> {
         let is_there = |follower: &&Follower| !follower.beyond_help && now.ms_since(follower.heard) < patience_ms;
         self.followers.iter().filter(is_there).map(|follower| follower.matched).min()
@@ -285,7 +285,7 @@ impl Replicator {
         let dropped = if first > LogIndex(1) { first } else { LogIndex::ZERO };
         if previous <= dropped {
             self.send(from.0, Message::TooFarBehind { ballot, first: dropped });
-            return self.offer_snapshot(from.0, retry_after.next());
+            return self.offer_transfer(from.0, retry_after.next());
         }
         let retry_after = retry_after.min(last).min(LogIndex(previous.0 - 1)).max(follower.matched).max(dropped);
         follower.search_at(retry_after.next());
@@ -395,7 +395,7 @@ impl Replicator {
         }
         primary.read_failed = read.is_empty();
         let last = self.entries.last().index;
-        let mut need_snapshot = Vec::new();
+        let mut need_transfer = Vec::new();
         let header = AppendHeader {
             ballot: primary.ballot,
             committed: self.committed,
@@ -413,7 +413,7 @@ impl Replicator {
                 continue;
             }
             if read.is_empty() {
-                need_snapshot.push((follower.member.replica, follower.next));
+                need_transfer.push((follower.member.replica, follower.next));
                 continue;
             }
             let before = LogIndex(follower.next.0 - 1);
@@ -429,8 +429,8 @@ impl Replicator {
                 self.outputs.push_back(Output::Send { to: (self.group, follower.member.replica), message });
             }
         }
-        for (replica, from) in need_snapshot {
-            self.offer_snapshot(replica, from);
+        for (replica, from) in need_transfer {
+            self.offer_transfer(replica, from);
         }
     }
 
@@ -518,10 +518,10 @@ impl Replicator {
         }
     }
 
-    /// The lowest index that followers will need after the snapshots that they are receiving.
+    /// The lowest index that followers will need after the state transfers that they are receiving.
     pub(super) fn awaited(&self) -> Option<LogIndex> {
         let Role::Primary(primary) = &self.role else { return None };
-        let lives = |follower: &&Follower| self.now.ms_since(follower.heard) < SNAPSHOT_SILENCE_MS;
+        let lives = |follower: &&Follower| self.now.ms_since(follower.heard) < TRANSFER_SILENCE_MS;
         primary.followers.iter().filter(lives).filter_map(|follower| follower.awaits).min()
     }
 
@@ -558,8 +558,8 @@ impl Replicator {
 
 /// Election timeouts for which a primary tolerates a stalled disk. Disks pause now and then, often several at once.
 const DISK_STALL_TIMEOUTS: u64 = 3;
-/// After this much silence the log is no longer kept for a follower that was sent a snapshot.
-const SNAPSHOT_SILENCE_MS: u64 = 60_000;
+/// After this much silence the log is no longer kept for a follower that was sent a state transfer.
+const TRANSFER_SILENCE_MS: u64 = 60_000;
 /// How long, under load, a new commit index waits for entries to be sent with.
 const COMMIT_DELAY_MS: u64 = 2;
 

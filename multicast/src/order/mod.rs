@@ -22,7 +22,7 @@ use crate::machine::{CONTRIBUTION_BYTES_MAX, Context, Contributions, LockedKeys,
 use crate::membership::Membership;
 use crate::output::{Applied, Change, Elsewhere, Reply};
 use crate::record::{Contribution, Record, Refusal, Rejection};
-use crate::snapshot::{InstallRefused, Snapshot};
+use crate::transfer::{InstallRefused, TransferHeader};
 use locks::Locks;
 use reply_rows::ReplyRows;
 use rows::{DirtyRows, RowKey};
@@ -51,8 +51,8 @@ pub struct OrderState {
     level: Level,
     /// The entries that were applied without the machine; see [`Record::Skip`].
     skipped: BTreeSet<LogIndex>,
-    /// The snapshot from which this state was installed, if any.
-    copied: Option<Arc<Snapshot>>,
+    /// The header of the state transfer from which this state was installed, if any.
+    copied: Option<Arc<TransferHeader>>,
     /// The rows changed since the last drain.
     dirty: DirtyRows,
     /// The assignment of stored replies to rows.
@@ -495,20 +495,20 @@ impl OrderState {
     }
 
     /// Prepares a state copied from another replica for installation: records, in the state and its rows, where its log
-    /// begins. See [`crate::snapshot`].
+    /// begins. See [`crate::transfer`].
     ///
     /// # Errors
-    /// [`InstallRefused::Unfit`] if the snapshot is not this state's.
-    pub fn begin_at(&mut self, snapshot: Snapshot) -> Result<(), InstallRefused> {
-        if snapshot.entry.index != self.applied || !snapshot.is_plausible() {
+    /// [`InstallRefused::Unfit`] if the header is not this state's.
+    pub fn begin_at(&mut self, transfer: TransferHeader) -> Result<(), InstallRefused> {
+        if transfer.entry.index != self.applied || !transfer.is_plausible() {
             return Err(InstallRefused::Unfit);
         }
-        self.copied = Some(Arc::new(snapshot));
+        self.copied = Some(Arc::new(transfer));
         self.dirty.insert(RowKey::Copied);
         Ok(())
     }
 
-    pub(crate) fn copied(&self) -> Option<&Arc<Snapshot>> {
+    pub(crate) fn copied(&self) -> Option<&Arc<TransferHeader>> {
         self.copied.as_ref()
     }
 

@@ -18,7 +18,7 @@ pub const ROW_VERSION: u8 = 4;
 /// Names one row. Its order is that of the encoded keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RowKey {
-    /// `b`: the snapshot that this state came with. Each replica's own, so no part of the digest.
+    /// `b`: the header of the state transfer that this state came with. Each replica's own, so no part of the digest.
     Copied,
     /// `c`: the members, if they have changed since the founding.
     Members,

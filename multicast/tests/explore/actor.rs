@@ -288,7 +288,7 @@ impl Actor {
                         self.notes.wrong(format!("ignored an honest message: {reason}"));
                     }
                     Output::Reply(_) | Output::Event(_) | Output::SessionDeclined { .. } => {}
-                    Output::ReadLog { .. } | Output::SendSnapshot { .. } => {
+                    Output::ReadLog { .. } | Output::TransferState { .. } => {
                         self.notes.wrong("asked for something that was never dropped".to_owned());
                     }
                 }

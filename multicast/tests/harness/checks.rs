@@ -154,15 +154,15 @@ impl Checks {
             writes.get(&(group, key)).and_then(|order| order.iter().position(|&writer| writer == id))
         };
         let mut pasts: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
-        let mut snapshots: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
+        let mut past_of: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
         for seen in &self.seen {
             match seen {
                 Seen::Submit { client, id, .. } => {
                     let past = pasts.entry(*client).or_default().clone();
-                    snapshots.entry(numbers[id]).or_insert(past);
+                    past_of.entry(numbers[id]).or_insert(past);
                 }
                 Seen::Reply { client, id, result: Ok(_), .. } => {
-                    let causes = causes_of(numbers[id], &snapshots, &saw);
+                    let causes = causes_of(numbers[id], &past_of, &saw);
                     pasts.entry(*client).or_default().extend(causes);
                 }
                 Seen::Reply { .. } => {}
@@ -179,7 +179,7 @@ impl Checks {
                         }
                     }
                     if let Some(got) = got {
-                        let causes = causes_of(numbers[got], &snapshots, &saw);
+                        let causes = causes_of(numbers[got], &past_of, &saw);
                         past.extend(causes);
                     }
                 }
@@ -188,15 +188,15 @@ impl Checks {
     }
 }
 
-fn causes_of(command: usize, snapshots: &BTreeMap<usize, BTreeSet<usize>>, saw: &[BTreeSet<usize>]) -> BTreeSet<usize> {
+fn causes_of(command: usize, past_of: &BTreeMap<usize, BTreeSet<usize>>, saw: &[BTreeSet<usize>]) -> BTreeSet<usize> {
     let mut causes = BTreeSet::from([command]);
     let mut open = vec![command];
     while let Some(next) = open.pop() {
-        for &cause in snapshots.get(&next).into_iter().flatten() {
+        for &cause in past_of.get(&next).into_iter().flatten() {
             causes.insert(cause);
         }
         for &writer in &saw[next] {
-            if causes.insert(writer) || !snapshots.contains_key(&writer) {
+            if causes.insert(writer) || !past_of.contains_key(&writer) {
                 open.push(writer);
             }
         }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use multicast::core::Durable;
 use multicast::ids::{Ballot, GroupId, Incarnation, LogIndex, ReplicaId};
-use multicast::{Config, Core, Entry, OrderState, Snapshot, Time, Writes};
+use multicast::{Config, Core, Entry, OrderState, Time, TransferHeader, Writes};
 
 use super::Rnd;
 use super::machine::TestMachine;
@@ -178,17 +178,17 @@ impl Node {
     }
 
     /// Its state as it is now, for another replica.
-    pub fn copy(&mut self) -> Option<(Snapshot, Store)> {
+    pub fn copy(&mut self) -> Option<(TransferHeader, Store)> {
         self.flush();
-        Some((self.core.as_ref()?.snapshot()?, self.flushed.clone()))
+        Some((self.core.as_ref()?.transfer_header()?, self.flushed.clone()))
     }
 
     /// Another replica's state in the place of the own one, in one step; or nothing, if it is of no use.
-    pub fn install(&mut self, snapshot: Snapshot, mut store: Store) -> Option<OrderState> {
+    pub fn install(&mut self, transfer: TransferHeader, mut store: Store) -> Option<OrderState> {
         let core = self.core.as_ref()?;
-        core.check_snapshot(store.applied).ok()?;
+        core.check_transfer(store.applied).ok()?;
         let mut order = OrderState::load(self.config.group, store.rows.clone()).unwrap();
-        order.begin_at(snapshot).unwrap();
+        order.begin_at(transfer).unwrap();
         store.write(order.drain_changes());
         self.machine = store.machine.clone();
         self.flushed = store;

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use multicast::ids::{GroupId, Incarnation, LogIndex, ReplicaId};
-use multicast::{ChangeRefused, MemberChange, MemberRole, Membership, Snapshot};
+use multicast::{ChangeRefused, MemberChange, MemberRole, Membership, TransferHeader};
 
 use super::checks::Checks;
 use super::node::Store;
@@ -142,9 +142,9 @@ impl Sim {
         let is_lost = self.no_copies || self.cuts.contains(&(from, target)) || (self.faults && self.rnd.chance(200));
         let delay = self.rnd.range(5, 500) * MS;
         match copied.filter(|_| !is_lost) {
-            Some((snapshot, store)) => {
-                let (snapshot, store) = (snapshot.encode(), Box::new(store));
-                self.at(delay, Happening::Copied { from, life, to: target, incarnation, snapshot, store });
+            Some((transfer, store)) => {
+                let (transfer, store) = (transfer.encode(), Box::new(store));
+                self.at(delay, Happening::Copied { from, life, to: target, incarnation, transfer, store });
             }
             None => self.at(delay, Happening::CopySent { from, life, to, installed: None }),
         }
@@ -154,16 +154,16 @@ impl Sim {
         &mut self,
         to: Address,
         incarnation: Incarnation,
-        snapshot: &Bytes,
+        transfer: &Bytes,
         store: Store,
     ) -> Option<LogIndex> {
-        let snapshot = Snapshot::decode(snapshot).unwrap();
+        let transfer = TransferHeader::decode(transfer).unwrap();
         let crashes = self.faults && self.options.crash_every_ms > 0 && self.rnd.chance(300);
         let node = self.nodes.get_mut(&to).unwrap();
         if node.config.incarnation != incarnation {
             return None;
         }
-        let order = node.install(snapshot, store)?;
+        let order = node.install(transfer, store)?;
         let index = order.applied();
         self.copies += 1;
         if crashes {
@@ -172,7 +172,7 @@ impl Sim {
             let down = self.rnd.range(1, 500) * MS;
             self.at(down, Happening::Restart { node: to });
         } else {
-            self.on_core(to, |core, time| core.install_snapshot(time, order).unwrap());
+            self.on_core(to, |core, time| core.install_transfer(time, order).unwrap());
         }
         Some(index)
     }

@@ -170,7 +170,7 @@ pub(super) enum Happening {
     SessionAnswer { client: usize, from: Address, result: Result<(), Decline> },
     Read { client: usize, node: Address, key: Key },
     Operate,
-    Copied { from: Address, life: u64, to: Address, incarnation: Incarnation, snapshot: Bytes, store: Box<Store> },
+    Copied { from: Address, life: u64, to: Address, incarnation: Incarnation, transfer: Bytes, store: Box<Store> },
     CopySent { from: Address, life: u64, to: ReplicaId, installed: Option<LogIndex> },
 }
 
@@ -436,14 +436,14 @@ impl Sim {
             }
             Happening::Read { client, node, key } => self.client_read(client, node, key),
             Happening::Operate => self.operate(),
-            Happening::Copied { from, life, to, incarnation, snapshot, store } => {
-                let installed = self.install(to, incarnation, &snapshot, *store);
+            Happening::Copied { from, life, to, incarnation, transfer, store } => {
+                let installed = self.install(to, incarnation, &transfer, *store);
                 let delay = self.rnd.range(1, 20) * MS;
                 self.at(delay, Happening::CopySent { from, life, to: to.1, installed });
             }
             Happening::CopySent { from, life, to, installed } => {
                 if self.nodes[&from].restarts == life {
-                    self.on_core(from, |core, time| core.handle_snapshot_sent(time, to, installed));
+                    self.on_core(from, |core, time| core.handle_transfer_ended(time, to, installed));
                 }
             }
         }
@@ -523,7 +523,7 @@ impl Sim {
                 let delay = self.rnd.below(2 * MS);
                 self.at(delay, Happening::LogRead { node: address, life, from, bytes_max });
             }
-            Output::SendSnapshot { to, incarnation } => self.send_copy(address, life, to, incarnation),
+            Output::TransferState { to, incarnation } => self.send_copy(address, life, to, incarnation),
             Output::Event(multicast::Event::IgnoredMessage { reason, .. }) => {
                 // Honest replicas may be late, never wrong.
                 panic!("{address:?} ignored a message: {reason}");

@@ -74,8 +74,8 @@ pub enum Output<T> {
         /// An approximate limit on the bytes to read.
         bytes_max: usize,
     },
-    /// Send a copy of the state, see [`multicast::snapshot`], then call [`ReplicaCore::handle_snapshot_sent`].
-    SendSnapshot {
+    /// Send a copy of the state, see [`multicast::transfer`], then call [`ReplicaCore::handle_transfer_ended`].
+    TransferState {
         /// The receiving member of this group.
         to: ReplicaId,
         /// The receiver's incarnation.
@@ -223,23 +223,23 @@ impl<T: Ticket> ReplicaCore<T> {
         self.ordering.handle_log_read(now, entries);
     }
 
-    /// Reports the result of [`Output::SendSnapshot`]: the index installed at the receiver, or `None` on failure.
-    pub fn handle_snapshot_sent(&mut self, now: Time, to: ReplicaId, installed: Option<LogIndex>) {
-        self.ordering.handle_snapshot_sent(now, to, installed);
+    /// Reports the result of [`Output::TransferState`]: the index installed at the receiver, or `None` on failure.
+    pub fn handle_transfer_ended(&mut self, now: Time, to: ReplicaId, installed: Option<LogIndex>) {
+        self.ordering.handle_transfer_ended(now, to, installed);
     }
 
-    /// Adopts a copy that has replaced the state on disk; see [`Core::install_snapshot`]. Subscribers have missed
+    /// Adopts a copy that has replaced the state on disk; see [`Core::install_transfer`]. Subscribers have missed
     /// changes and must subscribe again.
     ///
     /// # Errors
     /// If the copy is refused; the core is then unchanged.
-    pub fn install_snapshot(
+    pub fn install_transfer(
         &mut self,
         now: Time,
         order: OrderState,
         header: &mut StateHeader,
     ) -> Result<(), InstallRefused> {
-        self.ordering.install_snapshot(now, order)?;
+        self.ordering.install_transfer(now, order)?;
         // The state matches the group's again.
         self.quarantine = None;
         self.digests.clear_own();
@@ -455,8 +455,8 @@ impl<T: Ticket> ReplicaCore<T> {
                 multicast::Output::Persist { token, writes } => return Some(Output::Persist { token, writes }),
                 multicast::Output::Send { to, message } => return Some(Output::Send { to, message }),
                 multicast::Output::ReadLog { from, bytes_max } => return Some(Output::ReadLog { from, bytes_max }),
-                multicast::Output::SendSnapshot { to, incarnation } => {
-                    return Some(Output::SendSnapshot { to, incarnation });
+                multicast::Output::TransferState { to, incarnation } => {
+                    return Some(Output::TransferState { to, incarnation });
                 }
                 multicast::Output::Reply(reply) => {
                     self.waiting.settle_update(reply, self.ordering.order().depends_on());
@@ -641,7 +641,7 @@ impl<T: Ticket> ReplicaCore<T> {
             }
             Event::BecamePrimary { .. }
             | Event::IgnoredMessage { .. }
-            | Event::FollowerNeedsSnapshot { .. }
+            | Event::FollowerNeedsTransfer { .. }
             | Event::PeerMembers { .. }
             | Event::UnknownGroup { .. }
             | Event::DiskReplaced { .. }

@@ -1,4 +1,4 @@
-//! State copies (snapshot transfer) for a member that cannot catch up from the log. The primary sends all rows as of
+//! State transfers for a member that cannot catch up from the log. The primary sends all rows as of
 //! one log index over a dedicated connection; the receiver stages them beside its state and switches atomically.
 //!
 //! The sender streams [`ToReceiver`] frames and gets one [`ToSender`] at the end. An interrupted copy is discarded, and
@@ -50,8 +50,8 @@ enum ToReceiver {
         group: GroupId,
         /// The incarnation of the receiving replica.
         incarnation: Incarnation,
-        /// The copy's log position: an encoded [`multicast::Snapshot`].
-        snapshot: Bytes,
+        /// The copy's log position: an encoded [`multicast::TransferHeader`].
+        transfer: Bytes,
         /// The group's encoded founding settings.
         charter: Bytes,
         /// Estimated number of rows.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::{Buf, Bytes};
 use metadata::namespace::volume;
 use multicast::ids::{GroupId, LogIndex, ReplicaId};
-use multicast::{OrderState, Snapshot};
+use multicast::{OrderState, TransferHeader};
 use net::{FrameReceiver, Incoming, codec};
 use tokio::sync::oneshot;
 
@@ -70,24 +70,24 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
 }
 
 async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<NodeContext>) -> Result<LogIndex, String> {
-    let ToReceiver::Begin { group, incarnation, snapshot, charter, rows } = next(receiver).await? else {
+    let ToReceiver::Begin { group, incarnation, transfer, charter, rows } = next(receiver).await? else {
         return Err("it does not begin".into());
     };
     let replica = shared.replicas.get(group).ok_or("no replica of that group here")?;
     if incarnation != replica.incarnation {
         return Err("this is another replica".into());
     }
-    let snapshot = Snapshot::decode(&snapshot).map_err(text)?;
+    let transfer = TransferHeader::decode(&transfer).map_err(text)?;
     serde_json::from_slice::<Charter>(&charter).map_err(text)?;
     let guard = shared.copies.begin(group, from, false).ok_or("another copy is under way")?;
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
-    let index = snapshot.entry.index;
+    let index = transfer.entry.index;
     let (reply, answer) = oneshot::channel();
     ask(&replica.mailbox, Input::CopyOffered { index, reply }, answer).await?;
     tracing::info!(%group, peer = %from, index = index.0, "receiving a copy of the state");
     let staged = replica.state.stage().map_err(text)?;
     let received = match receive_rows(receiver, &staged, &guard).await {
-        Ok(()) => complete(group, &replica.state, &staged, snapshot, &charter),
+        Ok(()) => complete(group, &replica.state, &staged, transfer, &charter),
         Err(why) => Err(why),
     };
     let order = match received {
@@ -149,16 +149,16 @@ fn complete(
     group: GroupId,
     own: &GroupState,
     staged: &StagedState,
-    snapshot: Snapshot,
+    transfer: TransferHeader,
     charter: &[u8],
 ) -> Result<OrderState, String> {
     let found = volume(staged.state()).map_err(text)?;
     if found.group != group {
         return Err(format!("its rows are of group {}", found.group));
     }
-    let index = snapshot.entry.index;
+    let index = transfer.entry.index;
     let mut order = OrderState::load(group, staged.state().order_rows().map_err(text)?).map_err(text)?;
-    order.begin_at(snapshot).map_err(text)?;
+    order.begin_at(transfer).map_err(text)?;
     staged.finish(&order.drain_changes(), charter, index).map_err(text)?;
     tracing::debug!(%group, index = index.0, own = ?own.flushed_index(), "state copy received");
     Ok(order)

@@ -1,4 +1,4 @@
-//! Streams a snapshot of the state to another member.
+//! Transfers the state to another member.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use metadata::store::DigestCheck;
-use multicast::Snapshot;
+use multicast::TransferHeader;
 use multicast::ids::{GroupId, Incarnation, LogIndex};
 use net::{Endpoint, FrameSender, codec};
 
@@ -31,7 +31,7 @@ pub struct OutgoingCopy {
     /// The incarnation of the receiving replica.
     pub incarnation: Incarnation,
     /// The state's current log position.
-    pub snapshot: Snapshot,
+    pub transfer: TransferHeader,
     /// The state to copy.
     pub state: GroupState,
     /// The sending replica's mailbox, which gets the result.
@@ -52,7 +52,7 @@ pub fn send(copies: &Arc<Copies>, copy: OutgoingCopy) -> bool {
     if let Err(error) = &spawned {
         tracing::warn!(%error, "cannot start sending a state copy; will retry");
     }
-    // Returns when the thread has taken its snapshot or has failed.
+    // Returns when the thread has opened its read view or has failed.
     let _ = is_taken.recv();
     spawned.is_ok()
 }
@@ -82,11 +82,11 @@ fn run(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) {
 }
 
 async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) -> Result<LogIndex, String> {
-    let index = copy.snapshot.entry.index;
+    let index = copy.transfer.entry.index;
     let (group, to) = (copy.group, &copy.to);
     tracing::info!(%group, peer = %to.number, index = index.0, "sending a copy of the state");
     let state = &copy.state;
-    let snapshot = state.record_damage(state.snapshot()).map_err(text)?;
+    let read_view = state.record_damage(state.read_view()).map_err(text)?;
     let charter = state.record_damage(state.charter()).map_err(text)?.ok_or("the group has not been founded here")?;
     if state.record_damage(state.applied_index()).map_err(text)? != index {
         return Err("the state is not where its replica is".into());
@@ -97,11 +97,11 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     let address = tokio::net::lookup_host(&to.address).await.map_err(text)?.next().ok_or("no such address")?;
     let connection = copy.endpoint.connect(address, &to.name).await.map_err(text)?;
     let (sender, mut receiver) = connection.open(COPY_CHANNEL).await.map_err(text)?;
-    let (incarnation, snapshot_bytes) = (copy.incarnation, copy.snapshot.encode());
-    let begin = ToReceiver::Begin { group, incarnation, snapshot: snapshot_bytes, charter: charter.into(), rows };
+    let (incarnation, header_bytes) = (copy.incarnation, copy.transfer.encode());
+    let begin = ToReceiver::Begin { group, incarnation, transfer: header_bytes, charter: charter.into(), rows };
     send_frame(&sender, &begin).await?;
     // A damaged row stops this node; otherwise the group would request the same copy forever.
-    let all_rows = Box::new(snapshot.all_rows().map(|row| state.record_damage(row)));
+    let all_rows = Box::new(read_view.all_rows().map(|row| state.record_damage(row)));
     let sent = send_rows(&sender, all_rows, guard);
     let answer = async { receiver.recv().await.map_err(text)?.ok_or_else(|| "it ended the channel".to_owned()) };
     tokio::pin!(answer);

@@ -199,9 +199,9 @@ impl Driver {
             Input::Housekeep { is_log_scarce } => self.housekeep(now, is_log_scarce),
             Input::Report(report) => report(self.status()),
             // The requester may be gone.
-            Input::CopyOffered { index, reply } => _ = reply.send(core.ordering().check_snapshot(index)),
+            Input::CopyOffered { index, reply } => _ = reply.send(core.ordering().check_transfer(index)),
             Input::InstallCopy { prepared, reply } => _ = reply.send(self.install(now, *prepared)?),
-            Input::CopySent { to, installed } => core.handle_snapshot_sent(now, to, installed),
+            Input::CopySent { to, installed } => core.handle_transfer_ended(now, to, installed),
             Input::HandOver(done) => self.leaving = core.hand_over(now).map(|_| done),
             Input::Change { change, ticket } => {
                 let changed =
@@ -282,7 +282,7 @@ impl Driver {
                 }
                 Output::Send { to, message } => self.parts.router.post(&mut self.outbox, to, message),
                 Output::ReadLog { from, bytes_max } => self.read_log(from, bytes_max)?,
-                Output::SendSnapshot { to, incarnation } => self.send_copy(now, to, incarnation),
+                Output::TransferState { to, incarnation } => self.send_copy(now, to, incarnation),
                 Output::Serve(read) => self.parts.view.serve(read),
                 Output::Primary(primary) => self.parts.view.advance(|header, _| header.primary = primary),
                 Output::Progress => {
@@ -368,13 +368,13 @@ impl Driver {
     fn send_copy(&mut self, now: Time, to: ReplicaId, incarnation: Incarnation) {
         let DriverParts { group, core, state, mailbox, copies: transport, .. } = &mut self.parts;
         let node = transport.nodes.get(to);
-        let is_begun = match (core.ordering().snapshot(), node) {
-            (Some(snapshot), Some(node)) => {
+        let is_begun = match (core.ordering().transfer_header(), node) {
+            (Some(transfer), Some(node)) => {
                 let sending = OutgoingCopy {
                     group: *group,
                     to: node,
                     incarnation,
-                    snapshot,
+                    transfer,
                     state: state.clone(),
                     mailbox: mailbox.clone(),
                     endpoint: transport.endpoint.clone(),
@@ -385,7 +385,7 @@ impl Driver {
             _ => false,
         };
         if !is_begun {
-            core.handle_snapshot_sent(now, to, None);
+            core.handle_transfer_ended(now, to, None);
         }
     }
 
@@ -395,7 +395,7 @@ impl Driver {
         let ReceivedCopy { staged, order } = prepared;
         let index = order.applied();
         // The state may have caught up from the log meanwhile.
-        if let Err(refused) = core.ordering().check_snapshot(index) {
+        if let Err(refused) = core.ordering().check_transfer(index) {
             if let Err(error) = staged.discard() {
                 tracing::warn!(%group, %error, "cannot delete an obsolete state copy; a restart will");
             }
@@ -403,7 +403,7 @@ impl Driver {
         }
         view.replace(|header| {
             state.replace_by(&staged)?;
-            let installed = core.install_snapshot(now, order, header);
+            let installed = core.install_transfer(now, order, header);
             // The switch is already durable: the next start uses the copy.
             installed.map_err(|refused| state.damaged(format!("a copy took its place, but {refused}")))
         })?;
@@ -492,7 +492,7 @@ impl Driver {
             LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
                 tracing::debug!(%group, from_group = %from.0, replica = %from.1, reason, "ignored a message");
             }
-            LogEvent::Ordering(Event::FollowerNeedsSnapshot { replica, from }) => {
+            LogEvent::Ordering(Event::FollowerNeedsTransfer { replica, from }) => {
                 tracing::error!(
                     %group, peer = %replica, index = from.0,
                     "a follower needs trimmed log entries; check in `globalfs status` that it gets a state copy"

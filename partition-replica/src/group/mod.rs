@@ -1,8 +1,8 @@
 //! One replica: a thread that owns its core, a mailbox into it, a view for readers.
 
 mod driver;
+mod long_reads;
 pub mod mailbox;
-mod snapshot_reads;
 pub mod view;
 
 pub(crate) use driver::log_records;

@@ -15,13 +15,13 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use replica::{ClientMessage, ParkedReads, StateHeader, Subscriptions, Verdict};
 use tokio::sync::Notify;
 
-use super::snapshot_reads::{Job, ROWS_AT_ONCE, RowLimitedStore, SnapshotReads};
+use super::long_reads::{Job, LongReads, ROWS_AT_ONCE, RowLimitedStore};
 use crate::clock::Clock;
 use crate::config::Limits;
 use crate::error::Error;
 use crate::request_log;
 use crate::server::client::{Client, Ticket};
-use crate::storage::state::{GroupState, StateSnapshot};
+use crate::storage::state::{GroupState, ReadView};
 
 /// How long a read waits for an index that this replica has not applied. Commits normally arrive within milliseconds;
 /// if the replica lags for another reason, others can answer. Well above the delays of a busy machine.
@@ -41,7 +41,7 @@ pub struct View {
     parked: Mutex<ParkedReads<Ticket>>,
     parked_count: AtomicUsize,
     rows_at_once: usize,
-    pub(super) snapshot_reads: SnapshotReads,
+    pub(super) long_reads: LongReads,
     /// Wakes the task that serves parked reads.
     pub progress: Notify,
 }
@@ -58,7 +58,7 @@ impl View {
             parked: Mutex::new(ParkedReads::new(limits.parked_reads_max)),
             parked_count: AtomicUsize::new(0),
             rows_at_once: ROWS_AT_ONCE,
-            snapshot_reads: SnapshotReads::new(limits.parked_reads_max),
+            long_reads: LongReads::new(limits.parked_reads_max),
             progress: Notify::new(),
         }
     }
@@ -88,7 +88,7 @@ impl View {
     pub fn replace<R>(&self, step: impl FnOnce(&mut StateHeader) -> R) -> R {
         self.advance(|header, subscriptions| {
             subscriptions.end(header.applied, &mut |client, _| client.end("a copy has taken the place of the state"));
-            self.snapshot_reads.note_all();
+            self.long_reads.note_all();
             step(header)
         })
     }
@@ -100,7 +100,7 @@ impl View {
 
     /// Records changed keys for running long reads. Called inside [`View::advance`].
     pub fn note_changed(&self, keys: &[Key]) {
-        self.snapshot_reads.note(keys);
+        self.long_reads.note(keys);
     }
 
     /// The header of the current state.
@@ -122,7 +122,7 @@ impl View {
         }
         let client = ticket.client().clone();
         let busy = |why: &str| Reply::Unavailable { group: self.group, why: why.into() };
-        if !self.snapshot_reads.push(|| Job::Orphans { session, client: client.clone() }) {
+        if !self.long_reads.push(|| Job::Orphans { session, client: client.clone() }) {
             return ticket.reply(busy("too much waits for this replica's readers"));
         }
         self.progress.notify_one();
@@ -199,7 +199,7 @@ impl View {
     fn postpone(&self, read: PendingRead) {
         request_log::postponed(self.group, &read.ticket);
         let mut read = Some(read);
-        if self.snapshot_reads.push(|| Job::Read(read.take().expect("a job is made once"))) {
+        if self.long_reads.push(|| Job::Read(read.take().expect("a job is made once"))) {
             self.progress.notify_one();
         }
         if let Some(read) = read {
@@ -235,10 +235,10 @@ impl View {
         self.header.read()
     }
 
-    /// A snapshot of the current state, with its header.
-    pub fn snapshot(&self) -> crate::Result<(StateHeader, StateSnapshot<'_>)> {
+    /// A read view of the current state, with its header.
+    pub fn read_view(&self) -> crate::Result<(StateHeader, ReadView<'_>)> {
         let header = self.header.read();
-        Ok((header.clone(), self.state.snapshot()?))
+        Ok((header.clone(), self.state.read_view()?))
     }
 
     /// Blobs that nothing refers to, as [`numbered_garbage`] lists them; nothing if the state cannot be read.
@@ -476,7 +476,7 @@ pub(super) mod tests {
         let long = view.begin_long(read(client, 1, 3, later())).unwrap();
         if is_lost {
             let many: Vec<Key> = (0..200_000).map(Key).collect();
-            view.snapshot_reads.note(&many);
+            view.long_reads.note(&many);
         }
         // A client that has asked nothing for a while is told only of what it has read.
         view.advance(|header, subscriptions| {

@@ -13,7 +13,7 @@ use crate::node::NodeContext;
 
 /// Time that a client may take to send its request, and to close the connection at the end.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a client may take to read a batch: a stalled snapshot pins every row that changes after it.
+/// Time that a client may take to read a batch: a stalled read view pins every row that changes after it.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves one inspection on its own thread, or refuses it if too many are running.
@@ -81,11 +81,11 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         ToNode::Survey { group, asked } => (group, true, Some(asked)),
     };
     let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("no replica of that group here"))?;
-    let (header, snapshot) = replica.view.snapshot().map_err(of_store)?;
+    let (header, read_view) = replica.view.read_view().map_err(of_store)?;
     if header.is_quarantined && survey.is_none_or(|asked| asked.changed_since.is_none()) {
         return Err(Failed::new("this replica is quarantined, or not yet a member of its group"));
     }
-    let digest = metadata::store::stored_digest(&snapshot).map_err(Failed::new)?;
+    let digest = metadata::store::stored_digest(&read_view).map_err(Failed::new)?;
     let (index, settled, dependencies) = (header.applied, header.settled, header.dependencies);
     responder.send(&ToAsker::Begin(StatePosition {
         index,
@@ -107,8 +107,8 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         Ok(())
     };
     let checked = match survey {
-        Some(asked) => metadata::survey::survey(&snapshot, asked, &mut see),
-        None => check_group(group, &snapshot, &mut see),
+        Some(asked) => metadata::survey::survey(&read_view, asked, &mut see),
+        None => check_group(group, &read_view, &mut see),
     };
     if let Some(over) = over {
         return Err(over);

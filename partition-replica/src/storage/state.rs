@@ -256,10 +256,10 @@ impl GroupState {
         Ok(value)
     }
 
-    /// Takes a snapshot of the current state. The caller excludes writers during the call.
-    pub fn snapshot(&self) -> Result<StateSnapshot<'_>> {
+    /// Opens a read view of the current state. The caller excludes writers during the call.
+    pub fn read_view(&self) -> Result<ReadView<'_>> {
         self.write_pending()?;
-        Ok(StateSnapshot { family: self.family()?, snapshot: self.db.snapshot() })
+        Ok(ReadView { family: self.family()?, read_view: self.db.snapshot() })
     }
 
     /// The estimated number of rows.
@@ -457,19 +457,19 @@ impl Store for GroupState {
 }
 
 /// A group's state as it was at one index.
-pub struct StateSnapshot<'s> {
+pub struct ReadView<'s> {
     family: Arc<BoundColumnFamily<'s>>,
-    snapshot: SnapshotWithThreadMode<'s, Db>,
+    read_view: SnapshotWithThreadMode<'s, Db>,
 }
 
-impl Store for StateSnapshot<'_> {
+impl Store for ReadView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, metadata::error::Error> {
-        self.snapshot.get_cf(&self.family, key).map_err(|error| store_failed(failed(error)))
+        self.read_view.get_cf(&self.family, key).map_err(|error| store_failed(failed(error)))
     }
 
     fn scan(&self, prefix: &[u8], start: &[u8], limit: usize) -> Result<Vec<Row>, metadata::error::Error> {
         let mode = IteratorMode::From(start.max(prefix), Direction::Forward);
-        let rows = self.snapshot.iterator_cf_opt(&self.family, range_options(prefix), mode).take(limit);
+        let rows = self.read_view.iterator_cf_opt(&self.family, range_options(prefix), mode).take(limit);
         let row = |(key, value): (Box<[u8]>, Box<[u8]>)| (key.into(), value.into());
         rows.map(|found| found.map(row).map_err(|error| store_failed(failed(error)))).collect()
     }

@@ -119,7 +119,7 @@ impl<T: Ticket> ReplicaCore<T> {
             return;
         }
         if self.ordering.order().applied() > applied {
-            self.outputs.push_back(Output::SendSnapshot { to: from.1, incarnation });
+            self.outputs.push_back(Output::TransferState { to: from.1, incarnation });
         } else if self.ordering.status().last <= applied {
             // The member accepts only a newer state. Log a tick, so that there is one when it asks again.
             self.ordering.handle_tick(now);

@@ -10,7 +10,7 @@ use quick_cache::sync::Cache;
 use rocksdb::{IteratorMode, ReadOptions, WriteBatch, WriteOptions};
 
 use super::family::{family_name, family_options, pointer};
-use super::{CHARTER, GroupState, META, ORDER, RowWeight, StateSnapshot, failed};
+use super::{CHARTER, GroupState, META, ORDER, ReadView, RowWeight, failed};
 use crate::error::{Error, Result};
 
 /// Free space that a copy leaves for the log and the other replicas; on a small disk, a twentieth of its size.
@@ -73,7 +73,7 @@ impl GroupState {
         Ok(())
     }
 
-    /// Drops the replaced state. Existing snapshots keep it alive until they are released.
+    /// Drops the replaced state. Existing read views keep it alive until they are released.
     pub fn drop_replaced(&self) -> Result<()> {
         let _flushing = self.flushing.lock();
         let live = self.family.read().clone();
@@ -152,14 +152,14 @@ impl StagedState {
 /// Rows for a copy.
 pub type CopiedRows<'s> = Box<dyn Iterator<Item = Result<(Box<[u8]>, Box<[u8]>)>> + 's>;
 
-impl StateSnapshot<'_> {
+impl ReadView<'_> {
     /// All rows of the group's state, without the replica-local ones.
     pub fn all_rows(&self) -> CopiedRows<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound([META]);
         options.fill_cache(false);
         options.set_readahead_size(COPY_READAHEAD_BYTES);
-        let rows = self.snapshot.iterator_cf_opt(&self.family, options, IteratorMode::Start);
+        let rows = self.read_view.iterator_cf_opt(&self.family, options, IteratorMode::Start);
         Box::new(rows.map(|row| row.map_err(failed)))
     }
 }

@@ -70,7 +70,7 @@ fn damage_that_a_reader_meets_is_known_to_the_replica() {
         let Ok(db) = StateDb::open(folder.path(), &[GROUP], 1, 16 << 20) else { continue };
         let Ok(state) = db.group(GROUP) else { continue };
         let handle = state.clone();
-        let failed = state.snapshot().unwrap().all_rows().map(|row| state.record_damage(row)).any(|row| row.is_err());
+        let failed = state.read_view().unwrap().all_rows().map(|row| state.record_damage(row)).any(|row| row.is_err());
         let known = handle.check();
         assert_eq!(known.is_err(), failed);
         if let Err(error) = known {

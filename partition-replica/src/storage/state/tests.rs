@@ -60,7 +60,7 @@ fn copy_takes_the_place_of_a_state_in_one_step_or_not_at_all() {
         assert_eq!((get(&state, b"old"), get(&state, b"new")), (Some(b"1".to_vec()), None));
         assert_eq!(state.db.cf_handle("group-3-1").map(|_| ()), None, "what was half made is gone");
         for (applied, family) in [(9, "group-3-1"), (12, "group-3-2")] {
-            let before = state.snapshot().unwrap();
+            let before = state.read_view().unwrap();
             state.replace_by(&stage(&state, applied)).unwrap();
             state.drop_replaced().unwrap();
             assert_eq!((get(&state, b"old"), get(&state, b"new")), (None, Some(applied.to_string().into())));
@@ -78,7 +78,7 @@ fn copy_takes_the_place_of_a_state_in_one_step_or_not_at_all() {
     assert_eq!(get(&state, b"later"), Some(b"2".to_vec()));
     assert_eq!(state.charter().unwrap(), Some(b"charter".to_vec()));
     assert!(state.order_rows().unwrap().contains(&(b"m".to_vec(), b"order".to_vec())));
-    let rows: Vec<_> = state.snapshot().unwrap().all_rows().map(|row| row.unwrap().0).collect();
+    let rows: Vec<_> = state.read_view().unwrap().all_rows().map(|row| row.unwrap().0).collect();
     assert!(rows.len() >= 3 && rows.iter().all(|key| !GroupState::is_own_key(key)), "{rows:?}");
 }
 
@@ -139,13 +139,13 @@ fn rows_pending_hide_those_in_tables() {
     state.write(WriteSet::from([(b"b".to_vec(), None)]), &[], LogIndex(4)).unwrap();
     assert!(!state.pending.read().is_empty());
     assert_eq!((state.get(b"a").unwrap(), state.get(b"b").unwrap()), (Some(b"new".to_vec()), None));
-    let snapshot = state.snapshot().unwrap();
+    let read_view = state.read_view().unwrap();
     assert!(state.pending.read().is_empty());
-    assert_eq!((snapshot.get(b"a").unwrap(), snapshot.get(b"b").unwrap()), (Some(b"new".to_vec()), None));
+    assert_eq!((read_view.get(b"a").unwrap(), read_view.get(b"b").unwrap()), (Some(b"new".to_vec()), None));
     put(&state, b"b", b"again", 5);
     assert_eq!(state.scan(b"b", b"", 9).unwrap(), [(b"b".to_vec(), b"again".to_vec())]);
     assert_eq!(state.applied_index().unwrap(), LogIndex(5));
-    assert_eq!(snapshot.get(b"b").unwrap(), None);
+    assert_eq!(read_view.get(b"b").unwrap(), None);
 }
 
 #[test]
@@ -194,7 +194,7 @@ fn rows_pending_go_with_the_state_that_they_belong_to() {
     assert_eq!((state.get(b"old").unwrap(), state.applied_index().unwrap()), (None, LogIndex(9)));
     put(&state, b"new", b"1", 10);
     state.end();
-    state.snapshot().unwrap();
+    state.read_view().unwrap();
     assert_eq!(state.applied_index().unwrap(), LogIndex(9), "what has ended writes nothing");
 }
 
@@ -205,7 +205,7 @@ fn refused_rows_stay_and_are_known_to_who_looks() {
     put(&state, b"a", b"1", 1);
     state.check().unwrap();
     db.remove(GROUP).unwrap();
-    state.snapshot().map(drop).unwrap_err();
+    state.read_view().map(drop).unwrap_err();
     assert_eq!(state.get(b"a").unwrap(), Some(b"1".to_vec()));
     state.check().unwrap_err();
 }

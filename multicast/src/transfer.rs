@@ -1,9 +1,9 @@
-//! Snapshots: the header that accompanies a replica's rows when they are copied to another replica.
+//! State transfers: the header that accompanies a replica's rows when they are copied to another replica.
 //!
 //! The driver transfers the rows itself: all rows of the machine and of the order, as they are at the entry that
-//! [`crate::Core::snapshot`] names. The receiver loads the order from them and gives it the snapshot
+//! [`crate::Core::transfer_header`] names. The receiver loads the order from them and gives it the header
 //! ([`crate::OrderState::begin_at`]), writes the row that this makes beside the others, replaces its own state
-//! atomically, and calls [`crate::Core::install_snapshot`]. After a crash right after that step [`crate::Core::new`]
+//! atomically, and calls [`crate::Core::install_transfer`]. After a crash right after that step [`crate::Core::new`]
 //! sees from the state where the log must begin. An interrupted transfer can be restarted.
 
 use bytes::Bytes;
@@ -14,19 +14,19 @@ use crate::error::Error;
 use crate::ids::{Ballot, LogIndex};
 use crate::record::{Entry, RECORD_BYTES_MAX, Record, decode_versioned};
 
-/// Version of the encoding of [`Snapshot`], its first byte.
-const SNAPSHOT_VERSION: u8 = 1;
+/// Version of the encoding of [`TransferHeader`], its first byte.
+const HEADER_VERSION: u8 = 1;
 
 /// The log position of a copied state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Snapshot {
+pub struct TransferHeader {
     /// The sender knew in this ballot that the entry is committed: the receiver rejects lower ballots from then on.
     pub ballot: Ballot,
     /// The last entry that the state has applied: the receiver's log begins with it.
     pub entry: Entry,
 }
 
-/// Why a snapshot was not installed. Nothing was changed.
+/// Why a state transfer was not installed. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum InstallRefused {
     /// The local state is at least as new.
@@ -34,7 +34,7 @@ pub enum InstallRefused {
     Stale {
         /// The local applied index.
         applied: LogIndex,
-        /// The snapshot's index.
+        /// The index of the transferred state.
         copy: LogIndex,
     },
     /// This replica is primary, so its log is complete.
@@ -45,27 +45,27 @@ pub enum InstallRefused {
     Unfit,
 }
 
-impl Snapshot {
+impl TransferHeader {
     /// Encodes the header for the wire.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let buffer =
-            postcard::to_extend(self, vec![SNAPSHOT_VERSION]).expect("a snapshot of plain data always encodes");
+        let buffer = postcard::to_extend(self, vec![HEADER_VERSION]).expect("a header of plain data always encodes");
         Bytes::from(buffer)
     }
 
     /// Decodes and validates a header.
     ///
     /// # Errors
-    /// If the bytes are not a valid snapshot header of this version.
-    pub fn decode(bytes: &[u8]) -> Result<Snapshot, Error> {
-        let snapshot: Snapshot = decode_versioned("snapshot", SNAPSHOT_VERSION, 2 * RECORD_BYTES_MAX, bytes)?;
-        Record::decode(&snapshot.entry.record)?;
-        if !snapshot.is_plausible() {
+    /// If the bytes are not a valid transfer header of this version.
+    pub fn decode(bytes: &[u8]) -> Result<TransferHeader, Error> {
+        let transfer: TransferHeader =
+            decode_versioned("transfer header", HEADER_VERSION, 2 * RECORD_BYTES_MAX, bytes)?;
+        Record::decode(&transfer.entry.record)?;
+        if !transfer.is_plausible() {
             let reason = "an entry before the first, or of a later ballot".to_owned();
-            return Err(Error::Malformed { what: "snapshot", len_bytes: bytes.len(), reason });
+            return Err(Error::Malformed { what: "transfer header", len_bytes: bytes.len(), reason });
         }
-        Ok(snapshot)
+        Ok(transfer)
     }
 
     pub(crate) fn is_plausible(&self) -> bool {

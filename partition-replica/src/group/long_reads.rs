@@ -1,8 +1,8 @@
-//! Long reads, which touch many rows. They run on a snapshot in separate threads, so that they block neither the
+//! Long reads, which touch many rows. They run on a read view in separate threads, so that they block neither the
 //! network thread nor the replica's.
 //!
 //! Changes during the read are tracked. If none affects the answer's keys, the answer is current and its keys are
-//! subscribed. Otherwise it carries the snapshot's index, and the client does not cache it, having already received an
+//! subscribed. Otherwise it carries the read view's index, and the client does not cache it, having already received an
 //! event with a later index.
 
 use std::cell::Cell;
@@ -20,7 +20,7 @@ use replica::{StateHeader, Watch};
 use super::view::{PendingRead, View};
 use crate::error::Error;
 use crate::server::client::Client;
-use crate::storage::state::{GroupState, StateSnapshot};
+use crate::storage::state::{GroupState, ReadView};
 
 /// Most rows that a read may touch inline: a fraction of a millisecond.
 pub const ROWS_AT_ONCE: usize = 256;
@@ -74,7 +74,7 @@ impl Store for RowLimitedStore<'_> {
 }
 
 /// The long reads of one replica.
-pub struct SnapshotReads {
+pub struct LongReads {
     queue: Mutex<Queue>,
     waiting_max: usize,
     watches: Mutex<Vec<Arc<Mutex<Watch>>>>,
@@ -94,10 +94,10 @@ pub enum Job {
     Orphans { session: SessionId, client: Arc<Client> },
 }
 
-impl SnapshotReads {
+impl LongReads {
     /// Creates an empty queue for at most `waiting_max` jobs.
-    pub fn new(waiting_max: usize) -> SnapshotReads {
-        SnapshotReads { queue: Mutex::default(), waiting_max, watches: Mutex::default() }
+    pub fn new(waiting_max: usize) -> LongReads {
+        LongReads { queue: Mutex::default(), waiting_max, watches: Mutex::default() }
     }
 
     /// Queues a job if there is room.
@@ -156,7 +156,7 @@ impl SnapshotReads {
 /// A long read under way.
 pub struct LongRead<'v> {
     read: PendingRead,
-    snapshot: StateSnapshot<'v>,
+    read_view: ReadView<'v>,
     header: StateHeader,
     watch: Arc<Mutex<Watch>>,
 }
@@ -164,10 +164,10 @@ pub struct LongRead<'v> {
 impl View {
     /// Starts threads for the queued jobs. Must be called on the network runtime.
     pub fn start_readers(self: &Arc<View>) {
-        for _ in 0..self.snapshot_reads.wanted() {
+        for _ in 0..self.long_reads.wanted() {
             let view = self.clone();
             tokio::task::spawn_blocking(move || {
-                while let Some(job) = view.snapshot_reads.next() {
+                while let Some(job) = view.long_reads.next() {
                     match job {
                         Job::Read(read) => view.serve_long(read),
                         Job::Orphans { session, client } => view.send_orphans(session, &client),
@@ -182,23 +182,23 @@ impl View {
             return;
         }
         if let Some(long) = self.begin_long(read) {
-            let result = metadata::answer::read(&long.snapshot, self.group(), &long.read.op);
+            let result = metadata::answer::read(&long.read_view, self.group(), &long.read.op);
             self.end_long(long, result);
         }
     }
 
     /// Sends a session the orphans that it holds now. Later ones arrive on its stream.
     fn send_orphans(&self, session: SessionId, client: &Client) {
-        let (index, snapshot) = {
+        let (index, read_view) = {
             let header = self.lock_header();
-            match self.state().snapshot() {
-                Ok(snapshot) => (header.applied, snapshot),
+            match self.state().read_view() {
+                Ok(read_view) => (header.applied, read_view),
                 Err(error) => return self.fail_orphans(error),
             }
         };
         let mut after = None;
         while !client.is_cut_off() {
-            match metadata::answer::orphans_held(&snapshot, session, after, ORPHAN_ROWS) {
+            match metadata::answer::orphans_held(&read_view, session, after, ORPHAN_ROWS) {
                 Ok((orphans, more)) => {
                     if !orphans.is_empty() {
                         let event = Event { orphans, ..Event::quiet(self.group(), index) };
@@ -221,7 +221,7 @@ impl View {
         }
     }
 
-    /// Takes a snapshot for the read; `None` if it was parked or refused instead.
+    /// Opens a read view for the read; `None` if it was parked or refused instead.
     pub fn begin_long(&self, read: PendingRead) -> Option<LongRead<'_>> {
         let header = self.lock_header();
         if let Some(refusal) = header.refusal(self.group()) {
@@ -236,14 +236,14 @@ impl View {
             self.park_again(read, &header);
             return None;
         }
-        let snapshot = match self.state().snapshot() {
-            Ok(snapshot) => snapshot,
+        let read_view = match self.state().read_view() {
+            Ok(read_view) => read_view,
             Err(error) => {
                 self.fail(read.ticket, error);
                 return None;
             }
         };
-        Some(LongRead { read, snapshot, header: header.clone(), watch: self.snapshot_reads.watch() })
+        Some(LongRead { read, read_view, header: header.clone(), watch: self.long_reads.watch() })
     }
 
     fn park_again(&self, read: PendingRead, header: &StateHeader) {
@@ -254,10 +254,10 @@ impl View {
 
     /// Answers a long read, or parks it if its result depends on a locked key.
     pub fn end_long(&self, long: LongRead<'_>, result: Result<ReadResult, metadata::Error>) {
-        let LongRead { read, snapshot, header: before, watch } = long;
-        drop(snapshot);
+        let LongRead { read, read_view, header: before, watch } = long;
+        drop(read_view);
         let now = self.lock_header();
-        self.snapshot_reads.forget(&watch);
+        self.long_reads.forget(&watch);
         let result = match result {
             Ok(result) => result,
             Err(error) => return self.fail(read.ticket, Error::of_store(&error)),
