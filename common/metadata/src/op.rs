@@ -186,6 +186,9 @@ pub struct LockRange {
 /// when the update executes, the outcome is `Stale`.
 pub const UNMASKED: u16 = 0o10000;
 
+/// The global group stores the topology from this level on.
+pub const TOPOLOGY_LEVEL: Level = Level(2);
+
 /// Groups know [`FsOp::WriteAndSet`] from this level on.
 pub const WRITE_AND_SET_LEVEL: Level = Level(3);
 
@@ -489,8 +492,8 @@ impl FsOp {
             | FsOp::SetAttr { set: SetAttr { atime: Some(SetTime::Next(_)), .. }, .. }
             | FsOp::SetAttr { set: SetAttr { mtime: Some(SetTime::Next(_)), .. }, .. }
             | FsOp::CreateNameless { .. }
-            | FsOp::SetTopology { .. }
             | FsOp::Accessed { .. } => Level(2),
+            FsOp::SetTopology { .. } => TOPOLOGY_LEVEL,
             FsOp::Create { .. }
             | FsOp::Link { .. }
             | FsOp::Unlink { .. }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use multicast::ids::{GroupId, SessionId};
 
-use super::xattr::{ACL_LEVEL, stored_bytes};
-use crate::acl::{self, Acl, InheritedAcls};
+use super::xattr::stored_bytes;
+use crate::acl::{self, ACL_LEVEL, Acl, InheritedAcls};
 use crate::birth::{Birth, BirthShard};
 use crate::copies::{COPIES_LEVEL, InodePolicy, POLICY_XATTR};
 use crate::error::Error;

@@ -1,9 +1,8 @@
 //! setxattr(2), removexattr(2).
 
 use bytes::Bytes;
-use multicast::Level;
 
-use crate::acl::{self, Acl};
+use crate::acl::{self, ACL_LEVEL, Acl};
 use crate::error::Error;
 use crate::keys;
 use crate::namespace::{Namespace, touch_changed};
@@ -14,9 +13,6 @@ use crate::store::StoreMut;
 use crate::types::{Attr, FileKind, NodeRef, TimeNs};
 use crate::validate::{XATTRS_BYTES_MAX, XATTRS_MAX};
 use crate::verdict::{EarlyExit, OpResult, Rank};
-
-/// From this level on access control lists and modes agree.
-pub(super) const ACL_LEVEL: Level = Level(2);
 
 /// The xattr that holds a file's capabilities.
 const CAPABILITIES: &[u8] = b"security.capability";
