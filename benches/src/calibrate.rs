@@ -202,7 +202,9 @@ fn cores() -> Result<Cores> {
         let op = ReadOp::Lookup { parent: root().ino, name: format!("file-{number}").into() };
         let ticket = Ticket { mount: Link(0), request: number };
         let answer = member.read(now, ticket, session, &VectorClock::new(), op)?;
-        let [message] = answer.as_slice() else { return Err(Error::Broken("a read waits for nothing".into())) };
+        let [message] = answer.as_slice() else {
+            return Err(Error::Broken("a read was not answered immediately".into()));
+        };
         let bytes = codec::encode_to_client(message);
         codec::decode_to_client(&bytes).map_err(failed)?;
     }
@@ -224,7 +226,7 @@ fn wake() -> Result<(f64, f64)> {
             }
             ping_pong()
         });
-        both.join().map_err(|_| Error::Broken("a thread died".into()))?
+        both.join().map_err(|_| Error::Broken("a calibration thread panicked".into()))?
     };
     Ok((on(false)?, on(true)?))
 }
@@ -247,7 +249,7 @@ fn ping_pong() -> Result<f64> {
         each.push(begun.elapsed().as_secs_f64() * 1e6 / 2.0);
     }
     drop(there.0);
-    other.join().map_err(|_| Error::Broken("a thread died".into()))?;
+    other.join().map_err(|_| Error::Broken("a calibration thread panicked".into()))?;
     Ok(median(each))
 }
 
@@ -343,7 +345,7 @@ mod tests {
         assert!(measured.iter().all(|&cost| cost > 0.0), "{cpu:?}");
         let (here, there) = (cpu.execute + cpu.order + cpu.read, Calibration::checked_in().cpu_us);
         let ratio = here / (there.execute + there.order + there.read);
-        assert!((cpu.fuse / there.fuse - ratio).abs() < 0.05 * ratio, "what was not measured is scaled");
+        assert!((cpu.fuse / there.fuse - ratio).abs() < 0.05 * ratio, "unmeasured costs are scaled");
         let file = folder.path().join("costs.toml");
         std::fs::write(&file, costs.to_text().unwrap()).unwrap();
         assert_eq!(Calibration::load(&file).unwrap(), costs);

@@ -229,7 +229,7 @@ impl Calibration {
     /// Never: a test reads it.
     #[must_use]
     pub fn checked_in() -> Calibration {
-        toml::from_str(include_str!("../calibration.toml")).expect("the calibration that is checked in is well formed")
+        toml::from_str(include_str!("../calibration.toml")).expect("the built-in calibration is valid")
     }
 
     /// Reads and validates a table.
@@ -258,18 +258,18 @@ impl Calibration {
         let mut any_off = others.into_iter().any(is_off);
         cpu.each_mut(|cost| any_off |= is_off(*cost));
         if any_off {
-            return Err("a cost is negative or beyond ten seconds".into());
+            return Err("a cost is negative or exceeds ten seconds".into());
         }
         if !(0.0..=AHEAD_MAX).contains(&self.machine.ahead) {
-            return Err(format!("`ahead` is a share, from 0 to {AHEAD_MAX}"));
+            return Err(format!("`ahead` must be a fraction from 0 to {AHEAD_MAX}"));
         }
         let mut weights = cpu.weights.values().flat_map(|weight| [weight.alone, weight.among]);
         if !weights.all(|weight| (1.0 / WEIGHT_MAX..=WEIGHT_MAX).contains(&weight)) {
-            return Err(format!("weights are from {} to {WEIGHT_MAX}", 1.0 / WEIGHT_MAX));
+            return Err(format!("weights must be from {} to {WEIGHT_MAX}", 1.0 / WEIGHT_MAX));
         }
         let rates = [self.disk.mib_per_s, self.network.mbit_per_s];
         if rates.iter().any(|rate| !rate.is_finite() || *rate <= 0.0) || !(1..=1024).contains(&self.machine.cpus) {
-            return Err("rates must be positive, and there are 1 to 1024 CPUs".into());
+            return Err("rates must be positive, and the number of CPUs must be 1 to 1024".into());
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ impl Distances {
             "geo3" | "geo3-fast" | "ec2-9" | "lan3" => None,
             file => Some(std::fs::read_to_string(file).map_err(|error| {
                 Error::Invalid(format!(
-                    "{file} is neither a preset, nor a round trip such as 80ms, nor a file: {error}"
+                    "{file} is not a preset, a round-trip time such as 80ms, or a readable file: {error}"
                 ))
             })?),
         };

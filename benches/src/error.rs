@@ -17,7 +17,7 @@ pub enum Error {
         problem: String,
     },
     /// The simulated cluster violated an invariant.
-    #[error("the simulated cluster broke: {0}")]
+    #[error("the simulated cluster failed: {0}")]
     Broken(String),
 }
 

@@ -33,7 +33,7 @@ pub fn find(name: &str) -> Result<Experiment> {
     let path = std::path::Path::new(name);
     let text = std::fs::read_to_string(path).map_err(|error| Error::File {
         path: path.into(),
-        problem: format!("neither an experiment (a to g, small) nor a file: {error}"),
+        problem: format!("not an experiment (a to g, small) or a readable file: {error}"),
     })?;
     Experiment::parse(&text).map_err(|error| Error::File { path: path.into(), problem: error.to_string() })
 }

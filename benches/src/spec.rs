@@ -220,28 +220,31 @@ impl Point {
     pub fn check(&self) -> Result<()> {
         let fail = |problem: String| Err(Error::Invalid(problem));
         if !(1..=16).contains(&self.regions) {
-            return fail(format!("{} regions: 1 to 16 are possible", self.regions));
+            return fail(format!("{} regions: the number must be 1 to 16", self.regions));
         }
         if !matches!(self.voters, 1 | 3 | 5) {
-            return fail(format!("{} voters: 1, 3 or 5 are possible", self.voters));
+            return fail(format!("{} voters: the number must be 1, 3 or 5", self.voters));
         }
         if self.clients > 100_000 || self.mounts == 0 || self.mounts > 1_000 {
-            return fail("at most 100000 applications and 1 to 1000 mounts per region are possible".into());
+            return fail("a region must have at most 100000 applications, and 1 to 1000 mounts".into());
         }
         if ![self.locality, self.multi_group].iter().all(|share| (0.0..=1.0).contains(share)) {
-            return fail("shares are from 0 to 1".into());
+            return fail("shares must be from 0 to 1".into());
         }
         if self.ops.is_empty() || self.size == 0 || self.size > 4096 {
-            return fail("at least one operation, and files of 1 to 4096 bytes (what travels in the metadata)".into());
+            return fail(
+                "at least one operation is required, and files must have 1 to 4096 bytes (the limit for inline data)"
+                    .into(),
+            );
         }
         if self.duration_ms == 0 || self.duration_ms + self.warmup_ms > 3_600_000 {
-            return fail("durations are above zero and at most an hour".into());
+            return fail("durations must be above zero and at most one hour".into());
         }
         if !self.think_ms.is_finite() || self.think_ms < 0.0 {
-            return fail("pauses are not negative".into());
+            return fail("pauses must not be negative".into());
         }
         if self.far_readers > 0 && self.regions < 2 {
-            return fail("far readers need another region".into());
+            return fail("far readers need at least two regions".into());
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ pub struct Latencies(Histogram<u64>);
 impl Default for Latencies {
     fn default() -> Self {
         let histogram = Histogram::new_with_bounds(1_000, LATENCY_NS_MAX, 3);
-        Latencies(histogram.expect("these bounds are possible"))
+        Latencies(histogram.expect("the histogram's bounds are valid"))
     }
 }
 
@@ -48,7 +48,7 @@ impl Latencies {
     pub fn add(&mut self, other: &Latencies) {
         // Both have the same bounds.
         let added = self.0.add(&other.0);
-        debug_assert!(added.is_ok(), "histograms of one kind can be added");
+        debug_assert!(added.is_ok(), "histograms with the same bounds can be added");
     }
 
     /// The number of latencies recorded.
@@ -413,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_more_operations_on_one_way_do_not_move_what_is_typical() {
+    fn typical_latency_ignores_a_slightly_busier_route() {
         let typical = |near: usize| {
             let mut routes = RouteLatencies::default();
             (0..near).for_each(|_| routes.record((0, 0), 9_000_000));

@@ -144,7 +144,7 @@ impl Backend {
         attempt: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let Some(slot) = self.requests.turn(|| deadline).await else {
-            return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for it"));
+            return Err(Failure::new(FailureKind::Transient, "too many requests are waiting for the bucket"));
         };
         if bytes > 0 && permit.is_outdated() {
             // Fail the read early: another bucket may have the blob.

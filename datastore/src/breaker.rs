@@ -170,7 +170,7 @@ mod tests {
         let slow = go(&breaker);
         tokio::time::sleep(Duration::from_secs(1)).await;
         slow.failed(true);
-        assert!(breaker.is_open(), "nobody was answered meanwhile");
+        assert!(breaker.is_open(), "no request succeeded meanwhile");
     }
 
     #[tokio::test(start_paused = true)]

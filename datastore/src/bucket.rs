@@ -189,7 +189,7 @@ impl Bucket {
                 if read == content {
                     Ok(())
                 } else {
-                    Err(Failure::corrupt("it returned other bytes than were written"))
+                    Err(Failure::corrupt("the data read back differs from the data written"))
                 }
             })
             .await;
@@ -294,7 +294,7 @@ impl Bucket {
                 Ok(ListedObject::Foreign { .. }) => {}
                 Err(Failure { reason, .. }) => {
                     warnings.push(format!(
-                        "cannot be listed ({reason}): neither `fsck` nor the sweep can examine it; check the list \
+                        "cannot be listed ({reason}), so neither `fsck` nor the sweep can examine it; check the list \
                          permission"
                     ));
                     return Ok(());
@@ -401,8 +401,8 @@ impl Bucket {
     /// As [`Bucket::verify`], but also fails without a stamp: an empty folder of the same path may be on any machine.
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
         self.verify().await?;
-        let reason = "it has no stamp that can be read, so it may not be the region's: check its `url` and credentials, \
-                      and mount the region once";
+        let reason = "the bucket has no readable owner stamp, so it may not belong to the region: check its `url` and \
+            credentials, and mount the region once";
         if self.is_confirmed() { Ok(()) } else { Err(Failure::new(FailureKind::Foreign, reason)) }
     }
 
@@ -471,7 +471,7 @@ impl Bucket {
         }
         // Two writers never share a name, so checking and then putting is not a race.
         match self.store.head(path).await {
-            Ok(_) => Err(Failure::new(FailureKind::Exists, "exists already")),
+            Ok(_) => Err(Failure::new(FailureKind::Exists, "the object already exists")),
             Err(object_store::Error::NotFound { .. }) => self.put_over(path, data).await,
             Err(error) => Err(Failure::from(error)),
         }
@@ -500,7 +500,7 @@ impl Bucket {
         if stored == len_bytes {
             return Ok(());
         }
-        Err(Failure::corrupt(format!("it stored {stored} bytes of {len_bytes}")))
+        Err(Failure::corrupt(format!("the bucket stored {stored} of {len_bytes} bytes")))
     }
 
     /// Starts a get and waits for the response to begin. Hedges after [`HEDGE_DELAY`], except in a folder.
@@ -525,14 +525,14 @@ impl Bucket {
         let stalled = |_| Failure::slow(stall_timeout);
         let found = timeout(stall_timeout, self.answer(path)).await.map_err(stalled)??;
         if found.meta.size != len_bytes {
-            return Err(Failure::corrupt(format!("it holds {} bytes instead of {len_bytes}", found.meta.size)));
+            return Err(Failure::corrupt(format!("the object has {} bytes instead of {len_bytes}", found.meta.size)));
         }
         if let GetResultPayload::File(..) = found.payload {
             // Read the file in one call: as a stream it comes in small pieces, each through another thread.
             let whole = found.bytes().await?;
             return match whole.len() as u64 {
                 len if len == len_bytes => Ok(whole),
-                len => Err(Failure::corrupt(format!("it returned {len} bytes of {len_bytes}"))),
+                len => Err(Failure::corrupt(format!("the bucket returned {len} of {len_bytes} bytes"))),
             };
         }
         let mut stream = found.into_stream();
@@ -540,7 +540,7 @@ impl Bucket {
         while let Some(piece) = timeout(stall_timeout, stream.next()).await.map_err(stalled)? {
             let piece = piece?;
             if whole.len() as u64 + piece.len() as u64 > len_bytes {
-                return Err(Failure::corrupt(format!("it returned more than {len_bytes} bytes")));
+                return Err(Failure::corrupt(format!("the bucket returned more than {len_bytes} bytes")));
             }
             if piece.len() as u64 == len_bytes {
                 return Ok(piece);
@@ -551,7 +551,7 @@ impl Bucket {
             whole.extend_from_slice(&piece);
         }
         if whole.len() as u64 != len_bytes {
-            return Err(Failure::corrupt(format!("it returned {} bytes of {len_bytes}", whole.len())));
+            return Err(Failure::corrupt(format!("the bucket returned {} of {len_bytes} bytes", whole.len())));
         }
         Ok(whole.freeze())
     }

@@ -150,12 +150,12 @@ impl Cache {
         *lock = directory.lock_file()?;
         let folder = directory.0.display();
         match lock.acquire() {
-            Ok(()) => tracing::info!(%folder, "the disk cache's folder was removed or replaced; filling it again"),
+            Ok(()) => tracing::info!(%folder, "the disk cache's directory was removed or replaced; filling it again"),
             // Sharing is safe, because every read is verified.
             Err(error) => tracing::warn!(
                 %folder,
                 %error,
-                "the disk cache's folder was replaced and cannot be locked; it may exceed its size until a restart"
+                "the disk cache's directory was replaced and cannot be locked; it may exceed its size until a restart"
             ),
         }
         self.rebuild_index();
@@ -324,7 +324,7 @@ impl Cache {
         let mut whole = vec![0; blob.len_bytes as usize];
         file.read_exact_at(&mut whole, 0)?;
         if !blob.matches(&whole) {
-            return Err(io::Error::new(ErrorKind::InvalidData, "its checksum is wrong"));
+            return Err(io::Error::new(ErrorKind::InvalidData, "the cached blob has a wrong checksum"));
         }
         Ok(Checksums::of(&whole, self.shared.block_bytes))
     }

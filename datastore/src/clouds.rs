@@ -57,8 +57,8 @@ impl CloudBucket {
             return Ok(());
         }
         Err(self.refused(format!(
-            "the environment has {variable}, but where blobs go must be the same for every process: write that as \
-             `endpoint` into cluster.toml if it is meant, or take the variable away"
+            "the environment sets {variable}, but all processes must use the same endpoint: set `endpoint` in \
+             cluster.toml instead, or unset the variable"
         )))
     }
 
@@ -71,8 +71,8 @@ impl CloudBucket {
             return Ok(());
         }
         Err(self.refused(format!(
-            "there are no keys for it: set {how} in the environment, or name a `credentials_file`; if this machine's \
-             role is meant, add `credentials = \"machine\"`"
+            "no credentials found: set {how} in the environment, or specify a `credentials_file`; to use this \
+             machine's role, add `credentials = \"machine\"`"
         )))
     }
 
@@ -107,8 +107,8 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         let unsupported = ["credential_process", "sso_session", "sso_start_url", "source_profile", "credential_source"];
         if let Some(key) = unsupported.iter().find(|key| pairs.has(key) && !pairs.has("aws_access_key_id")) {
             return Err(pairs.refused(&format!(
-                "has `{key}`, which GlobalFS does not follow: have keys written there (they are read again whenever \
-                 the file changes), or `role_arn` with `web_identity_token_file`"
+                "has `{key}`, which GlobalFS does not support: write keys to the file (it is reloaded whenever it \
+                 changes), or use `role_arn` with `web_identity_token_file`"
             )));
         }
         if !is_role {
@@ -174,8 +174,8 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
         if key.contains("\"external_account\"") {
             let file = file.display();
             return Err(cloud.refused(format!(
-                "credentials file {file} is of an external account, which GlobalFS cannot use: give it a service \
-                 account's key"
+                "credentials file {file} describes an external account, which GlobalFS does not support: use a \
+                 service account key"
             )));
         }
         builder = builder.with_service_account_key(key);
@@ -246,13 +246,15 @@ fn is_of(url: &str, domains: &[&str]) -> bool {
 fn with_bucket_in_host(cloud: &CloudBucket, endpoint: &str) -> Result<String> {
     let mut url = Url::parse(endpoint).map_err(|error| cloud.refused(format!("`endpoint`: {error}")))?;
     let Some(Host::Domain(host)) = url.host() else {
-        return Err(cloud
-            .refused("`path_style = false` needs an `endpoint` with a host name, to put the bucket's name in front"));
+        return Err(cloud.refused(
+            "`path_style = false` needs an `endpoint` with a host name, because the bucket's name becomes its prefix",
+        ));
     };
     // The configured endpoint may already include the bucket's name.
     if !host.starts_with(&format!("{}.", cloud.name)) {
         let host = format!("{}.{host}", cloud.name);
-        url.set_host(Some(&host)).map_err(|error| cloud.refused(format!("{host} is no host name: {error}")))?;
+        url.set_host(Some(&host))
+            .map_err(|error| cloud.refused(format!("{host} is not a valid host name: {error}")))?;
     }
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }

@@ -17,26 +17,26 @@ use crate::{Bucket, BucketConfig, Error, Result};
 /// See [`Bucket::configure`].
 pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
     if config.url.is_empty() {
-        return Err(invalid("(none)", "the URL is empty; give a folder, s3://, gs:// or az://"));
+        return Err(invalid("(none)", "the URL is empty; specify a directory, s3://, gs:// or az://"));
     }
     if config.url == BucketConfig::UNCHOSEN {
         let example = r#"{ url = "s3://my-bucket/us", region = "us-east-1" }"#;
         return Err(invalid(
             &config.url,
-            format!("none is chosen yet; name one that every machine can reach, such as {example}"),
+            format!("no bucket is chosen yet; specify one that every machine can reach, such as {example}"),
         ));
     }
     if !config.url.contains("://") {
         return folder(config, PathBuf::from(&config.url), &config.url);
     }
     let Ok(url) = Url::parse(&config.url) else {
-        return Err(invalid("(unreadable URL)", "not a URL; give a folder, s3://, gs:// or az://"));
+        return Err(invalid("(unreadable URL)", "not a URL; specify a directory, s3://, gs:// or az://"));
     };
     let shown = format!("{}://{}{}", url.scheme(), url.host_str().unwrap_or_default(), url.path());
     if !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some() {
         return Err(invalid(
             &shown,
-            "credentials and options do not belong into the URL; use the environment or `credentials_file`",
+            "the URL must not contain credentials or options; use the environment or `credentials_file`",
         ));
     }
     if url.scheme() == "file" {
@@ -52,12 +52,15 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
         "gs" => clouds::gs,
         "az" => clouds::az,
         other => {
-            let reason = format!("`{other}://` is not supported; give a folder, s3://, gs:// or az://");
+            let reason = format!("`{other}://` is not supported; specify a directory, s3://, gs:// or az://");
             return Err(invalid(&shown, reason));
         }
     };
     if config.credentials.is_some() && (config.anonymous || config.credentials_file.is_some()) {
-        return Err(invalid(&shown, "`credentials` says whose are used if no others are given: leave it out"));
+        return Err(invalid(
+            &shown,
+            "`credentials` cannot be combined with `anonymous` or `credentials_file`: remove it",
+        ));
     }
     install_tls_provider();
     let region_hint = RegionHint::default();
@@ -77,7 +80,7 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
 }
 
 fn folder(config: &BucketConfig, path: PathBuf, shown: &str) -> Result<Bucket> {
-    let cannot = |step: &str, error: std::io::Error| invalid(shown, format!("cannot {step} the folder: {error}"));
+    let cannot = |step: &str, error: std::io::Error| invalid(shown, format!("cannot {step} the directory: {error}"));
     if config.create {
         // Owner only: blobs hold file contents, regardless of those files' permissions.
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
@@ -86,12 +89,12 @@ fn folder(config: &BucketConfig, path: PathBuf, shown: &str) -> Result<Bucket> {
     let metadata = match std::fs::metadata(&path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Err(invalid(shown, "the folder does not exist; create it (or mount its disk)"));
+            return Err(invalid(shown, "the directory does not exist; create it (or mount its disk)"));
         }
         Err(error) => return Err(cannot("open", error)),
     };
     if !metadata.is_dir() {
-        return Err(invalid(shown, "it is not a folder"));
+        return Err(invalid(shown, "the path is not a directory"));
     }
     let store = FolderStore::open(&path).map_err(|error| cannot("open", error))?;
     Ok(Bucket::from_folder(shown, Arc::new(store), &path).with_new_allowed(config.create))
@@ -103,14 +106,15 @@ fn check_endpoint(config: &BucketConfig, shown: &str) -> Result<()> {
         return Err(invalid(shown, "`endpoint` is not a URL such as https://host:9000"));
     };
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(invalid(shown, "credentials do not belong into `endpoint`"));
+        return Err(invalid(shown, "`endpoint` must not contain credentials"));
     }
     match url.scheme() {
         "https" => Ok(()),
         "http" if config.allow_http => Ok(()),
-        "http" => {
-            Err(invalid(shown, "`endpoint` is http://, not encrypted; if that is meant, set `allow_http = true`"))
-        }
+        "http" => Err(invalid(
+            shown,
+            "`endpoint` uses http://, which is not encrypted; if that is intended, set `allow_http = true`",
+        )),
         _ => Err(invalid(shown, "`endpoint` must begin with https:// or http://")),
     }
 }

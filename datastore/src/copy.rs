@@ -33,7 +33,7 @@ impl BlobStore {
         shared.put(backend, blob, data, true).await?;
         // A bucket may damage what it stores. From far away, reading it back would double the traffic.
         if target == shared.local && !shared.has(backend, blob).await? {
-            let failure = Failure::corrupt(format!("it has accepted blob {} and does not return it", blob.id));
+            let failure = Failure::corrupt(format!("the bucket accepted blob {}, but does not return it", blob.id));
             return Err(bucket_error(backend, "copy", failure));
         }
         Ok(())
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_seed_is_accepted_without_a_fetch_and_a_wrong_one_is_replaced() {
+    async fn seeded_blob_is_kept_if_correct_and_replaced_if_wrong() {
         let world = World::new().await;
         world.plant(TARGET, DATA).await;
         world.store(TARGET).copy(&world.blob, TARGET, true).await.unwrap();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_copy_that_was_made_and_not_reported_counts_when_its_source_is_gone() {
+    async fn unreported_copy_counts_when_its_source_is_gone() {
         let world = World::new().await;
         world.plant(TARGET, DATA).await;
         world.faults(ORIGIN).always_all(Some(Fault::Deny));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reader_learns_to_ask_the_nearest_bucket_with_copies_and_no_other() {
+    async fn reader_learns_to_use_only_the_nearest_copy() {
         for has_copies in [true, false] {
             let world = World::new().await;
             world.faults(ORIGIN).always(Operation::Get, Some(Fault::Delay(Duration::from_millis(50))));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_blob_goes_to_a_region_of_its_fallback_while_its_own_bucket_fails() {
+    async fn new_blob_goes_to_a_fallback_while_its_bucket_fails() {
         for fault in [Fault::Fail, Fault::Deny, Fault::Full] {
             let world = World::new().await;
             world.faults(ORIGIN).always(Operation::Put, Some(fault));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_diverted_blob_leaves_no_object_in_its_own_bucket_and_none_at_all_if_it_is_abandoned() {
+    async fn diverted_blob_leaves_no_stray_objects() {
         let world = World::new().await;
         // The put arrives, and its answers say otherwise.
         world.faults(ORIGIN).next(Operation::Put, [Some(Fault::LoseAnswer)]);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_does_not_know_of_a_failover_deletes_nothing() {
+    async fn deleter_with_an_old_epoch_deletes_nothing() {
         let world = World::new().await;
         let store = world.store(ORIGIN);
         for epoch in [2, 1] {
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_deleted_in_a_bucket_that_denies_the_read_of_its_epoch() {
+    async fn unreadable_epoch_prevents_deletion_in_that_bucket() {
         let world = World::new().await;
         let store = world.store(ORIGIN);
         store.raise_epoch(ORIGIN, 2).await.unwrap();
@@ -290,7 +290,7 @@ mod tests {
         let owner = Owner { cluster, authority, region: TARGET, region_name, shared_with: Vec::new() };
         world.buckets[1].0 = world.buckets[1].0.clone().owned_by(owner);
         let error = world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap_err();
-        assert!(error.to_string().contains("no stamp") && !world.target_has_it().await, "{error}");
+        assert!(error.to_string().contains("no readable owner stamp") && !world.target_has_it().await, "{error}");
         world.buckets[1].0.check().await.unwrap();
         world.store(TARGET).copy(&world.blob, TARGET, false).await.unwrap();
     }

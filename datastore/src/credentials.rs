@@ -27,7 +27,7 @@ pub(crate) fn read(shown: &str, file: &FilePath) -> Result<String> {
     };
     let metadata = std::fs::metadata(file).map_err(|error| cannot(&error))?;
     if metadata.len() > CREDENTIALS_LEN_MAX {
-        return Err(cannot(&"it is too long to be one"));
+        return Err(cannot(&"the file exceeds the size limit"));
     }
     std::fs::read_to_string(file).map_err(|error| cannot(&error))
 }
@@ -54,7 +54,7 @@ impl<'a> Pairs<'a> {
             }
             let Some((key, value)) = line.split_once('=') else {
                 // The line may hold a secret: report only its number.
-                let reason = format!("credentials file {} line {}: not `key = value`", file.display(), number + 1);
+                let reason = format!("credentials file {} line {}: expected `key = value`", file.display(), number + 1);
                 return Err(invalid(shown, reason));
             };
             if section == wanted {

@@ -49,7 +49,8 @@ impl StoreInner {
     async fn delete_batch(&self, backend: &Backend, ids: &[BlobId]) -> Vec<(BlobId, Error)> {
         if backend.bucket.is_bare() {
             // Nothing has ever been put there, so the region's blobs are elsewhere, and must not count as deleted.
-            let reason = "the folder has never been a bucket: mount its disk, and give every machine the same one";
+            let reason =
+                "the directory has never been a bucket: mount its disk, and use the same directory on every machine";
             let failure = Failure::new(FailureKind::Foreign, reason);
             let own = ids.iter().filter(|id| id.origin == backend.region);
             return own.map(|id| (*id, bucket_error(backend, "delete", failure.clone()))).collect();

@@ -73,7 +73,8 @@ impl Discards {
                 } else if !self.has_warned.swap(true, Ordering::Relaxed) {
                     tracing::warn!(
                         %error,
-                        "unused blobs stay until the sweep finds them; check that this mount's credentials may delete"
+                        "unused blobs stay until the sweep finds them; check that this mount's credentials permit \
+                         deletion"
                     );
                 }
             }

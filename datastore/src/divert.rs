@@ -109,11 +109,15 @@ impl BlobStore {
             match put.await {
                 Ok(region) => {
                     let bucket = backend.bucket.url();
-                    tracing::info!(blob = %renamed.id, bucket, "the local bucket fails, so a blob went to another");
+                    tracing::info!(
+                        blob = %renamed.id,
+                        bucket,
+                        "the local bucket is failing, so a blob was stored in another region's bucket"
+                    );
                     shared.cache_blob(&renamed, data, false).await;
                     return Some(region);
                 }
-                Err(error) => tracing::debug!(%error, "a blob was not diverted"),
+                Err(error) => tracing::debug!(%error, "cannot divert a blob to another bucket"),
             }
         }
         None

@@ -51,8 +51,8 @@ pub enum Error {
     },
     /// The folder has no trace of a bucket, and may not be a new one.
     #[error(
-        "bucket {url} is not usable: cannot find a bucket there: the folder has never been one; mount its disk, or \
-         correct `url`; if it is to be a new bucket, add `create = true` to it"
+        "bucket {url} is not usable: cannot find a bucket there: the directory has never been one; mount its disk, or \
+         correct `url`; to create a new bucket, add `create = true`"
     )]
     Absent {
         /// The folder.
@@ -75,7 +75,7 @@ pub enum Error {
         len_bytes_max: u32,
     },
     /// The range is not inside the blob.
-    #[error("bytes {start}..{end} are not inside blob {id} of {len_bytes} bytes")]
+    #[error("bytes {start}..{end} are out of range for blob {id} of {len_bytes} bytes")]
     OutOfRange {
         /// The blob.
         id: BlobId,
@@ -87,7 +87,7 @@ pub enum Error {
         len_bytes: u32,
     },
     /// Another blob with this name is in the bucket already. Blobs are immutable, it was left as it is.
-    #[error("bucket {url} holds a different blob {id} already")]
+    #[error("bucket {url} already holds a different blob {id}")]
     Conflict {
         /// The name.
         id: BlobId,
@@ -149,7 +149,7 @@ pub enum Error {
         source: Option<Cause>,
     },
     /// The cache's folder cannot be used.
-    #[error("cache folder {folder}: cannot {step}: {source}")]
+    #[error("cache directory {folder}: cannot {step}: {source}")]
     Cache {
         /// The folder.
         folder: String,
@@ -222,7 +222,7 @@ struct TriedList<'a>(&'a [BucketAttempt]);
 impl fmt::Display for TriedList<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
-            return f.write_str("no bucket could be asked");
+            return f.write_str("no bucket was available");
         }
         for (position, tried) in self.0.iter().enumerate() {
             let comma = if position == 0 { "" } else { "; " };

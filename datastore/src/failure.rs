@@ -135,29 +135,29 @@ impl Failure {
         let folder = !url.contains("://") || url.starts_with("file:");
         let advice = match self.kind {
             FailureKind::Denied | FailureKind::Revoked if folder => {
-                "give this user read and write permission on the folder"
+                "give this user read and write permission on the directory"
             }
             FailureKind::Denied | FailureKind::Revoked => {
-                "check the credentials (environment or `credentials_file`) and that they may read, write, list and \
-                 delete there"
+                "check the credentials (environment or `credentials_file`), and that they permit reading, writing, \
+                 listing and deleting"
             }
-            FailureKind::Missing | FailureKind::Misconfigured if folder => "create the folder",
+            FailureKind::Missing | FailureKind::Misconfigured if folder => "create the directory",
             FailureKind::Missing | FailureKind::Misconfigured => {
                 "create the bucket, or correct its name, `endpoint` or `region`"
             }
             FailureKind::Foreign => "correct the bucket's `url` in cluster.toml",
-            FailureKind::Full => "make room",
-            FailureKind::OverQuota => "make room, or raise the quota",
+            FailureKind::Full => "free some space",
+            FailureKind::OverQuota => "free some space, or raise the quota",
             FailureKind::Corrupt | FailureKind::Exists => {
-                "this is no dependable object store, or something between here and it changes the data"
+                "the object store is unreliable, or a proxy in between alters the data"
             }
             FailureKind::Transient | FailureKind::Unreachable if self.reason.contains("169.254.") => {
-                "no credentials were found and this machine has no cloud identity: set them in the environment (for S3 \
-                 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY) or name a `credentials_file`"
+                "no credentials were found and this machine has no cloud identity: set them in the environment (for \
+                 S3 AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY) or specify a `credentials_file`"
             }
             FailureKind::Transient | FailureKind::Unreachable if folder => "check the disk",
             FailureKind::Transient | FailureKind::Unreachable => {
-                "check that the server runs, and `endpoint`, `region` and the network"
+                "check that the server is running, and check `endpoint`, `region` and the network"
             }
         };
         advice.to_owned()
@@ -184,7 +184,7 @@ impl From<object_store::Error> for Failure {
         };
         let mut reason = explain(&text);
         if ARCHIVED_CODES.contains(&code) {
-            reason.push_str(" (it was moved to an archive, perhaps by a lifecycle rule: restore it)");
+            reason.push_str(" (the object was moved to an archive, perhaps by a lifecycle rule: restore it)");
         }
         Failure {
             throttled: THROTTLED_CODES.contains(&code) || [429, 503].contains(&status),

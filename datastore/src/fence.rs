@@ -20,7 +20,7 @@ impl BlobStore {
         let write = async {
             backend.bucket.verify().await?;
             if backend.bucket.is_bare() {
-                return Err(Failure::new(FailureKind::Foreign, "the folder has never been a bucket"));
+                return Err(Failure::new(FailureKind::Foreign, "the directory has never been a bucket"));
             }
             if read(backend).await? >= epoch {
                 return Ok(());
@@ -42,7 +42,8 @@ impl BlobStore {
         for (backend, epoch) in backends.into_iter().zip(epochs) {
             match epoch {
                 Ok(epoch) if epoch > known => {
-                    let reason = "a failover has begun that this process does not know of: see `globalfs region list`";
+                    let reason =
+                        "a failover has begun that this process does not know about: see `globalfs region list`";
                     return all_fail(bucket_error(&backend, "delete", Failure::new(FailureKind::Transient, reason)));
                 }
                 Ok(_) => readable.push(backend),
@@ -61,11 +62,13 @@ async fn read(backend: &Backend) -> Result<u64, Failure> {
         // A denial may hide a later epoch: credentials that may delete need not be able to decrypt.
         Err(failure) if failure.kind == FailureKind::Denied => {
             let advice = "on S3 that needs s3:GetObject and s3:ListBucket, and with SSE-KMS kms:Decrypt";
-            let reason = format!("its object `{EPOCH}` must be readable ({advice}): {}", failure.reason);
+            let reason = format!("the object `{EPOCH}` must be readable ({advice}): {}", failure.reason);
             return Err(Failure { reason, ..failure });
         }
         Err(failure) => return Err(failure),
     };
     let epoch = std::str::from_utf8(&text).ok().and_then(|text| text.trim().parse().ok());
-    epoch.ok_or_else(|| Failure::corrupt(format!("its object `{EPOCH}` is no number: copy it from another bucket")))
+    epoch.ok_or_else(|| {
+        Failure::corrupt(format!("the object `{EPOCH}` does not contain a number: copy it from another bucket"))
+    })
 }

@@ -234,7 +234,7 @@ impl StoreInner {
             return Ok(data);
         }
         let found = crc32c::crc32c(&data);
-        let reason = format!("it returned bytes with checksum {found:08x} instead of {:08x}", blob.crc32c);
+        let reason = format!("the bucket returned data with checksum {found:08x} instead of {:08x}", blob.crc32c);
         Err(Failure::corrupt(reason))
     }
 }
@@ -301,7 +301,7 @@ impl Source {
     /// Records that the bucket was skipped because its breaker is open.
     fn paused(&mut self) {
         if self.last.is_none() {
-            let reason = format!("not asked, it has been failing: {}", self.backend.last_reason());
+            let reason = format!("skipped after repeated failures: {}", self.backend.last_reason());
             self.last = Some(Failure::new(FailureKind::Transient, reason));
         }
     }
@@ -313,9 +313,9 @@ fn get_error(blob: &BlobRef, sources: &[Source]) -> Error {
         url: source.backend.bucket.url().to_owned(),
         attempts: source.attempts,
         reason: match &source.last {
-            Some(failure) if failure.kind == FailureKind::Missing => "it is not there".to_owned(),
+            Some(failure) if failure.kind == FailureKind::Missing => "object not found".to_owned(),
             Some(failure) => failure.reason.clone(),
-            None => "not asked before the deadline".to_owned(),
+            None => "not tried before the deadline".to_owned(),
         },
     });
     let any = |kind| sources.iter().any(|source| source.last.as_ref().is_some_and(|failure| failure.kind == kind));

@@ -123,7 +123,7 @@ impl Folder {
                 *known = found;
                 Ok(())
             }
-            _ => Err(io::Error::other("the folder is gone or another one is in its place; is its disk mounted?")),
+            _ => Err(io::Error::other("the directory was removed or replaced; check that its disk is mounted")),
         }
     }
 
@@ -246,7 +246,7 @@ fn flush_folder(folder: &FilePath) -> io::Result<()> {
 
 impl fmt::Display for FolderStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "folder {}", self.folder.root.display())
+        write!(f, "directory {}", self.folder.root.display())
     }
 }
 

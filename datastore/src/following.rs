@@ -123,8 +123,7 @@ impl ReloadingStore {
                     tracing::warn!(
                         bucket = self.shown,
                         complaint,
-                        "the credentials file has changed and cannot be used, keeping the old credentials; correct \
-                         the file"
+                        "the changed credentials file is invalid, keeping the old credentials; correct the file"
                     );
                     state.complaint = complaint;
                 }

@@ -93,7 +93,7 @@ fn shorten(name: &str) -> String {
 
 /// A string that is not a valid blob name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a blob's name")]
+#[error("`{0}` is not a valid blob name")]
 pub struct InvalidBlobName(String);
 
 /// A blob as the metadata refer to it: enough to find and verify it.

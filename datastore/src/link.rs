@@ -14,7 +14,7 @@ pub trait Link: Send + Sync + 'static {
 
 /// The link to another region is cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{to} cannot be reached from {from}")]
+#[error("{to} is unreachable from {from}")]
 pub struct Unreachable {
     /// Where the request came from.
     pub from: Region,

@@ -287,7 +287,7 @@ async fn s3_unusable_bucket_is_a_clear_error() {
     proxy.set(Line::Refuse);
     let error = Bucket::open(&server.config_at(proxy.address, "data-us", SECRET)).await.unwrap_err();
     assert_eq!(error.class(), ErrorClass::Retry);
-    assert!(error.to_string().contains("check that the server runs"), "{error}");
+    assert!(error.to_string().contains("check that the server is running"), "{error}");
     let anonymous = BucketConfig { anonymous: true, credentials_file: None, ..server.config("data-us") };
     let error = Bucket::open(&anonymous).await.unwrap_err();
     assert_eq!(error.class(), ErrorClass::Caller, "{error}");
@@ -459,7 +459,7 @@ async fn s3_server_that_deletes_one_object_at_a_time_is_asked_so() {
 }
 
 #[tokio::test]
-async fn s3_refused_deletion_is_told_from_a_failed_one() {
+async fn s3_denied_deletion_is_distinguished_from_a_failed_one() {
     let blobs: Vec<_> = (0..2).map(|sequence| blob(0, sequence, 10)).collect();
     let refused: String = blobs
         .iter()

@@ -60,13 +60,13 @@ impl Owner {
             Ok(stamp) => stamp,
             Err(problem) => return Some(problem),
         };
-        let whose = format!("it is the bucket of region {:?}", stamp.region_name);
+        let whose = format!("the bucket belongs to region {:?}", stamp.region_name);
         if (&stamp.cluster, &stamp.authority) != (&self.cluster, &self.authority) {
             let (theirs, ours) = (short(&stamp.authority), short(&self.authority));
             let cluster = format!("{whose} of cluster {:?} (authority {theirs})", stamp.cluster);
-            return Some(format!("{cluster}, not of cluster {:?} (authority {ours})", self.cluster));
+            return Some(format!("{cluster}, not to cluster {:?} (authority {ours})", self.cluster));
         }
-        (!self.is_home_of(stamp.region)).then(|| format!("{whose}, not of region {:?}", self.region_name))
+        (!self.is_home_of(stamp.region)).then(|| format!("{whose}, not to region {:?}", self.region_name))
     }
 }
 
@@ -98,10 +98,7 @@ impl Stamp {
 
     fn decode(bytes: &[u8]) -> Result<Stamp, String> {
         let damaged = || {
-            format!(
-                "the object `{STAMP}` in it, which says whose it is, is damaged; if the bucket is the right one, \
-                 remove that object"
-            )
+            format!("the bucket's owner stamp `{STAMP}` is damaged; if this is the right bucket, remove that object")
         };
         let text = std::str::from_utf8(bytes).map_err(|_| damaged())?;
         let (line, checksum) = text.split_once('\n').ok_or_else(damaged)?;
@@ -111,7 +108,9 @@ impl Stamp {
         let head: Head = serde_json::from_str(line).map_err(|_| damaged())?;
         if head.layout != LAYOUT {
             let layout = head.layout;
-            return Err(format!("it has layout {layout}, which this version of GlobalFS does not know ({LAYOUT})"));
+            return Err(format!(
+                "the bucket has layout {layout}, but this version of GlobalFS supports layout {LAYOUT}"
+            ));
         }
         serde_json::from_str(line).map_err(|_| damaged())
     }

@@ -449,9 +449,10 @@ impl StoreInner {
                         Err(failure)
                     }
                     // S3 also reports "exists" while another put of the object is in flight: our abandoned attempt.
-                    Err(read) if read.kind == FailureKind::Missing => {
-                        Err(Failure::new(FailureKind::Transient, "the object exists, and then does not"))
-                    }
+                    Err(read) if read.kind == FailureKind::Missing => Err(Failure::new(
+                        FailureKind::Transient,
+                        "the bucket reported that the object exists, but cannot find it",
+                    )),
                     Err(read) => Err(read),
                 }
             }

@@ -123,7 +123,7 @@ impl<'de, V: Deserialize<'de>, const INLINE: usize> Visitor<'de> for SortedMapVi
     type Value = ByGroup<V, INLINE>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a map by group, in order")
+        f.write_str("a map sorted by group")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn map_finds_what_was_put_in() {
+    fn map_finds_inserted_values() {
         let mut map: ByGroup<u8> = [(GroupId(3), 3), (GroupId(1), 1), (GroupId(3), 4)].into_iter().collect();
         assert_eq!((map.get(GroupId(3)), map.get(GroupId(2))), (Some(&4), None));
         *map.get_mut(GroupId(1)).unwrap() += 1;

@@ -192,7 +192,7 @@ impl Config {
             distinct.dedup();
             if distinct.len() != voters.len() || !(1..=VOTERS_MAX).contains(&voters.len()) {
                 let count = voters.len();
-                return fail(format!("{group} has {count} voters: 1 to {VOTERS_MAX} different ones are possible"));
+                return fail(format!("group {group} has {count} voters, but needs 1 to {VOTERS_MAX} distinct ones"));
             }
         }
         let timing = &self.timing;
@@ -200,7 +200,11 @@ impl Config {
             return fail("the election timeout must be at least three heartbeats".to_owned());
         }
         if timing.resend_ms == 0 || timing.resend_ms_max < timing.resend_ms || timing.forget_ms == 0 {
-            return fail("resend and forget intervals must not be zero, nor the longest below the first".to_owned());
+            return fail(
+                "the resend and forget intervals must not be zero, and the maximum resend interval must not \
+                be below the initial one"
+                    .to_owned(),
+            );
         }
         if timing.progress_ms == 0 || timing.subscription_ms <= timing.resend_ms {
             return fail("progress_ms must not be zero, and subscription_ms must exceed resend_ms".to_owned());
@@ -209,7 +213,7 @@ impl Config {
             return fail("eager_ms must not exceed subscription_ms".to_owned());
         }
         if self.limits.command_bytes_max > COMMAND_BYTES_MAX {
-            return fail(format!("commands of more than {COMMAND_BYTES_MAX} bytes do not fit the protocol"));
+            return fail(format!("the protocol does not support commands of more than {COMMAND_BYTES_MAX} bytes"));
         }
         Ok(())
     }

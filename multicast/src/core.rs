@@ -83,13 +83,13 @@ pub struct DeferrableInputs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SkipRefused {
     /// This replica is not halted, or at another entry.
-    #[error("its replica is not halted at that entry")]
+    #[error("the node's replica is not halted at that entry")]
     NotHalted,
     /// Another replica is primary, and may be able to execute the entry.
-    #[error("its replica follows a primary")]
+    #[error("the node's replica follows a primary")]
     GroupLives,
     /// This replica is no voter, or its log is unfit to lead with.
-    #[error("its replica cannot become primary")]
+    #[error("the node's replica cannot become primary")]
     MayNotLead,
 }
 

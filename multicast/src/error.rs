@@ -29,7 +29,7 @@ pub enum Error {
         reason: String,
     },
     /// Bytes of a version that this program does not know.
-    #[error("{what} has version {found}, this program speaks {known}")]
+    #[error("{what} has version {found}, but this program supports version {known}")]
     UnknownVersion {
         /// The kind of value that was being decoded.
         what: &'static str,
@@ -39,7 +39,7 @@ pub enum Error {
         known: u8,
     },
     /// More bytes than a message or record may have.
-    #[error("{what} has {len_bytes} bytes, the limit is {limit_bytes}")]
+    #[error("{what} has {len_bytes} bytes, which exceeds the limit of {limit_bytes}")]
     TooLarge {
         /// The kind of value that was being decoded.
         what: &'static str,
@@ -52,7 +52,10 @@ pub enum Error {
     #[error("a row of the replicated order state is corrupt: {0}")]
     CorruptRow(String),
     /// The log on disk has a hole, or does not reach the state that was made from it.
-    #[error("the log on disk ends at {last}, the state was made from it up to {applied}, its oldest entry is {first}")]
+    #[error(
+        "the log does not match the state: the log ends at {last}, the state is at {applied}, and the log's oldest \
+         entry is {first}"
+    )]
     LogBehindState {
         /// The oldest entry that was found.
         first: LogIndex,
@@ -62,7 +65,7 @@ pub enum Error {
         applied: LogIndex,
     },
     /// The configuration contradicts itself.
-    #[error("configuration: {0}")]
+    #[error("invalid configuration: {0}")]
     Configuration(String),
 }
 

@@ -61,7 +61,10 @@ impl Core {
     /// If something is not on disk, not applied or not sent.
     pub fn hash_behaviour(&self, scope: HashScope, state: &mut impl Hasher) {
         let status = self.status();
-        assert!(status.applied == status.last && self.outputs.is_empty(), "everything is through");
+        assert!(
+            status.applied == status.last && self.outputs.is_empty(),
+            "all entries are applied and all outputs taken"
+        );
         (status.group, status.role as u8, self.now).hash(state);
         self.order.hash_behaviour(scope, state);
         if let Some(sequencer) = &self.sequencer {

@@ -120,33 +120,32 @@ pub enum ChangeRefused {
         hint: Option<ReplicaId>,
     },
     /// This primary has not yet committed an entry of its own ballot, so earlier entries may still change.
-    #[error("the group's new primary is not up to date yet")]
+    #[error("the group's new primary has not caught up yet")]
     NotReady,
     /// The previous change is not committed yet.
-    #[error("another change of the membership is under way")]
+    #[error("another membership change is in progress")]
     UnderWay,
     /// The replica is not a member.
     #[error("{0} is not a member of the group")]
     NotAMember(ReplicaId),
     /// The change would have no effect.
-    #[error("{0} is that already")]
+    #[error("{0} already has that role in the group")]
     AlreadyThere(ReplicaId),
     /// The replica is a member with another disk.
     #[error("{0} is a member with another disk: replace it")]
     OtherDisk(ReplicaId),
     /// The change would leave the group without voters.
-    #[error("it is the group's last voter")]
+    #[error("the replica is the group's last voter")]
     LastVoter,
     /// More than [`VOTERS_MAX`], those that are to become voters counted, or [`MEMBERS_MAX`].
     #[error(
-        "it would have more than {} voters, those that are to become voters counted, or more than {} members: \
-         remove one first",
+        "the group would have more than {} voters (including pending ones) or more than {} members: remove one first",
         VOTERS_MAX,
         MEMBERS_MAX
     )]
     TooMany,
     /// The learner lags so far that as a voter it would hold up the group.
-    #[error("{behind} entries behind")]
+    #[error("the learner is {behind} entries behind")]
     Lagging {
         /// The number of committed entries that it lacks.
         behind: u64,
@@ -155,7 +154,7 @@ pub enum ChangeRefused {
     #[error("{0} does not answer")]
     Silent(ReplicaId),
     /// Too few of the remaining voters answer to form a quorum: the group would stall.
-    #[error("too few of the voters that would be left answer")]
+    #[error("too few of the remaining voters are reachable")]
     NoQuorumLeft,
 }
 
@@ -163,7 +162,7 @@ pub enum ChangeRefused {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum ForceRefused {
     /// The operator meant another replica, or another disk of it.
-    #[error("this is another replica than the one that was named")]
+    #[error("this replica is not the one that the request names")]
     OtherReplica,
     /// This replica never was a member, as far as it knows.
     #[error("this replica is not a member of the group")]
@@ -380,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_joins_who_could_never_vote() {
+    fn member_that_could_never_vote_cannot_join() {
         use MemberRole::{Joining, Learner, Voter};
         let (replica, incarnation) = (ReplicaId(8), Incarnation(9));
         let add = MemberChange::AddVoter { replica, incarnation };

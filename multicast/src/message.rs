@@ -335,7 +335,7 @@ impl Message {
         let message = decode_versioned("message", MESSAGE_VERSION, MESSAGE_BYTES_MAX, bytes)?;
         match &message {
             Message::Members(membership) if !membership.is_valid() => {
-                let reason = "a membership that no group can have".to_owned();
+                let reason = "invalid group membership".to_owned();
                 Err(Error::Malformed { what: "message", len_bytes: bytes.len(), reason })
             }
             _ => Ok(message),

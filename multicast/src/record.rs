@@ -225,7 +225,7 @@ impl Record {
         let record = decode_versioned("log record", RECORD_VERSION, RECORD_BYTES_MAX, bytes)?;
         match &record {
             Record::Config { membership } if !membership.is_valid() => {
-                let reason = "a membership that no group can have".to_owned();
+                let reason = "invalid group membership".to_owned();
                 Err(Error::Malformed { what: "log record", len_bytes: bytes.len(), reason })
             }
             _ => Ok(record),
@@ -243,7 +243,7 @@ pub(crate) fn room_for(version: u8, len: usize) -> Vec<u8> {
 /// Appends the postcard encoding of plain data.
 pub(crate) fn encode_behind<T: Serialize + ?Sized, B: BufMut>(value: &T, buffer: &mut B) {
     let behind = BufferedWriter { buffer, gathered: [0; GATHERED_MAX], len: 0 };
-    postcard::serialize_with_flavor(value, behind).expect("plain data always encodes");
+    postcard::serialize_with_flavor(value, behind).expect("encoding plain data cannot fail");
 }
 
 /// Bytes gathered before each write to the buffer: the serializer emits many small pieces.
@@ -346,7 +346,7 @@ pub(crate) fn decode_versioned<'a, T: Deserialize<'a>>(
     }
     let (value, rest) = postcard::take_from_bytes(body).map_err(|error| malformed(error.to_string()))?;
     if !rest.is_empty() {
-        return Err(malformed(format!("{} bytes too many", rest.len())));
+        return Err(malformed(format!("{} unexpected trailing bytes", rest.len())));
     }
     Ok(value)
 }

@@ -102,9 +102,9 @@ mod tests {
     #[test]
     fn subscribers_are_told_of_progress_and_of_nothing_else() {
         let mut subscribers = subscribers(10);
-        assert_eq!(subscribers.due(LogIndex(5), false), None, "nobody is there");
+        assert_eq!(subscribers.due(LogIndex(5), false), None, "there are no subscribers");
         subscribers.subscribe(ms(0), ONE, LogIndex(5));
-        assert_eq!(subscribers.due(LogIndex(5), false), None, "that was the answer");
+        assert_eq!(subscribers.due(LogIndex(5), false), None, "the subscriber has been answered");
         assert_eq!(subscribers.take_due(ms(1), LogIndex(6), false), [ONE], "at once after a pause");
         assert_eq!(subscribers.due(LogIndex(6), false), None, "a group that rests is not woken");
         subscribers.subscribe(ms(2), TWO, LogIndex(6));
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(subscribers.take_due(ms(2_000), LogIndex(7), true), [ONE]);
         assert_eq!(subscribers.due(LogIndex(8), true), Some(ms(2_010)));
         subscribers.subscribe(ms(2_005), ONE, LogIndex(7));
-        assert_eq!(subscribers.due(LogIndex(8), true), Some(ms(2_001)), "somebody needs it again");
+        assert_eq!(subscribers.due(LogIndex(8), true), Some(ms(2_001)), "a subscriber needs the index again");
     }
 
     #[test]
@@ -157,8 +157,12 @@ mod tests {
             subscribers.subscribe(ms(0), replica, LogIndex(5));
         }
         subscribers.subscribe(ms(1), ONE, LogIndex(5));
-        assert_eq!(subscribers.take_due(ms(2), LogIndex(6), false), [ONE, TWO], "whoever is in may stay");
+        assert_eq!(subscribers.take_due(ms(2), LogIndex(6), false), [ONE, TWO], "existing subscribers may stay");
         subscribers.subscribe(ms(10_000), THREE, LogIndex(6));
-        assert_eq!(subscribers.take_due(ms(10_000), LogIndex(7), false), [ONE, THREE], "and leaves room in the end");
+        assert_eq!(
+            subscribers.take_due(ms(10_000), LogIndex(7), false),
+            [ONE, THREE],
+            "an expired subscription frees its place"
+        );
     }
 }

@@ -30,7 +30,7 @@ pub struct TransferHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum InstallRefused {
     /// The local state is at least as new.
-    #[error("the own state is at {applied}, the copy at {copy}")]
+    #[error("the local state is at index {applied}, but the transferred state is at {copy}")]
     Stale {
         /// The local applied index.
         applied: LogIndex,
@@ -41,7 +41,7 @@ pub enum InstallRefused {
     #[error("this replica is the group's primary")]
     Primary,
     /// The state is of another group, or does not say where in the log it stands, or contradicts itself.
-    #[error("the copy does not say where in the log it stands")]
+    #[error("the transferred state has no valid log position")]
     Unfit,
 }
 
@@ -49,7 +49,7 @@ impl TransferHeader {
     /// Encodes the header for the wire.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let buffer = postcard::to_extend(self, vec![HEADER_VERSION]).expect("a header of plain data always encodes");
+        let buffer = postcard::to_extend(self, vec![HEADER_VERSION]).expect("encoding a transfer header cannot fail");
         Bytes::from(buffer)
     }
 
@@ -62,7 +62,7 @@ impl TransferHeader {
             decode_versioned("transfer header", HEADER_VERSION, 2 * RECORD_BYTES_MAX, bytes)?;
         Record::decode(&transfer.entry.record)?;
         if !transfer.is_plausible() {
-            let reason = "an entry before the first, or of a later ballot".to_owned();
+            let reason = "the entry's index is out of range, or its ballot is later than the header's".to_owned();
             return Err(Error::Malformed { what: "transfer header", len_bytes: bytes.len(), reason });
         }
         Ok(transfer)

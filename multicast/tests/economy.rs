@@ -104,7 +104,7 @@ fn news_of_a_commit_goes_with_the_next_entries_or_alone_after_a_moment_but_at_on
     core.handle_timeout(ms(8));
     assert_eq!(appends(&drain(&mut core).0), [(SECOND, 0, 2), (THIRD, 0, 2)]);
     appended(&mut core, ms(8), SECOND, 3);
-    assert_eq!(appends(&drain(&mut core).0), [(SECOND, 0, 3), (THIRD, 0, 3)], "nothing else is under way");
+    assert_eq!(appends(&drain(&mut core).0), [(SECOND, 0, 3), (THIRD, 0, 3)], "nothing else is in progress");
 
     core.handle_tick(ms(10));
     core.handle_tick(ms(10));
@@ -116,7 +116,7 @@ fn news_of_a_commit_goes_with_the_next_entries_or_alone_after_a_moment_but_at_on
     assert_eq!(appends(&drain(&mut core).0), [(SECOND, 1, 4)]);
     core.handle_timeout(ms(15));
     assert_eq!(appends(&drain(&mut core).0), [(THIRD, 1, 4)]);
-    assert!(core.poll_timeout().unwrap() > ms(15), "all have been told");
+    assert!(core.poll_timeout().unwrap() > ms(15), "all followers have been notified");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn what_moves_nothing_on_may_wait() {
     assert_eq!(under_way, DeferrableInputs { persisted: true, appended_through: LogIndex(1) });
     appended(&mut core, ms(2), SECOND, 2);
     drain(&mut core);
-    assert!(!core.unhurried().persisted, "the own disk is what a quorum waits for");
+    assert!(!core.unhurried().persisted, "the quorum is waiting for the local disk");
     core.handle_persisted(ms(3), token.unwrap());
     drain(&mut core);
     let done = core.unhurried();
@@ -216,7 +216,7 @@ fn mere_news_is_not_answered_and_a_heartbeat_is() {
     assert_eq!(drain(&mut core).0, []);
     assert_eq!(core.status().committed, LogIndex(1), "heard all the same");
     core.handle_message(ms(4), (GROUP, SECOND), append(Position::default(), vec![entry], 1));
-    assert_eq!(drain(&mut core).0, std::slice::from_ref(&answer), "whoever sends entries wants to know");
+    assert_eq!(drain(&mut core).0, std::slice::from_ref(&answer), "a sender of entries gets an answer");
     core.handle_message(ms(110), (GROUP, SECOND), append(first, vec![], 1));
     assert_eq!(drain(&mut core).0, [answer]);
 }

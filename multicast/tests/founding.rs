@@ -72,14 +72,21 @@ fn client_that_has_seen_a_group_of_which_others_have_not_heard_writes_on() {
     // Nobody can tell who belongs to it: it is one that does not answer.
     assert!(submit(&mut sim, A, &write(1, &[A], &[(C, seen)]), 2_500));
     let a = sim.primary(A).unwrap();
-    assert_eq!(sim.core(a).order().depends_on().index(C), LogIndex(seen), "whoever reads this must find its causes");
+    assert_eq!(
+        sim.core(a).order().depends_on().index(C),
+        LogIndex(seen),
+        "a reader of this state must find its causes"
+    );
     assert!(sim.events.iter().any(|(at, event)| *at == a && *event == Event::UnknownGroup { group: C }));
     let absurd = write(2, &[A], &[(C, 1 << 40)]);
     assert!(!submit(&mut sim, A, &absurd, 2_500));
     assert_eq!(sim.declined[&absurd.id], Decline::Unavailable { group: C });
     // As soon as somebody can, what is claimed is proven.
     sim.filter = None;
-    assert!(submit(&mut sim, B, &write(3, &[B], &[(C, seen)]), 400), "asked who they are, then how far they are");
+    assert!(
+        submit(&mut sim, B, &write(3, &[B], &[(C, seen)]), 400),
+        "the group looks up the members, then their progress"
+    );
     assert!(knows_c(&sim, B));
 }
 
@@ -89,7 +96,7 @@ fn command_with_a_group_that_is_new_executes_once_its_members_are_known() {
     let first = write(1, &[A, C], &[]);
     assert!(!submit(&mut sim, A, &first, 1_000));
     assert_eq!(sim.declined[&first.id], Decline::Unavailable { group: C });
-    assert!(sim.core(sim.primary(A).unwrap()).unfinished().is_empty(), "it locks nothing meanwhile");
+    assert!(sim.core(sim.primary(A).unwrap()).unfinished().is_empty(), "the command locks nothing meanwhile");
     sim.filter = None;
     assert!(!submit(&mut sim, A, &first, 200), "asked first");
     assert!(submit(&mut sim, A, &first, 1_000));
@@ -117,7 +124,7 @@ fn new_primary_ends_what_one_has_begun_that_knew_more_groups() {
     sim.crash(old);
     sim.run_for_ms(5_000);
     let new = sim.primary(A).unwrap();
-    assert!(new != old && !knows_c(&sim, A), "nobody has told this one");
+    assert!(new != old && !knows_c(&sim, A), "the new primary does not know group C yet");
     assert_eq!(sim.core(new).unfinished().len(), 1);
     sim.heal();
     sim.run_for_ms(15_000);

@@ -52,7 +52,7 @@ fn last_of(sim: &Sim, group: GroupId) -> LogIndex {
 }
 
 #[test]
-fn claim_of_what_does_not_exist_is_not_replicated() {
+fn claim_of_a_nonexistent_entry_is_not_replicated() {
     let mut sim = cluster(&[3, 3], |_| {});
     let mut liar = VectorClock::new();
     liar.advance(B, LogIndex(u64::MAX));
@@ -63,7 +63,7 @@ fn claim_of_what_does_not_exist_is_not_replicated() {
         let one = command(sequence, &[A], sequence, clock);
         submit(&mut sim, A, &one);
         sim.run_for_ms(1_000);
-        assert!(sim.replies[&one.id].result.is_ok(), "what it came by innocently does not hurt a client");
+        assert!(sim.replies[&one.id].result.is_ok(), "a clock acquired in good faith does not hurt a client");
         assert!(sim.replied_at[&one.id] - began < 90 * MS, "one round trip to the group in question");
         assert_eq!(seen_of(&sim, A, B), last_of(&sim, B), "as much as there is");
     }
@@ -82,7 +82,7 @@ fn claim_of_more_than_this_group_has_heard_of_is_kept() {
     submit(&mut sim, A, &first);
     sim.run_for_ms(500);
     assert_eq!(seen_of(&sim, A, B), seen);
-    assert!(sim.replied_at[&first.id] - began >= 80 * MS, "it was asked for");
+    assert!(sim.replied_at[&first.id] - began >= 80 * MS, "the claim was verified with the other group");
     let (began, second) = (sim.now, command(22, &[A], 1, clock));
     submit(&mut sim, A, &second);
     sim.run_for_ms(500);
@@ -90,7 +90,7 @@ fn claim_of_more_than_this_group_has_heard_of_is_kept() {
 }
 
 #[test]
-fn claims_about_a_group_that_is_cut_off_do_not_stop_honest_clients() {
+fn claims_about_an_unreachable_group_block_no_honest_client() {
     let mut sim = cluster(&[3, 3], |_| {});
     for sequence in 1..=20 {
         submit(&mut sim, B, &write(sequence, &[B], 1));
@@ -169,7 +169,7 @@ fn idle_group_has_its_kept_entries_written_again() {
         sim.nodes.get_mut(&address).unwrap().flush();
         let last = sim.core(address).status().last;
         assert_eq!(sim.nodes[&address].wal.entries.len(), 1, "only the entry that others match against is kept");
-        assert!(!sim.rewrite_kept(address, 1), "it is larger than that");
+        assert!(!sim.rewrite_kept(address, 1), "the kept entries exceed the limit");
         assert!(sim.rewrite_kept(address, 1 << 20));
         sim.run_for_ms(100);
         assert_eq!(sim.nodes[&address].wal.newest_from, last);
@@ -184,7 +184,7 @@ fn idle_group_has_its_kept_entries_written_again() {
 }
 
 #[test]
-fn log_is_cut_by_size_and_who_needs_it_is_told() {
+fn log_is_trimmed_by_size_and_lagging_voter_is_reported() {
     for by_bytes in [false, true] {
         let mut sim = cluster(&[3], |config| {
             let limits = &mut config.limits;
@@ -234,7 +234,7 @@ fn log_is_cut_by_size_and_who_needs_it_is_told() {
 }
 
 #[test]
-fn restarted_voter_applies_what_it_knew_to_be_committed() {
+fn restarted_voter_applies_entries_known_to_be_committed() {
     let mut sim = cluster(&[3], |_| {});
     for sequence in 1..=50 {
         submit(&mut sim, A, &write(sequence, &[A], 1));

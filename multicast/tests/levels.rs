@@ -67,7 +67,7 @@ fn machine_is_told_the_level_of_each_entry_and_rows_keep_it() {
     for (index, record) in (1..).map(LogIndex).zip(&records) {
         order.apply(index, record, &mut machine);
     }
-    assert_eq!(machine.0, [Level(1), Level(2), Level(2)], "it never falls");
+    assert_eq!(machine.0, [Level(1), Level(2), Level(2)], "the level never falls");
     let rows = order.drain_changes().into_iter().filter_map(|(key, value)| Some((key, value?)));
     let loaded = OrderState::load(A, rows).unwrap();
     assert_eq!((loaded.level(), loaded.digest()), (Level(2), order.digest()));

@@ -63,7 +63,7 @@ fn add_voter(sim: &mut Sim, address: Address) {
     let incarnation = incarnation(sim, address);
     change(sim, address.0, MemberChange::AddVoter { replica: address.1, incarnation });
     let primary = sim.primary(address.0).unwrap();
-    assert!(sim.core(primary).membership().is_voter(address.1, incarnation), "it has caught up and counts");
+    assert!(sim.core(primary).membership().is_voter(address.1, incarnation), "the new member has caught up and votes");
 }
 
 fn add_learner(sim: &mut Sim, address: Address) {
@@ -94,11 +94,11 @@ fn hand_over_prefers_the_most_advanced() {
     }));
     assert!(executes(&mut sim, A, &write(1, &[A]), 50));
     assert_eq!(sim.hand_over(old), Some(replica(&sim, 2).1));
-    assert_eq!(sim.hand_over(second), None, "it is no primary");
+    assert_eq!(sim.hand_over(second), None, "a follower cannot hand over");
 }
 
 #[test]
-fn c19_learner_gets_what_is_committed_and_never_counts() {
+fn c19_learner_gets_committed_entries_and_never_votes() {
     let mut sim = cluster(&[3], 1, |_| {});
     let (learner, primary) = (replica(&sim, 3), sim.primary(A).unwrap());
     add_learner(&mut sim, learner);
@@ -156,7 +156,7 @@ fn wiped_voter_is_left_alone_unless_it_may_be_replaced() {
 /// Ongaro's single-server changes are safe only behind an entry of the primary's own ballot: here two primaries in a
 /// row have each changed another thing, and without the rule their quorums would not share a voter.
 #[test]
-fn membership_changes_only_behind_an_entry_of_the_own_ballot_and_one_at_a_time() {
+fn membership_changes_singly_after_an_entry_of_own_ballot() {
     let mut sim = cluster(&[3], 2, |_| {});
     let (learner, other) = (replica(&sim, 3), replica(&sim, 4));
     add_learner(&mut sim, learner);
@@ -193,7 +193,7 @@ fn primary_with_a_change_of_its_own() -> (Sim, Address) {
 fn uncommitted_change_falls_back_to_the_former_membership() {
     let (mut sim, old) = primary_with_a_change_of_its_own();
     assert_eq!(sim.core(old).membership().voters().count(), 2);
-    assert!(executes(&mut sim, A, &write(1, &[A]), 500), "the others go on as three");
+    assert!(executes(&mut sim, A, &write(1, &[A]), 500), "the other three members continue");
     sim.heal();
     sim.run_for_ms(3_000);
     assert_eq!(sim.core(old).membership().version, 0);
@@ -213,7 +213,7 @@ fn primary_that_removes_itself_leaves_once_that_is_committed() {
 }
 
 #[test]
-fn removed_replica_disturbs_nobody() {
+fn removed_replica_does_not_disturb_the_group() {
     let mut sim = cluster(&[3], 0, |_| {});
     let (primary, removed) = (sim.primary(A).unwrap(), replica(&sim, 2));
     change(&mut sim, A, MemberChange::Remove { replica: removed.1 });
@@ -262,7 +262,7 @@ fn changes_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn c17_copy_of_a_state_has_what_is_under_way() {
+fn c17_state_transfer_includes_unfinished_commands() {
     let mut sim = cluster(&[3, 1], 0, |options| options.log_entries_max = 5);
     let (lagging, b) = (replica(&sim, 2), sim.primary(B).unwrap());
     sim.crash(lagging);
@@ -279,7 +279,7 @@ fn c17_copy_of_a_state_has_what_is_under_way() {
     sim.run_for_ms(5_000);
     sim.restart(lagging);
     sim.run_for_ms(5_000);
-    assert!(sim.copies >= 1, "it needs what was dropped");
+    assert!(sim.copies >= 1, "the member needs trimmed entries");
     let primary = sim.primary(A).unwrap();
     assert_eq!(sim.core(lagging).order().applied(), sim.core(primary).order().applied());
     assert_eq!(sim.core(lagging).order().changing_locks().count(), 1);
@@ -299,7 +299,10 @@ fn copy_that_is_of_no_use_changes_nothing() {
     let mut sim = cluster(&[3], 0, |_| {});
     let follower = replica(&sim, 1);
     let (transfer, store) = sim.nodes.get_mut(&replica(&sim, 0)).unwrap().copy().unwrap();
-    assert!(sim.nodes.get_mut(&follower).unwrap().install(transfer.clone(), store).is_none(), "it has all that");
+    assert!(
+        sim.nodes.get_mut(&follower).unwrap().install(transfer.clone(), store).is_none(),
+        "the follower already has that state"
+    );
     let mut order = multicast::OrderState::new(A);
     assert!(order.begin_at(transfer).is_err(), "the rows are of another place in the log");
 }
@@ -336,7 +339,7 @@ fn other_groups_find_members_that_have_all_moved() {
 /// Of those that the other group knows one is left: it was removed while it was away, so its own log says that they are
 /// the members.
 #[test]
-fn removed_replica_sends_other_groups_on_to_those_who_came_after_it() {
+fn removed_replica_redirects_other_groups_to_successors() {
     let mut sim = cluster(&[1, 3], 3, |_| {});
     let (a, replicas) = (sim.primary(A).unwrap(), sim.replicas(B));
     for &replica in &replicas {
@@ -375,7 +378,7 @@ fn learner_leads_after_its_group_is_lost_only_by_force() {
         sim.crash((A, voter));
     }
     sim.run_for_ms(10_000);
-    assert_eq!(sim.primary(A), None, "it does not lead by itself");
+    assert_eq!(sim.primary(A), None, "the replica does not become primary by itself");
     assert_eq!(force(&mut sim, learner, (voters[0], Incarnation::GENESIS), &[]), Err(ForceRefused::OtherReplica));
     let stranger = (spectator.1, incarnation(&sim, spectator));
     assert_eq!(force(&mut sim, spectator, stranger, &[]), Err(ForceRefused::NotAMember));
@@ -424,7 +427,7 @@ fn forced_group_is_not_joined_by_a_log_that_contradicts_it() {
     let told = sim.events.iter().filter(|(_, event)| matches!(event, Event::Contradicted { .. })).count();
     assert!(told >= 1);
     let role = sim.core(third).membership().member(second.1).unwrap().role;
-    assert_eq!(role, MemberRole::Joining, "it does not count");
+    assert_eq!(role, MemberRole::Joining, "a joining member does not vote");
     // With an empty disk it is welcome.
     let incarnation = sim.wipe(second);
     sim.restart(second);
@@ -435,7 +438,7 @@ fn forced_group_is_not_joined_by_a_log_that_contradicts_it() {
 
 /// They are a quorum among themselves, and could take the group back with a ballot above the forced one.
 #[test]
-fn voters_that_were_only_cut_off_never_lead_again_after_a_forced_membership() {
+fn cut_off_voters_never_lead_after_a_forced_membership() {
     for voters in [1, 3] {
         let mut sim = cluster(&[voters], 1, |_| {});
         let learner = replica(&sim, voters);
@@ -471,7 +474,7 @@ fn voters_that_were_only_cut_off_never_lead_again_after_a_forced_membership() {
 
 /// The learner gets only the `Prepare`, or also the `Commit`, of a command that both groups then finish and forget.
 #[test]
-fn forced_group_unlocks_a_command_that_the_other_group_has_forgotten() {
+fn forced_group_unlocks_a_command_forgotten_elsewhere() {
     for entries in 1..=2 {
         let mut sim = cluster(&[1, 1], 1, |_| {});
         let (voter, learner) = (replica(&sim, 0), replica(&sim, 1));
@@ -556,7 +559,7 @@ fn forced_group_unlocks_although_its_announcement_is_lost() {
 }
 
 #[test]
-fn forced_group_pads_its_log_past_what_others_depend_on() {
+fn forced_group_pads_its_log_past_others_dependencies() {
     let mut sim = cluster(&[1, 1], 1, |options| options.founding_level = Level::NEWEST);
     let (voter, learner, other) = (replica(&sim, 0), replica(&sim, 1), sim.primary(B).unwrap());
     add_learner(&mut sim, learner);
@@ -629,15 +632,19 @@ fn members_that_lag_hold_the_log_only_up_to_its_limit() {
     for sequence in 1..=20 {
         assert!(executes(&mut sim, A, &write(sequence, &[A]), 20));
     }
-    assert!(sim.core(primary).truncatable_below() <= has, "it may still come back");
-    assert!(sim.core(primary).droppable_below() <= has, "it was there a moment ago");
+    assert!(sim.core(primary).truncatable_below() <= has, "the member may still come back");
+    assert!(sim.core(primary).droppable_below() <= has, "the member responded a moment ago");
     for sequence in 21..=80 {
         assert!(executes(&mut sim, A, &write(sequence, &[A]), 20));
     }
-    assert!(sim.core(primary).truncatable_below() > has, "not for ever");
+    assert!(sim.core(primary).truncatable_below() > has, "the log is not kept forever");
     let until = sim.now + 20_000 * MS;
     sim.run_until(until);
-    assert_eq!(sim.core(primary).droppable_below(), sim.core(primary).order().applied(), "if there is no room");
+    assert_eq!(
+        sim.core(primary).droppable_below(),
+        sim.core(primary).order().applied(),
+        "the log can be dropped when space runs out"
+    );
     sim.restart(learner);
     sim.run_for_ms(5_000);
     assert_eq!(sim.core(learner).order().applied(), sim.core(primary).order().applied());
@@ -685,7 +692,7 @@ fn primary_whose_disk_hangs_lets_another_lead() {
     assert_ne!(sim.primary(A).unwrap(), old);
     assert!(executes(&mut sim, A, &one, 1_000));
     sim.run_for_ms(20_000);
-    assert_ne!(sim.primary(A).unwrap(), old, "it is not preferred as long as it is behind");
+    assert_ne!(sim.primary(A).unwrap(), old, "a replica is not preferred while it is behind");
 }
 
 /// A learner, or a voter whose log ends with its own removal: neither probes to lead, and no primary speaks to them any
@@ -711,13 +718,13 @@ fn removed_replica_that_cannot_lead_learns_of_it() {
     sim.nodes.get_mut(&voter).unwrap().wal.entries.insert(entry, Entry { index: entry, ballot: promised, record });
     sim.restart(voter);
     sim.run_for_ms(10_000);
-    assert!(sim.core(voter).order().applied() < entry, "nobody has told it that this is committed");
+    assert!(sim.core(voter).order().applied() < entry, "the voter has not learned that the entry is committed");
     assert!(sim.core(voter).status().is_expelled);
 }
 
 /// The only voter that it knows was removed before it was: that one says who came afterwards, and these know the rest.
 #[test]
-fn removed_learner_learns_of_it_though_all_whom_it_knows_were_removed_before() {
+fn learner_learns_of_removal_after_all_its_peers_left() {
     let mut sim = cluster(&[1], 2, |_| {});
     let [first, learner, second] = [0, 1, 2].map(|at| replica(&sim, at));
     add_learner(&mut sim, learner);
@@ -727,13 +734,13 @@ fn removed_learner_learns_of_it_though_all_whom_it_knows_were_removed_before() {
     change(&mut sim, A, MemberChange::Remove { replica: learner.1 });
     sim.restart(learner);
     sim.run_for_ms(10_000);
-    assert_eq!(sim.core(learner).membership().voters().count(), 1, "its log ends before the changes");
+    assert_eq!(sim.core(learner).membership().voters().count(), 1, "the learner's log ends before the changes");
     assert!(sim.core(learner).status().is_expelled);
 }
 
 /// Two changes with one number: its own, which nobody else has, and the one that counts.
 #[test]
-fn removed_replica_believes_others_though_its_log_has_another_change() {
+fn removed_replica_trusts_peers_over_its_own_log() {
     let (mut sim, old) = primary_with_a_change_of_its_own();
     sim.crash(old);
     change(&mut sim, A, MemberChange::Remove { replica: old.1 });

@@ -249,7 +249,7 @@ fn timestamp_of_a_refused_command_does_not_come_back_with_it() {
         submit(&mut sim, B, &all);
         sim.run_for_ms(10_000);
         for group in [A, B, C] {
-            assert!(order_in(&sim, group).is_empty(), "{group} has executed what C rejects for good");
+            assert!(order_in(&sim, group).is_empty(), "{group} has executed a command that C rejects permanently");
             let unfinished = sim.core(sim.primary(group).unwrap()).unfinished();
             assert!(unfinished.is_empty(), "{group}: {unfinished:?}");
         }
@@ -432,7 +432,7 @@ fn c18_facts_leave_only_when_committed() {
     let both = write_both(1, 1);
     submit(&mut sim, A, &both);
     sim.run_for_ms(900);
-    assert_eq!(*told.borrow(), 0, "an uncommitted timestamp is no fact");
+    assert_eq!(*told.borrow(), 0, "an uncommitted timestamp is not reported");
     sim.filter = None;
     sim.run_for_ms(10_000);
     assert!(order_in(&sim, B).len() <= 1);
@@ -628,7 +628,7 @@ fn overload_is_refused_not_queued() {
     let next = command(16, &[(A, 1, Mode::Write)]);
     submit(&mut sim, A, &next);
     sim.run_for_ms(100);
-    assert!(sim.replies.contains_key(&next.id), "there is room again");
+    assert!(sim.replies.contains_key(&next.id), "the window has space again");
 }
 
 #[test]
@@ -642,7 +642,11 @@ fn malformed_commands_are_declined() {
     }
     sim.run_for_ms(10);
     assert_eq!(sim.declined[&unsorted.id], Decline::Malformed);
-    assert_eq!(sim.declined[&unknown_group.id], Decline::Unavailable { group: GroupId(9) }, "it may be founded yet");
+    assert_eq!(
+        sim.declined[&unknown_group.id],
+        Decline::Unavailable { group: GroupId(9) },
+        "the group may still be founded"
+    );
     assert_eq!(sim.declined[&elsewhere.id], Decline::WrongGroup);
 }
 

@@ -135,7 +135,7 @@ impl World {
 /// The first command waits for an answer, the others for the next progress at the most.
 fn assert_only_the_first_waits(mut took: Vec<u64>) {
     assert!((ROUND_TRIP..ROUND_TRIP + LOCAL + 2 * MS).contains(&took[0]), "{} µs for the first", took[0] / 1000);
-    assert!(took[1..].iter().all(|&took| took < ROUND_TRIP), "nobody else waits for a round trip");
+    assert!(took[1..].iter().all(|&took| took < ROUND_TRIP), "only the first command waits for a round trip");
     let (steady, median) = (*took[5..].iter().max().unwrap(), took.len() / 2);
     assert!(steady <= LOCAL + 12 * MS, "{} µs for one once that is known", steady / 1000);
     took.sort_unstable();
@@ -155,9 +155,9 @@ fn claims_of_what_was_just_seen_do_not_wait_for_an_answer() {
     let unasked = told.iter().filter(|message| matches!(message, Message::Reached { question: UNASKED, .. })).count();
     // Two voters every 10 ms; the primary, with one to tell, every millisecond in which there is something to tell.
     assert!((2 * 50 * 25..=(2 * 100 + 1000) * 27).contains(&unasked), "{unasked} times unasked, by three voters");
-    assert!(told.iter().all(|message| message.encode().len() <= 16), "it costs few bytes");
+    assert!(told.iter().all(|message| message.encode().len() <= 16), "a progress message has few bytes");
     world.sim.run_for_ms(30_000);
-    assert_eq!(world.take_messages(), [], "who rests is silent");
+    assert_eq!(world.take_messages(), [], "an idle group sends nothing");
 }
 
 #[test]
@@ -232,6 +232,6 @@ fn what_is_told_unasked_proves_but_does_not_clip() {
     let (claimed, began) = (LogIndex(world.known.0 + 5_000), world.sim.now);
     let id = world.submit(A, Some(claimed));
     world.drive(2_000, true, Claims::None);
-    assert!(world.sim.replied_at[&id] - began >= 1_000 * MS, "it was not proven");
-    assert_eq!(world.seen_by_a(), claimed, "nor clipped, but taken as if nobody had answered");
+    assert!(world.sim.replied_at[&id] - began >= 1_000 * MS, "the claim was not proven");
+    assert_eq!(world.seen_by_a(), claimed, "the claim is not clipped, but treated as unanswered");
 }

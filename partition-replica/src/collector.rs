@@ -178,7 +178,7 @@ impl Collector {
         self.change_session(group, SessionChange::Close(self.session))?;
         match reply? {
             Reply::Updated { outcome: Ok(_), .. } => Ok(()),
-            other => Err(format!("group {id} did not take it: {other:?}")),
+            other => Err(format!("group {id} rejected the collector's update: {other:?}")),
         }
     }
 
@@ -186,7 +186,7 @@ impl Collector {
         group.mailbox.push(Input::Session { change, ticket: self.client.local_ticket() });
         match self.wait()? {
             Reply::Session(_) => Ok(()),
-            other => Err(format!("no session: {other:?}")),
+            other => Err(format!("cannot open or close the collector's session: {other:?}")),
         }
     }
 
@@ -216,6 +216,6 @@ impl Collector {
         self.client.cut_off();
         self.client = Client::local(self.shared.clients.next_number(), answer);
         self.replies = replies;
-        Err("no answer in time".into())
+        Err("the collector's request timed out".into())
     }
 }

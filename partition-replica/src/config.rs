@@ -222,7 +222,7 @@ impl NodeConfig {
         let me = self.node()?;
         let identity = self.identity.peer_name();
         if identity.role != net::Role::Node || identity.name != me.name {
-            return Err(Error::Config(format!("the certificate is for {identity}, this node is {}", me.name)));
+            return Err(Error::Config(format!("the certificate is for {identity}, but this node is {}", me.name)));
         }
         let problem = self.check_nodes().or_else(|| self.check_groups()).or_else(|| self.check_limits());
         problem.map_or(Ok(()), |problem| Err(Error::Config(problem)))
@@ -232,7 +232,7 @@ impl NodeConfig {
         let (mut numbers, mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for node in &self.nodes {
             if !numbers.insert(node.number) || !names.insert(&node.name) || !addresses.insert(&node.address) {
-                return Some(format!("node {} shares its number, name or address with another", node.name));
+                return Some(format!("node {} has the same number, name or address as another node", node.name));
             }
         }
         None
@@ -243,14 +243,14 @@ impl NodeConfig {
         for group in &self.groups {
             let voters: BTreeSet<_> = group.voters.iter().collect();
             if !seen.insert(group.id) {
-                return Some(format!("group number {} is given twice", group.id));
+                return Some(format!("group number {} is used twice", group.id));
             }
             if voters.len() != group.voters.len() || !matches!(voters.len(), 1 | 3 | 5) {
-                return Some(format!("group {}: 1, 3 or 5 different voters are needed", group.name));
+                return Some(format!("group {}: 1, 3 or 5 distinct voters are required", group.name));
             }
         }
         if !seen.contains(&GroupId::GLOBAL) {
-            return Some("there is no group 0, which holds the root directory".into());
+            return Some("group 0, which holds the root directory, is missing".into());
         }
         None
     }
@@ -258,7 +258,7 @@ impl NodeConfig {
     fn check_limits(&self) -> Option<String> {
         let limits = &self.limits;
         if limits.log_segment_bytes < LOG_SEGMENT_BYTES_MIN || limits.log_segment_bytes > LOG_SEGMENT_BYTES_MAX {
-            return Some("a log segment must have 24 MiB to 1 GiB".into());
+            return Some("the log segment size must be 24 MiB to 1 GiB".into());
         }
         if limits.state_memory_bytes < 8 << 20 {
             return Some("the state store needs at least 8 MiB of memory".into());

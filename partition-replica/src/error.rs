@@ -32,8 +32,8 @@ pub enum Error {
     /// The data directory is empty, and this start was not declared to be the first.
     #[error(
         "{}: this node has no data here. If its disk is only missing, mount it. If the disk is lost, or the node is \
-         new to its cluster, start it once with --initialise: it begins anew, and its groups take it in as another \
-         member. Only at the very first start of the whole cluster use --found",
+         new to its cluster, start it once with --initialise: it starts empty, and its groups add it as a new member. \
+         Use --found only at the very first start of the whole cluster",
         path.display()
     )]
     NotInitialised {
@@ -42,8 +42,8 @@ pub enum Error {
     },
     /// The data directory has a format that this version cannot read.
     #[error(
-        "{}: the data have format {found}, this version of globalfs works with format {spoken}. Nothing is damaged, \
-         and nothing was changed: start the node with the version that wrote them",
+        "{}: the data has format {found}, but this version of globalfs supports format {spoken}. Nothing is damaged, \
+         and nothing was changed: start the node with the version that wrote the data",
         path.display()
     )]
     OtherFormat {
@@ -64,8 +64,8 @@ pub enum Error {
     },
     /// A file is corrupt.
     #[error(
-        "{file} at offset {offset}: {problem}; keep this node stopped, the group's other voters go on without it (see \
-         \"A node whose disk is lost or damaged\" in docs/operations.md)"
+        "{file} at offset {offset}: {problem}; keep this node stopped, the group's other voters continue without it \
+         (see \"A node whose disk is lost or damaged\" in docs/operations.md)"
     )]
     Corrupt {
         /// The file.
@@ -77,8 +77,8 @@ pub enum Error {
     },
     /// Writing or flushing the log failed. Its contents on disk are unknown, so the node must stop.
     #[error(
-        "the write-ahead log failed at {file}: {source}; nothing was acknowledged that is not on disk. Make room or \
-         look at the disk, then start the node again"
+        "the write-ahead log failed at {file}: {source}; every acknowledged update is on disk. Free some space or \
+         check the disk, then start the node again"
     )]
     LogFailed {
         /// The file.
@@ -88,14 +88,14 @@ pub enum Error {
     },
     /// The state store's files are corrupt.
     #[error(
-        "the state store is damaged: {0}; keep this node stopped, the group's other voters go on without it (see \"A \
-         node whose disk is lost or damaged\" in docs/operations.md)"
+        "the state store is damaged: {0}; keep this node stopped, the group's other voters continue without it (see \
+         \"A node whose disk is lost or damaged\" in docs/operations.md)"
     )]
     CorruptState(String),
     /// The state store failed.
     #[error(
-        "the state store failed: {0}; what was acknowledged is in the log. Make room or look at the disk, then start \
-         the node again"
+        "the state store failed: {0}; every acknowledged update is in the log. Free some space or check the disk, \
+         then start the node again"
     )]
     State(String),
     /// A group's state is inconsistent.
@@ -107,13 +107,13 @@ pub enum Error {
         problem: String,
     },
     /// The configuration is invalid.
-    #[error("configuration: {0}")]
+    #[error("invalid configuration: {0}")]
     Config(String),
     /// The network layer failed.
     #[error(transparent)]
     Net(#[from] net::Error),
     /// A thread could not be started.
-    #[error("starting {what}: {source}")]
+    #[error("cannot start {what}: {source}")]
     Thread {
         /// The thread's role.
         what: &'static str,

@@ -71,7 +71,11 @@ mod tests {
         let nodes = Nodes::new(vec![node(1, "a:1"), node(2, "b:1")]);
         assert_eq!(nodes.add(node(3, "c:1"), &[]), Some(None));
         assert_eq!(nodes.add(node(3, "d:1"), &[]), None);
-        assert_eq!(nodes.add(node(4, "b:1"), &[ReplicaId(2)]), None, "that one is there, if with another address");
+        assert_eq!(
+            nodes.add(node(4, "b:1"), &[ReplicaId(2)]),
+            None,
+            "the node is already known, under another address"
+        );
         assert_eq!(nodes.add(node(4, "b:1"), &[ReplicaId(1), ReplicaId(4)]), Some(Some(ReplicaId(2))));
         assert_eq!(nodes.add(node(2, "b:1"), &[ReplicaId(1), ReplicaId(2)]), None, "an outdated configuration");
         let left: Vec<u32> = nodes.all().iter().map(|node| node.number.0).collect();

@@ -71,7 +71,7 @@ pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()>
     let mailbox = Arc::new(Mailbox::new(group, 1, node.limits.group_message_bytes_max));
     let me = node.node()?.clone();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|source| Error::Thread { what: "the network's thread", source })?;
+    let runtime = runtime.map_err(|source| Error::Thread { what: "the network thread", source })?;
     let endpoint = {
         let _inside = runtime.enter();
         Endpoint::bind(endpoint_config(node, &me)?)?
@@ -110,7 +110,7 @@ pub fn run_ordering(config: OrderingConfig, clients: impl Clients) -> Result<()>
     let ended = runtime.block_on(runtime.spawn(replica.run(clients)));
     wal.abandon();
     runtime.shutdown_timeout(Duration::from_millis(500));
-    ended.unwrap_or_else(|error| Err(Error::State(format!("the replica's task: {error}"))))
+    ended.unwrap_or_else(|error| Err(Error::State(format!("the replica's task failed: {error}"))))
 }
 
 fn open_log(config: &OrderingConfig) -> Result<Wal> {
@@ -137,7 +137,7 @@ async fn accept(endpoint: Endpoint, router: Arc<Router>, config: NodeConfig, nam
             {
                 link.attach(incoming);
             }
-            _ => incoming.connection.close("not expected"),
+            _ => incoming.connection.close("unexpected channel"),
         }
     }
 }

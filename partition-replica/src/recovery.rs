@@ -90,7 +90,7 @@ pub fn open_replica(
     }
     let found = volume(&state).map_err(|error| state.damaged(error.to_string()))?;
     if found.group != info.id {
-        return Err(state.damaged(format!("its rows are of group {}", found.group)));
+        return Err(state.damaged(format!("the rows belong to group {}", found.group)));
     }
     let core = open_core(core_config(config, info.id, incarnation), &state, wal, clock.now())?;
     let mut header = StateHeader::of(core.order());
@@ -105,7 +105,9 @@ pub fn open_core(config: multicast::Config, state: &GroupState, wal: &Wal, now: 
     let order = if rows.is_empty() { Ok(OrderState::new(group)) } else { OrderState::load(group, rows) };
     let order = order.map_err(|error| state.damaged(error.to_string()))?;
     if order.applied() != applied {
-        return Err(state.damaged(format!("order at index {}, rows at {applied}", order.applied())));
+        return Err(
+            state.damaged(format!("the order state is at index {}, but the rows are at {applied}", order.applied()))
+        );
     }
     let durable = durable(group, applied, wal)?;
     let mut core = Core::new(now, config, durable, order).map_err(|error| state.damaged(error.to_string()))?;
@@ -124,7 +126,7 @@ pub fn is_member(order: &OrderState, info: &GroupInfo, (me, incarnation): (Repli
 /// Writes a group's initial rows and its permanent charter.
 fn found_group(config: &NodeConfig, info: &GroupInfo, state: &GroupState, wal: &Wal) -> Result<()> {
     if state.applied_index()? > LogIndex::ZERO || wal.state(info.id).last.0 > LogIndex::ZERO {
-        return Err(state.damaged("there is a log, but the rows that the group began with are missing"));
+        return Err(state.damaged("the group has a log, but its initial rows are missing"));
     }
     let damaged = |error: metadata::Error| state.damaged(error.to_string());
     let mut overlay = Overlay::new(state).map_err(damaged)?;
@@ -136,14 +138,14 @@ fn found_group(config: &NodeConfig, info: &GroupInfo, state: &GroupState, wal: &
 /// different quorums.
 fn check_charter(config: &NodeConfig, info: &GroupInfo, state: &GroupState, found: &[u8]) -> Result<()> {
     let found: Charter = serde_json::from_slice(found)
-        .map_err(|error| state.damaged(format!("what the group was founded with cannot be read: {error}")))?;
+        .map_err(|error| state.damaged(format!("cannot read the group's founding settings: {error}")))?;
     let expected = Charter::new(config, info);
     let members = |charter: &Charter| charter.voters.iter().copied().collect::<BTreeSet<u32>>();
     if members(&found) != members(&expected) {
         let (has, wanted) = (&found.voters, &expected.voters);
         return Err(Error::Config(format!(
-            "group {}: it has the voters {has:?} (numbers of nodes), the configuration says {wanted:?}; a group's \
-             voters cannot be changed by editing the configuration: give it back the old ones",
+            "group {} has the voters {has:?} (node numbers), but the configuration says {wanted:?}; a group's voters \
+             cannot be changed by editing the configuration: restore the previous voters",
             info.name
         )));
     }
@@ -187,7 +189,7 @@ impl Charter {
 
     /// The charter's bytes on disk.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("numbers always encode")
+        serde_json::to_vec(self).expect("encoding numbers cannot fail")
     }
 }
 

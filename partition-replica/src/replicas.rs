@@ -150,7 +150,7 @@ impl NodeContext {
         if let Some(why) = replica.state.quarantined()? {
             tracing::error!(
                 group = %info.id, why,
-                "this replica's state is not its group's: it stays quarantined until the primary sends a copy"
+                "this replica's state differs from its group's: it stays quarantined until a state transfer arrives"
             );
             core.restore_quarantine(why);
             view.close();

@@ -113,7 +113,7 @@ impl World {
         self.trace.event(self.now, 7, number as u64, bytes);
         let message = match codec::decode_to_client(bytes) {
             Ok(message) => message,
-            Err(error) => return self.violate(format!("a reply cannot be read: {error}")),
+            Err(error) => return self.violate(format!("cannot decode a reply: {error}")),
         };
         self.trace.line(self.now, || format!("{node} -> c{number}: {message:?}"));
         self.connected(number, node, generation);

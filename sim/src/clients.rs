@@ -124,7 +124,7 @@ impl World {
             return None;
         }
         let result = Ok(answer);
-        self.trace.line(self.now, || format!("c{number} answers itself, of {group}: {op:?}: {result:?}"));
+        self.trace.line(self.now, || format!("c{number} answers from its cache of {group}: {op:?}: {result:?}"));
         // The checker finds out at which index the answer was true.
         let (since, group, index) = (self.now, *group, self.ledger.last(*group));
         let how = ReadSource::Cache {
@@ -205,7 +205,7 @@ impl World {
     fn give_up(&mut self, number: usize, id: AskId, error: &CallError) {
         match error {
             CallError::SessionLost => self.answer(number, id, Answer::Outcome(None)),
-            _ => self.violate(format!("a call of client {number} has failed: {error:?}")),
+            _ => self.violate(format!("a call of client {number} failed: {error:?}")),
         }
     }
 

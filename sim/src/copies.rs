@@ -60,7 +60,7 @@ impl Replica {
     /// one without its log.
     fn install(&mut self, copy: StateCopy, ledger: &mut Ledger) -> Result<OrderState, String> {
         let group = self.config.group;
-        let live = self.live.as_mut().ok_or("it is down")?;
+        let live = self.live.as_mut().ok_or("the replica is down")?;
         let StateCopy { transfer, store, mut order } = copy;
         let transfer = TransferHeader::decode(&transfer).map_err(|error| error.to_string())?;
         live.ordering().check_transfer(transfer.entry.index).map_err(|refused| refused.to_string())?;
@@ -99,7 +99,7 @@ impl Replica {
         live.view.cut_off(&mut live.actions);
         if let Err(refused) = live.core.install_transfer(time, order, &mut live.view.header) {
             // The disk has it already.
-            live.actions.push(Action::Violation(format!("a copy took the place of the state, but {refused}")));
+            live.actions.push(Action::Violation(format!("a state transfer replaced the state, but {refused}")));
         }
         live.is_outsider = false;
         live.update_membership(&self.config);
@@ -111,7 +111,7 @@ impl World {
     pub(crate) fn send_copy(&mut self, from: Address, life: u64, to: ReplicaId, incarnation: Incarnation) {
         let Some(replica) = self.nodes.get_mut(&from.1).and_then(|node| node.replicas.get_mut(&from.0)) else { return };
         if replica.live.as_ref().is_some_and(|live| live.store.is_bad()) {
-            return self.break_down(from.1, "a row that was to be copied does not fit its checksum");
+            return self.break_down(from.1, "a row of a state transfer has a wrong checksum");
         }
         let copy = replica.copy();
         let is_lost = self.faulty && self.rnd.chance(self.options.faults.lost_copies);
@@ -122,7 +122,7 @@ impl World {
         match copy.filter(|_| !is_lost && !cut) {
             Some(copy) => {
                 self.operator.copies_sent += 1;
-                self.trace.line(self.now, || format!("{}/{} sends {to} a copy of its state", from.0, from.1));
+                self.trace.line(self.now, || format!("{}/{} sends a state transfer to {to}", from.0, from.1));
                 let transfer = Box::new(StateTransfer { from, life, to, incarnation, copy });
                 self.after(delay, Event::CopyArrives(transfer));
             }
@@ -149,7 +149,7 @@ impl World {
             return None;
         }
         if dice < 100 {
-            self.crash_for_a_while(to.1, "with a copy that is not in place");
+            self.crash_for_a_while(to.1, "before a state transfer is installed");
             return None;
         }
         let node = self.nodes.get_mut(&to.1)?;
@@ -158,7 +158,7 @@ impl World {
         let order = match replica.install(copy, &mut self.ledger) {
             Ok(order) => order,
             Err(why) => {
-                self.trace.line(now, || format!("{}/{} does not take the copy: {why}", to.0, to.1));
+                self.trace.line(now, || format!("{}/{} rejects the state transfer: {why}", to.0, to.1));
                 return None;
             }
         };
@@ -168,10 +168,10 @@ impl World {
         }
         self.operator.copies_installed += 1;
         self.operator.newcomers.insert(to);
-        self.trace.line(now, || format!("{}/{} has a copy of the state at {index} in place", to.0, to.1));
+        self.trace.line(now, || format!("{}/{} has installed a state transfer at {index}", to.0, to.1));
         if dice < 300 {
             // The state is in its place, the log is not.
-            self.crash_for_a_while(to.1, "just behind a copy's step");
+            self.crash_for_a_while(to.1, "just after a step of a state transfer");
         }
         self.wake(to);
         Some(index)

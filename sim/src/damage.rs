@@ -96,7 +96,7 @@ impl World {
         let now = self.now;
         if let Some(node) = self.nodes.get_mut(&id) {
             node.is_broken = true;
-            self.trace.line(now, || format!("{id} refuses its disk: {why}"));
+            self.trace.line(now, || format!("{id} rejects its disk: {why}"));
         }
     }
 }

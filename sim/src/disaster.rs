@@ -91,7 +91,7 @@ impl World {
         let fork = Fork::new(live.ordering().status().promised, &node.disk.image(group), survivors);
         let loses = |other: &&ReplicaId| self.applied_entry((group, **other)).is_some_and(|last| fork.abandons(last));
         if let Some(other) = keep.iter().find(loses) {
-            self.violate(format!("{group} goes on from {id}, and loses what {other} has applied"));
+            self.violate(format!("{group} continues from {id}, and loses entries that {other} has applied"));
         }
         self.ledger.fork(group, fork);
         self.operator.newcomers.extend(keep.iter().map(|&other| (group, other)));

@@ -196,6 +196,6 @@ mod tests {
                 Executor { namespace: &mut namespace, own_time: Time(1), bug: None, odd: false, sessions: Vec::new() };
             executor.contribute(&context, &command)
         };
-        assert!(contribute(true).len() < contribute(false).len(), "it says nothing of the directory");
+        assert!(contribute(true).len() < contribute(false).len(), "the contribution omits the directory");
     }
 }

@@ -16,50 +16,49 @@ use sim::journals::{self, JournalBug};
 use sim::planted::Bug;
 use sim::run::run;
 
-/// Plays whole clusters of GlobalFS in virtual time, each from one seed, with faults, and checks what they did.
+/// Simulates GlobalFS clusters in virtual time, each from one seed and with faults, and checks their behaviour.
 ///
-/// Exit codes: 0 all is well, 10 something happened that never may (safety), 11 something did not happen that must
-/// (liveness), 12 the code panicked, 2 wrong usage.
+/// Exit codes: 0 success, 10 safety violation, 11 liveness violation, 12 panic, 2 invalid usage.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
-    /// Play this seed alone and write its trace.
+    /// Run only this seed and write its trace.
     #[arg(long, conflicts_with_all = ["seeds", "minutes"])]
     seed: Option<u64>,
-    /// Play so many seeds [default: 100, or without end if --minutes is given].
+    /// Number of seeds to run [default: 100, or unlimited if --minutes is given].
     #[arg(long)]
     seeds: Option<u64>,
-    /// The first of them.
+    /// First seed to run.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Begin at a seed that nobody has tried, drawn at random.
+    /// Start at a random seed.
     #[arg(long, conflicts_with_all = ["seed", "first"])]
     fresh: bool,
-    /// Stop after so many minutes.
+    /// Stop after this many minutes.
     #[arg(long)]
     minutes: Option<f64>,
-    /// Threads, each playing whole runs [default: one per CPU].
+    /// Number of seeds to run in parallel [default: one per CPU].
     #[arg(long)]
     threads: Option<usize>,
-    /// Go on after failures.
+    /// Continue after failures.
     #[arg(long)]
     keep_going: bool,
-    /// Plant a bug: some seed should find it.
+    /// Plant a bug in the cluster simulation; some seed should find it.
     #[arg(long)]
     bug: Option<Bug>,
-    /// Play mounts with journals against groups without replicas, instead of whole clusters.
+    /// Simulate mounts with journals against groups without replicas, instead of whole clusters.
     #[arg(long, conflicts_with_all = ["minutes", "threads", "keep_going", "bug", "traces"])]
     journals: bool,
-    /// Plant a bug there.
+    /// Plant a bug in the journal simulation.
     #[arg(long, requires = "journals")]
     journal_bug: Option<JournalBug>,
-    /// Play copies of blobs between buckets against groups without logs, instead of whole clusters.
+    /// Simulate the copying and collection of blobs against groups without logs, instead of whole clusters.
     #[arg(long, conflicts_with_all = ["minutes", "threads", "keep_going", "bug", "traces", "journals"])]
     buckets: bool,
-    /// Plant a bug there.
+    /// Plant a bug in the bucket simulation.
     #[arg(long, requires = "buckets")]
     bucket_bug: Option<BucketBug>,
-    /// Where traces go.
+    /// Directory for trace files.
     #[arg(long, default_value = ".")]
     traces: PathBuf,
     /// Print the summary as JSON.
@@ -152,7 +151,7 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let stop_at_failure = !arguments.keep_going;
     let plan = Plan { first, seeds, time, bug: arguments.bug, threads, stop_at_failure };
     let bar = if seeds < u64::MAX / 2 { ProgressBar::new(seeds) } else { ProgressBar::no_length() };
-    let style = "{elapsed_precise} {bar:40} {pos}/{len} seeds, {per_sec}, {eta} to go {msg}";
+    let style = "{elapsed_precise} {bar:40} {pos}/{len} seeds, {per_sec}, {eta} remaining {msg}";
     bar.set_style(ProgressStyle::with_template(style).context("the progress bar's template")?);
     let summary = play(&plan, |outcome| {
         bar.inc(1);
@@ -186,7 +185,7 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             summary.simulated_hours_per_hour
         );
         println!(
-            "{} changes of members, {} disks lost, {} copies of states, {} replicas quarantined",
+            "{} membership changes, {} disks lost, {} state transfers, {} replicas quarantined",
             summary.changes, summary.disks, summary.copies, summary.quarantined
         );
         println!(
@@ -194,7 +193,7 @@ fn many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
             summary.forced, summary.forced_with_loss
         );
         println!(
-            "searched for linearizability: {} histories as a whole, {} pieces of others; {} pieces too big",
+            "checked for linearizability: {} whole histories, {} parts of others; {} parts were too large",
             summary.histories_searched, summary.pieces_searched, summary.pieces_too_big
         );
     }
@@ -224,7 +223,7 @@ fn write_trace(folder: &Path, seed: u64, lines: &[String]) -> anyhow::Result<Pat
     let path = folder.join(format!("sim-{seed}.trace"));
     let mut text = lines.join("\n");
     text.push('\n');
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
     std::fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))?;
     Ok(path)
 }

@@ -36,8 +36,7 @@ impl World {
         if ignores_checksums {
             node.disk.drop_bad();
         }
-        let bad =
-            node.disk.first_bad().map(|(group, index)| format!("entry {index} of {group} does not fit its checksum"));
+        let bad = node.disk.first_bad().map(|(group, index)| format!("entry {index} of {group} has a wrong checksum"));
         let mut broken = bad.map(StartError::Damaged);
         for replica in node.replicas.values_mut() {
             if broken.is_none() {
@@ -111,7 +110,7 @@ impl World {
         self.trace.event(self.now, 3, u64::from(to.0.0) << 32 | u64::from(to.1.0), bytes);
         let message = match Message::decode(bytes) {
             Ok(message) => message,
-            Err(error) => return self.violate(format!("a message of {from:?} cannot be read: {error}")),
+            Err(error) => return self.violate(format!("cannot decode a message from {from:?}: {error}")),
         };
         self.trace.line(self.now, || format!("{}/{} -> {}/{}: {}", from.0, from.1, to.0, to.1, brief(&message)));
         let now = self.now;
@@ -235,7 +234,7 @@ impl World {
                 // its primary's report.
                 let has_reason = replica == id || self.is_newcomer(group, replica) || self.is_newcomer(group, id);
                 if !self.options.cuts_logs() && !has_reason {
-                    self.violate(format!("{replica} of {group} needs entry {from}, which is gone"));
+                    self.violate(format!("{replica} of {group} needs entry {from}, which was trimmed"));
                 }
             }
             Action::Quarantined(why) => {
@@ -289,7 +288,7 @@ impl World {
         let (now, bug) = (self.now, self.bug);
         let Some(node) = self.alive(id, life) else { return };
         if node.disk.is_bad_from(group, from) && bug != Some(Bug::IgnoreLogChecksum) {
-            return self.break_down(id, "an entry that was read back does not fit its checksum");
+            return self.break_down(id, "an entry that was read back has a wrong checksum");
         }
         let (entries, time) = (node.disk.read(group, from, bytes_max), node.clock.time(now));
         if let Some(live) = self.live(address, life) {
@@ -404,7 +403,7 @@ impl World {
         self.trace.event(now, 6, u64::from(id.0), bytes);
         let request = match codec::decode_to_node(bytes) {
             Ok(request) => request,
-            Err(error) => return self.violate(format!("a request cannot be read: {error}")),
+            Err(error) => return self.violate(format!("cannot decode a request: {error}")),
         };
         self.trace.line(now, || format!("c{client} -> {id}: {:?}", request.body));
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.up) else { return };

@@ -234,7 +234,7 @@ impl World {
         let Some(id) = self.rnd.choose(up) else { return };
         let Some(node) = self.nodes.get(&id) else { return };
         let (life, groups) = (node.life, node.replicas.keys().copied().collect::<Vec<_>>());
-        self.trace.line(self.now, || format!("{id} is to stop"));
+        self.trace.line(self.now, || format!("{id} is asked to stop"));
         for group in groups {
             self.hand_over(group, id);
         }
@@ -254,7 +254,7 @@ impl World {
         }
         node.disk.flush_all();
         node.replicas.values_mut().for_each(Replica::flush_store);
-        self.crash_for_a_while(id, "stopped in order");
+        self.crash_for_a_while(id, "clean shutdown");
     }
 
     /// Some disk is lost.
@@ -304,7 +304,7 @@ impl World {
             // The node redirects to these members from now on.
             members.iter().for_each(|members| self.learn_members(id, group, members));
             self.operator.hosts.entry(group).or_default().retain(|host| *host != id);
-            self.trace.line(self.now, || format!("the replica of {group} at {id} ends"));
+            self.trace.line(self.now, || format!("the replica of {group} at {id} stops"));
         }
     }
 
@@ -327,7 +327,7 @@ impl World {
         let broken: Vec<ReplicaId> = self.nodes.values().filter(|node| node.is_broken).map(|node| node.id).collect();
         for id in broken {
             if self.may_lose_a_disk(id) {
-                self.wipe(id, "its disk is replaced");
+                self.wipe(id, "disk replacement");
                 let down = self.rnd.range(1, 1_000) * MS;
                 self.after(down, Event::Start { node: id });
             }
@@ -385,7 +385,7 @@ mod tests {
 
     /// Otherwise an undetected bit flip in a former group blocks the replacement of a node's disk for ever.
     #[test]
-    fn who_has_left_a_group_needs_no_sound_members_there() {
+    fn former_member_needs_no_healthy_peers_in_the_group() {
         let (seed, group, voters) = (1..)
             .find_map(|seed| {
                 let groups = Options::calm(seed).groups;

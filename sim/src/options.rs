@@ -311,7 +311,7 @@ fn draw_groups(rnd: &mut Rnd, regions: usize) -> Topology {
     (nodes, groups)
 }
 
-#[allow(clippy::needless_update, reason = "what is not drawn keeps its default, also what is added later")]
+#[allow(clippy::needless_update, reason = "options that are not drawn keep their defaults, including future ones")]
 fn draw_timing(rnd: &mut Rnd, widest_ms: u64) -> Timing {
     let election_timeout_ms = rnd.range(600, 1_500).max(widest_ms * 5);
     let resend_ms = rnd.range(300, 800).max(widest_ms * 3);

@@ -16,7 +16,7 @@ pub enum Bug {
     IgnoreReadKeys,
     /// Commands declare no keys at all: nothing conflicts.
     IgnoreConflicts,
-    /// A client asks again under a new sequence.
+    /// A client retries with a new sequence number.
     RetryUnderNewSequence,
     /// A client sends no clock with its reads.
     SkipClock,
@@ -24,9 +24,9 @@ pub enum Bug {
     ReadBehindClock,
     /// A replica reads past prepared commands of which the reader has seen the effect.
     ReadPastLocks,
-    /// A refused update teaches the client's clock nothing.
+    /// A refused update does not advance the client's clock.
     ForgetRefusal,
-    /// The log is trimmed as soon as the store has flushed, whatever followers lack.
+    /// The log is trimmed as soon as the store has flushed, even if followers lack entries.
     TrimTooEarly,
     /// Prepared commands with their contributions do not survive a restart.
     LosePrepared,
@@ -36,45 +36,45 @@ pub enum Bug {
     OwnTime,
     /// A replica applies one committed command in a hundred twice.
     ExecuteTwice,
-    /// One replica of each group executes some commands another way. Checkers do not look: the group must find out.
+    /// One replica of each group executes some commands differently. The group must detect that, not the checkers.
     Diverge,
     /// A stream's position runs ahead of its invalidations.
     InvalidateLate,
     /// A client answers from its cache although the stream has not reached its clock.
     CacheBehindClock,
-    /// A client keeps what it cached of a group when it learns of effects of commands prepared there.
+    /// A client keeps its cache of a group when it learns of effects of commands prepared there.
     CachePastEffects,
-    /// A client knows of effects only the newest: an own update hides what others have committed before it.
+    /// A client tracks only the newest effect, so its own update hides earlier commits of others.
     OwnHidesOthers,
-    /// A client keeps what an own update changes in a group that does not answer.
+    /// A client keeps cache entries that its own update changes in a group that does not answer.
     KeepOwnElsewhere,
-    /// A client takes the first piece of a directory's listing for all of it.
+    /// A client treats the first page of a directory's listing as complete.
     PieceForWhole,
-    /// A piece of a listing begins at the directory's beginning if the entry that it was to follow is gone.
+    /// A page of a listing restarts at the directory's beginning if the entry that it was to follow is gone.
     ListAnew,
     /// A node whose disk was lost keeps its number, and votes as the one that promised.
     WipedVotes,
     /// Learners are asked for their votes, and these count as voters'.
     LearnerVotes,
-    /// Whoever is to become a voter becomes one before it has caught up, and counts as if it had.
+    /// A joining member becomes a voter before it has caught up, and counts as if it had.
     PromoteUnready,
     /// A change of members counts as committed when it is logged: the next one may follow at once.
     ChangeUncommitted,
-    /// The log is trimmed behind what the own store has flushed.
+    /// The log is trimmed beyond the index that the local store has flushed.
     TrimUnflushed,
-    /// The log that was there stays below a copy of a state.
+    /// The old log is kept after a state transfer.
     KeepOldLog,
-    /// A copy of a state lacks what is prepared and what was answered.
+    /// A state transfer omits prepared commands and stored replies.
     CopyWithoutOrder,
-    /// Entries that do not fit their checksums are taken for a torn tail, wherever they are.
+    /// Entries with wrong checksums are treated as a torn tail, wherever they are.
     IgnoreLogChecksum,
-    /// Rows are served without a look at their checksums.
+    /// Rows are served without verifying their checksums.
     ServeBadRows,
     /// The collector deletes blobs that are still referred to.
     CollectReferenced,
     /// The end of a session, and ticks, delete inodes that a prepared command has locked.
     ExpireUnderLock,
-    /// The namespace does not hear that a session has ended: its locks and orphans stay.
+    /// The namespace is not notified that a session has ended: its locks and orphans stay.
     OutliveSession,
     /// One session's release of an orphan counts for all.
     ReleaseForAll,
@@ -82,9 +82,9 @@ pub enum Bug {
     HideOpenFiles,
     /// Exclusive locks are taken as shared ones.
     ShareLocks,
-    /// A group is forced to go on from the replica with the shortest log.
+    /// A group is forced to continue from the replica with the shortest log.
     ForceShortestLog,
-    /// Voters that were given up never hear of the forced membership.
+    /// Voters that were given up never learn of the forced membership.
     HideForce,
 }
 

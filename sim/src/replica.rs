@@ -342,7 +342,7 @@ impl Replica {
         let diverges_at = self.diverges_at.filter(|_| !has_diverged);
         let live = self.live.as_mut()?;
         if let Err(error) = live.core.handle_turn(time, &live.store) {
-            live.fail(format!("the state of {group} cannot be read: {error}"));
+            live.fail(format!("cannot read the state of {group}: {error}"));
         }
         if let Some(why) = live.do_outputs(group, time, bug) {
             if has_diverged || ledger.forks.get(&group).is_some_and(|fork| fork.abandons_any(disk, group)) {

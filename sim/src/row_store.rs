@@ -49,7 +49,7 @@ impl RowStore {
 }
 
 fn bad_row() -> Error {
-    Error::StoreFailed("a checksum does not fit".to_owned())
+    Error::StoreFailed("checksum mismatch".to_owned())
 }
 
 impl Store for RowStore {

@@ -108,7 +108,7 @@ impl TaskContext {
     pub async fn read(&self, group: GroupId, op: ReadOp, linearizable: bool) -> ReadResult {
         match self.ask(Ask::Read { group, op, linearizable }).await {
             Answer::Read(result) => result,
-            other => unreachable!("a read is answered by a read, not by {other:?}"),
+            other => unreachable!("expected a read result, got {other:?}"),
         }
     }
 
@@ -118,7 +118,7 @@ impl TaskContext {
         let id = asking.id;
         match asking.await {
             Answer::Read(result) => (id, result),
-            other => unreachable!("a read is answered by a read, not by {other:?}"),
+            other => unreachable!("expected a read result, got {other:?}"),
         }
     }
 
@@ -136,7 +136,7 @@ impl TaskContext {
     pub async fn update(&self, op: FsOp) -> Option<Outcome> {
         match self.ask(Ask::Update(op)).await {
             Answer::Outcome(outcome) => outcome,
-            other => unreachable!("an update is answered by an outcome, not by {other:?}"),
+            other => unreachable!("expected an update's outcome, got {other:?}"),
         }
     }
 
@@ -144,7 +144,7 @@ impl TaskContext {
     pub async fn upload(&self) -> BlobId {
         match self.ask(Ask::Upload).await {
             Answer::Uploaded(blob) => blob,
-            other => unreachable!("an upload is answered by a name, not by {other:?}"),
+            other => unreachable!("expected an upload's blob name, got {other:?}"),
         }
     }
 

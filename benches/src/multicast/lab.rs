@@ -48,16 +48,16 @@ pub fn run_point(point: &Point, program: &Path, arguments: &[&str], dir: &Path) 
 fn check(point: &Point) -> Result<()> {
     let fail = |why: &str| Err(Error::Invalid(why.to_owned()));
     if !(1..=8).contains(&point.groups) || !matches!(point.voters, 1 | 3 | 5) {
-        return fail("1 to 8 groups of 1, 3 or 5 voters are possible");
+        return fail("there must be 1 to 8 groups of 1, 3 or 5 voters");
     }
     if point.destinations == 0 || point.destinations > point.groups {
-        return fail("commands concern 1 group at least, and no more than there are");
+        return fail("a command must involve at least 1 group, and at most all groups");
     }
     if point.outstanding == 0 || point.outstanding * point.voters as usize > 3_000 {
-        return fail("1 to 1000 outstanding commands per process are possible");
+        return fail("the number of outstanding commands per process must be 1 to 1000");
     }
     if point.rate.is_some_and(|rate| rate.is_nan() || rate < 1.0) || point.measure_ms == 0 {
-        return fail("the rate must be at least 1 per second, and the time not zero");
+        return fail("the rate must be at least 1 per second, and the duration must not be zero");
     }
     Ok(())
 }
@@ -148,9 +148,9 @@ impl Member {
     }
 
     fn send_line(&mut self, line: &str) -> Result<()> {
-        let stdin = self.stdin.as_mut().ok_or_else(|| Error::Invalid("a member hears nothing".into()))?;
+        let stdin = self.stdin.as_mut().ok_or_else(|| Error::Invalid("a member's standard input is closed".into()))?;
         let said = writeln!(stdin, "{line}").and_then(|()| stdin.flush());
-        said.map_err(|error| Error::Invalid(format!("a member has ended: {error}")))
+        said.map_err(|error| Error::Invalid(format!("a member has exited: {error}")))
     }
 }
 
@@ -171,8 +171,8 @@ impl Drop for Member {
 fn next_line(output: &mpsc::Receiver<MemberOutput>, deadline: Instant) -> Result<String> {
     match output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
         Ok(MemberOutput::Line(line)) => Ok(line),
-        Ok(MemberOutput::Ended(number)) => Err(Error::Invalid(format!("member {number} has ended"))),
-        Err(_) => Err(Error::Invalid("the members do not answer in time".into())),
+        Ok(MemberOutput::Ended(number)) => Err(Error::Invalid(format!("member {number} has exited"))),
+        Err(_) => Err(Error::Invalid("timed out waiting for the members".into())),
     }
 }
 
@@ -190,7 +190,10 @@ fn gather(count: usize, output: &mpsc::Receiver<MemberOutput>, deadline: Instant
         let line = next_line(output, deadline)?;
         // A group that has changed its primary says again that it is ready.
         if line != "ready" {
-            reports.push(serde_json::from_str(&line).map_err(|error| Error::Invalid(format!("a report: {error}")))?);
+            reports.push(
+                serde_json::from_str(&line)
+                    .map_err(|error| Error::Invalid(format!("cannot parse a member's report: {error}")))?,
+            );
         }
     }
     Ok(reports)

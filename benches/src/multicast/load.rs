@@ -56,7 +56,7 @@ pub(super) enum Notice {
 
 impl Load {
     pub(super) fn new(point: Point, group: u16, go: Receiver<()>, notify: Box<dyn FnMut(Notice) + Send>) -> Load {
-        let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("these bounds are possible");
+        let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the histogram's bounds are valid");
         Load {
             random: Rnd::new(u64::from(group), 1),
             point,

@@ -26,7 +26,8 @@ pub fn run_member() -> Result<()> {
     let mut line = String::new();
     let read = std::io::stdin().lock().read_line(&mut line);
     read.map_err(|error| Error::Invalid(format!("no plan on stdin: {error}")))?;
-    let plan: Plan = serde_json::from_str(&line).map_err(|error| Error::Invalid(format!("the plan: {error}")))?;
+    let plan: Plan =
+        serde_json::from_str(&line).map_err(|error| Error::Invalid(format!("cannot parse the plan: {error}")))?;
     let (say_go, go) = mpsc::channel();
     std::thread::spawn(move || {
         for _ in std::io::stdin().lock().lines().map_while(std::io::Result::ok) {

@@ -105,7 +105,10 @@ fn throughput(part: &Section) -> Vec<Plot> {
         let series: Vec<_> =
             places.iter().map(|name| (name.clone(), updates.iter().map(|&op| value(op, name)).collect())).collect();
         let x = Axis::named("operation", names);
-        found.push(drawn("The same, updates only", bars("Throughput of updates", &x, &y, &series)));
+        found.push(drawn(
+            "Throughput by operation and place, updates only",
+            bars("Throughput of updates", &x, &y, &series),
+        ));
     }
     found.push(distribution("Latency of operations under this load", outcomes));
     found
@@ -122,7 +125,7 @@ fn distribution(caption: &str, outcomes: &[Outcome]) -> Plot {
     let mut series: Vec<Series> = outcomes.iter().flat_map(lines_of).collect();
     series.truncate(super::svg::STYLES + 1);
     let x = Axis::new("latency, ms (log)", Scale::Log);
-    let y = Axis { at_least: Some(100.0), ..Axis::new("operations that took no longer, %", Scale::Linear) };
+    let y = Axis { at_least: Some(100.0), ..Axis::new("operations within this latency, %", Scale::Linear) };
     drawn(caption, lines(caption, &x, &y, &series, &[]))
 }
 
@@ -265,9 +268,9 @@ fn timelines(part: &Section) -> Vec<Plot> {
         let end = outcome.timeline.last().map_or(at, |moment| moment.at_s);
         let (to, name) = match outcome.point.fault {
             Fault::None => continue,
-            Fault::PrimaryDies => (at, "the primary's node of region 1 dies"),
+            Fault::PrimaryDies => (at, "the primary node of region 1 fails"),
             Fault::RegionCut => (at + CUT_MS as f64 / 1_000.0, "the last region is cut off"),
-            Fault::RegionDies => (end, "the last region is dead"),
+            Fault::RegionDies => (end, "the last region is down"),
         };
         let bands = [Band { from: at, to: to.min(end), name: name.into() }];
         let x = Axis::new("time, s", Scale::Linear);
@@ -289,7 +292,7 @@ fn timelines(part: &Section) -> Vec<Plot> {
             plot("operations per second", Scale::Linear, &|moment| moment.per_second),
         ));
         found.push(drawn(
-            format!("Median of local updates while {fault}"),
+            format!("Median latency of local updates while {fault}"),
             plot("median, ms (log)", Scale::Log, &|moment| moment.p50_ms),
         ));
     }
@@ -315,10 +318,10 @@ fn lag(part: &Section) -> Vec<Plot> {
     let z = Axis::new("reads per second", Scale::Linear);
     vec![
         drawn(
-            "Lag of the far replica, and what a reader waits who knows the newest update",
+            "Lag of the far replica, and the wait of a reader that has seen the newest update",
             lines("Lag", &x, &y, &series, &[]),
         ),
-        drawn("Reads that the far replica serves meanwhile", lines("Far reads", &x, &z, &reads, &[])),
+        drawn("Reads served by the far replica meanwhile", lines("Far reads", &x, &z, &reads, &[])),
     ]
 }
 
@@ -376,7 +379,7 @@ pub fn verdicts(experiment: &Experiment, outcomes: &[Outcome]) -> Vec<(bool, Str
                 let (holds, expected) =
                     if most { (ratio <= 1.3, "at most 1.3") } else { (ratio > 10.0, "more than 10") };
                 let text = format!(
-                    "{}: local p95 at 10 % multi-group commands is {ratio:.2} times that at none (expected: \
+                    "{}: local p95 with 10 % multi-group commands is {ratio:.2} times the p95 without them (expected: \
                      {expected})",
                     ordering.name()
                 );
@@ -407,8 +410,8 @@ fn cut_verdict(cut: &Outcome) -> (bool, String) {
     let median = ratio(&|moment| Some(moment.p50_ms).filter(|ms| *ms > 0.0));
     let share = percent(cut.point.multi_group);
     let text = format!(
-        "while one region is cut off, with {share} % of commands between regions, the others do {:.1} % of their \
-         operations of before, local ones at {:.2} times the median (expected: within 5 %)",
+        "while one region is cut off, with {share} % of commands between regions, the others keep {:.1} % of their \
+         previous throughput, and local operations take {:.2} times their previous median (expected: within 5 %)",
         rate * 100.0,
         median
     );
@@ -449,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn all_lines_are_normalised_to_what_the_caption_says() {
+    fn lines_are_normalised_to_the_captions_baseline() {
         let run = |regions, locality, per_region| outcome(Point { regions, locality, ..Point::default() }, per_region);
         // One region has no other: its run has no locality but 1.
         let whole = part(Figure::Normalised, vec![run(1, 1.0, 1_000.0), run(3, 1.0, 990.0), run(3, 0.0, 10.0)]);
@@ -459,7 +462,7 @@ mod tests {
         let some = part(Figure::Normalised, vec![run(9, 1.0, 990.0), run(9, 0.5, 10.0), run(6, 1.0, 995.0)]);
         let drawn = draw(&some);
         assert!(drawn[0].caption.contains("normalised to 6 regions (995/s)"), "{}", drawn[0].caption);
-        assert!(!drawn[0].html.contains("50 % local"), "it has nothing to be compared with");
+        assert!(!drawn[0].html.contains("50 % local"), "a line without a baseline is not drawn");
     }
 
     #[test]
@@ -472,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn regions_that_stand_still_while_another_is_cut_off_are_no_success() {
+    fn stalled_regions_fail_the_verdict_on_a_cut() {
         let mut cut = outcome(Point { regions: 2, fault: Fault::RegionCut, ..Point::default() }, 10.0);
         let (from, to) = (FAULT_AT_MS / 1_000, (FAULT_AT_MS + CUT_MS) / 1_000);
         let moment = |at: u64, per_second| {

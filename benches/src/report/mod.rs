@@ -166,7 +166,10 @@ impl Report {
         let bytes = std::fs::read(path).map_err(|error| bad(error.to_string()))?;
         let report: Report = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
         if report.schema != SCHEMA {
-            return Err(bad(format!("version {} of a report; this program knows {SCHEMA}", report.schema)));
+            return Err(bad(format!(
+                "the report has version {}, but this program supports version {SCHEMA}",
+                report.schema
+            )));
         }
         Ok(report)
     }
@@ -309,11 +312,11 @@ mod tests {
         let written: Vec<Validation> =
             (1..2_000).map(|n| found(Op::Chmod, (f64::from(n) / 7_919.0, f64::from(n) * 0.1))).collect();
         let json = serde_json::to_vec(&written).expect("figures are numbers");
-        assert_eq!(serde_json::from_slice::<Vec<Validation>>(&json).expect("that was just written"), written);
+        assert_eq!(serde_json::from_slice::<Vec<Validation>>(&json).expect("the report was just written"), written);
     }
 
     #[test]
-    fn rounds_become_medians_with_the_range_of_what_was_measured() {
+    fn rounds_become_medians_with_their_range() {
         let rounds = [(2.0, 1.0), (8.0, 3.0), (4.0, 2.0)].map(|times| found(Op::Chmod, times));
         let other = [(1.0, 1.0), (2.0, 1.0)].map(|times| found(Op::Mkdir, times));
         let lines = Validation::medians(&[&rounds[..1], &other[..], &rounds[1..]].concat());

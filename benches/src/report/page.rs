@@ -52,7 +52,7 @@ fn head(out: &mut String, report: &Report) {
         ("seed", conditions.seed.to_string()),
         ("ran on", conditions.machine.clone()),
         ("took", format!("{:.0} s", conditions.took_s)),
-        ("costs of", format!("{}, {}", conditions.calibration.machine.name, conditions.calibration.machine.date)),
+        ("calibrated on", format!("{}, {}", conditions.calibration.machine.name, conditions.calibration.machine.date)),
     ];
     for (name, value) in facts {
         put!(out, "<div><dt>{name}</dt><dd>{}</dd></div>", escape(&value));

@@ -340,7 +340,10 @@ impl Member {
                     self.core.handle_log_read(now, entries);
                 }
                 Output::TransferState { to, .. } => {
-                    return Err(Error::Broken(format!("{to} of {} lacks a log that nobody cut", self.group)));
+                    return Err(Error::Broken(format!(
+                        "{to} of {} needs a state transfer, although the log was never trimmed",
+                        self.group
+                    )));
                 }
                 Output::Serve(read) => self.serve(read)?,
                 Output::Primary(primary) => self.header.primary = primary,
@@ -395,13 +398,13 @@ impl Member {
         let broken = |problem: String| Err(Error::Broken(problem));
         match note {
             LogEvent::Ordering(Event::IgnoredMessage { from, reason }) => {
-                broken(format!("{group} ignored a message of {from:?}: {reason}"))
+                broken(format!("{group} ignored a message from {from:?}: {reason}"))
             }
             LogEvent::Ordering(Event::FollowerNeedsTransfer { replica, from }) => {
                 broken(format!("{replica} of {group} lacks the log from {from}"))
             }
             LogEvent::Ordering(Event::Expelled { .. } | Event::DiskReplaced { .. } | Event::Contradicted { .. }) => {
-                broken(format!("the members of {group} changed by themselves"))
+                broken(format!("the members of {group} changed unexpectedly"))
             }
             LogEvent::SessionExpired(session) => broken(format!("{group} closed {session:?}")),
             LogEvent::Ordering(

@@ -241,13 +241,13 @@ impl World<'_> {
                 return Ok(Some(self.recorder.outcome(self.point, measured, self.queue.pushed())));
             }
             if self.recorder.since.is_none() && self.now > SETUP_MS_MAX * MS {
-                return Err(Error::Broken("the cluster did not come up".into()));
+                return Err(Error::Broken("the cluster did not start".into()));
             }
             if self.queue.pushed().is_multiple_of(4096) && stop() {
                 return Ok(None);
             }
         }
-        Err(Error::Broken("nothing happens any more".into()))
+        Err(Error::Broken("the simulation has stalled: no events remain".into()))
     }
 
     fn time(&self) -> Time {

@@ -114,7 +114,7 @@ impl World<'_> {
             }
         };
         let Some(&member) = self.member_of.get(&(group, id)) else {
-            return self.fail(Error::Broken(format!("{id} was asked for {group}")));
+            return self.fail(Error::Broken(format!("{id} received a request for {group}, which it does not host")));
         };
         match request.body {
             Request::Subscribe { session, .. } => self.members[member].subscribe(session, mount),

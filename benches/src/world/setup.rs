@@ -84,7 +84,7 @@ pub(super) fn group_of(region: usize) -> GroupId {
 impl<'a> World<'a> {
     pub(super) fn new(point: &'a Point, costs: &'a Calibration, seed: u64) -> Result<World<'a>> {
         if point.ordering == Ordering::DeterministicMerge {
-            return Err(Error::Invalid("the deterministic merge is a model of its own".into()));
+            return Err(Error::Invalid("the deterministic merge uses a separate model".into()));
         }
         let with_timeline = point.fault != Fault::None;
         let mut world = World {
@@ -307,7 +307,7 @@ impl<'a> World<'a> {
     /// Records a created directory and continues the setup.
     pub(super) fn made_dir(&mut self, made: Option<NodeRef>) {
         let Some((asks, _, group)) = self.script.now.take() else { return };
-        let Some(node) = made else { return self.fail(Error::Broken("a directory was not made".into())) };
+        let Some(node) = made else { return self.fail(Error::Broken("cannot create a directory".into())) };
         match asks {
             None => self.script.subtrees.push(node),
             Some(asks) => drop(self.dirs.insert((asks, group), node)),

@@ -23,7 +23,7 @@ const ATTEMPT_NS: u64 = 8_000 * MS;
 /// The time for which a mount collects orphans before it releases them.
 const ORPHAN_PAUSE_NS: u64 = 50 * MS;
 /// Outcomes that applications of the lab never cause.
-const UNEXPECTED: &str = "an operation of the lab was refused";
+const UNEXPECTED: &str = "a benchmark operation was refused";
 
 impl World<'_> {
     /// An application begins its next operation.
@@ -51,7 +51,7 @@ impl World<'_> {
         }
         let (Some(&own), Some(&dir)) = (self.dirs.get(&(region, group_of(region))), self.dirs.get(&(region, group)))
         else {
-            return self.fail(Error::Broken("there is no such directory".into()));
+            return self.fail(Error::Broken("the directory does not exist".into()));
         };
         let (now, size, warms_up) = (self.now, self.point.size, self.recorder.since.is_none());
         let client = &mut self.clients[at];
@@ -352,7 +352,7 @@ impl World<'_> {
                 self.mounts[mount].registered.remove(&group);
                 self.next_step(at);
             }
-            other => self.fail(Error::Broken(format!("a mount was told {other:?}"))),
+            other => self.fail(Error::Broken(format!("a mount received an unexpected reply: {other:?}"))),
         }
     }
 

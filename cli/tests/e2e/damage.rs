@@ -101,7 +101,7 @@ fn replica_whose_state_is_not_its_groups_is_rebuilt_from_the_others() {
     let log = cluster.data().join("log/us-1.log");
     eventually(Duration::from_secs(60), "the damaged replica to be found out and rebuilt", || {
         let log = text(&log);
-        let is_rebuilt = log.contains("it is quarantined") && log.contains("a copy has taken the place of the state");
+        let is_rebuilt = log.contains("it is quarantined") && log.contains("a state transfer has replaced the state");
         let is_sound = replicas(&cluster, us.into()).iter().all(|(_, replica)| replica["quarantine"].is_null());
         (is_rebuilt && is_sound).then_some(())
     });

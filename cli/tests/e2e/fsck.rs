@@ -173,7 +173,7 @@ fn planted_damage_is_found_and_told_by_path() {
         found.iter().filter(|problem| is_it(problem)).count() == 1
     };
     assert!(is_told("which is not in its bucket", Some("/us/files/lost")), "{said}");
-    assert!(is_told("which has 5 in its bucket", Some("/us/files/short")), "{said}");
+    assert!(is_told("the object in its bucket has 5 bytes", Some("/us/files/short")), "{said}");
     assert!(is_told("1 blobs (6B) in the bucket of region us that nothing refers to", None), "{said}");
     assert_eq!(found.len(), 3, "{said}");
     assert!(old.exists(), "nothing is changed without --yes");
@@ -190,8 +190,8 @@ fn planted_damage_is_found_and_told_by_path() {
     disk::set_row(&node, 1, &key, None);
     let check = |said: &Value| {
         let has = |what: &str| problems(said).into_iter().find(|(found, _)| found.contains(what));
-        assert!(has("the digest is").is_some_and(|(what, _)| what.contains("us-1")), "{said}");
-        let dangling = has("the name hurt in");
+        assert!(has("the stored digest is").is_some_and(|(what, _)| what.contains("us-1")), "{said}");
+        let dangling = has("the entry hurt in");
         assert!(dangling.is_some_and(|(_, path)| path.as_deref() == Some("/us/files/hurt")), "{said}");
     };
     let (code, said) = fsck(&cluster, &[]);

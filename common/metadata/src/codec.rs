@@ -73,7 +73,7 @@ pub fn decode_outcome(bytes: &[u8]) -> Result<Outcome, Error> {
 #[must_use]
 pub fn encode_to_node(message: &ToNode) -> Bytes {
     let room = Vec::with_capacity(MESSAGE_ROOM);
-    Bytes::from(postcard::to_extend(message, room).expect("a message in memory always encodes"))
+    Bytes::from(postcard::to_extend(message, room).expect("encoding a message in memory cannot fail"))
 }
 
 /// Decodes a client's message.
@@ -85,7 +85,7 @@ pub fn decode_to_node(bytes: &[u8]) -> Result<ToNode, Error> {
 #[must_use]
 pub fn encode_to_client(message: &ToClient) -> Bytes {
     let room = Vec::with_capacity(MESSAGE_ROOM);
-    Bytes::from(postcard::to_extend(message, room).expect("a message in memory always encodes"))
+    Bytes::from(postcard::to_extend(message, room).expect("encoding a message in memory cannot fail"))
 }
 
 /// Decodes a node's message to a client.
@@ -121,7 +121,7 @@ pub(crate) fn encode_versioned<T: Serialize>(value: &T) -> Bytes {
 fn encode_as<T: Serialize>(version: u8, value: &T) -> Bytes {
     let mut room = Vec::with_capacity(VALUE_ROOM);
     room.push(version);
-    Bytes::from(postcard::to_extend(value, room).expect("a value in memory always encodes"))
+    Bytes::from(postcard::to_extend(value, room).expect("encoding a value in memory cannot fail"))
 }
 
 pub(crate) fn decode_versioned<T: DeserializeOwned>(bytes: &[u8], bytes_max: usize) -> Result<T, Error> {

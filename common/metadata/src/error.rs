@@ -4,7 +4,7 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The medium below the store failed.
-    #[error("the store failed: {0}")]
+    #[error("the state store failed: {0}")]
     StoreFailed(String),
     /// A row of the store cannot be decoded.
     #[error("the row with the key {key:02x?} is corrupt")]
@@ -13,10 +13,10 @@ pub enum Error {
         key: Vec<u8>,
     },
     /// The store has no volume row: it was never initialised.
-    #[error("the store holds no volume")]
+    #[error("the state store contains no volume")]
     NoVolume,
     /// The store belongs to another group.
-    #[error("the store belongs to {found}, not to {expected}")]
+    #[error("the state store belongs to group {found}, not to group {expected}")]
     OtherGroup {
         /// The group recorded in the store.
         found: multicast::ids::GroupId,
@@ -24,7 +24,7 @@ pub enum Error {
         expected: multicast::ids::GroupId,
     },
     /// Bytes of a message cannot be decoded.
-    #[error("a message of {bytes} bytes cannot be decoded")]
+    #[error("cannot decode a message of {bytes} bytes")]
     Undecodable {
         /// Its length.
         bytes: usize,

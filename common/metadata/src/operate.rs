@@ -159,10 +159,10 @@ pub enum Refusal {
 impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Refusal::NotPermitted => write!(f, "only the holder of the certificate client.{OPERATOR} may do that"),
-            Refusal::UnknownGroup => f.write_str("the node knows no such group"),
-            Refusal::StillMember => f.write_str("its replica is a member of the group: remove it first"),
-            Refusal::Quarantined => f.write_str("its replica is quarantined"),
+            Refusal::NotPermitted => write!(f, "this operation requires the certificate client.{OPERATOR}"),
+            Refusal::UnknownGroup => f.write_str("the node does not know this group"),
+            Refusal::StillMember => f.write_str("the node's replica is still a member of the group: remove it first"),
+            Refusal::Quarantined => f.write_str("the node's replica is quarantined"),
             Refusal::Change(refused) => refused.fmt(f),
             Refusal::Force(refused) => refused.fmt(f),
             Refusal::Failed(why) => f.write_str(why),

@@ -311,7 +311,7 @@ const ROOM: usize = 128;
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut room = Vec::with_capacity(ROOM);
     room.push(ROW_VERSION);
-    postcard::to_extend(value, room).expect("a row in memory always encodes")
+    postcard::to_extend(value, room).expect("encoding a row in memory cannot fail")
 }
 
 /// Decodes a row's value.

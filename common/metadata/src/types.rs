@@ -30,7 +30,7 @@ impl InodeId {
     /// The `counter`-th inode born in `group`. The counter fits 48 bits.
     #[must_use]
     pub fn new(group: GroupId, counter: u64) -> Self {
-        debug_assert!(counter < 1 << COUNTER_BITS, "a group's inode counter fits 48 bits");
+        debug_assert!(counter < 1 << COUNTER_BITS, "a group's inode counter fits in 48 bits");
         InodeId(u64::from(group.0) << COUNTER_BITS | counter)
     }
 

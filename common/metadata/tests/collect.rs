@@ -69,7 +69,7 @@ fn collected_blob_is_never_referred_to_again_and_later_ones_of_its_writer_are_fr
     let file = cluster.mkfile(S, ROOT, "f");
     cluster.write(S, file, put(3, true)).unwrap();
     collect(&mut cluster, 0, 3);
-    assert_eq!(in_use(&cluster, 0, 3), (true, false, Moves::default()), "what is in use is not collected");
+    assert_eq!(in_use(&cluster, 0, 3), (true, false, Moves::default()), "a blob in use is not collected");
     cluster.write(S, file, hole()).unwrap();
     assert_eq!(in_use(&cluster, 0, 3), (false, true, Moves::default()));
     collect(&mut cluster, 0, 3);
@@ -116,7 +116,7 @@ fn blob_that_moved_is_in_use_where_it_went_and_its_garbage_is_listed_there() {
     assert_eq!(in_use(&cluster, 0, 1), (true, false, Moves { departed: first, arrived: second }));
     let file = move_to(&mut cluster, "f", file, 1);
     cluster.write(S, file, hole()).unwrap();
-    assert_eq!(garbage(&cluster, 1), [1], "also what may be referred to elsewhere");
+    assert_eq!(garbage(&cluster, 1), [1], "blobs that other groups may reference are listed too");
     collect(&mut cluster, 1, 1);
     assert_eq!(garbage(&cluster, 1), [0; 0]);
     cluster.check();

@@ -180,7 +180,7 @@ impl World {
                         let listed = self.cluster.read(node.home, &ReadOp::PendingCopies { direction, queue });
                         matches!(listed, Ok(ReadAnswer::PendingCopies(all)) if all.iter().any(|copy| copy.task.blob.id == blob))
                     });
-                    assert!(is_listed, "nobody can claim {blob} for {target}");
+                    assert!(is_listed, "no replicator can claim {blob} for {target}");
                 }
             }
         }

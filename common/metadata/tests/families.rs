@@ -133,10 +133,14 @@ mod written {
         cluster.submit(S, &written("a", first, Vec::new())).unwrap();
         let gone = cluster.lookup(ROOT, "a").unwrap();
         cluster.submit(S, &unlink(ROOT, "a", gone, false)).unwrap();
-        assert_eq!(cluster.submit(S, &written("a", first, Vec::new())), errno(Errno::Invalid), "it had one");
+        assert_eq!(
+            cluster.submit(S, &written("a", first, Vec::new())),
+            errno(Errno::Invalid),
+            "the inode number is already in use"
+        );
         assert_eq!(cluster.submit(OTHER, &written("a", at(1), Vec::new())), errno(Errno::Invalid), "another's");
         let born = cluster.mkfile(S, ROOT, "b");
-        assert!(born.ino > at(15), "nobody else gets them");
+        assert!(born.ino > at(15), "no other session gets the reserved numbers");
         assert_eq!(cluster.submit(S, &written("c", born.ino, Vec::new())), errno(Errno::Invalid));
         assert_eq!(cluster.submit(S, &written("c", InodeId(9999), Vec::new())), errno(Errno::Invalid));
         for _ in 0..7 {
@@ -167,7 +171,11 @@ mod written {
         assert!(matches!(cluster.submit(S, &long), Err(OpError::Stale(_))));
         assert_eq!(before, cluster.stores);
         let far = written("f", InodeId::new(GroupId(1), 5), Vec::new());
-        assert_eq!(cluster.submit(S, &far), errno(Errno::Malformed), "it would not be born where its number says");
+        assert_eq!(
+            cluster.submit(S, &far),
+            errno(Errno::Malformed),
+            "the inode would be created in another group than its number implies"
+        );
         cluster.submit(S, &written("f", first, Vec::new())).unwrap();
         let there = cluster.lookup(ROOT, "f").unwrap();
         assert_eq!(cluster.submit(S, &written("f", InodeId(first.0 + 1), Vec::new())), Err(OpError::Exists(there)));
@@ -296,9 +304,13 @@ mod create {
         };
         let exact = told(&mut cluster, 0, false);
         assert_eq!((exact.len(), exact[0].ino, exact[0].size, exact[0].nlink), (1, dir.ino, 1, 3));
-        assert_eq!(told(&mut cluster, 1, false), exact, "what becomes of it elsewhere");
+        assert_eq!(told(&mut cluster, 1, false), exact, "the result in the other group is reported");
         assert_eq!(told(&mut cluster, 1, true), vec![]);
-        assert_eq!(told(&mut cluster, 0, true), vec![], "it may miss what its reader has seen elsewhere");
+        assert_eq!(
+            told(&mut cluster, 0, true),
+            vec![],
+            "the answer could miss updates that its reader has seen elsewhere"
+        );
     }
 
     #[test]
@@ -420,7 +432,7 @@ mod topology {
             other => panic!("{other:?}"),
         };
         assert_eq!((read(0), read(1)), (Some((2, name("second"))), Some((2, name("second")))));
-        assert_eq!(read(2), None, "who has the latest is not sent it again");
+        assert_eq!(read(2), None, "a client with the latest version is not sent it again");
     }
 }
 
@@ -478,7 +490,7 @@ mod links {
         assert_eq!(node_of(&cluster.submit(S, &link)).nlink, 1);
         let release = FsOp::ReleaseOrphans { home: GroupId(0), inodes: vec![named.ino, closed.ino] };
         cluster.submit(S, &release).unwrap();
-        assert_eq!(cluster.attr(named).size, 5, "it has a name");
+        assert_eq!(cluster.attr(named).size, 5, "the file has a name");
         let gone =
             |cluster: &Cluster, node: NodeRef| cluster.read(node.home, &ReadOp::GetAttr { ino: node.ino }).is_err();
         assert!(gone(&cluster, closed) && !gone(&cluster, left));
@@ -1169,7 +1181,7 @@ mod contents {
         let last = first.last().unwrap();
         let (second, more) = ask(last.offset + last.len, u64::MAX);
         assert_eq!((second.len(), more), (476, false));
-        assert_eq!(ask(15, 10).0, vec![first[1]], "what touches the range");
+        assert_eq!(ask(15, 10).0, vec![first[1]], "only extents that touch the range are returned");
         assert!(ask(10, 10).0.is_empty(), "a hole");
     }
 }
@@ -1472,14 +1484,18 @@ mod steps {
             extents: vec![Extent { offset: 0, len: 10, source: Some(range(2001, 0)) }],
             more: false,
         };
-        assert_eq!(content(&cluster, cut), shown, "what is cut off is seen by nobody");
+        assert_eq!(content(&cluster, cut), shown, "truncated data is invisible");
         let blocks = cluster.attr(cut).allocated;
         cluster.on(GroupId(0), |namespace| namespace.tick());
         assert!(cluster.attr(cut).allocated < blocks);
         let told = cluster.changes[&GroupId(0)].keys.contains(&metadata::footprint::key_inode(cut.ino));
-        assert!(told, "its cached attributes are void");
+        assert!(told, "the inode's cached attributes are invalidated");
         cluster.check();
-        assert_eq!(cluster.submit(S, &to(500)), Err(OpError::Stale(Vec::new())), "it must be gone first");
+        assert_eq!(
+            cluster.submit(S, &to(500)),
+            Err(OpError::Stale(Vec::new())),
+            "the truncated data must be deleted first"
+        );
         cluster.submit_patiently(S, &to(500)).unwrap();
         assert_eq!(content(&cluster, cut), shown);
         cluster.check();

@@ -102,7 +102,11 @@ fn an_update_recalls_a_lease_and_the_inode_then_rests() {
     begin(&mut cluster, HOLDER, 1, &[dir]);
     assert!(!send(&mut cluster, HOLDER, batch(1, &[])).is_recalled);
     assert_eq!(cluster.submit(OTHER, &file_in(dir, "theirs")), LEASED);
-    assert_eq!(cluster.submit(HOLDER, &file_in(dir, "theirs")), LEASED, "it would bypass the holder's copy");
+    assert_eq!(
+        cluster.submit(HOLDER, &file_in(dir, "theirs")),
+        LEASED,
+        "the update would bypass the holder's local rows"
+    );
     assert!(send(&mut cluster, HOLDER, batch(1, &[])).is_recalled);
     let last = send(&mut cluster, HOLDER, Batch { ends: true, ..batch(1, &[file_in(dir, "mine")]) });
     assert_eq!((last.executed, last.end), (1, Some(JournalEnd::Returned)));

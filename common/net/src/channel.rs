@@ -355,7 +355,7 @@ impl FrameReceiver {
     pub(crate) async fn established(&mut self) -> Result<()> {
         while self.hello.is_some() {
             if !self.fill().await? {
-                return Err(Error::Protocol("the channel ended before its hello".into()));
+                return Err(Error::Protocol("the channel ended before its hello message".into()));
             }
         }
         Ok(())

@@ -32,7 +32,7 @@ pub fn decode<T: DeserializeOwned>(version: u8, bytes: &[u8], len_bytes_max: usi
     }
     match postcard::take_from_bytes(body) {
         Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(Error::Decode(format!("{} bytes too many", rest.len()))),
+        Ok((_, rest)) => Err(Error::Decode(format!("{} unexpected trailing bytes", rest.len()))),
         Err(error) => Err(Error::Decode(error.to_string())),
     }
 }

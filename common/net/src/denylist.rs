@@ -37,7 +37,11 @@ impl Denylist {
         let open: Vec<_> = self.0.open.lock().iter().filter_map(Weak::upgrade).collect();
         for quic in open.iter().filter(|quic| quic.close_reason().is_none()) {
             if let Err(problem) = peer_chain(quic).and_then(|chain| self.check(&chain)) {
-                tracing::warn!(address = %quic.remote_address(), problem, "connection ended: the peer is refused");
+                tracing::warn!(
+                    address = %quic.remote_address(),
+                    problem,
+                    "connection closed: the peer is denied access"
+                );
                 quic.close(REFUSED, problem.as_bytes());
             }
         }
@@ -60,7 +64,7 @@ impl Denylist {
 
     /// Refuses a verified certificate chain that was revoked, or belongs to a removed node.
     pub(crate) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
-        let first = chain.first().ok_or("the peer showed no certificate")?;
+        let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, _) = pki::verified_name(first)?;
         // The name comes first: a name is admitted again in the same change that revokes its old certificates.
         self.check_name(&peer)?;

@@ -204,7 +204,7 @@ impl Endpoint {
             return Err(Error::Invalid(format!("{} may not accept connections", identity.peer_name())));
         }
         if limits.frame_len_bytes_max > u32::MAX as usize / 2 {
-            return Err(Error::Invalid("frames of 2 GiB and more are not possible".into()));
+            return Err(Error::Invalid("the frame size limit must be below 2 GiB".into()));
         }
         let (client, server) = configs(&identity, accepts, &limits, &tuning)?;
         let socket = socket::bind(bind, tuning.socket_buffer_bytes)?;
@@ -273,7 +273,7 @@ impl Endpoint {
             .map_err(|error| failed(error.to_string()))?;
         let peer = shared.verified_peer(&quic).map_err(failed)?;
         if peer != expected {
-            quic.close(REFUSED, b"not the node expected");
+            quic.close(REFUSED, b"unexpected node identity");
             return Err(Error::Refused(format!("{address} is {peer}, not {expected}")));
         }
         Ok(shared.connection(quic, peer))
@@ -289,7 +289,8 @@ impl Endpoint {
     pub fn renew(&self, identity: &Identity) -> Result<()> {
         let shared = &self.shared;
         if (identity.peer_name(), identity.fingerprint()) != (&shared.own, shared.fingerprint) {
-            let problem = format!("the new certificate is of {}, this is {}", identity.peer_name(), shared.own);
+            let problem =
+                format!("the new certificate belongs to {}, but this endpoint is {}", identity.peer_name(), shared.own);
             return Err(Error::Invalid(problem));
         }
         let (client, server) = configs(identity, shared.accepts, &shared.limits, &shared.tuning)?;
@@ -334,7 +335,7 @@ impl Endpoint {
 impl EndpointInner {
     fn verified_peer(&self, quic: &quinn::Connection) -> std::result::Result<PeerName, String> {
         let chain = peer_chain(quic)?;
-        let first = chain.first().ok_or("the peer showed no certificate")?;
+        let first = chain.first().ok_or("the peer presented no certificate")?;
         let (peer, cluster) = pki::verified_name(first)?;
         self.tls_state.read().trust.check(first).map_err(|problem| format!("{peer}: {problem}"))?;
         self.denylist.check(&chain)?;
@@ -444,8 +445,8 @@ impl Connection {
         let mut hello = [0; HELLO_LEN];
         tokio::time::timeout(self.timeout, receive.read_exact(&mut hello))
             .await
-            .map_err(|_| Error::Protocol("no hello in time".into()))?
-            .map_err(|error| Error::Protocol(format!("no hello: {error}")))?;
+            .map_err(|_| Error::Protocol("timed out waiting for the hello message".into()))?
+            .map_err(|error| Error::Protocol(format!("no valid hello message: {error}")))?;
         let kind = hello::decode(&hello, &self.fingerprint)?;
         let first = Bytes::copy_from_slice(&hello::encode(kind, &self.fingerprint));
         Ok(Incoming {
@@ -544,7 +545,7 @@ async fn serve(
     let quic = match tokio::time::timeout(shared.limits.handshake_timeout, connected).await {
         Ok(Ok(quic)) => quic,
         Ok(Err(error)) => return tracing::debug!(%address, %error, "handshake failed"),
-        Err(_) => return tracing::debug!(%address, "handshake took too long"),
+        Err(_) => return tracing::debug!(%address, "handshake timed out"),
     };
     let peer = match shared.verified_peer(&quic) {
         Ok(peer) => peer,
@@ -595,7 +596,7 @@ async fn accept_channels(connection: &Connection, accepted: &mpsc::Sender<Incomi
 }
 
 pub(crate) fn peer_chain(quic: &quinn::Connection) -> std::result::Result<Vec<CertificateDer<'static>>, String> {
-    let identity = quic.peer_identity().ok_or("the peer showed no certificate")?;
+    let identity = quic.peer_identity().ok_or("the peer presented no certificate")?;
     let chain = identity.downcast::<Vec<CertificateDer<'static>>>().map_err(|_| "not a certificate")?;
     Ok(*chain)
 }

@@ -29,10 +29,10 @@ pub enum Error {
     #[error("{0}")]
     Invalid(String),
     /// Making or signing a certificate failed.
-    #[error("certificate: {0}")]
+    #[error("certificate error: {0}")]
     Certificate(#[from] rcgen::Error),
     /// TLS could not be set up with the given identity.
-    #[error("TLS: {0}")]
+    #[error("TLS error: {0}")]
     Tls(#[from] rustls::Error),
     /// The UDP socket could not be made.
     #[error("UDP socket on {address}: {source}")]
@@ -75,13 +75,13 @@ pub enum Error {
         len_bytes_max: usize,
     },
     /// The peer broke the framing or the hello.
-    #[error("protocol: {0}")]
+    #[error("protocol error: {0}")]
     Protocol(String),
     /// An encoded value could not be decoded, or is of an unknown version.
-    #[error("decoding: {0}")]
+    #[error("cannot decode a message: {0}")]
     Decode(String),
     /// A value could not be encoded within its limit.
-    #[error("encoding: {0}")]
+    #[error("cannot encode a message: {0}")]
     Encode(String),
     /// No answer within the time allowed.
     #[error("no answer within {elapsed_ms} ms")]

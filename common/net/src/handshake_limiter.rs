@@ -124,9 +124,9 @@ mod tests {
         };
         let first = turns("192.0.2.1:1");
         assert_eq!(first.len(), 4);
-        assert_eq!(turns("192.0.2.1:2").len(), 0, "another port is no other host");
+        assert_eq!(turns("192.0.2.1:2").len(), 0, "another port is not another host");
         let second = turns("192.0.2.2:1");
-        assert_eq!(second.len(), 2, "half of what is left");
+        assert_eq!(second.len(), 2, "half of the remaining turns");
         let network = turns("[2001:db8::1]:1");
         assert_eq!(network.len(), 1);
         assert_eq!(turns("[2001:db8:0:1::2]:1").len(), 0);

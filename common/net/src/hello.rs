@@ -38,11 +38,13 @@ pub(crate) fn encode(kind: ChannelKind, fingerprint: &Fingerprint) -> [u8; HELLO
 
 pub(crate) fn decode(hello: &[u8; HELLO_LEN], fingerprint: &Fingerprint) -> Result<ChannelKind> {
     if hello[..4] != MAGIC {
-        return Err(Error::Protocol("the channel does not begin with a hello".into()));
+        return Err(Error::Protocol("the channel does not begin with a hello message".into()));
     }
     let version = u16::from_le_bytes([hello[4], hello[5]]);
     if version != WIRE_VERSION {
-        return Err(Error::Refused(format!("the peer speaks wire version {version}, this is {WIRE_VERSION}")));
+        return Err(Error::Refused(format!(
+            "the peer uses wire version {version}, but this program uses {WIRE_VERSION}"
+        )));
     }
     if hello[8..] != fingerprint.0[..FINGERPRINT_LEN] {
         return Err(Error::Refused("the peer belongs to another cluster".into()));

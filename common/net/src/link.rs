@@ -146,7 +146,7 @@ impl PeerLink {
                 found = %peer,
                 "refused a channel from an unexpected peer; check the nodes' names and certificates"
             );
-            connection.close("not the node expected");
+            connection.close("unexpected node identity");
             return false;
         }
         self.shared.become_connected(sender, receiver, &connection);
@@ -391,9 +391,12 @@ async fn establish(shared: &LinkInner, endpoint: &Endpoint, address: &str, kind:
 async fn resolve(address: &str, local: SocketAddr) -> Result<SocketAddr> {
     let failed = |source| Error::Resolve { address: address.into(), source };
     let mut found = tokio::net::lookup_host(address).await.map_err(failed)?;
-    found
-        .find(|address| local.is_ipv6() || address.is_ipv4())
-        .ok_or_else(|| failed(std::io::Error::new(std::io::ErrorKind::NotFound, "no address of the socket's family")))
+    found.find(|address| local.is_ipv6() || address.is_ipv4()).ok_or_else(|| {
+        failed(std::io::Error::new(
+            std::io::ErrorKind::NotFound,
+            "the host has no address in the socket's address family",
+        ))
+    })
 }
 
 /// Doubles with each failure; half of it is random, so that peers do not return in step.

@@ -131,7 +131,7 @@ impl FromStr for Fingerprint {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
-        let wrong = || format!("{text:?} is not a fingerprint: 64 hexadecimal digits");
+        let wrong = || format!("{text:?} is not a fingerprint: expected 64 hexadecimal digits");
         let mut bytes = [0; 32];
         if text.len() != 2 * bytes.len() || !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
             return Err(wrong());
@@ -257,10 +257,11 @@ impl Identity {
         let chain = CertificateDer::pem_slice_iter(certificate_pem.as_bytes())
             .collect::<std::result::Result<Vec<_>, _>>()
             .map_err(|error| bad(certificate, error.to_string()))?;
-        let first = chain.first().ok_or_else(|| bad(certificate, "holds no certificate".into()))?;
+        let first = chain.first().ok_or_else(|| bad(certificate, "contains no certificate".into()))?;
         let (peer, cluster) = verified_name(first).map_err(|problem| bad(certificate, problem))?;
         if cluster != trust.cluster() {
-            let problem = format!("is of cluster {cluster:?}, but {} of {:?}", ca.display(), trust.cluster());
+            let problem =
+                format!("belongs to cluster {cluster:?}, but {} belongs to {:?}", ca.display(), trust.cluster());
             return Err(bad(certificate, problem));
         }
         trust.check(first).map_err(|problem| bad(certificate, problem))?;
@@ -336,7 +337,7 @@ pub(crate) fn verified_name(certificate: &CertificateDer<'_>) -> std::result::Re
     let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
     let mut names = parsed.valid_dns_names();
     let (Some(name), None) = (names.next(), names.next()) else {
-        return Err("names no member, or more than one".into());
+        return Err("the certificate must name exactly one member".into());
     };
     let peer = name.parse().map_err(|error: Error| error.to_string())?;
     Ok((peer, cluster_of(certificate)?))
@@ -354,7 +355,7 @@ pub fn describe(path: &Path, trust: &Trust) -> Result<(PeerName, CertificateInfo
 pub(crate) fn cluster_of(certificate: &CertificateDer<'_>) -> std::result::Result<String, String> {
     let parsed = EndEntityCert::try_from(certificate).map_err(|error| error.to_string())?;
     let cluster = parsed.valid_uri_names().find_map(|uri| uri.strip_prefix(CLUSTER_URI)).map(str::to_owned);
-    cluster.ok_or_else(|| "is not a certificate of a GlobalFS cluster".into())
+    cluster.ok_or_else(|| "not a certificate of a GlobalFS cluster".into())
 }
 
 fn ca_params(cluster: &str) -> Result<CertificateParams> {

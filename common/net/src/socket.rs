@@ -59,8 +59,8 @@ fn enlarge(socket: &UdpSocket, buffer_bytes: usize) {
         tracing::warn!(
             granted,
             wanted = buffer_bytes,
-            "the UDP receive buffer is small: fast transfers lose datagrams; raise the sysctl net.core.rmem_max, and \
-             wmem_max"
+            "the UDP receive buffer is small, so fast transfers lose datagrams; raise the sysctls net.core.rmem_max \
+             and net.core.wmem_max"
         );
     }
 }

@@ -142,7 +142,11 @@ mod tests {
     #[test]
     fn dialects_are_offered_from_the_newest_to_that_of_the_first_release() {
         let offered = dialects();
-        assert_eq!(offered.last().map(Vec::as_slice), Some(&b"globalfs/1"[..]), "what the first release offers");
+        assert_eq!(
+            offered.last().map(Vec::as_slice),
+            Some(&b"globalfs/1"[..]),
+            "the first release's protocol is offered last"
+        );
         let numbers: Vec<u16> = offered.iter().map(|offered| dialect(Some(offered))).collect();
         assert_eq!(numbers, (1..=NEWEST_DIALECT).rev().collect::<Vec<_>>());
         assert_eq!((dialect(None), dialect(Some(b"globalfs/x"))), (1, 1));

@@ -43,7 +43,9 @@ impl FromStr for Serial {
     /// Upper case and colons between the bytes are fine.
     fn from_str(text: &str) -> Result<Self> {
         let digits: String = text.chars().filter(|c| *c != ':').collect();
-        let wrong = || Error::Invalid(format!("{text:?} is not a serial number: an even number of hexadecimal digits"));
+        let wrong = || {
+            Error::Invalid(format!("{text:?} is not a serial number: expected an even number of hexadecimal digits"))
+        };
         let is_one =
             !digits.is_empty() && digits.len().is_multiple_of(2) && digits.bytes().all(|c| c.is_ascii_hexdigit());
         if !is_one {
@@ -81,7 +83,7 @@ impl CertificateInfo {
         let asked =
             parsed.verify_for_usage(webpki::ALL_VERIFICATION_ALGS, &[], &[], late, KeyUsage::client_auth(), None, None);
         let Err(webpki::Error::CertExpired { not_after, .. }) = asked else {
-            return Err("does not say until when it holds".into());
+            return Err("cannot determine the certificate's expiry date".into());
         };
         Ok(CertificateInfo { serial: Serial::of_bytes(parsed.serial()), expires_unix_s: not_after.as_secs() })
     }
@@ -106,7 +108,7 @@ impl fmt::Display for CertificateStatus {
             CertificateStatus::Valid => "valid",
             CertificateStatus::Revoked => "revoked",
             CertificateStatus::Expired => "expired",
-            CertificateStatus::Unknown => "of no authority that is believed",
+            CertificateStatus::Unknown => "issued by an untrusted authority",
         })
     }
 }
@@ -134,12 +136,14 @@ impl Trust {
         let authorities = CertificateDer::pem_slice_iter(text.as_bytes())
             .collect::<std::result::Result<Vec<_>, _>>()
             .map_err(|error| bad(ca, error.to_string()))?;
-        let first = authorities.first().ok_or_else(|| bad(ca, "holds no certificate".into()))?;
+        let first = authorities.first().ok_or_else(|| bad(ca, "contains no certificate".into()))?;
         let cluster = pki::cluster_of(first).map_err(|problem| bad(ca, problem))?;
         for authority in &authorities {
             match pki::cluster_of(authority) {
                 Ok(other) if other == cluster => {}
-                Ok(other) => return Err(bad(ca, format!("has authorities of clusters {cluster:?} and {other:?}"))),
+                Ok(other) => {
+                    return Err(bad(ca, format!("contains authorities of two clusters, {cluster:?} and {other:?}")));
+                }
                 Err(problem) => return Err(bad(ca, problem)),
             }
         }
@@ -197,7 +201,9 @@ impl Trust {
             return Err(Error::Invalid(format!("there is no authority {authority}")));
         }
         if self.authorities.len() == 1 {
-            return Err(Error::Invalid("the only authority cannot go: nobody would be believed any more".into()));
+            return Err(Error::Invalid(
+                "cannot remove the only authority: no certificate would be trusted any more".into(),
+            ));
         }
         self.authorities.retain(|known| !is_it(known));
         Ok(())

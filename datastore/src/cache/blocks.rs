@@ -70,7 +70,7 @@ fn fill(file: &File, mut offset: usize, mut parts: &mut [IoSliceMut<'_>], source
             Source::PageCache => preadv2(file, parts, offset as u64, ReadWriteFlags::NOWAIT),
         };
         match read {
-            Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "its file is truncated")),
+            Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "the cached blob's file is truncated")),
             Ok(read) => {
                 IoSliceMut::advance_slices(&mut parts, read);
                 offset += read;

@@ -30,7 +30,7 @@ pub(super) struct LockFile(pub(super) File);
 impl LockFile {
     pub(super) fn acquire(&self) -> io::Result<()> {
         flock(&self.0, FlockOperation::NonBlockingLockExclusive).map_err(|error| match error {
-            Errno::WOULDBLOCK => io::Error::other("another process uses it"),
+            Errno::WOULDBLOCK => io::Error::other("another process is using the directory"),
             error => error.into(),
         })
     }

@@ -46,7 +46,7 @@ fn cache_inserted_blob_is_read_in_ranges_without_waiting() {
 }
 
 #[test]
-fn cache_other_blob_under_the_same_name_is_a_miss_and_is_replaced() {
+fn cache_replaces_another_blob_with_the_same_name() {
     let folder = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(folder.path())).unwrap();
     let (first, data) = blob(0, 1, 1000);
@@ -85,7 +85,11 @@ fn cache_restart_keeps_good_files_and_drops_torn_ones() {
     assert_eq!(cache.read(&blobs[3].0, 0..10), None);
     assert_eq!(cache.read(&blobs[4].0, 0..10).unwrap(), blobs[4].1[..10]);
     assert_eq!((cache.status().blobs, cache.status().torn), (3, 3));
-    assert_eq!((cache.status().bytes, disk_bytes(folder.path())), (15_000, 15_007), "what is no blob is left alone");
+    assert_eq!(
+        (cache.status().bytes, disk_bytes(folder.path())),
+        (15_000, 15_007),
+        "files that are not blobs are left alone"
+    );
 }
 
 #[test]
@@ -113,7 +117,7 @@ fn cache_read_verifies_the_blocks_that_it_touches_and_no_others() {
 }
 
 #[test]
-fn cache_blocks_grow_only_where_their_checksums_would_take_much_memory() {
+fn cache_blocks_grow_only_to_bound_checksum_memory() {
     assert_eq!([0, 16 << 30, 100 << 30, u64::MAX].map(blocks::block_bytes), [4096, 4096, 32 << 10, 4 << 20]);
 }
 
@@ -161,7 +165,7 @@ fn cache_resumes_whatever_happens_to_its_files_and_directories() {
             assert_eq!(cache.read(blob, 0..10_000).as_ref(), Some(data), "{name}");
         }
         assert_eq!((cache.status().blobs, cache.status().bytes), (3, 30_000), "{name}");
-        assert!(Cache::open(limits).is_err(), "{name}: the folder is not locked");
+        assert!(Cache::open(limits).is_err(), "{name}: the directory is not locked");
     }
 }
 
@@ -215,12 +219,12 @@ fn cache_folder_in_use_is_a_clear_error() {
     let folder = tempfile::tempdir().unwrap();
     let _cache = Cache::open(config(folder.path())).unwrap();
     let error = Cache::open(config(folder.path())).unwrap_err();
-    assert!(error.to_string().contains("another process uses it"), "{error}");
+    assert!(error.to_string().contains("another process is using"), "{error}");
     assert!(error.to_string().contains(folder.path().to_str().unwrap()), "{error}");
 }
 
 #[test]
-fn cache_folder_is_free_once_closed_though_a_forked_child_has_its_lock_open() {
+fn closed_cache_is_unlocked_despite_a_forked_child() {
     let folder = tempfile::tempdir().unwrap();
     let cache = Cache::open(config(folder.path())).unwrap();
     // As a child has it until it begins its program.

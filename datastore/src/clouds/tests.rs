@@ -36,11 +36,11 @@ fn server_of_ones_own_needs_keys_and_the_clouds_do_not() {
     asked(&BucketConfig { anonymous: true, ..config.clone() }, Some(own), false).unwrap();
     asked(&BucketConfig { credentials: Some(Credentials::Machine), ..config }, Some(own), false).unwrap();
     let both = BucketConfig { credentials: Some(Credentials::Machine), anonymous: true, ..at("s3://data", own) };
-    assert!(Bucket::configure(&both).unwrap_err().to_string().contains("leave it out"));
+    assert!(Bucket::configure(&both).unwrap_err().to_string().contains("cannot be combined"));
 }
 
 #[test]
-fn domains_are_told_from_names_that_end_alike() {
+fn domain_does_not_match_a_mere_suffix() {
     assert!(is_of("https://S3.eu-central-1.amazonaws.com", &OF_AMAZON));
     assert!(is_of("https://amazonaws.com:443/x", &OF_AMAZON));
     assert!(!is_of("https://notamazonaws.com", &OF_AMAZON));
@@ -66,7 +66,7 @@ fn bucket_is_named_in_the_host_if_not_in_the_path() {
 }
 
 #[test]
-fn endpoint_in_the_environment_is_refused_unless_the_configuration_has_one() {
+fn environment_endpoint_is_refused_unless_one_is_configured() {
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "clouds::tests::endpoint_child", "--ignored", "--nocapture"])
         .env(CHILD, "1")
@@ -80,7 +80,7 @@ fn endpoint_in_the_environment_is_refused_unless_the_configuration_has_one() {
 }
 
 #[test]
-#[ignore = "run by endpoint_in_the_environment_is_refused_unless_the_configuration_has_one"]
+#[ignore = "run by environment_endpoint_is_refused_unless_one_is_configured"]
 fn endpoint_child() {
     if std::env::var_os(CHILD).is_none() {
         return;

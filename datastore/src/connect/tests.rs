@@ -22,7 +22,7 @@ fn with_credentials(text: &str, url: &str) -> (tempfile::NamedTempFile, BucketCo
 #[test]
 fn url_that_cannot_work_is_refused_with_the_remedy() {
     for (url, remedy) in [
-        ("", "give a folder"),
+        ("", "specify a directory"),
         (BucketConfig::UNCHOSEN, "every machine can reach, such as { url = \"s3://"),
         ("ftp://host/x", "`ftp://` is not supported"),
         ("s3://", "name is missing"),
@@ -108,7 +108,7 @@ fn errors_of_stores_are_shortened_and_stripped_of_queries() {
 }
 
 #[test]
-fn bucket_without_room_is_told_from_one_that_fails() {
+fn full_bucket_is_distinguished_from_a_failing_one() {
     let answer = |code: &str| {
         let text = format!("Error performing PUT: <Error><Code>{code}</Code><Message>x</Message></Error>");
         crate::failure::Failure::from(object_store::Error::Generic { store: "S3", source: text.into() }).kind

@@ -63,7 +63,7 @@ async fn folder_put_over_existing_object_only_on_demand() {
 }
 
 #[tokio::test]
-async fn folder_leftover_files_are_ignored_and_removed_but_not_those_of_living_writers() {
+async fn leftover_files_are_removed_unless_their_writer_lives() {
     let folder = tempfile::tempdir().unwrap();
     let bucket = open(folder.path());
     bucket.put_new(&path(1), Bytes::from_static(b"whole")).await.unwrap();
@@ -136,7 +136,7 @@ async fn folder_missing_or_no_folder_is_a_clear_error() {
     let file = parent.path().join("file");
     std::fs::write(&file, b"").unwrap();
     let error = Bucket::configure(&BucketConfig::new(format!("file://{}", file.display()))).unwrap_err();
-    assert!(error.to_string().contains("not a folder"), "{error}");
+    assert!(error.to_string().contains("not a directory"), "{error}");
 }
 
 #[tokio::test]

@@ -47,7 +47,7 @@ fn stamp_golden() {
 }
 
 #[test]
-fn stamp_that_is_damaged_or_of_a_later_layout_is_told_from_anothers() {
+fn damaged_or_newer_stamp_differs_from_a_foreign_one() {
     let owner = owner("prod", 1);
     let good = Stamp::new(&owner).encode().unwrap();
     assert_eq!(owner.objection(good.as_bytes()), None);
@@ -72,7 +72,7 @@ async fn folder_is_marked_once_and_refused_to_everybody_else() {
     folder(&path, false).owned_by(owner("prod", 0)).check().await.unwrap();
     assert_eq!(stamp_of(&folder(&path, false)).await.unwrap(), first, "written once");
     for (stranger, told) in [
-        (owner("prod", 1), "it is the bucket of region \"us\", not of region \"eu\""),
+        (owner("prod", 1), "the bucket belongs to region \"us\", not to region \"eu\""),
         (owner("test1", 0), "of cluster \"prod\""),
     ] {
         let before = std::fs::read_dir(&path).unwrap().count();
@@ -96,7 +96,7 @@ async fn folder_is_marked_once_and_refused_to_everybody_else() {
 }
 
 #[tokio::test]
-async fn folder_that_was_never_a_bucket_is_refused_unless_it_may_be_new() {
+async fn bare_directory_is_refused_unless_it_may_be_new() {
     let mount_point = tempfile::tempdir().unwrap();
     let path = mount_point.path();
     let error = folder(path, false).owned_by(owner("prod", 0)).check().await.unwrap_err();
@@ -114,7 +114,7 @@ async fn folder_that_was_never_a_bucket_is_refused_unless_it_may_be_new() {
 }
 
 #[tokio::test]
-async fn bucket_of_an_earlier_release_goes_on_and_is_marked_if_it_holds_the_regions_blobs() {
+async fn old_bucket_is_stamped_if_it_holds_the_regions_blobs() {
     for (origin, is_marked) in [(0, true), (1, false)] {
         let folder_of = tempfile::tempdir().unwrap();
         let unmarked = folder(folder_of.path(), false);
@@ -130,7 +130,7 @@ async fn bucket_of_an_earlier_release_goes_on_and_is_marked_if_it_holds_the_regi
 }
 
 #[tokio::test(start_paused = true)]
-async fn object_store_is_marked_also_when_it_cannot_be_asked_for_what_is_not_there() {
+async fn bucket_is_stamped_even_if_missing_objects_are_denied() {
     let (bucket, faults) = memory_bucket("us");
     let ours = bucket.clone().owned_by(owner("prod", 0));
     // S3 without the right to list.
@@ -163,5 +163,5 @@ async fn folder_that_is_mounted_again_is_known_by_its_stamp() {
     // Another bucket of the same region is another one.
     std::fs::write(path.join(STAMP), Stamp::new(&owner("prod", 0)).encode().unwrap()).unwrap();
     let failure = bucket.put_new(&Path::from("blobs/3"), Bytes::from_static(b"data")).await.unwrap_err();
-    assert!(failure.reason.contains("another one is in its place"), "{}", failure.reason);
+    assert!(failure.reason.contains("was removed or replaced"), "{}", failure.reason);
 }

@@ -137,7 +137,7 @@ async fn get_asks_own_region_then_origin_then_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unanswered_probe_does_not_keep_the_cache_of_a_dropped_store_locked() {
+async fn pending_probe_does_not_lock_a_dropped_stores_cache() {
     let (world, folder) = (World::new(), tempfile::tempdir().unwrap());
     let open = || Cache::open(CacheConfig::new(folder.path()));
     let store = world.store_with(EU, Some(open().unwrap()), Arc::new(Direct), limits());
@@ -146,7 +146,7 @@ async fn unanswered_probe_does_not_keep_the_cache_of_a_dropped_store_locked() {
     world.faults[2].always(Operation::Get, Some(Fault::Delay(Duration::from_secs(60))));
     store.get(&blob, 0..10).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1)).await;
-    assert_eq!(world.gets()[2], 1, "the probe is under way");
+    assert_eq!(world.gets()[2], 1, "the probe is in progress");
     drop(store);
     open().unwrap();
 }
@@ -163,7 +163,7 @@ async fn get_of_a_blob_that_is_nowhere_says_so_at_once() {
     assert_eq!(tried.iter().map(|tried| tried.region).collect::<Vec<_>>(), [US, EU, AP]);
     let text = error.to_string();
     assert!(text.contains(&blob.id.to_string()) && text.contains("memory://eu"), "{text}");
-    assert!(text.contains("not there"), "{text}");
+    assert!(text.contains("object not found"), "{text}");
 }
 
 const BAD_ANSWERS: [Fault; 11] = [
@@ -195,7 +195,7 @@ async fn get_from_a_faulty_bucket_takes_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn get_with_faults_everywhere_ends_by_the_deadline_and_never_in_wrong_data() {
+async fn faulty_get_ends_by_the_deadline_without_wrong_data() {
     for fault in BAD_ANSWERS {
         let world = World::new();
         let (blob, data) = blob(1, 1, 10_000);
@@ -294,7 +294,7 @@ async fn slow_bucket_is_left_alone_while_others_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_readers_of_one_blob_ask_once_and_an_interrupted_one_disturbs_nobody() {
+async fn readers_share_one_fetch_that_survives_a_cancellation() {
     let world = World::new();
     let (blob, data) = blob(0, 1, 10_000);
     world.place(US, &blob, &data).await;
@@ -445,7 +445,7 @@ async fn put_into_a_faulty_bucket_ends_by_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn delete_is_everywhere_and_names_what_failed() {
+async fn delete_covers_all_buckets_and_reports_failures() {
     let world = World::new();
     let store = world.store(US);
     let blobs: Vec<_> = (0..30).map(|sequence| blob(0, sequence, 100)).collect();
@@ -504,14 +504,14 @@ async fn list_names_blobs_and_strangers_by_shard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusal_that_passes_costs_time_and_no_data_where_it_was_allowed_before() {
+async fn temporary_denial_after_success_is_retried() {
     let world = World::new();
     let store = world.store(US);
     let (first, data) = blob(0, 1, 1000);
     world.faults[0].always_all(Some(Fault::Deny));
     let started = Instant::now();
     assert_eq!(store.put(first.id, data.clone()).await.unwrap_err().class(), ErrorClass::Caller);
-    assert!(started.elapsed() < Duration::from_secs(1), "never allowed: told at once");
+    assert!(started.elapsed() < Duration::from_secs(1), "a denial without earlier success is reported at once");
     world.faults[0].heal();
     store.put(first.id, data.clone()).await.unwrap();
     store.get(&first, 0..10).await.unwrap();
@@ -567,7 +567,7 @@ async fn slow_request_has_a_second_one_beside_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn list_goes_on_where_an_error_has_ended_it() {
+async fn list_resumes_after_an_error() {
     let world = World::new();
     let store = world.store(US);
     for sequence in 0..300 {
@@ -617,7 +617,7 @@ async fn link_delays_other_regions_only_and_a_healed_cut_is_noticed() {
     link.cut.store(true, Ordering::Relaxed);
     let error = store.get(&remote, 0..10).await.unwrap_err();
     assert_eq!(error.class(), ErrorClass::Retry);
-    assert!(error.to_string().contains("region 1 cannot be reached from region 0"), "{error}");
+    assert!(error.to_string().contains("region 1 is unreachable from region 0"), "{error}");
     assert!(!store.status()[1].paused);
     assert!(store.list(EU, None).next().await.unwrap().is_err());
     assert_eq!(store.delete(&[remote.id]).await.len(), 1);
@@ -628,7 +628,7 @@ async fn link_delays_other_regions_only_and_a_healed_cut_is_noticed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempt_that_the_deadline_cuts_short_blames_nobody() {
+async fn attempt_cut_short_by_deadline_does_not_blame_the_bucket() {
     let world = World::new();
     let link = Arc::new(TestLink::default());
     // A crossing takes 70 ms; the second one has at most 20.
@@ -638,12 +638,12 @@ async fn attempt_that_the_deadline_cuts_short_blames_nobody() {
     link.cut.store(true, Ordering::Relaxed);
     let error = store.get(&blob(1, 1, 1000).0, 0..10).await.unwrap_err();
     let (tried, _) = get_error(&error);
-    assert_eq!(tried[1].reason, "region 1 cannot be reached from region 0", "{error}");
+    assert_eq!(tried[1].reason, "region 1 is unreachable from region 0", "{error}");
     assert!(store.status().iter().all(|bucket| !bucket.paused && bucket.failures == 0), "{:?}", store.status());
 }
 
 #[tokio::test(start_paused = true)]
-async fn put_that_the_deadline_cuts_short_tells_why_it_failed_when_it_had_time() {
+async fn put_cut_short_by_deadline_reports_the_earlier_failure() {
     let world = World::new();
     // The second attempt begins, if at all, when at most 40 ms are left.
     let (deadline, pause_first) = (Duration::from_millis(100), Duration::from_millis(120));

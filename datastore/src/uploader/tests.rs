@@ -109,7 +109,7 @@ async fn abandoned_blobs_free_their_room_and_wake_those_who_wait() {
     assert_eq!(uploader.status(), UploaderStatus::default());
     assert_eq!(uploader.shared.buffer.available_permits(), uploader.shared.config.buffer_bytes_max);
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(faults.requests(Operation::Put), 1, "what had not begun is not uploaded");
+    assert_eq!(faults.requests(Operation::Put), 1, "uploads that had not started are dropped");
 }
 
 #[test]
@@ -142,7 +142,7 @@ async fn bucket_without_room_is_told_at_once_and_taken_up_again_when_there_is_ro
     assert!(matches!(error, Error::Full { by_quota: false, .. }), "{error}");
     let error = uploader.flush(&ids[..3]).await.unwrap_err();
     assert!(matches!(error, Error::Full { .. }), "{error}");
-    assert!(started.elapsed() < Duration::from_millis(100), "nobody waits: {:?}", started.elapsed());
+    assert!(started.elapsed() < Duration::from_millis(100), "no caller waits: {:?}", started.elapsed());
     assert_eq!(uploader.status().failed, 3, "kept");
     // Whoever waits for room brings the others along.
     faults.heal();

@@ -255,7 +255,7 @@ impl Call {
                 if self.is_causal_read() {
                     self.avoid_reader(session, self.group, node);
                 }
-                (format!("{node} has only applied {applied}"), false)
+                (format!("{node} has only applied the log up to index {applied}"), false)
             }
             Reply::UnknownGroup { group } => {
                 self.suspect(session, group, node);
@@ -278,7 +278,7 @@ impl Call {
             | Reply::Status(_)
             | Reply::Members(_)
             | Reply::Operated(_) => {
-                return Err(CallError::Refused(node, format!("an answer about {} of the wrong kind", self.group)));
+                return Err(CallError::Refused(node, format!("unexpected type of reply about group {}", self.group)));
             }
         };
         Ok(Retry { why, at_once })

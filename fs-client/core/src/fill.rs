@@ -434,7 +434,7 @@ mod tests {
         let outcome = Ok(link(Vec::new()));
         let learned = elsewhere(&cache, &others, (&op, &outcome), &own, (&VectorClock::new(), &[]));
         assert_eq!(learned, [THERE]);
-        assert!(cache.page(THERE, dir.ino, 0).is_none(), "it lacks the own name");
+        assert!(cache.page(THERE, dir.ino, 0).is_none(), "the page lacks the client's own new name");
         let grown = Attr { size: 2, data_version: 2, ..dir };
         executed(&cache, (THERE, stream), (&op, &link(vec![grown])), LogIndex(14), is_counted);
         cache.invalidate(THERE, stream, &[], (LogIndex(14), LogIndex(14)));
@@ -444,7 +444,7 @@ mod tests {
     #[test]
     fn own_name_that_is_told_twice_does_not_hide_a_stranger_s() {
         assert!(!is_absent_beside_a_stranger(true));
-        assert!(is_absent_beside_a_stranger(false), "this is what must not be");
+        assert!(is_absent_beside_a_stranger(false), "the check detects the forbidden answer");
     }
 
     #[test]

@@ -369,7 +369,7 @@ impl Journals {
 
     /// Gives up all journals, because the session ends. Returns what that loses.
     pub fn abandon(&mut self) -> Vec<Loss> {
-        let why = "the mount has ended before they were committed; some may yet arrive";
+        let why = "the mount ended before the updates were committed; some may still be committed";
         let running = std::mem::take(&mut self.running).into_iter();
         running
             .filter_map(|(group, journal)| self.losses.record(group, why.into(), journal.into_uncommitted()))

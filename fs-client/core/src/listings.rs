@@ -268,7 +268,7 @@ mod tests {
         came(3, 13, Some(6));
         assert!(absent(6, 4));
         came(4, 14, Some(8));
-        assert!(!absent(8, 5), "somebody else was there");
+        assert!(!absent(8, 5), "another client changed the directory");
     }
 
     #[test]

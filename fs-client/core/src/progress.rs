@@ -272,7 +272,7 @@ mod tests {
         assert_eq!(progress.usable(G), Some(epoch));
         progress.void(G);
         assert_ne!(progress.usable(G), Some(epoch));
-        assert!(progress.is_current(G, first), "its entries are void, but it goes on");
+        assert!(progress.is_current(G, first), "the entries are invalid, but the stream continues");
         progress.end_stream(G);
         assert_eq!(progress.usable(G), None);
         assert!(!progress.is_current(G, first));
@@ -283,13 +283,13 @@ mod tests {
     }
 
     #[test]
-    fn effect_seen_elsewhere_silences_what_is_cached_until_the_stream_has_passed_it() {
+    fn foreign_effect_suspends_cache_until_stream_passes_it() {
         let progress = Progress::new(OWN, [GroupId(0), G]);
         progress.begin_stream(G, LogIndex(10));
         let before = progress.usable(G).unwrap();
         assert_eq!(before.floor, LogIndex::ZERO);
         assert!(progress.depend(&[(G, LogIndex(6))].into_iter().collect()).is_empty());
-        assert_eq!(progress.usable(G), Some(before), "an index is no effect");
+        assert_eq!(progress.usable(G), Some(before), "an index is not an effect");
         let mut dependencies = VectorClock::new();
         dependencies.advance_effects(G, LogIndex(7), OTHER);
         assert!(progress.depend(&dependencies).is_empty());
@@ -303,7 +303,7 @@ mod tests {
         progress.settle(G, LogIndex(6));
         assert_eq!(progress.usable(G), Some(after), "not yet");
         progress.settle(G, LogIndex(7));
-        assert_eq!(progress.usable(G), Some(before), "what has changed was told meanwhile");
+        assert_eq!(progress.usable(G), Some(before), "the changes were reported meanwhile");
     }
 
     /// Dependencies on these effects, each with its session.
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn own_update_makes_nothing_else_void_unless_its_answer_shows_other_effects() {
+    fn own_update_keeps_cache_unless_reply_shows_other_effects() {
         let progress = Progress::new(OWN, [G]);
         progress.begin_stream(G, LogIndex(10));
         assert!(progress.depend(&shows(&[(4, OTHER)])).is_empty());
@@ -327,7 +327,7 @@ mod tests {
             assert_eq!(progress.usable(G).unwrap().floor, LogIndex(floor));
         }
         let _ = progress.depend(&shows(&[(9, OWN)]));
-        assert_eq!(progress.usable(G).unwrap().floor, LogIndex(9), "no answer has told of it");
+        assert_eq!(progress.usable(G).unwrap().floor, LogIndex(9), "no reply has reported the effect");
     }
 
     #[test]
@@ -339,13 +339,13 @@ mod tests {
         assert_eq!(progress.usable(G).unwrap().floor, LogIndex::ZERO);
         let _ = progress.depend(&shows(&[(7, OWN), (5, OTHER)]));
         assert_eq!(progress.usable(G).unwrap().floor, LogIndex(5));
-        assert_eq!(progress.clock(), shows(&[(7, OWN), (5, OTHER)]), "whom it is told to must know");
+        assert_eq!(progress.clock(), shows(&[(7, OWN), (5, OTHER)]), "the clock must carry both effects");
         progress.settle(G, LogIndex(7));
-        assert!(progress.depend(&shows(&[(7, OWN)])).is_empty(), "what has changed was told meanwhile");
+        assert!(progress.depend(&shows(&[(7, OWN)])).is_empty(), "the changes were reported meanwhile");
     }
 
     #[test]
-    fn effect_that_the_stream_has_passed_voids_nothing_until_the_stream_ends() {
+    fn passed_effect_invalidates_nothing_until_stream_ends() {
         let progress = Progress::new(OWN, [G]);
         progress.begin_stream(G, LogIndex(10));
         progress.settle(G, LogIndex(10));
@@ -354,7 +354,7 @@ mod tests {
         dependencies.advance_effects(G, LogIndex(9), OTHER);
         assert!(progress.depend(&dependencies).is_empty());
         assert_eq!((progress.usable(G), progress.floor(G)), (Some(before), LogIndex(0)));
-        assert_eq!(progress.effects(G), LogIndex(9), "who is asked must know");
+        assert_eq!(progress.effects(G), LogIndex(9), "requests must carry the effect");
         progress.end_stream(G);
         progress.begin_stream(G, LogIndex(9));
         assert_eq!(progress.floor(G), LogIndex(9));
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn group_that_is_added_begins_with_what_was_told_of_it() {
+    fn added_group_starts_at_its_reported_position() {
         let progress = Progress::new(OWN, [GroupId(0)]);
         let _ = progress.depend(&shows(&[(4, OTHER), (7, OWN)]));
         progress.see(G, LogIndex(9));
@@ -379,7 +379,7 @@ mod tests {
         progress.add_group(G);
         assert_eq!((progress.clock(), progress.seen(G), progress.effects(G)), (before, LogIndex(9), LogIndex(7)));
         progress.begin_stream(G, LogIndex(8));
-        assert_eq!(progress.usable(G), None, "the stream is behind what was seen");
+        assert_eq!(progress.usable(G), None, "the stream is behind an observed effect");
         progress.advance_stream(G, LogIndex(9));
         assert_eq!(progress.usable(G).unwrap().floor, LogIndex(4));
     }

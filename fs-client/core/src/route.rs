@@ -185,7 +185,7 @@ mod tests {
         ));
         assert_eq!(route.reader(|_| true), Some(ReplicaId(1)));
         route.note_ready(ReplicaId(9), true);
-        assert_eq!(route.reader(|_| true), Some(ReplicaId(1)), "it is as far as the primary");
+        assert_eq!(route.reader(|_| true), Some(ReplicaId(1)), "the replica has caught up with the primary");
         route.note_ready(ReplicaId(8), true);
         assert_eq!(route.reader(|_| true), Some(ReplicaId(8)));
         assert_eq!(route.other_reader(ReplicaId(8), |_| true), Some(ReplicaId(1)));
@@ -202,7 +202,7 @@ mod tests {
         assert_eq!((route.reader(|_| true), route.lagging()), (Some(ReplicaId(2)), vec![ReplicaId(1)]));
         assert_eq!(route.other_reader(ReplicaId(2), |_| true), Some(ReplicaId(3)));
         assert_eq!(route.reader(|id| id == ReplicaId(1)), Some(ReplicaId(1)), "late is better than never");
-        assert_eq!(route.target(0, |_| true), Some(ReplicaId(1)), "it may lead nevertheless");
+        assert_eq!(route.target(0, |_| true), Some(ReplicaId(1)), "the replica may be the primary nevertheless");
         route.note_ready(ReplicaId(1), true);
         assert_eq!((route.reader(|_| true), route.lagging()), (Some(ReplicaId(1)), Vec::new()));
         route.note_ready(ReplicaId(7), false);
@@ -252,7 +252,7 @@ mod tests {
         route.learn_primary(ReplicaId(3));
         assert_eq!(route.target(0, |_| true), Some(ReplicaId(3)));
         assert_eq!(route.target(1, |id| id != ReplicaId(3)), Some(ReplicaId(2)), "the primary is down");
-        assert_eq!(route.target(0, |_| false), Some(ReplicaId(1)), "nobody is known to be up");
+        assert_eq!(route.target(0, |_| false), Some(ReplicaId(1)), "no node is known to be up");
         route.forget_primary(ReplicaId(3));
         assert_eq!(route.target(1, |_| true), Some(ReplicaId(2)));
     }

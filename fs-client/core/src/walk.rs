@@ -198,8 +198,8 @@ mod tests {
         list(&mut detector, 600, 0);
         assert_eq!([7, 7, 9999, 8, 9].map(|number| miss(&mut detector, number, 0)), [0, 0, 0, 256, 0]);
         assert!(detector.inode_missed(Demand::Content, InodeId(100), Duration::ZERO).is_none(), "another demand");
-        assert_eq!(miss(&mut detector, 300, 1), 256, "the walk goes on");
-        assert_eq!([520, 521].map(|number| miss(&mut detector, number, 10)), [0, 88], "it had ended");
+        assert_eq!(miss(&mut detector, 300, 1), 256, "the walk continues");
+        assert_eq!([520, 521].map(|number| miss(&mut detector, number, 10)), [0, 88], "the walk had ended");
     }
 
     #[test]

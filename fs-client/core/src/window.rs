@@ -194,8 +194,8 @@ mod tests {
         assert!(window.resume(kept));
         window.park(kept);
         (0..OVERTAKEN_MAX).for_each(|_| pass(&mut window, B));
-        assert!(!window.resume(kept), "its reply may be forgotten");
-        assert_eq!(window.acknowledged_below(&[B]), asked, "who is asked for stays");
+        assert!(!window.resume(kept), "the reply may have been forgotten");
+        assert_eq!(window.acknowledged_below(&[B]), asked, "a sequence that is still awaited is not acknowledged");
     }
 
     proptest! {

@@ -45,7 +45,7 @@ mod tests {
         let folder = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
         let place = folder.path().join("new");
         let mut caches: Vec<Cache> = (0..FOLDERS_MAX).map(|_| open(&place, 1 << 20).unwrap()).collect();
-        assert!(format!("{:#}", open(&place, 1 << 20).unwrap_err()).contains("another process uses it"));
+        assert!(format!("{:#}", open(&place, 1 << 20).unwrap_err()).contains("another process is using"));
         caches.remove(3);
         open(&place, 1 << 20).unwrap();
         assert_eq!(std::fs::read_dir(&place).unwrap().count(), FOLDERS_MAX);

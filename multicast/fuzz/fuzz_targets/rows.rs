@@ -28,6 +28,6 @@ fuzz_target!(|input: (Rows, Vec<Vec<u8>>)| {
             None => stored.remove(&key),
         };
     }
-    let again = OrderState::load(GroupId(0), stored).expect("what was written can be read");
+    let again = OrderState::load(GroupId(0), stored).expect("stored rows can be loaded");
     assert_eq!(again.digest(), order.digest());
 });

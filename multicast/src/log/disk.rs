@@ -130,7 +130,7 @@ impl<W> Disk<W> {
 
     /// Marks all batches up to `token` as durable, and returns the actions that waited for them.
     pub(crate) fn persisted(&mut self, token: u64) -> Vec<W> {
-        assert!(token <= self.issued, "no token is told before it was given out");
+        assert!(token <= self.issued, "a token is reported only after it was issued");
         self.persisted = self.persisted.max(token);
         while let Some(&(under_way, end)) = self.under_way.front() {
             if under_way > token {

@@ -154,7 +154,7 @@ impl Entries {
     }
 
     pub(crate) fn push(&mut self, slot: Slot) {
-        assert_eq!(slot.entry.index, self.last().index.next(), "a log has no holes");
+        assert_eq!(slot.entry.index, self.last().index.next(), "a log has no gaps");
         self.len_bytes += slot.entry.len_bytes();
         self.skips.extend(Skip::of(slot.entry.index, &slot.record));
         self.entries.push_back(slot.entry);
@@ -164,9 +164,9 @@ impl Entries {
     /// Drops the entries from `index` on, and returns their size in bytes.
     pub(crate) fn truncate_from(&mut self, index: LogIndex) -> usize {
         let before_bytes = self.len_bytes;
-        assert!(index > self.before, "what is cut off lies in memory");
+        assert!(index > self.before, "truncated entries are in memory");
         while self.entries.back().is_some_and(|entry| entry.index >= index) {
-            let entry = self.entries.pop_back().expect("just seen");
+            let entry = self.entries.pop_back().expect("the last entry exists");
             self.records.pop_back();
             self.len_bytes -= entry.len_bytes();
         }

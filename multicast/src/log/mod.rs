@@ -228,7 +228,7 @@ impl Replicator {
     pub(crate) fn handle_message(&mut self, now: Time, from: ReplicaId, message: Message) {
         self.now = now;
         if from == self.me {
-            return self.ignore(from, "not from another replica");
+            return self.ignore(from, "message that is not from another replica");
         }
         match message {
             Message::Probe { ballot, incarnation, version } => self.handle_probe(from, ballot, incarnation, version),
@@ -270,7 +270,7 @@ impl Replicator {
             | Message::AskMembers { .. }
             | Message::Digest { .. }
             | Message::AskCopy { .. } => {
-                self.ignore(from, "not a message inside a group");
+                self.ignore(from, "message type that is not valid within a group");
             }
         }
     }
@@ -350,7 +350,7 @@ impl Replicator {
             return None;
         }
         let index = self.applied.next();
-        let record = self.entries.take_record().expect("what is not applied is in memory");
+        let record = self.entries.take_record().expect("unapplied entries are in memory");
         self.applied = index;
         self.memberships.applied(index);
         self.entries.trim(index, self.everywhere, self.limits.log_tail_bytes);

@@ -169,7 +169,7 @@ mod tests {
         let mut order = OrderState::load(GroupId(0), rows.clone()).unwrap();
         step(&mut order, BUSY, 23, 23);
         drain(&mut order, &mut rows);
-        assert_eq!(rows_of_replies(&rows), 1, "a loaded state knows which row held what");
+        assert_eq!(rows_of_replies(&rows), 1, "a loaded state knows the row of each reply");
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
         apply(&mut order, Record::SessionOpen { session: BUSY, timestamp });
         assert_eq!(order.sessions[&BUSY].floor, 0);
         drain(&mut order, &mut rows);
-        assert_eq!(rows_of_replies(&rows), 1, "it still holds the other session's");
+        assert_eq!(rows_of_replies(&rows), 1, "the row still holds the other session's reply");
         step(&mut order, BUSY, 1, 0);
         drain(&mut order, &mut rows);
     }

@@ -181,7 +181,7 @@ impl OrderState {
                 RowKey::Members => {
                     let membership: Membership = decode_value(&value)?;
                     if !membership.is_valid() {
-                        return Err(Error::CorruptRow("a membership that no group can have".to_owned()));
+                        return Err(Error::CorruptRow("invalid group membership".to_owned()));
                     }
                     state.membership = Some(Arc::new(membership));
                 }
@@ -221,7 +221,7 @@ impl OrderState {
     /// Loads a row's live replies. The row may also hold replies that were dropped since it was written.
     fn load_replies(&mut self, row: LogIndex, replies: Vec<(CommandId, StoredReply)>) -> Result<(), Error> {
         if row > self.applied || replies.iter().any(|(_, stored)| stored.index > row) {
-            return Err(Error::CorruptRow(format!("replies of entries behind those of their row, {row}")));
+            return Err(Error::CorruptRow(format!("row {row} contains replies to later entries")));
         }
         let mut kept = Vec::new();
         for (id, stored) in replies {

@@ -79,7 +79,7 @@ impl Sequencer {
                 self.handle_reached(cx, from, answer);
             }
             Message::DependsOn { index } => Self::outgrow(cx, index),
-            _ => ignore(cx, from, "not a message between groups"),
+            _ => ignore(cx, from, "message type that is not valid between groups"),
         }
         self.run(cx);
     }

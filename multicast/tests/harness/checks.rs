@@ -70,7 +70,9 @@ impl Checks {
             let is_ok = result.is_ok();
             assert_eq!(*acknowledged.entry(*id).or_insert(is_ok), is_ok, "{id} has one fate");
             match (result, executed.get(&(*group, *id))) {
-                (Ok(outcome), Some(entry)) => assert_eq!(*outcome, entry.outcome, "{id} told what it did"),
+                (Ok(outcome), Some(entry)) => {
+                    assert_eq!(*outcome, entry.outcome, "the reply to {id} matches its execution")
+                }
                 (Ok(_), None) => panic!("{id} was acknowledged by {group} and lost"),
                 (Err(rejection), Some(_)) => panic!("{id} was rejected ({rejection:?}) and executed"),
                 (Err(_), None) => {}
@@ -168,7 +170,7 @@ impl Checks {
                 Seen::Reply { .. } => {}
                 Seen::Read { client, group, key, got } => {
                     let past = pasts.entry(*client).or_default();
-                    let got_at = got.map(|got| position(*group, *key, got).expect("what was read was written"));
+                    let got_at = got.map(|got| position(*group, *key, got).expect("every value read was written"));
                     for &cause in past.iter() {
                         if let Some(at) = position(*group, *key, ids[cause]) {
                             assert!(

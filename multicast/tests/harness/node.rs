@@ -26,11 +26,11 @@ impl Wal {
             self.promised = promised;
         }
         if let Some((promised, committed)) = writes.committed {
-            assert_eq!(promised, self.promised, "what goes with it is what holds");
-            assert!(committed > self.committed, "what is committed only grows");
+            assert_eq!(promised, self.promised, "a write carries the current promise");
+            assert!(committed > self.committed, "the commit index only grows");
             assert!(
                 writes.begin_at.is_none() && self.entries.last_key_value().is_some_and(|(&last, _)| last >= committed),
-                "it is on disk"
+                "committed entries are on disk"
             );
             self.committed = committed;
         }
@@ -41,12 +41,12 @@ impl Wal {
             self.newest_from = index;
         }
         if let Some(from) = writes.truncate_from {
-            assert!(from > self.committed, "what is committed stays");
+            assert!(from > self.committed, "committed entries are never truncated");
             self.entries.split_off(&from);
         }
         if let Some(first) = writes.rewrite.first() {
             let kept: Vec<&Entry> = self.entries.range(first.index..).map(|(_, entry)| entry).collect();
-            assert_eq!(kept, writes.rewrite.iter().collect::<Vec<_>>(), "what is kept is written again, all of it");
+            assert_eq!(kept, writes.rewrite.iter().collect::<Vec<_>>(), "all kept entries are rewritten");
             self.newest_from = first.index;
         }
         for entry in writes.append {
@@ -197,7 +197,7 @@ impl Node {
 
     /// Its disk is replaced by an empty one.
     pub fn wipe(&mut self, incarnation: Incarnation) {
-        assert!(self.core.is_none(), "it is down");
+        assert!(self.core.is_none(), "the node is down");
         self.wal = Wal::default();
         self.flushed = Store::default();
         self.config.incarnation = incarnation;

@@ -647,7 +647,7 @@ impl<T: Ticket> ReplicaCore<T> {
             | Event::DiskReplaced { .. }
             | Event::Expelled { .. } => {}
             Event::Contradicted { index } => {
-                let why = format!("its group was forced to go on without what it has at index {}", index.0);
+                let why = format!("the group was forced to continue without this replica's entry at index {}", index.0);
                 self.enter_quarantine(now, why);
             }
         }

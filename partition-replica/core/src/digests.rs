@@ -105,7 +105,7 @@ mod tests {
         digests.hear(ReplicaId(2), LogIndex(16), 3);
         assert_eq!(digests.divergence(2), None, "one other may be wrong itself");
         digests.hear(ReplicaId(3), LogIndex(16), 4);
-        assert_eq!(digests.divergence(2), None, "they do not agree");
+        assert_eq!(digests.divergence(2), None, "the other replicas do not agree");
         digests.hear(ReplicaId(3), LogIndex(24), 9);
         digests.hear(ReplicaId(2), LogIndex(24), 9);
         assert_eq!(digests.divergence(2), None, "not there yet");

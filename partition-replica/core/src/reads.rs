@@ -52,7 +52,7 @@ pub struct PendingRead<T> {
 
 /// The decision on an evaluated read.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "an answer leaves at once, and there is one for nearly every question")]
+#[expect(clippy::large_enum_variant, reason = "an answer is sent at once, and nearly every request gets one")]
 pub enum Verdict {
     /// Retry after the state has advanced.
     Wait,

@@ -207,11 +207,11 @@ fn declined(group: GroupId, reason: Decline) -> Reply {
     let unavailable = |group, why: &str| Reply::Unavailable { group, why: why.into() };
     match reason {
         Decline::NotPrimary { hint } => Reply::NotPrimary { group, primary: hint },
-        Decline::NotReady => unavailable(group, "the group's new primary is not up to date yet"),
-        Decline::Overloaded => unavailable(group, "too much is under way"),
+        Decline::NotReady => unavailable(group, "the group's new primary has not caught up yet"),
+        Decline::Overloaded => unavailable(group, "too many requests are in progress"),
         Decline::Unavailable { group } => unavailable(group, "the group does not answer"),
         Decline::WrongGroup => Reply::Invalid("the group is not among the command's destinations".into()),
-        Decline::Malformed => Reply::Invalid("the command's destinations make no sense".into()),
+        Decline::Malformed => Reply::Invalid("the command's destinations are invalid".into()),
         Decline::Refused(reason) => refused(Rejection { by: group, reason }),
     }
 }
@@ -219,13 +219,13 @@ fn declined(group: GroupId, reason: Decline) -> Reply {
 fn updated(reply: multicast::Reply, body: impl FnOnce(Outcome) -> Reply) -> Reply {
     match reply.result.map(|outcome| codec::decode_outcome(&outcome)) {
         Ok(Ok(outcome)) => body(outcome),
-        Ok(Err(error)) => Reply::Invalid(format!("the stored outcome cannot be read: {error}")),
+        Ok(Err(error)) => Reply::Invalid(format!("cannot read the stored outcome: {error}")),
         Err(rejection) => refused(rejection),
     }
 }
 
 fn expired(group: GroupId) -> Reply {
-    Reply::Unavailable { group, why: "the update waits for others".into() }
+    Reply::Unavailable { group, why: "the update is waiting for other updates".into() }
 }
 
 fn refused(rejection: Rejection) -> Reply {
@@ -234,7 +234,7 @@ fn refused(rejection: Rejection) -> Reply {
         // and retries with a new sequence, which acknowledges more.
         Refusal::UnknownSession | Refusal::BeyondWindow => Reply::UnknownSession { group: rejection.by },
         Refusal::StaleSequence => Reply::Invalid(STALE.into()),
-        Refusal::IdReused => Reply::Invalid("the command's id was used for something else".into()),
+        Refusal::IdReused => Reply::Invalid("the command's id was already used for another command".into()),
     }
 }
 
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_is_noted_as_of_the_step_s_end_unless_a_later_entry_or_a_lock_makes_it_untrue() {
+    fn outcome_holds_at_step_end_unless_changed_or_locked() {
         let directories = vec![attr(InodeId::ROOT, FileKind::Directory)];
         let created = Ok(Done::Node { attr: Box::new(attr(NEW, FileKind::File)), appended_at: None, directories });
         let name = key_dirent(InodeId::ROOT, b"n");
@@ -323,13 +323,13 @@ mod tests {
     }
 
     #[test]
-    fn window_that_is_full_elsewhere_makes_the_client_take_another_sequence() {
+    fn full_remote_window_makes_client_use_a_new_sequence() {
         let rejection = Rejection { by: GroupId(3), reason: Refusal::BeyondWindow };
         assert!(matches!(refused(rejection), Reply::UnknownSession { group: GroupId(3) }));
     }
 
     #[test]
-    fn request_that_has_waited_for_too_long_is_answered_and_so_is_that_of_a_client_that_is_gone() {
+    fn expired_and_disconnected_requests_are_answered() {
         let mut waiting = PendingRequests::new(GROUP);
         let id = |sequence| CommandId { session: SESSION, sequence };
         waiting.add_update(Time(0), id(1), TestTicket(Peer(1), 1));
@@ -338,9 +338,9 @@ mod tests {
         assert_eq!(waiting.forget_old(Time(5)), []);
         assert_eq!(waiting.forget_old(Time(0).after_ms(TICKET_AGE_MAX_MS)), [id(1)]);
         for request in [1, 3] {
-            let told = waiting.poll_client_message();
+            let got = waiting.poll_client_message();
             assert!(
-                matches!(told, Some(ClientMessage::Reply(TestTicket(_, at), Reply::Unavailable { .. })) if at == request)
+                matches!(got, Some(ClientMessage::Reply(TestTicket(_, at), Reply::Unavailable { .. })) if at == request)
             );
         }
         waiting.add_update(Time(0).after_ms(1), id(4), TestTicket(Peer(0), 4));

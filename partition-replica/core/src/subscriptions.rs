@@ -339,7 +339,7 @@ impl<C: Connection> Subscriptions<C> {
 
     fn forget(&mut self, session: SessionId) {
         let Some(subscriber) = self.subscribers.get_mut(&session) else { return };
-        #[expect(clippy::iter_over_hash_type, reason = "what is removed is the same in any order")]
+        #[expect(clippy::iter_over_hash_type, reason = "the result does not depend on the order of removal")]
         for key in std::mem::take(&mut subscriber.keys) {
             self.readers.remove(key, session);
         }
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn subscriber_is_told_once_of_a_key_that_it_read_and_always_of_the_index() {
+    fn subscriber_gets_one_invalidation_and_every_index() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         subscriptions.subscribe(SessionId(2), TWO);
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn dormant_subscriber_gets_few_events_but_always_the_last_index_and_its_invalidations() {
+    fn dormant_subscriber_gets_few_events_but_misses_nothing() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         note(&mut subscriptions, 1, ONE, &[Key(7)]);
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn session_whose_update_has_executed_is_told_of_that_step_alone() {
+    fn executed_update_notifies_its_session_of_that_step_only() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         subscriptions.subscribe(SessionId(2), TWO);
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn orphans_wait_for_whatever_is_told_next_and_are_told_once() {
+    fn orphans_are_reported_once_with_the_next_event() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         let header = |index| StateHeader { applied: LogIndex(index), ..StateHeader::default() };
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn session_whose_update_has_its_place_here_is_told_of_that_at_once() {
+    fn ordered_update_notifies_its_session_at_once() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         subscriptions.subscribe(SessionId(1), ONE);
         subscriptions.subscribe(SessionId(2), TWO);
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_subscribes_only_so_many_sessions_and_any_of_them_again() {
+    fn session_limit_per_connection_allows_resubscribing() {
         let mut subscriptions = Subscriptions::new(GROUP, 100);
         let last = SUBSCRIPTIONS_MAX as u64;
         assert!((0..last).all(|session| subscriptions.subscribe(SessionId(session), ONE)));
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_beyond_the_bound_make_the_greediest_session_drop_its_cache() {
+    fn key_limit_makes_the_largest_session_drop_its_cache() {
         let mut subscriptions = Subscriptions::new(GROUP, 10);
         subscriptions.subscribe(SessionId(1), ONE);
         subscriptions.subscribe(SessionId(2), TWO);

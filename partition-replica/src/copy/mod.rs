@@ -197,7 +197,7 @@ impl CopyProgress {
 
 /// Awaits `step` for at most `timeout`.
 async fn within<T>(timeout: Duration, step: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-    let late = |_| format!("the other side has done nothing for {} s", timeout.as_secs());
+    let late = |_| format!("the peer made no progress for {} s", timeout.as_secs());
     tokio::time::timeout(timeout, step).await.map_err(late)?
 }
 

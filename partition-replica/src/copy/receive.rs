@@ -17,7 +17,8 @@ use crate::node::NodeContext;
 use crate::recovery::Charter;
 use crate::storage::state::{GroupState, StagedState};
 
-const NO_ROOM: &str = "it would take the room that this node's other replicas need: free some on its disk";
+const NO_ROOM: &str =
+    "the transferred state would take the space that this node's other replicas need: free space on the node's disk";
 /// Delay before refusing a copy for lack of disk space; shorter than the sender's timeout.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(60);
 
@@ -48,7 +49,7 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
         let answer = match runtime.block_on(run) {
             Ok(index) => ToSender::Installed { index },
             Err(why) => {
-                tracing::warn!(peer = %from, why, "receiving a state copy failed; the primary will retry");
+                tracing::warn!(peer = %from, why, "receiving a state transfer failed; the primary will retry");
                 ToSender::Refused { why }
             }
         };
@@ -65,26 +66,26 @@ pub fn accept(incoming: Incoming, from: ReplicaId, shared: &Arc<NodeContext>) {
         }
     });
     if let Err(error) = spawned {
-        tracing::warn!(peer = %from, %error, "receiving a state copy failed; the primary will retry");
+        tracing::warn!(peer = %from, %error, "receiving a state transfer failed; the primary will retry");
     }
 }
 
 async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<NodeContext>) -> Result<LogIndex, String> {
     let ToReceiver::Begin { group, incarnation, transfer, charter, rows } = next(receiver).await? else {
-        return Err("it does not begin".into());
+        return Err("the state transfer does not begin with a header".into());
     };
-    let replica = shared.replicas.get(group).ok_or("no replica of that group here")?;
+    let replica = shared.replicas.get(group).ok_or("this node has no replica of that group")?;
     if incarnation != replica.incarnation {
-        return Err("this is another replica".into());
+        return Err("the state transfer is addressed to another replica".into());
     }
     let transfer = TransferHeader::decode(&transfer).map_err(text)?;
     serde_json::from_slice::<Charter>(&charter).map_err(text)?;
-    let guard = shared.copies.begin(group, from, false).ok_or("another copy is under way")?;
+    let guard = shared.copies.begin(group, from, false).ok_or("another state transfer is in progress")?;
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
     let index = transfer.entry.index;
     let (reply, answer) = oneshot::channel();
     ask(&replica.mailbox, Input::CopyOffered { index, reply }, answer).await?;
-    tracing::info!(%group, peer = %from, index = index.0, "receiving a copy of the state");
+    tracing::info!(%group, peer = %from, index = index.0, "receiving a state transfer");
     let staged = replica.state.stage().map_err(text)?;
     let received = match receive_rows(receiver, &staged, &guard).await {
         Ok(()) => complete(group, &replica.state, &staged, transfer, &charter),
@@ -94,7 +95,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
         Ok(order) => order,
         Err(why) => {
             if let Err(error) = staged.discard() {
-                tracing::warn!(%group, %error, "cannot delete a partial state copy; a restart will");
+                tracing::warn!(%group, %error, "cannot delete a partial state transfer; the next start will delete it");
             }
             if why == NO_ROOM {
                 // The primary would offer another copy at once, which would fail the same way.
@@ -108,7 +109,7 @@ async fn receive(receiver: &mut FrameReceiver, from: ReplicaId, shared: &Arc<Nod
     ask(&replica.mailbox, Input::InstallCopy { prepared, reply }, answer).await?;
     // The next start cleans up after a failure here.
     if let Err(error) = replica.state.drop_replaced() {
-        tracing::warn!(%group, %error, "cannot delete the replaced state; a restart will");
+        tracing::warn!(%group, %error, "cannot delete the replaced state; the next start will delete it");
     }
     Ok(index)
 }
@@ -117,14 +118,14 @@ async fn receive_rows(receiver: &mut FrameReceiver, staged: &StagedState, guard:
     let (mut count, mut all) = (0, 0);
     loop {
         match next(receiver).await? {
-            ToReceiver::Begin { .. } => return Err("it begins twice".into()),
+            ToReceiver::Begin { .. } => return Err("the state transfer has a second header".into()),
             ToReceiver::Rows { crc, rows } => {
                 if crc32c::crc32c(&rows) != crc {
-                    return Err("a chunk is not what was sent".into());
+                    return Err("a chunk of the state transfer has a wrong checksum".into());
                 }
                 all = crc32c::crc32c_append(all, &rows);
                 let len = rows.len();
-                let rows = unpack(rows).ok_or("a chunk makes no sense")?;
+                let rows = unpack(rows).ok_or("a chunk of the state transfer is malformed")?;
                 if !staged.has_room().map_err(text)? {
                     return Err(NO_ROOM.into());
                 }
@@ -137,7 +138,7 @@ async fn receive_rows(receiver: &mut FrameReceiver, staged: &StagedState, guard:
                 guard.progress.add(rows.len() as u64, len);
             }
             ToReceiver::End { rows, crc } if rows == count && crc == all => return Ok(()),
-            ToReceiver::End { .. } => return Err("something is missing".into()),
+            ToReceiver::End { .. } => return Err("the state transfer is incomplete".into()),
         }
         // Let cancellation be noticed between chunks.
         tokio::task::yield_now().await;
@@ -154,13 +155,13 @@ fn complete(
 ) -> Result<OrderState, String> {
     let found = volume(staged.state()).map_err(text)?;
     if found.group != group {
-        return Err(format!("its rows are of group {}", found.group));
+        return Err(format!("the transferred rows belong to group {}", found.group));
     }
     let index = transfer.entry.index;
     let mut order = OrderState::load(group, staged.state().order_rows().map_err(text)?).map_err(text)?;
     order.begin_at(transfer).map_err(text)?;
     staged.finish(&order.drain_changes(), charter, index).map_err(text)?;
-    tracing::debug!(%group, index = index.0, own = ?own.flushed_index(), "state copy received");
+    tracing::debug!(%group, index = index.0, own = ?own.flushed_index(), "state transfer received");
     Ok(order)
 }
 
@@ -170,11 +171,13 @@ async fn ask(
     answer: oneshot::Receiver<Result<(), multicast::InstallRefused>>,
 ) -> Result<(), String> {
     mailbox.push(input);
-    answer.await.map_err(|_| "the replica has ended".to_owned())?.map_err(text)
+    answer.await.map_err(|_| "the replica has stopped".to_owned())?.map_err(text)
 }
 
 async fn next(receiver: &mut FrameReceiver) -> Result<ToReceiver, String> {
-    let frame = within(CHUNK_TIMEOUT, async { receiver.recv().await.map_err(text) }).await?.ok_or("it ended early")?;
+    let frame = within(CHUNK_TIMEOUT, async { receiver.recv().await.map_err(text) })
+        .await?
+        .ok_or("the state transfer ended early")?;
     codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(text)
 }
 

@@ -50,7 +50,7 @@ pub fn send(copies: &Arc<Copies>, copy: OutgoingCopy) -> bool {
     let name = format!("copy-to-{}", copy.to.number);
     let spawned = copies.spawn(name, move || run(&copy, &guard, taken));
     if let Err(error) = &spawned {
-        tracing::warn!(%error, "cannot start sending a state copy; will retry");
+        tracing::warn!(%error, "cannot start a state transfer; will retry");
     }
     // Returns when the thread has opened its read view or has failed.
     let _ = is_taken.recv();
@@ -67,13 +67,13 @@ fn run(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) {
     };
     let installed = match copy.runtime.block_on(transfer) {
         Ok(index) => {
-            tracing::info!(%group, peer = %to, index = index.0, "the peer has installed the state copy");
+            tracing::info!(%group, peer = %to, index = index.0, "the peer has installed the transferred state");
             Some(index)
         }
         Err(problem) => {
             tracing::warn!(
                 %group, peer = %to, problem,
-                "sending a state copy failed; if it recurs, see the peer's log"
+                "sending a state transfer failed; if this recurs, see the peer's log"
             );
             None
         }
@@ -84,17 +84,19 @@ fn run(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) {
 async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()>) -> Result<LogIndex, String> {
     let index = copy.transfer.entry.index;
     let (group, to) = (copy.group, &copy.to);
-    tracing::info!(%group, peer = %to.number, index = index.0, "sending a copy of the state");
+    tracing::info!(%group, peer = %to.number, index = index.0, "sending a state transfer");
     let state = &copy.state;
     let read_view = state.record_damage(state.read_view()).map_err(text)?;
-    let charter = state.record_damage(state.charter()).map_err(text)?.ok_or("the group has not been founded here")?;
+    let charter =
+        state.record_damage(state.charter()).map_err(text)?.ok_or("the group has not been founded on this node")?;
     if state.record_damage(state.applied_index()).map_err(text)? != index {
-        return Err("the state is not where its replica is".into());
+        return Err("the stored state is not at the replica's applied index".into());
     }
     drop(taken);
     let rows = state.rows_estimate();
     guard.progress.rows_expected.store(rows, Ordering::Relaxed);
-    let address = tokio::net::lookup_host(&to.address).await.map_err(text)?.next().ok_or("no such address")?;
+    let address =
+        tokio::net::lookup_host(&to.address).await.map_err(text)?.next().ok_or("cannot resolve the peer's address")?;
     let connection = copy.endpoint.connect(address, &to.name).await.map_err(text)?;
     let (sender, mut receiver) = connection.open(COPY_CHANNEL).await.map_err(text)?;
     let (incarnation, header_bytes) = (copy.incarnation, copy.transfer.encode());
@@ -103,7 +105,7 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     // A damaged row stops this node; otherwise the group would request the same copy forever.
     let all_rows = Box::new(read_view.all_rows().map(|row| state.record_damage(row)));
     let sent = send_rows(&sender, all_rows, guard);
-    let answer = async { receiver.recv().await.map_err(text)?.ok_or_else(|| "it ended the channel".to_owned()) };
+    let answer = async { receiver.recv().await.map_err(text)?.ok_or_else(|| "the peer closed the channel".to_owned()) };
     tokio::pin!(answer);
     // The receiver may refuse at any time.
     let answer = tokio::select! {
@@ -113,7 +115,7 @@ async fn transfer(copy: &OutgoingCopy, guard: &CopyGuard, taken: mpsc::Sender<()
     connection.close("done");
     match codec::decode(VERSION, &answer, FRAME_BYTES_MAX).map_err(text)? {
         ToSender::Installed { index: found } if found == index => Ok(index),
-        ToSender::Installed { .. } => Err("it has installed something else".into()),
+        ToSender::Installed { .. } => Err("the peer installed a state at another index".into()),
         ToSender::Refused { why } => Err(why),
     }
 }
@@ -147,7 +149,7 @@ async fn send_rows(sender: &FrameSender, rows: CopiedRows<'_>, guard: &CopyGuard
     if !digest.agrees() {
         // The group asks again at once, and each attempt reads the whole state.
         tokio::time::sleep(DAMAGED_PAUSE).await;
-        return Err("this replica's rows are not what was written: `globalfs fsck --online` tells more".to_owned());
+        return Err("this replica's rows are corrupt: run `globalfs fsck --online` for details".to_owned());
     }
     send_frame(sender, &ToReceiver::End { rows: count, crc: all }).await
 }

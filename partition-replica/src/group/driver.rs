@@ -211,7 +211,7 @@ impl Driver {
             Input::Force { named, keep, ticket } => {
                 tracing::warn!(
                     group = %self.parts.group, ?keep,
-                    "an operator forces this replica to be the only voter"
+                    "an operator is forcing this replica to be the only voter"
                 );
                 let forced =
                     self.unless_quarantined(|core| core.force_membership(now, named, &keep).map_err(Refusal::Force));
@@ -397,7 +397,11 @@ impl Driver {
         // The state may have caught up from the log meanwhile.
         if let Err(refused) = core.ordering().check_transfer(index) {
             if let Err(error) = staged.discard() {
-                tracing::warn!(%group, %error, "cannot delete an obsolete state copy; a restart will");
+                tracing::warn!(
+                    %group,
+                    %error,
+                    "cannot delete an obsolete state transfer; the next start will delete it"
+                );
             }
             return Ok(Err(refused));
         }
@@ -405,9 +409,9 @@ impl Driver {
             state.replace_by(&staged)?;
             let installed = core.install_transfer(now, order, header);
             // The switch is already durable: the next start uses the copy.
-            installed.map_err(|refused| state.damaged(format!("a copy took its place, but {refused}")))
+            installed.map_err(|refused| state.damaged(format!("a state transfer replaced the state, but {refused}")))
         })?;
-        tracing::info!(%group, index = index.0, "a copy has taken the place of the state");
+        tracing::info!(%group, index = index.0, "a state transfer has replaced the state");
         (self.is_outsider, self.members_seen) = (false, None);
         self.sync_membership();
         Ok(Ok(()))
@@ -471,7 +475,8 @@ impl Driver {
     fn quarantine(&self, why: &str) -> Result<()> {
         tracing::error!(
             group = %self.parts.group, why,
-            "this replica's state is not its group's: it is quarantined until a copy arrives; check disk and memory"
+            "this replica's state differs from its group's: it is quarantined until a state transfer arrives; check \
+             disk and memory"
         );
         self.parts.view.close();
         self.parts.state.quarantine(why)
@@ -495,7 +500,7 @@ impl Driver {
             LogEvent::Ordering(Event::FollowerNeedsTransfer { replica, from }) => {
                 tracing::error!(
                     %group, peer = %replica, index = from.0,
-                    "a follower needs trimmed log entries; check in `globalfs status` that it gets a state copy"
+                    "a follower needs trimmed log entries; check in `globalfs status` that it gets a state transfer"
                 );
             }
             LogEvent::Ordering(Event::DiskReplaced { replica, incarnation }) => {
@@ -512,7 +517,7 @@ impl Driver {
             }
             LogEvent::Ordering(Event::Contradicted { index }) => tracing::error!(
                 %group, index = index.0,
-                "a forced membership change discarded entries that this replica has; it waits for a state copy"
+                "a forced membership change discarded entries that this replica has; it is waiting for a state transfer"
             ),
             LogEvent::Ordering(Event::Expelled { version }) => {
                 tracing::warn!(

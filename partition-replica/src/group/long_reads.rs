@@ -54,7 +54,7 @@ impl<'s> RowLimitedStore<'s> {
             }
             None => {
                 self.is_exhausted.set(true);
-                Err(metadata::Error::StoreFailed("too many rows for one turn".into()))
+                Err(metadata::Error::StoreFailed("the read exceeds the row limit for short reads".into()))
             }
         }
     }

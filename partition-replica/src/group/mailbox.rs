@@ -162,7 +162,7 @@ impl Input {
             Input::Linearize(read) => read.ticket,
             _ => return,
         };
-        ticket.reply(Reply::Unavailable { group, why: "too much is under way".into() });
+        ticket.reply(Reply::Unavailable { group, why: "too many requests are in progress".into() });
     }
 }
 
@@ -426,11 +426,11 @@ mod tests {
             std::thread::yield_now();
         }
         push(&mailbox);
-        waiting.join().expect("it does not panic")
+        waiting.join().expect("the waiting thread does not panic")
     }
 
     #[test]
-    fn sleeper_sleeps_on_for_what_moves_nothing_on_and_gets_it_with_what_does() {
+    fn deferrable_input_is_delivered_with_the_next_urgent_one() {
         for is_task in [false, true] {
             let quiet = |mailbox: &Arc<Mailbox>| {
                 mailbox.push(Input::Persisted(1));
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn thread_that_comes_later_waits_in_spite_of_what_can_wait() {
+    fn late_thread_sleeps_despite_deferrable_input() {
         let mailbox = Mailbox::new(GroupId(1), 10, 1 << 20);
         mailbox.push(Input::Persisted(1));
         let (mut inputs, begun, patience) = (Vec::new(), Instant::now(), Duration::from_millis(20));

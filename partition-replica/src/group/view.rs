@@ -87,7 +87,7 @@ impl View {
     /// reconnect.
     pub fn replace<R>(&self, step: impl FnOnce(&mut StateHeader) -> R) -> R {
         self.advance(|header, subscriptions| {
-            subscriptions.end(header.applied, &mut |client, _| client.end("a copy has taken the place of the state"));
+            subscriptions.end(header.applied, &mut |client, _| client.end("a state transfer has replaced the state"));
             self.long_reads.note_all();
             step(header)
         })
@@ -123,7 +123,7 @@ impl View {
         let client = ticket.client().clone();
         let busy = |why: &str| Reply::Unavailable { group: self.group, why: why.into() };
         if !self.long_reads.push(|| Job::Orphans { session, client: client.clone() }) {
-            return ticket.reply(busy("too much waits for this replica's readers"));
+            return ticket.reply(busy("too many reads are queued at this replica"));
         }
         self.progress.notify_one();
         if !self.subscriptions.lock().subscribe(session, client) {
@@ -199,7 +199,7 @@ impl View {
     fn postpone(&self, read: PendingRead) {
         request_log::postponed(self.group, &read.ticket);
         let mut read = Some(read);
-        if self.long_reads.push(|| Job::Read(read.take().expect("a job is made once"))) {
+        if self.long_reads.push(|| Job::Read(read.take().expect("a job is created only once"))) {
             self.progress.notify_one();
         }
         if let Some(read) = read {
@@ -214,7 +214,7 @@ impl View {
         if let Err(error) = failed {
             tracing::error!(group = %self.group, %error, "cannot read the state store; check the disk");
         }
-        let why = "this replica's state cannot be read".into();
+        let why = "cannot read this replica's state".into();
         ticket.reply(Reply::Unavailable { group: self.group, why });
     }
 
@@ -389,7 +389,7 @@ pub(super) mod tests {
 
     /// The replica's thread checks for recorded damage in each turn, and stops the node.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn row_that_makes_no_sense_is_known_to_the_replica_whoever_reads_it() {
+    async fn corrupt_row_is_recorded_by_any_reader() {
         let long = ReadOp::ReadDir { dir: InodeId::ROOT, after: 0, limit: 100, plus: true };
         for op in [ReadOp::GetAttr { ino: InodeId::ROOT }, long] {
             let Fixture { view, .. } = &fixture(&Limits::default());
@@ -400,14 +400,14 @@ pub(super) mod tests {
             view.state.write(bad, &[], LogIndex(3)).unwrap();
             let client = Client::test(1);
             view.serve(PendingRead { op, ..read(&client, 1, 3, later()) });
-            assert!(taken(&client)[0].contains("this replica's state cannot be read"));
+            assert!(taken(&client)[0].contains("cannot read this replica's state"));
             let error = view.state.check().unwrap_err().to_string();
             assert!(error.contains(crate::error::STATE_IS_DAMAGED) && error.contains("is corrupt"), "{error}");
         }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn read_ahead_of_the_replica_waits_until_it_has_caught_up_and_comes_behind_its_event() {
+    async fn read_ahead_of_replica_waits_and_follows_its_event() {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let client = Client::test(1);
         let later = later();
@@ -424,7 +424,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn read_ahead_of_a_replica_that_does_not_catch_up_is_soon_sent_elsewhere_and_one_of_a_locked_key_is_not() {
+    fn stalled_replica_redirects_reads_except_of_locked_keys() {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let (client, later) = (Client::test(1), later());
         advance(view, 4, &[(ReadOp::GetAttr { ino: InodeId::ROOT }.keys()[0], 4)], &[]);
@@ -436,7 +436,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn read_of_a_locked_key_waits_only_for_those_who_may_have_seen_its_effect() {
+    fn locked_key_blocks_only_readers_that_may_know_the_effect() {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let client = Client::test(1);
         let later = later();
@@ -454,7 +454,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn linearizable_read_waits_for_what_was_prepared_and_may_have_executed_elsewhere() {
+    fn linearizable_read_waits_for_prepared_commands() {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let client = Client::test(1);
         let later = later();
@@ -490,7 +490,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn long_read_is_as_of_its_end_and_noted_unless_its_keys_changed_meanwhile() {
+    fn long_read_is_cacheable_unless_its_keys_changed() {
         let own = ReadOp::GetAttr { ino: InodeId::ROOT }.keys()[0];
         for (changed, is_lost, index, noted) in
             [(vec![], false, 4, 1), (vec![Key(1)], false, 4, 1), (vec![own], false, 3, 0), (vec![], true, 3, 0)]
@@ -505,7 +505,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn read_of_many_rows_is_answered_by_another_thread_and_only_so_many_wait() {
+    async fn long_reads_run_in_another_thread_with_a_bounded_queue() {
         let limits = Limits { parked_reads_max: 2, ..Limits::default() };
         let mut fixture = fixture(&limits);
         Arc::get_mut(&mut fixture.view).unwrap().rows_at_once = 0;
@@ -548,7 +548,7 @@ pub(super) mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn stream_that_begins_tells_of_orphans_that_the_session_holds() {
+    async fn new_stream_reports_the_sessions_orphans() {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let parent = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GROUP };
         let (name, node): (bytes::Bytes, _) = ("n".into(), NewNode::File);
@@ -581,7 +581,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn attributes_that_an_effect_behind_the_state_is_about_to_change_are_not_attached() {
+    fn attributes_with_a_pending_effect_are_not_attached() {
         let Fixture { view, .. } = &fixture(&Limits::default());
         let root = NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GROUP };
         let (name, node) = (bytes::Bytes::from_static(b"f"), NewNode::File);
@@ -619,7 +619,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn read_parked_beyond_its_deadline_or_the_bound_is_answered_behind() {
+    fn read_parked_past_deadline_or_limit_is_answered_behind() {
         let limits = Limits { parked_reads_max: 1, ..Limits::default() };
         let Fixture { view, .. } = &fixture(&limits);
         let client = Client::test(1);

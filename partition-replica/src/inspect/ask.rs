@@ -40,7 +40,7 @@ pub async fn survey(
     begin: impl FnOnce(&StatePosition),
 ) -> Result<StatePosition, Failed> {
     let done = match connection.dialect() < DIALECT_OF_MIRRORS {
-        true => Err(Failed::new("it runs an older program: upgrade it first")),
+        true => Err(Failed::new("the node runs an older version: upgrade it first")),
         false => exchange(connection, ToNode::Survey { group, asked }, see, begin).await,
     };
     connection.close("done");
@@ -60,12 +60,14 @@ async fn exchange(
     let standing = match next(&mut receiver).await? {
         ToAsker::Begin(standing) => standing,
         ToAsker::Failed { why, is_damage } => return Err(Failed { why, is_damage }),
-        ToAsker::ScanFact(_) | ToAsker::End => return Err(Failed::new("it does not begin")),
+        ToAsker::ScanFact(_) | ToAsker::End => {
+            return Err(Failed::new("the node's reply does not begin with a header"));
+        }
     };
     begin(&standing);
     loop {
         match next(&mut receiver).await? {
-            ToAsker::Begin(_) => return Err(Failed::new("it begins twice")),
+            ToAsker::Begin(_) => return Err(Failed::new("the node's reply has a second header")),
             ToAsker::ScanFact(bytes) => {
                 let mut rest = &bytes[..];
                 while !rest.is_empty() {
@@ -83,7 +85,8 @@ async fn exchange(
 async fn next(receiver: &mut FrameReceiver) -> Result<ToAsker, Failed> {
     // A node with a hung disk keeps its connection alive.
     let received = tokio::time::timeout(RECEIVE_TIMEOUT, receiver.recv()).await;
-    let received = received.map_err(|_| Failed::new(format!("nothing came for {} s", RECEIVE_TIMEOUT.as_secs())))?;
-    let frame = received.map_err(Failed::new)?.ok_or_else(|| Failed::new("it ended early"))?;
+    let received =
+        received.map_err(|_| Failed::new(format!("the node sent nothing for {} s", RECEIVE_TIMEOUT.as_secs())))?;
+    let frame = received.map_err(Failed::new)?.ok_or_else(|| Failed::new("the node's reply ended early"))?;
     codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(Failed::new)
 }

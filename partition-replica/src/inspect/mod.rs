@@ -122,7 +122,7 @@ impl Batch {
 
     fn push(&mut self, seen: &ScanFact) {
         let bytes = std::mem::take(&mut self.bytes);
-        self.bytes = postcard::to_extend(seen, bytes).expect("what was seen, in memory, always encodes");
+        self.bytes = postcard::to_extend(seen, bytes).expect("encoding facts in memory cannot fail");
     }
 
     fn is_full(&self) -> bool {
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_between_which_a_command_is_half_executed_are_not_of_one_moment() {
+    fn states_with_a_half_executed_command_are_inconsistent() {
         let (a, b) = (GroupId(1), GroupId(2));
         let state = |settled, other, effects| {
             let mut dependencies = VectorClock::new();
@@ -150,7 +150,7 @@ mod tests {
         };
         let pair = |of_a, of_b| StatePosition::are_of_one_moment([(a, &of_a), (b, &of_b)]);
         assert!(pair(state(10, b, 7), state(7, a, 10)));
-        assert!(!pair(state(10, b, 8), state(7, a, 10)), "a shows what b prepared at 8");
+        assert!(!pair(state(10, b, 8), state(7, a, 10)), "a shows a command that b prepared at 8");
         assert!(!pair(state(9, b, 7), state(7, a, 10)));
     }
 }

@@ -20,7 +20,7 @@ const BATCH_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
     let Incoming { sender, mut receiver, connection, peer, .. } = incoming;
     let Some(permit) = shared.copies.inspection() else {
-        return connection.close("too many look at this node's rows");
+        return connection.close("too many inspections are running on this node");
     };
     let (node, runtime) = (shared.clone(), Handle::current());
     let spawned = shared.copies.spawn("inspection".into(), move || {
@@ -29,7 +29,7 @@ pub(crate) fn accept(incoming: Incoming, shared: &Arc<NodeContext>) {
         let asked = responder.unless_cancelled(async { tokio::time::timeout(RECEIVE_TIMEOUT, receiver.recv()).await });
         let asked = asked.and_then(|asked| match asked {
             Ok(Ok(Some(frame))) => codec::decode(VERSION, &frame, FRAME_BYTES_MAX).map_err(Failed::new),
-            _ => Err(Failed::new("nothing was asked")),
+            _ => Err(Failed::new("no inspection request was received")),
         });
         let done = asked.and_then(|asked| inspect(&asked, &node, &responder));
         if let Err(Failed { why, is_damage }) = done {
@@ -60,7 +60,7 @@ impl Responder<'_> {
         self.runtime.block_on(async {
             tokio::select! {
                 done = work => Ok(done),
-                _ = self.connection.closed() => Err(Failed::new("the asker has gone")),
+                _ = self.connection.closed() => Err(Failed::new("the client has disconnected")),
                 () = self.shared.copies.cancelled() => Err(Failed::new("the node is stopping")),
             }
         })
@@ -71,7 +71,7 @@ impl Responder<'_> {
         // A full queue is normal; fail only if it stays full for the whole timeout.
         let sent =
             self.unless_cancelled(async { tokio::time::timeout(BATCH_TIMEOUT, self.sender.send(frame)).await })?;
-        sent.map_err(|_| Failed::new("the asker takes too long"))?.map_err(Failed::new)
+        sent.map_err(|_| Failed::new("the client is reading too slowly"))?.map_err(Failed::new)
     }
 }
 
@@ -80,7 +80,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
         ToNode::Inspect { group, facts } => (group, facts, None),
         ToNode::Survey { group, asked } => (group, true, Some(asked)),
     };
-    let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("no replica of that group here"))?;
+    let replica = shared.replicas.get(group).ok_or_else(|| Failed::new("this node has no replica of that group"))?;
     let (header, read_view) = replica.view.read_view().map_err(of_store)?;
     if header.is_quarantined && survey.is_none_or(|asked| asked.changed_since.is_none()) {
         return Err(Failed::new("this replica is quarantined, or not yet a member of its group"));
@@ -102,7 +102,7 @@ fn inspect(asked: &ToNode, shared: &NodeContext, responder: &Responder<'_>) -> R
             && let Err(failed) = responder.send(&ToAsker::ScanFact(batch.take()))
         {
             over = Some(failed);
-            return Err(metadata::Error::StoreFailed("nobody listens".into()));
+            return Err(metadata::Error::StoreFailed("the client has stopped reading".into()));
         }
         Ok(())
     };

@@ -103,7 +103,9 @@ fn replica(
     let order = order.map_err(|error| damaged(&error))?;
     let applied = state.applied_index()?;
     if order.applied() != applied {
-        return Err(state.damaged(format!("order at index {}, rows at {applied}", order.applied())));
+        return Err(
+            state.damaged(format!("the order state is at index {}, but the rows are at {applied}", order.applied()))
+        );
     }
     if !is_member(&order, info, (config.number, incarnation)) {
         return Ok(None);

@@ -71,7 +71,7 @@ impl NodeContext {
             {
                 last_alarm = Some(Instant::now());
                 if let Some(problem) = self.status().storage.log_problem {
-                    tracing::error!(problem, "the log is too long");
+                    tracing::error!(problem, "the write-ahead log is too long");
                 }
             }
             let level = self.replicas.all().iter().map(|group| group.view.header().level).max();

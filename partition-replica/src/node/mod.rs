@@ -131,7 +131,7 @@ impl Node {
         hosted.retain(|id, _| config.groups.iter().any(|group| group.id == *id));
         let state = recovery::open_state(&folder, &config, &hosted, (hosting.gone(), &wal))?;
         let members = Members::open(folder.directory(), &config.groups)?;
-        let runtime = net::runtime("net").map_err(|source| Error::Thread { what: "the network's thread", source })?;
+        let runtime = net::runtime("net").map_err(|source| Error::Thread { what: "the network thread", source })?;
         let handle = runtime.handle().clone();
         let runtime = NetRuntime(Some(runtime));
         let endpoint = {

@@ -84,8 +84,11 @@ impl NodeContext {
         let (log, state) = (self.wal.stats(), self.state.stats());
         let log_bytes_max = self.config.limits.log_bytes_max;
         let name = |number: u32| self.nodes.get(ReplicaId(number)).map_or_else(|| number.to_string(), |node| node.name);
-        let why =
-            || log.kept_by.map(|kept| retention_reason(kept, groups, name)).unwrap_or_else(|| "it is in use".into());
+        let why = || {
+            log.kept_by
+                .map(|kept| retention_reason(kept, groups, name))
+                .unwrap_or_else(|| "the entries are still in use".into())
+        };
         let too_long = (log.bytes > log_bytes_max)
             .then(|| format!("the log has {} MiB, more than {} MiB: {}", log.bytes >> 20, log_bytes_max >> 20, why()));
         StorageStatus {

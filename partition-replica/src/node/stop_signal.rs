@@ -21,7 +21,7 @@ struct StopState {
 
 impl StopSignal {
     pub(crate) fn fail(&self, reason: NodeFailure) {
-        tracing::error!(%reason, "the node stops after a failure; fix the cause and restart it");
+        tracing::error!(%reason, "the node is stopping after a failure; fix the cause and restart it");
         let (state, changed) = &*self.state;
         state.lock().failure.get_or_insert(reason);
         changed.notify_all();

@@ -30,7 +30,7 @@ pub async fn accept(endpoint: Endpoint, shared: Arc<NodeContext>) {
             // Nodes are clients too: their collectors must reach every group.
             accept_client(incoming, &shared);
         } else {
-            refuse(&incoming, "no such channel for this certificate");
+            refuse(&incoming, "this certificate may not open this type of channel");
         }
     }
 }
@@ -41,8 +41,8 @@ fn accept_peer(incoming: Incoming, shared: &NodeContext) {
         Some(link) if incoming.peer.name < shared.name => {
             link.attach(incoming);
         }
-        Some(_) => refuse(&incoming, "this node dials, not its peer"),
-        None => refuse(&incoming, "not a node of this cluster's configuration"),
+        Some(_) => refuse(&incoming, "connections between these two nodes are opened by this node, not by its peer"),
+        None => refuse(&incoming, "the peer is not a node in this cluster's configuration"),
     }
 }
 
@@ -57,13 +57,13 @@ fn hear_knock(incoming: &Incoming, shared: &NodeContext) {
 fn accept_copy(incoming: Incoming, shared: &Arc<NodeContext>) {
     match shared.nodes.named(&incoming.peer.name) {
         Some(node) => copy::accept(incoming, node.number, shared),
-        None => refuse(&incoming, "not a node of this cluster's configuration"),
+        None => refuse(&incoming, "the peer is not a node in this cluster's configuration"),
     }
 }
 
 fn accept_client(incoming: Incoming, shared: &Arc<NodeContext>) {
     if u16::from(incoming.kind.version) != CLIENT_PROTOCOL_VERSION {
-        return refuse(&incoming, "another version of the client protocol");
+        return refuse(&incoming, "unsupported version of the client protocol");
     }
     if !shared.clients.admit() {
         return refuse(&incoming, "too many clients");

@@ -19,7 +19,8 @@ use crate::request_log;
 
 /// From this dialect on a client knows [`ToClient::Levels`].
 const DIALECT_OF_LEVELS: u16 = 2;
-const _: () = assert!(net::NEWEST_DIALECT == Level::NEWEST.0, "who knows a level speaks the dialect of that number");
+const _: () =
+    assert!(net::NEWEST_DIALECT == Level::NEWEST.0, "the newest level and the newest dialect have the same number");
 
 /// A connected client. All messages to it go through one queue, in the order in which they were pushed.
 pub struct Client {
@@ -172,7 +173,7 @@ impl Client {
                             peer = self.name(),
                             "disconnecting a client whose send queue is full; check its host and network"
                         );
-                        connection.close("too much unread");
+                        connection.close("the client's send queue is full");
                     }
                 }
             }
@@ -447,7 +448,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn client_with_too_many_updates_under_way_may_read_and_gets_its_place_back_with_the_answer() {
+    async fn update_limit_allows_reads_and_is_freed_by_a_reply() {
         let client = Client::test(1);
         let max = InFlightMax { requests: 1, bytes: 100 };
         let ticket = client.admit(1, 60, RequestClass::Update, max).await.unwrap();

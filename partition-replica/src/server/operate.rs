@@ -44,20 +44,20 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
     let replica = shared.replicas.get(group);
     match (operation, replica) {
         (Operation::Change { change, .. }, Some(replica)) => {
-            tracing::info!(%group, ?change, "an operator changes the group's members");
+            tracing::info!(%group, ?change, "an operator is changing the group's members");
             replica.mailbox.push(Input::Change { change, ticket });
         }
         (Operation::Force { replica: named, incarnation, keep, .. }, Some(replica)) => {
             replica.mailbox.push(Input::Force { named: (named, incarnation), keep, ticket });
         }
         (Operation::Rebuild { replica: named, incarnation, .. }, Some(replica)) => {
-            tracing::warn!(%group, "an operator requested a rebuild of this replica from a state copy");
+            tracing::warn!(%group, "an operator requested a rebuild of this replica by state transfer");
             replica.mailbox.push(Input::Rebuild { named: (named, incarnation), ticket });
         }
         (Operation::RaiseLevel { level, .. }, Some(replica)) => match level_blocker(shared, group, level) {
             Some(problem) => refuse(ticket, Refusal::Failed(problem)),
             None => {
-                tracing::info!(%group, %level, "an operator raises the group's level");
+                tracing::info!(%group, %level, "an operator is raising the group's level");
                 replica.mailbox.push(Input::RaiseLevel { level, ticket });
             }
         },
@@ -66,7 +66,7 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
             match is_raised.then(|| level_blocker(shared, group, SKIP_LEVEL)).flatten() {
                 Some(problem) => refuse(ticket, Refusal::Failed(problem)),
                 None => {
-                    tracing::warn!(%group, index = index.0, "an operator has the group skip an entry");
+                    tracing::warn!(%group, index = index.0, "an operator is making the group skip an entry");
                     replica.mailbox.push(Input::Skip { index, ticket });
                 }
             }
@@ -101,15 +101,15 @@ pub fn handle(shared: &Arc<NodeContext>, operation: Operation, ticket: Ticket) {
 /// log any further.
 fn level_blocker(shared: &NodeContext, group: GroupId, level: Level) -> Option<String> {
     if level > Level::NEWEST {
-        return Some(format!("this node's program knows no level above {}", Level::NEWEST));
+        return Some(format!("this node's version supports no level above {}", Level::NEWEST));
     }
     let members = directory(shared).groups.into_iter().find(|found| found.group == group)?.members;
     members.members.iter().filter(|member| member.replica != shared.config.number).find_map(|member| {
         let name = shared.nodes.get(member.replica).map_or_else(|| member.replica.to_string(), |node| node.name);
         match shared.router.link(member.replica).and_then(|link| link.status().dialect) {
             Some(dialect) if dialect >= level.0 => None,
-            Some(_) => Some(format!("{name} runs a program that does not know level {level}: upgrade it first")),
-            None => Some(format!("{name} cannot be reached, so nobody knows what its program can do: start it first")),
+            Some(_) => Some(format!("{name} runs a version that does not support level {level}: upgrade it first")),
+            None => Some(format!("{name} is unreachable, so the levels that it supports are unknown: start it first")),
         }
     })
 }

@@ -358,7 +358,7 @@ mod tests {
     fn replica_that_has_missed_a_group_is_told_what_the_node_knows() {
         let (router, mailbox) = router();
         router.discover_members(GroupId(3));
-        assert_eq!(router.asked.lock().len(), 1, "nobody here knows it");
+        assert_eq!(router.asked.lock().len(), 1, "no local replica knows the group");
         let members = Membership::genesis(&[ReplicaId(7)]);
         router.members().learn(GroupId(3), &members);
         router.discover_members(GroupId(3));

@@ -81,7 +81,7 @@ pub async fn serve(shared: &Arc<NodeContext>, client: &Arc<Client>, mut receiver
                 Some(ticket) => handle(shared, message.body, ticket, &mut burst),
                 None => client.push(&ToClient::Reply {
                     request: message.request,
-                    body: unavailable(group, "the client has too many updates under way"),
+                    body: unavailable(group, "the client has too many updates in progress"),
                 }),
             }
         }
@@ -182,7 +182,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
             }
             if let Some(group) = unknown_group(shared, &command) {
                 if shared.router.discover_members(group) {
-                    return ticket.reply(unavailable(group, "no node has said yet who belongs to it"));
+                    return ticket.reply(unavailable(group, "no node has reported the group's members yet"));
                 }
                 let (outcome, position) = (Err(OpError::Errno(Errno::Invalid)), Position::default());
                 return ticket.reply(Reply::Updated { outcome, position, is_noted: false, elsewhere: Vec::new() });
@@ -204,7 +204,7 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
         Request::Status => {
             let shared = shared.clone();
             let Some(permit) = shared.clients.report() else {
-                return ticket.reply(unavailable(GroupId::GLOBAL, "too many ask for the node's state"));
+                return ticket.reply(unavailable(GroupId::GLOBAL, "too many status requests are in progress"));
             };
             // Asks every replica's thread.
             tokio::task::spawn_blocking(move || {
@@ -231,12 +231,12 @@ fn handle(shared: &Arc<NodeContext>, request: Request, ticket: Ticket, burst: &m
 /// Why this client may not send this command, if so.
 fn objection(shared: &NodeContext, client: &Client, command: &Command) -> Option<&'static str> {
     if !client.is_operator() && (changes_topology(command) || !shared.mirrors.allows(client.peer(), command)) {
-        return Some("its certificate does not allow it");
+        return Some("the client's certificate does not allow this update");
     }
     // It would write the topology back without what it does not know, such as cache nodes or revocations.
     let level = || shared.replicas.get(GroupId::GLOBAL).map(|global| global.view.header().level);
     let is_outdated = changes_topology(command) && level().is_some_and(|level| !client.knows(level));
-    is_outdated.then_some("its program is too old to change the topology; upgrade it")
+    is_outdated.then_some("the client's version is too old to change the topology; upgrade it")
 }
 
 /// Judges by the declared footprint; an update with a false footprint is refused later.

@@ -27,7 +27,7 @@ const FORMAT_MAX: u32 = 9;
 const _: () = assert!(
     matches!((FORMAT, wal::FORMAT, RECORD_VERSION, order::rows::ROW_VERSION, rows::ROW_VERSION), (5, 2, 2, 4, 1))
         && matches!((codec::VERSION, codec::OUTCOME_VERSION, codec::CONTRIBUTION_VERSION), (1, 2, 2)),
-    "all of these are on disks, and what is there must open: write another version beside it from a new level on"
+    "these formats exist on disks and must stay readable: add a new version at a new level instead of changing one"
 );
 const _: () = assert!(FORMAT_MAX == format_of(Level::NEWEST), "each level has its format");
 const TITLE: &str = "globalfs node data\nformat ";
@@ -92,7 +92,8 @@ impl Stamp {
             }
             _ => {
                 let expected = self.text(format.unwrap_or(FORMAT), Incarnation::GENESIS);
-                let problem = format!("holds \"{}\", this node is \"{}\"", shown(&found), shown(&expected));
+                let problem =
+                    format!("the stamp says \"{}\", but this node is \"{}\"", shown(&found), shown(&expected));
                 Error::ForeignData { path, problem }
             }
         }
@@ -212,7 +213,7 @@ impl DataFolder {
             Ok(found) => stamp.read(&found).ok_or_else(|| stamp.refused(&self.path, &found))?,
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 if self.log().exists() || self.state().exists() {
-                    let problem = "there are data without the stamp that says whose they are".into();
+                    let problem = "the directory contains data, but no stamp that identifies its owner".into();
                     return Err(Error::ForeignData { path: self.path.clone(), problem });
                 }
                 // `NewDisk` overrides the marker, which may have been copied back.
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn folder_is_free_once_closed_though_a_forked_child_has_its_lock_open() {
+    fn closed_directory_is_unlocked_despite_a_forked_child() {
         let folder = tempfile::tempdir().unwrap();
         let lock = FolderLock::take(folder.path()).unwrap();
         // As a child has it until it begins its program.
@@ -322,7 +323,7 @@ mod tests {
         let first = open(FirstStart::NewDisk).unwrap();
         assert_ne!(first, Incarnation::GENESIS, "a disk formatted later is not one of the founding");
         assert_eq!(open(FirstStart::No).unwrap(), first);
-        assert_eq!(open(FirstStart::NewDisk).unwrap(), first, "it is formatted once");
+        assert_eq!(open(FirstStart::NewDisk).unwrap(), first, "the directory is formatted once");
         assert_eq!(open(FirstStart::Founding).unwrap(), first, "nor does it become one later");
         // Lost again, and a backup of the marker with it: the operator says that the disk is new.
         fs::remove_dir_all(&folder).unwrap();
@@ -361,7 +362,7 @@ mod tests {
         let written = || fs::read_to_string(folder.path().join("stamp")).unwrap();
         let opened = open(FirstStart::NewDisk);
         opened.note_level(Level::FIRST).unwrap();
-        assert!(written().contains("\nformat 5\n"), "what the first release opens: {}", written());
+        assert!(written().contains("\nformat 5\n"), "the first release can open the format: {}", written());
         opened.note_level(Level::NEWEST).unwrap();
         let raised = written();
         assert!(raised.contains(&format!("\nformat {FORMAT_MAX}\n")), "{raised}");

@@ -110,6 +110,6 @@ mod tests {
         assert!(open(0).is_wanted(GroupId(3)) && !open(0).is_wanted(GroupId(4)) && !open(0).is_wanted(GroupId(5)));
         assert_eq!(open(0).gone().collect::<Vec<_>>(), [GroupId(4)]);
         assert_eq!(open(0).file.groups.len(), 2);
-        assert!(open(7).file.groups.is_empty(), "its log and promises are gone");
+        assert!(open(7).file.groups.is_empty(), "the replica's log and promises are gone");
     }
 }

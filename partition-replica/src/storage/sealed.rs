@@ -41,9 +41,10 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
         Err(source) => return Err(Error::File { path: path.into(), source }),
     };
     let damaged = |problem: String| Error::Corrupt { file: path.display().to_string(), offset: 0, problem };
-    let (content, seal) = text.rfind(SEAL).map(|at| text.split_at(at)).ok_or_else(|| damaged("no checksum".into()))?;
+    let (content, seal) =
+        text.rfind(SEAL).map(|at| text.split_at(at)).ok_or_else(|| damaged("the checksum is missing".into()))?;
     if seal != format!("{SEAL}{:08x}\n", crc32c::crc32c(content.as_bytes())) {
-        return Err(damaged("the checksum does not fit".into()));
+        return Err(damaged("checksum mismatch".into()));
     }
     serde_json::from_str(content).map(Some).map_err(|error| damaged(error.to_string()))
 }

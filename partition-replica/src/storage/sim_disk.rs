@@ -185,7 +185,7 @@ impl Disk for SimDisk {
         }
         SimDisk::record(&mut shared, Op::Remove { name: name.into() })?;
         shared.files.remove(name);
-        if shared.takes(&Fault::Remove) { Err(io::Error::other("the folder cannot be flushed")) } else { Ok(()) }
+        if shared.takes(&Fault::Remove) { Err(io::Error::other("cannot flush the directory")) } else { Ok(()) }
     }
 }
 

@@ -442,7 +442,7 @@ impl GroupState {
     }
 
     fn family(&self) -> Result<Arc<BoundColumnFamily<'_>>> {
-        self.db.cf_handle(&self.family.read()).ok_or_else(|| self.damaged("its column family is gone"))
+        self.db.cf_handle(&self.family.read()).ok_or_else(|| self.damaged("the group's column family is missing"))
     }
 }
 

@@ -53,14 +53,14 @@ fn blobs_are_deleted_once_nothing_refers_to_them_and_then_forgotten() {
     write_blob(&cluster, &mut client, file, blob(1));
     write_blob(&cluster, &mut client, file, blob(2));
     wait_until("the overwritten blob is deleted", || !bucket.deleted.lock().is_empty());
-    wait_until("it is forgotten on all nodes", || {
+    wait_until("the blob has left the garbage list on all nodes", || {
         (1..=3).all(|node| {
             let list = client.read(&cluster, node, GroupId::GLOBAL, ReadOp::Garbage { limit: 10 });
             matches!(list, Ok(ReadAnswer::Garbage(blobs)) if blobs.is_empty())
         })
     });
     assert_eq!(*bucket.deleted.lock(), [blob(1)]);
-    wait_until("status tells of it", || {
+    wait_until("the status reports the deletion", || {
         (1..=3).any(|node| cluster.node(node).status().collector.is_some_and(|status| status.collected == 1))
     });
     // A session of the collector's own must not outlive its round, or an unlinked file would wait for it.

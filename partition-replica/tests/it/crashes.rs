@@ -228,7 +228,7 @@ fn log_is_cut_once_all_voters_have_it_and_the_state_is_flushed() {
     cluster.crash(lagging);
     touch_root(&cluster, &mut client, 3000);
     std::thread::sleep(Duration::from_millis(1500));
-    assert!(first(primary.0) < 1200, "the log is kept for the voter that is away");
+    assert!(first(primary.0) < 1200, "the log is kept for the unreachable voter");
     cluster.start_node(lagging);
     wait_until("all have cut their log again", || (1..=3).all(|node| first(node) > 3900));
     cluster.check_digests();

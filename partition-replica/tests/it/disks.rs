@@ -122,7 +122,7 @@ fn node_whose_reader_meets_a_bad_row_ends() {
     cluster.start_configured(node.0, config);
     assert_eq!(cluster.node(node.0).failure(), None);
     let op = metadata::read::ReadOp::GetAttr { ino: file.ino };
-    wait_until("the node has ended", || {
+    wait_until("the node has stopped", || {
         let (group, session, clock) = (dir.home, client.session, client.clock.clone());
         let read = Request::Read { group, session, clock, linearizable: false, op: op.clone() };
         let reply = client.ask(&cluster, node, read);
@@ -197,7 +197,7 @@ fn wait_for_cut(cluster: &Cluster, node: u32, above: u64) {
 }
 
 fn wait_for_catch_up(cluster: &Cluster, node: u32) {
-    wait_until("it has caught up", || {
+    wait_until("the node has caught up", || {
         let statuses = cluster.statuses(GroupId::GLOBAL);
         let committed = statuses.values().map(|status| status.committed_index).max();
         statuses.get(&node).is_some_and(|status| Some(status.applied_index) == committed)
@@ -262,7 +262,7 @@ fn wiped_disk_gets_a_copy_though_its_node_is_killed_again_and_again_meanwhile() 
         std::thread::sleep(Duration::from_millis(2));
     }
     println!("interrupted {interrupted} times");
-    assert!(interrupted > 0, "no copy was seen under way");
+    assert!(interrupted > 0, "no state transfer was seen in progress");
     wait_until("the groups have taken the new disk in", || is_voter_everywhere(&cluster, wiped));
     wait_for_catch_up(&cluster, wiped);
     assert!(client.lookup(&cluster, wiped, ROOT, "link-0-0").is_some());

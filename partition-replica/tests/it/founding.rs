@@ -96,8 +96,8 @@ fn group_is_founded_and_deleted_while_its_nodes_run() {
     cluster.start_node(2);
     assert!(cluster.statuses(YOUNG).is_empty());
     learn(&cluster, &group);
-    wait_until("it has its primary again", || is_led(&cluster));
-    assert!(cluster.statuses(YOUNG)[&2].last_index > founded.last_index, "it goes on with its log");
+    wait_until("the group has a primary again", || is_led(&cluster));
+    assert!(cluster.statuses(YOUNG)[&2].last_index > founded.last_index, "the replica continues its log");
     // It is deleted while the node does not know of it, and a late word does not bring it back.
     cluster.crash(2);
     cluster.start_node(2);
@@ -126,5 +126,5 @@ fn group_begins_on_the_disk_that_was_meant_and_on_no_other() {
     cluster.start_configured(2, NodeConfig { first_start: FirstStart::NewDisk, ..cluster.config(2) });
     learn(&cluster, &young(Some(disk)));
     std::thread::sleep(4 * cluster.timeouts.election);
-    assert_eq!((cluster.statuses(YOUNG).len(), is_led(&cluster)), (1, false), "it is there, and counts as nobody");
+    assert_eq!((cluster.statuses(YOUNG).len(), is_led(&cluster)), (1, false), "the replica exists, but does not vote");
 }

@@ -170,7 +170,7 @@ fn what_is_removed_in_steps_goes_though_nobody_asks_for_anything() {
 fn status_tells_of_every_group() {
     let cluster = Cluster::start();
     let mut client = Client::open(&cluster, 1);
-    wait_until("node 2 has applied what its primaries have", || {
+    wait_until("node 2 has caught up with its primaries", || {
         cluster.node(2).status().groups.iter().all(|group| group.sessions == 1)
     });
     let Some(Reply::Status(json)) = client.ask(&cluster, ReplicaId(2), Request::Status) else { panic!() };

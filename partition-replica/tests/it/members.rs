@@ -64,7 +64,7 @@ impl Operator {
     /// As primaries know them, committed.
     fn members(&mut self, cluster: &Cluster) -> Membership {
         let mut members = None;
-        wait_until("the primary tells the members", || {
+        wait_until("the primary reports the members", || {
             let reply = cluster.primary(GROUP).and_then(|primary| self.client.ask(cluster, primary, Request::Members));
             if let Some(Reply::Members(directory)) = reply {
                 members = directory.groups.into_iter().find(|found| found.group == GROUP);
@@ -96,12 +96,12 @@ impl Operator {
     fn add_voter(&mut self, cluster: &Cluster, node: u32) {
         let (replica, incarnation) = (ReplicaId(node), self.host(cluster, node));
         self.change(cluster, MemberChange::AddVoter { replica, incarnation });
-        wait_until("it is a voter", || is_voter(cluster, node));
+        wait_until("the replica is a voter", || is_voter(cluster, node));
     }
 
     fn remove(&mut self, cluster: &Cluster, node: u32) {
         self.change(cluster, MemberChange::Remove { replica: ReplicaId(node) });
-        wait_until("it is no member", || self.members(cluster).member(ReplicaId(node)).is_none());
+        wait_until("the replica is not a member", || self.members(cluster).member(ReplicaId(node)).is_none());
     }
 }
 
@@ -181,10 +181,13 @@ fn learner_follows_by_log_or_copy_is_read_and_leaves_nothing_when_removed() {
     let mut incarnations = Vec::new();
     for round in 0..2 {
         let (replica, incarnation) = (ReplicaId(4), operator.host(&cluster, 4));
-        assert!(!incarnations.contains(&incarnation), "what has promised before is somebody else");
+        assert!(
+            !incarnations.contains(&incarnation),
+            "the new disk has another incarnation than the one that promised"
+        );
         incarnations.push(incarnation);
         operator.change(&cluster, MemberChange::AddLearner { replica, incarnation });
-        wait_until("that is committed", || operator.members(&cluster).member(replica).is_some());
+        wait_until("the change is committed", || operator.members(&cluster).member(replica).is_some());
         let refused = operator.unhost(&cluster, 4);
         assert_eq!(refused, Operated::Refused(Refusal::StillMember));
         // Whatever the copy had come to.
@@ -226,7 +229,7 @@ fn group_whose_founders_have_all_been_replaced_is_found_by_those_who_restart() {
     check_digests(&cluster);
     // Those who host the other groups know by what they have kept.
     for node in 1..=3 {
-        wait_until("it is written down", || {
+        wait_until("the membership is saved", || {
             std::fs::read_to_string(cluster.config(node).data_dir.join("members")).is_ok_and(|kept| {
                 let newest = operator.members(&cluster).version;
                 kept.contains(&format!("\"version\": {newest}"))

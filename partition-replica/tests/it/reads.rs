@@ -59,7 +59,7 @@ fn invalidation_comes_before_every_reply_that_depends_on_it() {
                 ToClient::Event(event) => event.invalidated.contains(&key),
                 ToClient::Reply { .. } | ToClient::Levels(_) => false,
             });
-            let found = found.expect("the name was read, so its change is told");
+            let found = found.expect("the name was read, so its change is reported");
             let reply = seen.iter().rposition(|message| matches!(message, ToClient::Reply { .. })).unwrap();
             assert!(found < reply);
         }
@@ -116,7 +116,7 @@ fn outcome_of_an_update_may_be_cached_until_the_stream_tells_of_a_change() {
     let command = author.command(&create("before"));
     assert!(!execute(&mut author, &command).2, "there is no stream yet");
     let _ = author.subscribe(&cluster, node, group);
-    assert!(!execute(&mut author, &command).2, "it executed before");
+    assert!(!execute(&mut author, &command).2, "the command was executed before");
 
     let command = author.command(&create("file"));
     let (done, position, is_noted) = execute(&mut author, &command);
@@ -156,7 +156,7 @@ fn check_stream(messages: &[ToClient], group: GroupId) {
     for message in messages {
         match message {
             ToClient::Event(event) if event.group == group => {
-                assert!(event.index > reached, "events go on");
+                assert!(event.index > reached, "events continue");
                 reached = event.index;
             }
             ToClient::Reply { body: Reply::Session(position), .. } => reached = reached.max(position.index),

@@ -42,7 +42,7 @@ async fn probe_forever(mut region: Region, present: &watch::Receiver<Cluster>, s
                 Some(problem) => tracing::warn!(
                     region = region.name,
                     problem,
-                    "the bucket does not work; check its service and credentials"
+                    "the bucket is failing; check its service and credentials"
                 ),
                 None => tracing::info!(region = region.name, "the bucket works again"),
             }

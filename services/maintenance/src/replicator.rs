@@ -114,13 +114,13 @@ impl Replicator {
             if let Some(client) = Arc::into_inner(client)
                 && let Err(error) = client.close().await
             {
-                tracing::debug!(%error, "a replicator's sessions were not closed");
+                tracing::debug!(%error, "cannot close the replicator's sessions");
             }
             worked
         };
         if let Err(failure) = worked.await {
             let (group, problem) = (cluster.group_name(key.0), failure.message());
-            tracing::warn!(group, problem, "copying is postponed; see `globalfs status`");
+            tracing::warn!(group, problem, "copying of blobs is postponed; see `globalfs status`");
             sleep(LINGER).await;
         }
         self.workers.lock().remove(&key);
@@ -167,10 +167,16 @@ impl Replicator {
             let op = FsOp::Replicate { home, direction, reports: std::mem::take(&mut reports), claim };
             let tasks = match client.update(op).await.map_err(connect::client_failure)? {
                 Ok(Done::Claimed(tasks)) => tasks,
-                other => return Err(Failure::new(ErrorKind::Other, format!("the group answered {other:?}"))),
+                other => {
+                    return Err(Failure::new(ErrorKind::Other, format!("unexpected reply from the group: {other:?}")));
+                }
             };
             if let Some(problem) = failure {
-                tracing::warn!(group = cluster.group_name(home), problem, "copies fail; see `globalfs data status`");
+                tracing::warn!(
+                    group = cluster.group_name(home),
+                    problem,
+                    "cannot copy blobs; see `globalfs data status`"
+                );
                 sleep(pause).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             } else if is_relieved || (tasks.is_empty() && timeout(LINGER, worker.is_due.notified()).await.is_err()) {

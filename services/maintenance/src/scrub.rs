@@ -152,7 +152,7 @@ impl Scrub<'_> {
             for node in nodes {
                 let see = |fact| match fact {
                     ScanFact::Held { blob, places, .. } if self.expects(&places) => {
-                        let record = postcard::to_allocvec(&blob).expect("a blob in memory always encodes");
+                        let record = postcard::to_allocvec(&blob).expect("encoding a blob in memory cannot fail");
                         spill.put(part_of(collect::name(blob.id).shard()), &record)
                     }
                     _ => Ok(()),
@@ -232,10 +232,9 @@ impl Scrub<'_> {
             return Ok(());
         }
         let outcome = self.client.update(FsOp::Missing { home, region: self.region.number, blobs }).await;
-        outcome
-            .map_err(client_failure)?
-            .map(drop)
-            .map_err(|error| Failure::new(ErrorKind::Other, format!("group {home} answered {error:?}")))
+        outcome.map_err(client_failure)?.map(drop).map_err(|error| {
+            Failure::new(ErrorKind::Other, format!("group {home} rejected the scrub's report: {error:?}"))
+        })
     }
 
     /// Decides on objects that the rows did not expect.
@@ -258,7 +257,7 @@ impl Scrub<'_> {
             }
             let answer = self.client.query(group.id, ReadOp::BlobsInUse { blobs: unknown.clone() }).await;
             let Ok(ReadAnswer::BlobsInUse { used, garbage, .. }) = answer.map_err(client_failure)? else {
-                return Err(Failure::new(ErrorKind::Other, format!("group {} does not tell its blobs", group.name)));
+                return Err(Failure::new(ErrorKind::Other, format!("cannot list the blobs of group {}", group.name)));
             };
             unknown.retain(|blob| !used.contains(blob) && !garbage.contains(blob));
         }
@@ -320,8 +319,8 @@ fn read_shard(spill: &mut Spill, shard: u8) -> Result<BTreeSet<StoredBlob>> {
     let bytes = spill.part(part_of(shard)).or_kind(ErrorKind::Other)?;
     let (mut rest, mut blobs) = (&bytes[..], BTreeSet::new());
     while !rest.is_empty() {
-        let (blob, left): (StoredBlob, _) =
-            postcard::take_from_bytes(rest).or_kind_with(ErrorKind::Other, || "a temporary file")?;
+        let (blob, left): (StoredBlob, _) = postcard::take_from_bytes(rest)
+            .or_kind_with(ErrorKind::Other, || "cannot read the scrub's temporary file")?;
         blobs.extend((collect::name(blob.id).shard() == shard).then_some(blob));
         rest = left;
     }

@@ -65,7 +65,7 @@ impl SpillStore for Spill {
 }
 
 fn spill_error(error: io::Error) -> Error {
-    Error::StoreFailed(format!("putting facts aside in {}: {error}", std::env::temp_dir().display()))
+    Error::StoreFailed(format!("cannot use a temporary file in {}: {error}", std::env::temp_dir().display()))
 }
 
 #[cfg(test)]

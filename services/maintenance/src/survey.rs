@@ -22,7 +22,7 @@ pub async fn ask(
     mut see: impl FnMut(ScanFact) -> std::result::Result<(), metadata::Error>,
 ) -> Result {
     let unread = |why: &dyn std::fmt::Display| {
-        Failure::new(ErrorKind::Unavailable, format!("group {} cannot be read on {}: {why}", group.name, node.name))
+        Failure::new(ErrorKind::Unavailable, format!("cannot read group {} on {}: {why}", group.name, node.name))
     };
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, endpoint.connect(node.resolve()?, &node.name)).await;
     let connection = connecting.map_err(|_| unread(&"no answer"))?.map_err(|error| unread(&error))?;

@@ -18,7 +18,10 @@ impl World {
                 let own = self.files.iter().filter(|file| file.node.ino == ino).flat_map(|file| &file.regions);
                 let is_wanted = |region: &&u16| places.wanted().any(|wanted| wanted == **region);
                 if let Some(region) = policy.regions.iter().chain(own).find(|region| !is_wanted(region)) {
-                    return Err(format!("region {region} is not to get {} of group {group}", blob.id));
+                    return Err(format!(
+                        "region {region} has no pending or stored copy of {} of group {group}",
+                        blob.id
+                    ));
                 }
                 self.check_places(group, blob.id, &places)?;
             }
@@ -41,7 +44,7 @@ impl World {
             return Err(format!("{blob} of group {group} has left its last bucket"));
         }
         if let Some(region) = places.stored.iter().find(|region| !may_count(**region)) {
-            return Err(format!("group {group} counts on {blob} in region {region}, which lacks it"));
+            return Err(format!("group {group} records {blob} as stored in region {region}, which lacks it"));
         }
         let counted =
             if self.has(BucketBug::RiskCountsPending) { places.wanted().collect() } else { places.stored.clone() };
@@ -64,7 +67,7 @@ impl World {
         for (group, (_, garbage)) in GROUPS.into_iter().zip(&usage) {
             let status = self.groups.status(group)?;
             if status.backlogs.iter().any(|(_, backlog)| backlog.pending() + backlog.bytes > 0) {
-                return Err(format!("group {group} lacks copies for ever: {status:?}"));
+                return Err(format!("group {group} never completes its copies: {status:?}"));
             }
             for (_, blob, places) in held(self.groups.store(group))? {
                 if let Some(region) = places.wanted().find(|region| !self.objects.contains(&(*region, blob.id))) {

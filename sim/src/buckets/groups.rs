@@ -100,7 +100,7 @@ impl Groups {
     }
 
     pub fn read(&self, group: GroupId, op: &ReadOp) -> Checked<ReadAnswer> {
-        read(self.store(group), group, op).map_err(text)?.map_err(|error| format!("{op:?} is refused: {error:?}"))
+        read(self.store(group), group, op).map_err(text)?.map_err(|error| format!("{op:?} was refused: {error:?}"))
     }
 
     pub fn status(&self, group: GroupId) -> Checked<CopyStatus> {

@@ -41,15 +41,15 @@ pub enum BucketBug {
     ReportBeforePut,
     /// A copy that has failed is reported as made.
     HideFailure,
-    /// A late report settles whatever request the blob has then.
+    /// A late report completes the blob's current request.
     LateReportCounts,
     /// The collector does not wait for the mirror.
     CollectBehindMirror,
-    /// The collector does not ask the other group.
+    /// The collector ignores the other group's references.
     CollectAlone,
-    /// The collector deletes what has just become garbage in the other group.
+    /// The collector deletes blobs that have just become garbage in the other group.
     IgnoreOtherGrace,
-    /// A scrub does not look at originals.
+    /// A scrub does not check originals.
     SkipOriginals,
     /// The list of files at risk counts pending copies as made.
     RiskCountsPending,

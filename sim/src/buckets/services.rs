@@ -35,7 +35,9 @@ impl World {
             let bytes_max = self.rnd.range(1, 8) * u64::from(BLOB_BYTES);
             let claim = Some(Claim { bytes_max, lasts_ms: CLAIM_MS, is_in_target: true });
             let outcome = self.groups.submit(&FsOp::Replicate { home, direction, reports: Vec::new(), claim })?;
-            let Ok(Done::Claimed(tasks)) = outcome else { return Err(format!("a claim is answered by {outcome:?}")) };
+            let Ok(Done::Claimed(tasks)) = outcome else {
+                return Err(format!("unexpected reply to a claim: {outcome:?}"));
+            };
             for task in tasks {
                 if self.has(BucketBug::ReportBeforePut) {
                     self.report((home, direction, task), true)?;
@@ -80,7 +82,7 @@ impl World {
             let mut pending = all.flat_map(|(_, _, places)| places.pending);
             number = pending.find(|(region, _)| *region == direction.target).map_or(number, |(_, newest)| newest);
         }
-        let failure = (!is_copied).then(|| "no bucket answers".to_owned());
+        let failure = (!is_copied).then(|| "no bucket is reachable".to_owned());
         let reports = vec![CopyReport { blob: task.blob.id, number, failure }];
         self.groups.submit(&FsOp::Replicate { home, direction, reports, claim: None }).map(drop)
     }
@@ -111,7 +113,7 @@ impl World {
             self.unnoticed.remove(&(home, region, blob.id));
         }
         let outcome = self.groups.submit(&FsOp::Missing { home, region, blobs })?;
-        outcome.map(drop).map_err(|error| format!("a scrub's report is refused: {error:?}"))
+        outcome.map(drop).map_err(|error| format!("a scrub's report was refused: {error:?}"))
     }
 
     /// The blobs that a group refers to, and those that are its garbage.

@@ -18,7 +18,7 @@ impl World {
         for number in 0..FILES {
             let (name, home) = (number.to_string().into(), ROOT.home);
             let op = FsOp::Create { parent: ROOT, name, node: NewNode::File, mode: 0o644, uid: 0, gid: 0, home };
-            let Ok(Done::Node { attr, .. }) = self.groups.submit(&op)? else { return Err(format!("{op:?} fails")) };
+            let Ok(Done::Node { attr, .. }) = self.groups.submit(&op)? else { return Err(format!("{op:?} failed")) };
             self.files.push(File { node: NodeRef { ino: attr.ino, kind: attr.kind, home }, regions: Vec::new() });
         }
         Ok(())
@@ -75,7 +75,7 @@ impl World {
             match self.groups.submit(&FsOp::SetInodeData { node, policy: policy.clone(), from })? {
                 Ok(Done::Staged { end: true, .. }) => break,
                 Ok(Done::Staged { upto, .. }) => from = upto,
-                other => return Err(format!("a file's policy is answered by {other:?}")),
+                other => return Err(format!("unexpected reply to setting a file's policy: {other:?}")),
             }
         }
         self.files[number].regions = policy.regions;

@@ -125,10 +125,11 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let Some(shown) = shown.or_else(pending) else {
                     let why = match spans.last().and_then(misses) {
                         Some((_, missed)) => format!("{} at {:?}", history.ids[missed], history.index(missed, *group)),
-                        None => "that it never was so".to_owned(),
+                        None => "that this state never existed".to_owned(),
                     };
                     return Err(format!(
-                        "client {client} answered {op:?} of {group} itself, at {index}: {result:?}, and missed {why}"
+                        "client {client} answered {op:?} of {group} from its cache, at {index}: {result:?}, and \
+                         missed {why}"
                     ));
                 };
                 // The same names may recur, so the answer could be from any of these spans.
@@ -143,7 +144,10 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
             Observation::Read { ask, since, client, group, op, result, index, how } => {
                 if let Some(answer) = ledger.answer_at(*group, op, index.0) {
                     fits(op, result, answer).then_some(()).ok_or_else(|| {
-                        format!("client {client} read {op:?} of {group} at {index} as {result:?}, it was {answer:?}")
+                        format!(
+                            "client {client} read {op:?} of {group} at {index} as {result:?}, but the correct \
+                            answer was {answer:?}"
+                        )
                     })?;
                 }
                 if let ReadOp::ReadDir { .. } = op {

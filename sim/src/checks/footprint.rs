@@ -171,7 +171,7 @@ pub fn operation(op: &FsOp, outcome: Option<&Outcome>, (begun, ended): (usize, O
         before: Vec::new(),
         effects: Vec::new(),
         after: Vec::new(),
-        words: format!("{op:?} that gave {outcome:?}"),
+        words: format!("{op:?} with outcome {outcome:?}"),
     };
     let entry = batch_entry(op, outcome);
     let op = entry.as_ref().unwrap_or(op);

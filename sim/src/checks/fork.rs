@@ -61,7 +61,7 @@ pub fn check(world: &World) -> Result<(), String> {
     {
         let Some(live) = replica.live.as_ref().filter(|live| !live.view.header.is_quarantined) else { continue };
         if stored_digest(&live.store).ok() != world.ledger.digest(group) {
-            return Err(format!("{id} answers for {group} from a state that the group has given up"));
+            return Err(format!("{id} serves {group} from a state that the group has abandoned"));
         }
         let mut wrong = None;
         let mut see = |fact| {

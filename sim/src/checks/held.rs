@@ -129,7 +129,7 @@ impl Held {
                     locks.extend(kind.map(|kind| (locker, kind)));
                 }
             }
-            Ok(_) => return Err(format!("{:?} is granted although {in_the_way:?} exclude it", execution.op)),
+            Ok(_) => return Err(format!("{:?} is granted although it conflicts with {in_the_way:?}", execution.op)),
             Err(OpError::LockHeld { session, .. }) if in_the_way.contains(session) => self.conflicts += 1,
             Err(OpError::LockHeld { session, .. }) => {
                 return Err(format!("{:?} is refused for a lock that session {session} does not have", execution.op));

@@ -70,7 +70,10 @@ impl<'a> History<'a> {
                     return Err(format!("{id} was executed, but not in {group}"));
                 };
                 if !alike(&first.outcome, &other.outcome) {
-                    return Err(format!("{id} ended {:?} and, in {group}, {:?}", first.outcome, other.outcome));
+                    return Err(format!(
+                        "{id} had the outcome {:?}, but in {group} the outcome {:?}",
+                        first.outcome, other.outcome
+                    ));
                 }
             }
         }
@@ -90,7 +93,10 @@ impl<'a> History<'a> {
                         return Err(format!("{id} was acknowledged to client {client} by {group} and is lost"));
                     };
                     if !is_told(&executed.outcome, outcome) {
-                        return Err(format!("{id} gave {:?}, client {client} was told {outcome:?}", executed.outcome));
+                        return Err(format!(
+                            "{id} had the outcome {:?}, but client {client} received {outcome:?}",
+                            executed.outcome
+                        ));
                     }
                 }
                 Observation::Submitted { .. }
@@ -114,7 +120,10 @@ impl<'a> History<'a> {
         self.add_time(&mut graph, ledger);
         graph.sort(self.ids.len()).map_err(|left| {
             let some: Vec<String> = left.iter().take(6).map(|&number| self.ids[number].to_string()).collect();
-            format!("no order of {} commands agrees with all groups and with time, such as {some:?}", left.len())
+            format!(
+                "no order of {} commands is consistent with all groups and with real time; examples: {some:?}",
+                left.len()
+            )
         })
     }
 

@@ -282,10 +282,12 @@ impl Ledger {
     /// A replica has taken over another one's state.
     pub fn installed(&mut self, group: GroupId, index: LogIndex, digest: u128, order_digest: u64) {
         if let Some(&known) = self.digests.get(&(group, index)) {
-            self.expect(known == digest, || format!("a copy of {group} at {index} has another state"));
+            self.expect(known == digest, || format!("a state transfer of {group} at {index} has different rows"));
         }
         if let Some(&known) = self.order_digests.get(&(group, index)) {
-            self.expect(known == order_digest, || format!("a copy of {group} at {index} has another order"));
+            self.expect(known == order_digest, || {
+                format!("a state transfer of {group} at {index} has a different order state")
+            });
         }
     }
 

@@ -114,7 +114,9 @@ fn search(operations: &[Operation], registers: &BTreeSet<&Register>) -> Result<b
         Some(false) => {
             let (placed, blocked) = search.deepest;
             let all = search.steps.len();
-            Err(format!("no order explains what clients were told: of {all} updates {placed} fit, not {blocked}"))
+            Err(format!(
+                "no order explains the clients' results: of {all} updates {placed} can be ordered, but not {blocked}"
+            ))
         }
     }
 }

@@ -61,7 +61,7 @@ fn play(_ledger: &Ledger, history: &History<'_>, order: &[usize]) -> Result<Mode
         model.play(&execution.op, &execution.outcome).map_err(|why| {
             let id = history.ids[number];
             let (at, group) = (execution.index, execution.group);
-            format!("{why}: {id} at {at} of {group}: {:?} gave {:?}", execution.op, execution.outcome)
+            format!("{why}: {id} at {at} of {group}: {:?} returned {:?}", execution.op, execution.outcome)
         })?;
     }
     Ok(model)

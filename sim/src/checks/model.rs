@@ -116,37 +116,37 @@ impl Model {
                 self.create(*parent, name, node, *home, attr)
             }
             (FsOp::CreateWritten { parent, name, ino, changes, .. }, Done::Node { attr, .. }) => {
-                expect(attr.ino == *ino, "a file got another number than the reserved one")?;
+                expect(attr.ino == *ino, "a file did not get its reserved inode number")?;
                 self.create(*parent, name, &NewNode::File, parent.home, &Attr { size: 0, ..Attr::clone(attr) })?;
                 self.write(*ino, WriteAt::Offsets, changes, 0, attr, None)
             }
             (FsOp::CreateNameless { parent, .. }, Done::Node { attr, .. }) => {
-                expect(self.is_alive(parent.ino), "something was created in a directory that is gone")?;
+                expect(self.is_alive(parent.ino), "an inode was created in a deleted directory")?;
                 let (kind, home) = (FileKind::File, parent.home);
                 let new = Node { kind, names: 0, size: 0, home, placement: home, parent: None, is_nameless: true };
-                expect(self.nodes.insert(attr.ino, new).is_none(), "an inode number was given out twice")
+                expect(self.nodes.insert(attr.ino, new).is_none(), "an inode number was allocated twice")
             }
             (FsOp::Link { node, parent, name }, Done::Node { attr, .. }) => {
-                expect(self.is_alive(parent.ino), "a link was made in a directory that is gone")?;
-                expect(self.name(parent.ino, name).is_none(), "a link was made under a name that was taken")?;
+                expect(self.is_alive(parent.ino), "a link was created in a deleted directory")?;
+                expect(self.name(parent.ino, name).is_none(), "a link was created under an existing name")?;
                 let is_first = self.nodes.get_mut(&node.ino).is_some_and(|node| std::mem::take(&mut node.is_nameless));
-                expect(is_first || self.is_alive(node.ino), "a link was made to what has lost its last name")?;
+                expect(is_first || self.is_alive(node.ino), "a link was created to an inode without names")?;
                 self.entries.insert((parent.ino, name.clone()), node.ino);
                 self.change_names(node.ino, 1);
-                expect(attr.nlink == self.links(node.ino), "a link tells a wrong number of links")
+                expect(attr.nlink == self.links(node.ino), "a link returned a wrong link count")
             }
             (FsOp::Unlink { parent, name, target, .. }, Done::Removed { .. } | Done::Batch(_)) => {
-                expect(self.name(parent.ino, name) == Some(target.ino), "a name was removed that was not there")?;
+                expect(self.name(parent.ino, name) == Some(target.ino), "a nonexistent name was removed")?;
                 self.entries.remove(&(parent.ino, name.clone()));
                 self.change_names(target.ino, -1);
                 expect(
                     done.inodes().all(|attr| attr.nlink == self.links(target.ino)),
-                    "a removal tells a wrong number of links",
+                    "a removal returned a wrong link count",
                 )
             }
             (FsOp::Rmdir { parent, name, target, .. }, Done::Removed { .. }) => {
-                expect(self.name(parent.ino, name) == Some(target.ino), "a directory was removed that was not there")?;
-                expect(self.is_empty(target.ino), "a directory with entries was removed")?;
+                expect(self.name(parent.ino, name) == Some(target.ino), "a nonexistent directory was removed")?;
+                expect(self.is_empty(target.ino), "a non-empty directory was removed")?;
                 self.entries.remove(&(parent.ino, name.clone()));
                 self.change_names(target.ino, -1);
                 Ok(())
@@ -168,21 +168,21 @@ impl Model {
                 expect(self.nodes.get(&node.ino).is_some_and(|node| same_size(node, attr)), "a size is wrong")
             }
             (FsOp::SetPlacement { dir, placement }, Done::Node { .. }) => {
-                expect(self.is_alive(dir.ino), "a directory was placed that is gone")?;
+                expect(self.is_alive(dir.ino), "a deleted directory was placed")?;
                 if let Some(node) = self.nodes.get_mut(&dir.ino) {
                     node.placement = *placement;
                 }
                 Ok(())
             }
             (FsOp::MoveInode { parent, name, node, to }, Done::Node { attr, .. }) => {
-                expect(self.name(parent.ino, name) == Some(node.ino), "an inode moved that was not there")?;
-                expect(attr.home == *to, "an inode moved elsewhere")?;
+                expect(self.name(parent.ino, name) == Some(node.ino), "a nonexistent inode was moved")?;
+                expect(attr.home == *to, "an inode moved to the wrong group")?;
                 self.settle(attr);
                 Ok(())
             }
             (FsOp::SetTopology { after, .. }, Done::Nothing) => {
                 self.topology += 1;
-                expect(self.topology == after + 1, "a topology has replaced another one than its client knew")
+                expect(self.topology == after + 1, "a topology replaced a version that its client had not seen")
             }
             _ => Ok(()),
         }
@@ -205,19 +205,19 @@ impl Model {
     }
 
     fn create(&mut self, parent: NodeRef, name: &Bytes, node: &NewNode, home: GroupId, attr: &Attr) -> CheckResult {
-        expect(self.is_alive(parent.ino), "something was created in a directory that is gone")?;
-        expect(self.name(parent.ino, name).is_none(), "something was created under a name that was taken")?;
-        expect(!self.nodes.contains_key(&attr.ino), "an inode number was given out twice")?;
+        expect(self.is_alive(parent.ino), "an inode was created in a deleted directory")?;
+        expect(self.name(parent.ino, name).is_none(), "an inode was created under an existing name")?;
+        expect(!self.nodes.contains_key(&attr.ino), "an inode number was allocated twice")?;
         let inherits = !matches!(node, NewNode::Directory { placement: Some(_) });
         let placement = self.nodes.get(&parent.ino).map(|node| node.placement);
-        expect(!inherits || placement == Some(home), "something was created outside of its directory's placement")?;
+        expect(!inherits || placement == Some(home), "an inode was created outside its directory's placement")?;
         let directory = attr.kind == FileKind::Directory;
         self.entries.insert((parent.ino, name.clone()), attr.ino);
         let parent = directory.then_some(parent.ino);
         let new =
             Node { kind: attr.kind, names: 1, size: attr.size, home, placement: home, parent, is_nameless: false };
         self.nodes.insert(attr.ino, new);
-        expect(attr.nlink == self.links(attr.ino), "a new inode tells a wrong number of links")
+        expect(attr.nlink == self.links(attr.ino), "a new inode has a wrong link count")
     }
 
     fn rename(&mut self, op: &FsOp, attr: &Attr, told: Option<&Attr>) -> CheckResult {
@@ -225,19 +225,19 @@ impl Model {
             return Ok(());
         };
         let (from, to) = ((from_parent.ino, from_name.clone()), (to_parent.ino, to_name.clone()));
-        expect(self.entries.get(&from) == Some(&source.ino), "something was renamed that was not there")?;
+        expect(self.entries.get(&from) == Some(&source.ino), "a nonexistent name was renamed")?;
         let found = self.entries.get(&to).copied();
         let wanted = target.filter(|_| *mode != RenameMode::NoReplace).map(|target| target.ino);
-        expect(found == wanted, "something was renamed over what was not expected")?;
+        expect(found == wanted, "a rename replaced an unexpected target")?;
         if wanted == Some(source.ino) {
             return Ok(());
         }
-        expect(self.is_alive(to_parent.ino), "something was renamed into a directory that is gone")?;
+        expect(self.is_alive(to_parent.ino), "an inode was renamed into a deleted directory")?;
         let is_dir = |ino: InodeId| self.nodes.get(&ino).is_some_and(|node| node.kind == FileKind::Directory);
         let loops = is_dir(source.ino) && self.lies_in(to_parent.ino, source.ino);
         expect(!loops, "a directory was renamed into itself")?;
         if *mode == RenameMode::Exchange {
-            let Some(target) = wanted else { return Err("an exchange with nothing".to_owned()) };
+            let Some(target) = wanted else { return Err("an exchange succeeded without a target".to_owned()) };
             let loops = is_dir(target) && self.lies_in(from_parent.ino, target);
             expect(!loops, "a directory was exchanged into itself")?;
             self.entries.insert(from, target);
@@ -245,7 +245,7 @@ impl Model {
             told.into_iter().for_each(|attr| self.settle(attr));
         } else {
             if let Some(target) = wanted {
-                expect(!is_dir(target) || self.is_empty(target), "a directory with entries was replaced")?;
+                expect(!is_dir(target) || self.is_empty(target), "a non-empty directory was replaced")?;
                 self.change_names(target, -1);
             }
             self.entries.remove(&from);
@@ -253,7 +253,7 @@ impl Model {
         self.entries.insert(to, source.ino);
         self.reparent(source.ino, to_parent.ino);
         self.settle(attr);
-        expect(attr.ino == source.ino, "a rename tells of another inode")
+        expect(attr.ino == source.ino, "a rename returned the wrong inode")
     }
 
     fn reparent(&mut self, ino: InodeId, parent: InodeId) {
@@ -273,9 +273,9 @@ impl Model {
         attr: &Attr,
         appended_at: Option<u64>,
     ) -> CheckResult {
-        let Some(file) = self.nodes.get_mut(&ino) else { return Err("what is gone was written to".to_owned()) };
+        let Some(file) = self.nodes.get_mut(&ino) else { return Err("a deleted file was written to".to_owned()) };
         let base = if at == WriteAt::End { file.size } else { 0 };
-        expect(appended_at == (at == WriteAt::End).then_some(base), "an append went elsewhere than to the end")?;
+        expect(appended_at == (at == WriteAt::End).then_some(base), "an append did not write at the end of the file")?;
         for change in changes {
             let (offset, len) = change.range();
             if matches!(change, Change::Inline { .. } | Change::Blob { .. }) {
@@ -283,7 +283,7 @@ impl Model {
             }
         }
         file.size = file.size.max(if size_min > 0 { base + size_min } else { 0 });
-        expect(same_size(file, attr), "a write tells a wrong size")
+        expect(same_size(file, attr), "a write returned a wrong size")
     }
 
     fn play_refused(&self, op: &FsOp, error: &OpError) -> CheckResult {

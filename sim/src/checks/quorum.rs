@@ -31,7 +31,7 @@ impl World {
             return;
         }
         if checked.ballot < ballot && !self.majority(group, &status.membership, |image| image.promised >= ballot) {
-            return self.violate(format!("{id} leads {group} in {ballot:?}, which most voters have not promised"));
+            return self.violate(format!("{id} leads {group} in {ballot:?}, which no majority of voters has promised"));
         }
         // Entries committed before this ballot had another quorum. An entry that the primary has not logged yet is
         // covered by the check of a later one.
@@ -44,8 +44,9 @@ impl World {
                 is_dropped || image.entries.get(&committed).is_some_and(|entry| entry.ballot == of)
             };
             if !self.majority(group, &status.membership, has) {
-                return self
-                    .violate(format!("{id} takes {committed} of {group} for committed, which most voters lack"));
+                return self.violate(format!(
+                    "{id} treats entry {committed} of {group} as committed, but no majority of voters has it"
+                ));
             }
         }
         let node = self.nodes.get_mut(&id).and_then(|node| node.replicas.get_mut(&group));
@@ -68,7 +69,7 @@ impl World {
     pub(crate) fn check_log(&mut self, group: GroupId, id: ReplicaId) {
         let hole = self.nodes.get(&id).and_then(|node| node.disk.hole(group));
         if let Some((from, until)) = hole {
-            self.violate(format!("the log of {group} at {id} goes from {from} to {until}, and has less in between"));
+            self.violate(format!("the log of {group} at {id} spans {from} to {until}, but has a gap"));
         }
     }
 }
@@ -86,7 +87,7 @@ pub fn check(world: &World) -> Result<(), String> {
         for (index, record) in node.disk.records(group, applied) {
             let is_abandoned = world.ledger.is_abandoned(group, index, node.disk.ballot(group, index));
             if !is_abandoned && world.ledger.record(group, index).is_some_and(|known| known != record) {
-                return Err(format!("the log of {group} at {} has something else at {index}", node.id));
+                return Err(format!("the log of {group} at {} has a different entry at {index}", node.id));
             }
         }
     }

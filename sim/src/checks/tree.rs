@@ -42,7 +42,7 @@ fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
 fn read(stores: &BTreeMap<GroupId, MemStore>, home: GroupId, op: &ReadOp) -> Result<ReadAnswer, String> {
     let store = stores.get(&home).ok_or_else(|| format!("{home} has no primary"))?;
     let answer = metadata::answer::read(store, home, op).map_err(|error| error.to_string())?;
-    answer.map_err(|error| format!("{op:?} of {home} at the end: {error:?}"))
+    answer.map_err(|error| format!("the final {op:?} in {home} failed: {error:?}"))
 }
 
 fn compare(stores: &BTreeMap<GroupId, MemStore>, model: &Model) -> Result<(), String> {
@@ -93,7 +93,7 @@ fn check_blobs(world: &World, stores: &BTreeMap<GroupId, MemStore>, model: &Mode
             Content::Extents { extents, .. } | Content::Mixed { extents, .. } => extents,
         };
         if let Some(source) = extents.iter().filter_map(|extent| extent.source).find(|source| !there(source.blob)) {
-            return Err(format!("inode {ino} refers to {:?}, which is gone", source.blob));
+            return Err(format!("inode {ino} refers to {:?}, which was deleted", source.blob));
         }
     }
     Ok(())

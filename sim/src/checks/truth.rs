@@ -88,7 +88,7 @@ impl Ledger {
         for span in spans {
             last = last.max(span.from);
             if last > span.until {
-                return Err("a later piece is older".to_owned());
+                return Err("a later page of the listing is older than an earlier one".to_owned());
             }
         }
         let op = all_names(listed.dir);
@@ -108,12 +108,12 @@ impl Ledger {
         let mut seen = BTreeSet::new();
         for entry in listed.pieces.iter().flat_map(|(_, entries)| entries) {
             if !seen.insert(named(entry)) {
-                return Err(format!("{:?} comes twice", entry.name));
+                return Err(format!("{:?} is listed twice", entry.name));
             }
         }
         match (always.difference(&seen).next(), seen.difference(&ever).next()) {
             (Some((_, name)), _) => Err(format!("{name:?} is missing")),
-            (None, Some((_, name))) => Err(format!("{name:?} never was there")),
+            (None, Some((_, name))) => Err(format!("{name:?} never existed")),
             (None, None) => Ok(()),
         }
     }

@@ -95,7 +95,7 @@ impl Checks {
     pub fn released(&self, (mount, thread): (usize, usize), after: usize, home: Option<GroupId>) -> Checked {
         let record = &self.mounts[mount];
         if record.to_stop.contains(&thread) {
-            return Err(format!("thread {thread} of mount {mount} goes on behind its lost entry"));
+            return Err(format!("thread {thread} of mount {mount} continues after its lost entry"));
         }
         match record.entries[..after].iter().find(|entry| entry.is_open() && Some(entry.group) != home) {
             Some(entry) => Err(format!("an update of mount {mount} overtakes {:?}", entry.op)),
@@ -112,7 +112,9 @@ impl Checks {
         let since = self.mounts[mount].leased_at.get(&node.ino).copied().unwrap_or_default();
         let mut changes = self.changes.get(&(node.home, node.ino)).into_iter().flatten();
         match changes.find(|(index, by)| since < *index && *index <= seen && *by != Some(mount)) {
-            Some((index, _)) => Err(format!("the copy of mount {mount} lacks the change of {} at {index}", node.ino)),
+            Some((index, _)) => {
+                Err(format!("the local rows of mount {mount} lack the change of {} at {index}", node.ino))
+            }
             None => Ok(()),
         }
     }
@@ -121,7 +123,7 @@ impl Checks {
     pub fn synced(&mut self, mount: usize, after: usize, ino: InodeId, has_failed: bool) -> Checked {
         let record = &mut self.mounts[mount];
         if record.to_tell.remove(&ino) != has_failed {
-            return Err(format!("fsync of {ino} on mount {mount} is wrong about a loss"));
+            return Err(format!("fsync of {ino} on mount {mount} misreports a loss"));
         }
         match record.entries[..after].iter().find(|entry| entry.is_open() && entry.inodes.contains(&ino)) {
             Some(entry) => Err(format!("fsync of {ino} on mount {mount} returns before {:?}", entry.op)),
@@ -171,7 +173,7 @@ impl Checks {
             (op, Ok(_)) => op.guarded_inodes().iter().filter(|node| node.home == group).try_for_each(|node| {
                 self.changes.entry((group, node.ino)).or_default().push((index, None));
                 match self.leases.get(&(group, node.ino)) {
-                    Some(holder) => Err(format!("{op:?} has changed what mount {holder} has leased")),
+                    Some(holder) => Err(format!("{op:?} changed an inode that mount {holder} has leased")),
                     None => Ok(()),
                 }
             }),
@@ -239,7 +241,7 @@ impl Checks {
             let Some((at, _)) = found else {
                 let told = entries.iter().rfind(|told| told.op == op).and_then(|told| told.attr.as_ref());
                 let is = told.map(|told| read(namespace.store(), group, &ReadOp::GetAttr { ino: told.ino }));
-                return Err(format!("{op:?} of mount {mount} is out of order, or gives {is:?} instead of {told:?}"));
+                return Err(format!("{op:?} of mount {mount} is out of order, or returns {is:?} instead of {told:?}"));
             };
             if !entries[at].is_stored {
                 return Err(format!("{op:?} of mount {mount} is committed without its data"));

@@ -36,11 +36,11 @@ const QUIET_NS: u64 = 90_000 * MS;
 /// A bug that is planted in the drivers, so that the checks can be seen to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum JournalBug {
-    /// Groups execute other updates without a look at leases.
+    /// Groups execute other updates without checking leases.
     IgnoreLeases,
-    /// Groups lease what a prepared command is about to change.
+    /// Groups lease inodes that a prepared command is about to change.
     GrantBesidePrepared,
-    /// The stream of a revoked holder goes on as if nothing had happened.
+    /// The stream of a revoked holder continues uninterrupted.
     HideRevocation,
     /// A batch is sent again under a new command id.
     RepeatBatch,
@@ -52,7 +52,7 @@ pub enum JournalBug {
     SkipCommit,
     /// `fsync` reports no loss.
     ForgetLoss,
-    /// Whoever has lost entries goes on.
+    /// A thread continues after losing entries.
     IgnoreOrigin,
     /// An entry does not wait for its upload.
     SkipUpload,

@@ -79,7 +79,7 @@ impl World {
                 ROOT.home,
                 &ReadOp::Lookup { parent: ROOT.ino, name },
             );
-            let Ok(Ok(ReadAnswer::Lookup(Some((dir, _))))) = found else { return Err(format!("{op:?} has failed")) };
+            let Ok(Ok(ReadAnswer::Lookup(Some((dir, _))))) = found else { return Err(format!("{op:?} failed")) };
             shared.push(dir);
         }
         for mount in 0..MOUNTS {
@@ -200,7 +200,7 @@ impl World {
     pub(super) fn handle_read(&mut self, mount: usize, thread: usize, mut result: ReadResult) -> Checked {
         let own = &self.mounts[mount];
         let Some(Call { stage: Stage::Lookup { dir, name, holder }, .. }) = own.threads[thread].call.clone() else {
-            return Err("an answer to no read".into());
+            return Err("a read result arrived without a pending read".into());
         };
         if own.journals.amend(&own.progress, dir.home, holder, &mut result) {
             self.choose(mount, thread, (dir, name), &result);
@@ -274,7 +274,7 @@ impl World {
                 }
                 _ => self.end(mount, thread),
             },
-            (Some(Ok(Done::Batch(_))), _) => return Err("a thread has got the outcome of a batch".into()),
+            (Some(Ok(Done::Batch(_))), _) => return Err("a thread received the outcome of a batch".into()),
             _ => self.end(mount, thread),
         }
         Ok(())

@@ -52,7 +52,7 @@ pub(super) fn check<S: Store + ?Sized>(
             if known.regions.iter().all(is_wanted) && regions.iter().all(is_known) {
                 return Ok(None);
             }
-            wrong(Subject::Blob(blob), format!("the copies of blob {blob} are not those of the policy"))
+            wrong(Subject::Blob(blob), format!("the copies of blob {blob} do not match the data policy"))
         })?;
     }
     each(store, keys::COPIES, |key, row: BlobCopies| {
@@ -65,7 +65,7 @@ pub(super) fn check<S: Store + ?Sized>(
         if is_right {
             return Ok(None);
         }
-        wrong(Subject::Blob(blob), format!("blob {blob} has copies without a reference, or lacks a pending one"))
+        wrong(Subject::Blob(blob), format!("blob {blob} has copies but no reference, or is missing a pending copy"))
     })?;
 
     let backlogs: BTreeMap<_, _> = status.backlogs.into_iter().collect();
@@ -80,13 +80,13 @@ pub(super) fn check<S: Store + ?Sized>(
         if is_reached && copies_of(blob)?.get(direction.target).is_some_and(|copy| copy.slot == Some(slot)) {
             return Ok(None);
         }
-        wrong(Subject::Blob(blob), format!("a pending copy of blob {blob} cannot be found"))
+        wrong(Subject::Blob(blob), format!("a pending copy of blob {blob} is missing from its queue"))
     })?;
     for (direction, counted) in counted {
         if backlogs.get(&direction).map(|backlog| (backlog.queues.map(|head| head.count), backlog.bytes))
             != Some(counted)
         {
-            wrong(Subject::Group, format!("the pending copies of {direction:?} are miscounted"))?;
+            wrong(Subject::Group, format!("the count of pending copies for {direction:?} is wrong"))?;
         }
     }
     Ok(())

@@ -146,7 +146,7 @@ impl<H: SpillStore> CrossCheck<H> {
     }
 
     fn put<T: Serialize>(&mut self, part: usize, record: &T) -> Result<(), Error> {
-        let bytes = postcard::to_allocvec(record).expect("a fact in memory always encodes");
+        let bytes = postcard::to_allocvec(record).expect("encoding a fact in memory cannot fail");
         self.heap.put(part, &bytes)
     }
 
@@ -156,7 +156,7 @@ impl<H: SpillStore> CrossCheck<H> {
         while !rest.is_empty() {
             let taken = postcard::take_from_bytes(rest);
             let (record, left) =
-                taken.map_err(|_| Error::StoreFailed("facts that were put aside are damaged".into()))?;
+                taken.map_err(|_| Error::StoreFailed("the check's temporary file is corrupt".into()))?;
             records.push(record);
             rest = left;
         }
@@ -192,7 +192,7 @@ impl<H: SpillStore> CrossCheck<H> {
         let all = &self.directories;
         let place = |ino: InodeId| all.binary_search_by_key(&ino, |directory| directory.ino).ok();
         if place(InodeId::ROOT).is_none() {
-            let what = "there is no root".to_owned();
+            let what = "the root directory is missing".to_owned();
             found(Violation { group: GroupId::GLOBAL, about: Subject::Group, what });
         }
         // Whether each directory is reachable from the root; `None` until known.
@@ -219,7 +219,7 @@ impl<H: SpillStore> CrossCheck<H> {
         }
         for (directory, _) in all.iter().zip(&hangs).filter(|(_, hangs)| **hangs != Some(true)) {
             let (group, ino) = (directory.group, directory.ino);
-            let what = format!("directory {ino} does not hang below the root");
+            let what = format!("directory {ino} is not reachable from the root");
             found(Violation { group, about: Subject::Inode(ino), what });
         }
     }
@@ -335,7 +335,7 @@ impl BlobFacts {
             let mut note = |what| found(Violation { group, about: Subject::Blob(blob), what });
             let Counts { counted, referrer, row, filed } = counts;
             match row {
-                None if *counted > 0 => note(format!("blob {blob} is not counted")),
+                None if *counted > 0 => note(format!("blob {blob} has no reference count")),
                 None => {}
                 Some((references, _)) if references != counted => {
                     note(format!("blob {blob} has {counted} references, not {references}"));
@@ -351,14 +351,17 @@ impl BlobFacts {
             // A blob that is doubtful here may be in use in another group.
             let is_garbage = filed.iter().any(|(_, is_doubtful)| !is_doubtful);
             if is_garbage && self.groups.iter().any(|(other, counts)| *other != group && counts.counted > 0) {
-                note(format!("blob {blob} is garbage, but referred to"));
+                note(format!("blob {blob} is listed as garbage, but is still referenced"));
             }
             let Some((ino, len)) = *referrer else { continue };
             let mut lost = |what| found(Violation { group, about: Subject::Inode(ino), what });
             match self.stored {
                 None if is_listed => lost(format!("inode {ino} refers to blob {blob}, which is not in its bucket")),
                 Some((stored, _)) if stored != u64::from(len) => {
-                    lost(format!("inode {ino} refers to blob {blob} of {len} bytes, which has {stored} in its bucket"));
+                    lost(format!(
+                        "inode {ino} refers to blob {blob} of {len} bytes, but the object in its bucket has {stored} \
+                         bytes"
+                    ));
                 }
                 _ => {}
             }
@@ -385,7 +388,7 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
                 });
                 if !is_there {
                     let name = name.escape_ascii();
-                    let what = format!("the name {name} in {dir} stands for {node:?}, which is not there");
+                    let what = format!("the entry {name} in directory {dir} refers to {node:?}, which does not exist");
                     found(Violation { group: *group, about: Subject::Inode(node.ino), what });
                 }
             }
@@ -402,14 +405,14 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
                 if let (FileKind::Directory, [dir]) = (kind, dirs)
                     && *parent != Some(*dir)
                 {
-                    note(format!("directory {ino} is in {dir} but says {parent:?}"));
+                    note(format!("directory {ino} is in {dir}, but records its parent as {parent:?}"));
                 }
             }
         }
     }
     for (ino, at) in homes.iter().filter(|(_, at)| at.len() > 1) {
         if let Some(InodeRecord::At { group, .. }) = at.last() {
-            let what = format!("inode {ino} lives in two groups");
+            let what = format!("inode {ino} exists in two groups");
             found(Violation { group: *group, about: Subject::Inode(*ino), what });
         }
     }

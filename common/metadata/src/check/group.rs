@@ -72,18 +72,21 @@ pub(super) fn check<S: Store + ?Sized>(
     }
     let wrong = |what: String| ScanFact::Wrong { about: Subject::Group, what };
     if tally.digest != digest_stored {
-        see(wrong(format!("the digest is {digest_stored:032x}, the rows' is {:032x}", tally.digest)))?;
+        see(wrong(format!(
+            "the stored digest is {digest_stored:032x}, but the digest of the rows is {:032x}",
+            tally.digest
+        )))?;
     }
     if sums.locked != common.locked {
         see(wrong("the index of locks by session is wrong".to_owned()))?;
     }
     for (session, reserved) in &common.reserved {
         if !common.sessions.contains(session) {
-            see(wrong(format!("inode numbers are set aside for session {session}, which is not open")))?;
+            see(wrong(format!("inode numbers are reserved for session {session}, which is not open")))?;
         }
         let last = InodeId::new(group, common.counters.inode_last);
         if reserved.blocks.iter().any(|block| block.first > last) {
-            see(wrong(format!("session {session} has inode numbers that were never given out")))?;
+            see(wrong(format!("session {session} has inode numbers that were never allocated")))?;
         }
     }
     let mut leases = BTreeSet::new();
@@ -92,20 +95,23 @@ pub(super) fn check<S: Store + ?Sized>(
             see(wrong(format!("session {session} has a journal, but is not open")))?;
         }
         if journal.numbers.last() > Some(InodeId::new(group, common.counters.inode_last)) {
-            see(wrong(format!("the journal of session {session} has inode numbers that were never given out")))?;
+            see(wrong(format!("the journal of session {session} has inode numbers that were never allocated")))?;
         }
         leases.extend(journal.blocks.iter().map(|block| (*session, *block)));
     }
     if leases != common.leases {
-        see(wrong("the leases are not those that the journals list".to_owned()))?;
+        see(wrong("the leases do not match those that the journals list".to_owned()))?;
     }
     let Sums { inodes, bytes, deferred, .. } = sums;
     if (common.counters.inodes, common.counters.bytes) != (inodes, bytes) {
-        see(wrong(format!("{:?}, but {inodes} inodes and {bytes} bytes", common.counters)))?;
+        see(wrong(format!(
+            "the counters are {:?}, but the rows contain {inodes} inodes and {bytes} bytes",
+            common.counters
+        )))?;
     }
     let count = deferred + common.closing.len() as u64;
     if common.unfinished != count {
-        see(wrong(format!("{} unfinished, but {count}", common.unfinished)))?;
+        see(wrong(format!("the count of unfinished work is {}, but the rows contain {count}", common.unfinished)))?;
     }
     Ok(())
 }
@@ -119,7 +125,7 @@ fn unreadable(key: &[u8], error: Error) -> Result<ScanFact, Error> {
     };
     match error {
         Error::CorruptRow { key } => {
-            let what = format!("the row {} cannot be read", key.escape_ascii());
+            let what = format!("cannot read row {}", key.escape_ascii());
             Ok(ScanFact::Wrong { about, what })
         }
         error => Err(error),
@@ -320,20 +326,20 @@ impl<'c> Window<'c> {
             if let DeferredDelete::Inode(row) = deferred
                 && row.extents != extents()
             {
-                note(Subject::Inode(*ino), format!("the deferred delete of {ino} miscounts its extents"));
+                note(Subject::Inode(*ino), format!("the deferred delete of inode {ino} has a wrong extent count"));
             }
         }
         for ino in self.arriving.iter().filter(|ino| self.inodes.contains_key(ino)) {
-            note(Subject::Inode(*ino), format!("directory {ino} is here and arriving"));
+            note(Subject::Inode(*ino), format!("directory {ino} is both present and arriving in this group"));
         }
         for (ino, departing) in &self.departing {
             if self.stale_copies.get(ino).copied().unwrap_or_default() != departing.stale {
-                note(Subject::Inode(*ino), format!("directory {ino} miscounts its stale copies"));
+                note(Subject::Inode(*ino), format!("directory {ino} has a wrong count of stale copies"));
             }
         }
         let noted = self.stale_copies.keys();
         for ino in noted.filter(|ino| !self.departing.contains_key(ino) && !self.deferred.contains_key(ino)) {
-            note(Subject::Inode(*ino), format!("stale copies of {ino}, which does not depart"));
+            note(Subject::Inode(*ino), format!("directory {ino} has stale copies, but is not leaving this group"));
         }
     }
 
@@ -342,19 +348,19 @@ impl<'c> Window<'c> {
         let ino = attr.ino;
         let directory = attr.kind == FileKind::Directory;
         if attr.home != self.group {
-            note(format!("inode {ino} says that its home is {}", attr.home));
+            note(format!("inode {ino} records another group, {}, as its home", attr.home));
         }
         if !directory && attr.placement != attr.home {
-            note(format!("inode {ino} is placed elsewhere but is no directory"));
+            note(format!("inode {ino} has a placement, but is not a directory"));
         }
         if directory != attr.parent.is_some() {
             note(format!("inode {ino} has the parent {:?} but is a {:?}", attr.parent, attr.kind));
         }
         if self.xattrs.get(&ino).copied().unwrap_or_default() != (attr.xattrs, row.xattr_bytes) {
-            note(format!("inode {ino} miscounts its xattrs"));
+            note(format!("inode {ino} has a wrong count of extended attributes"));
         }
         if row.xattr_bytes > validate::XATTRS_BYTES_MAX {
-            note(format!("inode {ino} has too many xattrs"));
+            note(format!("inode {ino} has too many extended attributes"));
         }
         let target = self.targets.get(&ino).map(|target| target.len() as u64);
         if target != (attr.kind == FileKind::Symlink).then_some(attr.size) {
@@ -368,7 +374,7 @@ impl<'c> Window<'c> {
             ));
         }
         if self.forwards.contains_key(&ino) {
-            note(format!("inode {ino} is here and forwarded"));
+            note(format!("inode {ino} is both present in this group and forwarded to another"));
         }
         if !directory {
             return;
@@ -376,7 +382,7 @@ impl<'c> Window<'c> {
         let names = || self.dirents.range((ino, Vec::new())..).take_while(|((dir, _), _)| *dir == ino);
         let subdirectories = names().filter(|(_, entry)| entry.node.kind == FileKind::Directory).count();
         if attr.size != names().count() as u64 {
-            note(format!("directory {ino} says it has {} entries, but has {}", attr.size, names().count()));
+            note(format!("directory {ino} records {} entries, but has {}", attr.size, names().count()));
         }
         if row.cookie_last != attr.last_cookie() {
             note(format!("directory {ino} has a version and size that do not match its last cookie"));
@@ -394,7 +400,7 @@ impl<'c> Window<'c> {
         for (end, extent) in extents {
             match end.checked_sub(extent.len) {
                 Some(start) if start >= last && extent.len > 0 => {}
-                _ => note(format!("inode {ino} has a wrong extent that ends at {end}")),
+                _ => note(format!("inode {ino} has an invalid extent that ends at {end}")),
             }
             last = *end;
             allocated += extent.len;
@@ -402,26 +408,26 @@ impl<'c> Window<'c> {
                 Source::Zero => {}
                 Source::Blob(range) => {
                     if u64::from(range.start) + extent.len > u64::from(range.blob_len) {
-                        note(format!("inode {ino} refers to more than a blob has"));
+                        note(format!("inode {ino} refers to bytes beyond the end of a blob"));
                     }
                 }
                 Source::Inline(bytes) => {
                     inline += bytes.len();
                     if bytes.len() as u64 != extent.len {
-                        note(format!("inode {ino} has inline bytes of a wrong length"));
+                        note(format!("inode {ino} has inline data of the wrong length"));
                     }
                 }
             }
             let is_cut = matches!(self.deferred.get(&ino), Some(DeferredDelete::Content { from }) if *end > *from);
             if matches!(extent.source, Source::Blob(_) | Source::Inline(_)) && *end > row.attr.size && !is_cut {
-                note(format!("inode {ino} has bytes behind its end"));
+                note(format!("inode {ino} has data beyond its end"));
             }
         }
         if (extents.len() as u64, allocated, inline) != (row.extents, row.attr.allocated, row.inline_bytes as usize) {
             if row.attr.kind == FileKind::Directory && extents.is_empty() {
                 return;
             }
-            note(format!("inode {ino} miscounts its content"));
+            note(format!("inode {ino} has wrong totals for its content"));
         }
     }
 
@@ -431,25 +437,38 @@ impl<'c> Window<'c> {
             if listed.is_none_or(|row| row.name != *name || row.node != entry.node) {
                 note(
                     Subject::Inode(*dir),
-                    format!("the name {:?} in {dir} is not listed as it is", name.escape_ascii().to_string()),
+                    format!(
+                        "the entry {:?} in directory {dir} does not match its listing row",
+                        name.escape_ascii().to_string()
+                    ),
                 );
             }
             let cookies = self.inodes.get(dir).map_or(0, |row| row.cookie_last);
             if entry.cookie <= COOKIE_RESERVED_MAX || entry.cookie > cookies {
                 note(
                     Subject::Inode(*dir),
-                    format!("the name {:?} in {dir} has a wrong cookie", name.escape_ascii().to_string()),
+                    format!("the entry {:?} in directory {dir} has a wrong cookie", name.escape_ascii().to_string()),
                 );
             }
             if self.inodes.get(dir).is_none_or(|row| row.attr.kind != FileKind::Directory) {
                 note(
                     Subject::Inode(*dir),
-                    format!("the name {:?} is in {dir}, which is no directory", name.escape_ascii().to_string()),
+                    format!(
+                        "the entry {:?} is in inode {dir}, which is not a directory",
+                        name.escape_ascii().to_string()
+                    ),
                 );
             }
         }
         if self.dirents.len() != self.listings.len() {
-            note(Subject::Group, format!("{} names, but {} listed", self.dirents.len(), self.listings.len()));
+            note(
+                Subject::Group,
+                format!(
+                    "the group has {} directory entries, but {} listing rows",
+                    self.dirents.len(),
+                    self.listings.len()
+                ),
+            );
         }
     }
 
@@ -461,7 +480,7 @@ impl<'c> Window<'c> {
             self.targets.keys().chain(self.xattrs.keys()).chain(self.orphans.keys()).chain(self.undecided.keys());
         let locks = self.locks.keys().map(|(ino, _)| ino);
         for ino in of_files.chain(of_any).chain(locks).filter(|ino| !self.inodes.contains_key(ino)) {
-            note(Subject::Inode(*ino), format!("rows of inode {ino}, which is not here"));
+            note(Subject::Inode(*ino), format!("the group has rows of inode {ino}, but not the inode itself"));
         }
     }
 
@@ -471,10 +490,10 @@ impl<'c> Window<'c> {
                 note(Subject::Inode(*ino), format!("orphan {ino} has no holder"));
             }
             if !holders.is_sorted_by(|a, b| a < b) {
-                note(Subject::Inode(*ino), format!("orphan {ino} has holders out of order"));
+                note(Subject::Inode(*ino), format!("the holders of orphan {ino} are not sorted"));
             }
             if holders.iter().any(|holder| !self.common.is_known(*holder)) {
-                note(Subject::Inode(*ino), format!("orphan {ino} is held by a session that is not known"));
+                note(Subject::Inode(*ino), format!("orphan {ino} is held by an unknown session"));
             }
         }
     }
@@ -484,7 +503,7 @@ impl<'c> Window<'c> {
             for (at, lock) in held.iter().enumerate() {
                 sums.locked.insert((lock.session, *ino, *flock));
                 if lock.range.start > lock.range.end || !self.common.is_known(lock.session) {
-                    note(Subject::Inode(*ino), format!("inode {ino} has a wrong lock"));
+                    note(Subject::Inode(*ino), format!("inode {ino} has an invalid lock"));
                 }
                 let open: Vec<LockRow> = held[at + 1..]
                     .iter()
@@ -492,7 +511,7 @@ impl<'c> Window<'c> {
                     .copied()
                     .collect();
                 if !self.common.closing.contains(&lock.session) && crate::ops::conflict(&open, lock).is_some() {
-                    note(Subject::Inode(*ino), format!("inode {ino} has locks that exclude each other"));
+                    note(Subject::Inode(*ino), format!("inode {ino} has conflicting locks"));
                 }
             }
         }

@@ -184,7 +184,7 @@ impl Cluster {
                 let removed = before.saturating_sub(self.stores[&home].rows().count());
                 assert!(removed <= 4 * self.step_rows + 8, "{removed} rows in one step");
                 ticks += 1;
-                assert!(ticks < 100_000, "there is no end");
+                assert!(ticks < 100_000, "deferred work never finishes");
             }
         }
     }
@@ -208,7 +208,10 @@ impl Cluster {
             _ => Vec::new(),
         };
         for parent in parents.iter().filter(|parent| parent.home == group) {
-            assert!(here.iter().any(|attr| attr.ino == parent.ino), "{op:?} does not tell of {parent:?}");
+            assert!(
+                here.iter().any(|attr| attr.ino == parent.ino),
+                "{op:?} does not report the attributes of {parent:?}"
+            );
         }
         far
     }

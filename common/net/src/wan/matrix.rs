@@ -50,11 +50,11 @@ impl Matrix {
         for (at, region) in regions.iter().enumerate() {
             crate::pki::check_name(region)?;
             if regions[..at].contains(region) {
-                return Err(Error::Invalid(format!("region {region} is named twice")));
+                return Err(Error::Invalid(format!("region {region} is listed twice")));
             }
         }
         if regions.is_empty() || regions.len() > REGIONS_MAX {
-            return Err(Error::Invalid(format!("1 to {REGIONS_MAX} regions are possible")));
+            return Err(Error::Invalid(format!("the number of regions must be 1 to {REGIONS_MAX}")));
         }
         Ok(Matrix {
             regions: regions.to_vec(),
@@ -85,7 +85,9 @@ impl Matrix {
             "ec2-9" => include_str!("presets/ec2-9.wan"),
             _ => {
                 let known = PRESETS.join(", ");
-                return Err(Error::Invalid(format!("no emulated network {name:?}; there are {known}, or a file")));
+                return Err(Error::Invalid(format!(
+                    "unknown emulated network {name:?}; use one of {known}, or a file"
+                )));
             }
         };
         Matrix::parse(text)?.laid_over(regions)
@@ -121,13 +123,13 @@ impl Matrix {
                     Matrix::flat(&names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>())
                         .map(|flat| matrix = Some(flat))
                 }
-                (["regions", ..], Some(_)) => Err(Error::Invalid("the regions are named twice".into())),
+                (["regions", ..], Some(_)) => Err(Error::Invalid("the `regions` line appears twice".into())),
                 (words, Some(matrix)) => matrix.apply(words),
-                (_, None) => Err(Error::Invalid("the regions must come first".into())),
+                (_, None) => Err(Error::Invalid("the `regions` line must come first".into())),
             };
             result.map_err(|error| Error::Invalid(format!("line {}: {error}", number + 1)))?;
         }
-        matrix.ok_or_else(|| Error::Invalid("names no regions".into()))
+        matrix.ok_or_else(|| Error::Invalid("the emulated network defines no regions".into()))
     }
 
     /// The regions in their order.
@@ -180,7 +182,7 @@ impl Matrix {
     /// Sets the share of datagrams lost each way, in percent.
     pub fn set_loss(&mut self, a: &str, b: &str, percent: f64) -> Result<()> {
         if !(0.0..=100.0).contains(&percent) {
-            return Err(Error::Invalid(format!("loss of {percent} percent: 0 to 100 are possible")));
+            return Err(Error::Invalid(format!("invalid loss of {percent} percent: must be 0 to 100")));
         }
         self.change(a, b, true, |shape| shape.loss = percent / 100.0)
     }
@@ -229,7 +231,9 @@ impl Matrix {
     fn laid_over(mut self, regions: &[String]) -> Result<Self> {
         if regions.len() > self.regions.len() {
             let (has, wanted) = (self.regions.len(), regions.len());
-            return Err(Error::Invalid(format!("describes {has} regions, but the cluster has {wanted}")));
+            return Err(Error::Invalid(format!(
+                "the emulated network describes {has} regions, but the cluster has {wanted}"
+            )));
         }
         let known = self.regions.len();
         self.regions.truncate(regions.len());
@@ -279,8 +283,8 @@ impl Matrix {
             ["cut", a, b] => self.cut(a, b),
             ["cut-oneway", a, b] => self.cut_one_way(a, b),
             _ => Err(Error::Invalid(format!(
-                "{:?} is not understood; settings are regions, local, rtt, oneway, jitter, loss, cut, \
-                 cut-oneway, path, min-hold",
+                "invalid setting {:?}; the settings are regions, local, rtt, oneway, jitter, loss, cut, cut-oneway, \
+                 path, min-hold",
                 words.join(" ")
             ))),
         }
@@ -310,7 +314,7 @@ impl Matrix {
 
     fn require(&self, region: &str) -> Result<usize> {
         self.index(region)
-            .ok_or_else(|| Error::Invalid(format!("no region {region:?}; there are {}", self.regions.join(", "))))
+            .ok_or_else(|| Error::Invalid(format!("no region {region:?}; the regions are {}", self.regions.join(", "))))
     }
 
     fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
@@ -371,7 +375,7 @@ pub fn parse_delay(text: &str) -> Result<Duration> {
 
 fn check_delay(delay: Duration) -> Result<()> {
     if delay > DELAY_MAX {
-        return Err(Error::Invalid(format!("a delay of {delay:?} is more than {DELAY_MAX:?}")));
+        return Err(Error::Invalid(format!("a delay of {delay:?} exceeds the maximum of {DELAY_MAX:?}")));
     }
     Ok(())
 }
@@ -449,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn file_with_the_clusters_names_counts_by_name_and_else_by_order() {
+    fn regions_match_by_name_or_else_by_order() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("net.wan");
         std::fs::write(&path, "regions ap us eu\nrtt us eu 10\nrtt us ap 20\n").unwrap();

@@ -161,7 +161,10 @@ impl WanSide {
 pub fn read_file(path: &Path) -> Result<Matrix> {
     let length = fs::metadata(path).map_err(|source| Error::File { path: path.into(), source })?.len();
     if length > FILE_BYTES_MAX {
-        return Err(Error::BadFile { path: path.into(), problem: "is too long for a description of delays".into() });
+        return Err(Error::BadFile {
+            path: path.into(),
+            problem: "exceeds the size limit for an emulated network's file".into(),
+        });
     }
     let text = fs::read_to_string(path).map_err(|source| Error::File { path: path.into(), source })?;
     Matrix::parse(&text).map_err(|error| Error::BadFile { path: path.into(), problem: error.to_string() })

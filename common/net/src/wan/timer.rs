@@ -83,13 +83,23 @@ impl DelayQueue {
         let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC);
         let timer = Arc::new(
             timer
-                .inspect_err(|error| tracing::error!(%error, "no timer for WAN delays; raise `ulimit -n` and restart"))
+                .inspect_err(|error| {
+                    tracing::error!(
+                        %error,
+                        "cannot create the timer for WAN delays; raise `ulimit -n` and restart"
+                    )
+                })
                 .ok()?,
         );
         let (queue, descriptor) = (self.this.clone(), timer.clone());
         let spawned = thread::Builder::new().name("wan-delay".into()).spawn(move || run(&queue, &descriptor));
         spawned
-            .inspect_err(|error| tracing::error!(%error, "no thread for WAN delays; raise `ulimit -u` and restart"))
+            .inspect_err(|error| {
+                tracing::error!(
+                    %error,
+                    "cannot start the thread for WAN delays; raise `ulimit -u` and restart"
+                )
+            })
             .ok()
             .map(|_| timer)
     }

@@ -79,7 +79,7 @@ async fn sender_to_slow_peer_is_bounded_and_goes_on_when_read() {
             Err(error) => panic!("{error:?}"),
         }
     }
-    assert!(sent < 1000, "the receive window of a client bounds what the node holds");
+    assert!(sent < 1000, "a client's receive window bounds the data that the node holds");
     let waiting = tokio::spawn({
         let sender = sender.clone();
         async move { sender.send(frame("last")).await }
@@ -212,10 +212,10 @@ async fn certificates_change_without_a_restart_and_revoked_ones_end_connections(
         let (_sender, mut receiver) = connection.open(ECHO).await?;
         receiver.recv().await
     };
-    assert!(tokio::time::timeout(SOON, refused).await.unwrap().is_err(), "it does not get in again");
+    assert!(tokio::time::timeout(SOON, refused).await.unwrap().is_err(), "the refused peer cannot reconnect");
     sender.send(frame("two")).await.unwrap();
     assert_eq!(receiver.recv().await.unwrap().unwrap(), frame("two"));
-    assert!(!connection.is_closed(), "others go on");
+    assert!(!connection.is_closed(), "other connections stay open");
     // Who does not know the new authority yet does not believe the node; who does, does.
     assert!(kept.connect(node.local_addr(), "us-1").await.is_err());
     phone.save(&file("phone.crt"), &file("phone.key")).unwrap();

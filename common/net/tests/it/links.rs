@@ -203,7 +203,7 @@ async fn link_to_crashed_node_returns_as_soon_as_the_node_does() {
     doomed.shutdown_background();
     drop(node);
     sleep(Duration::from_millis(300)).await;
-    assert!(link.is_connected(), "nothing has told it otherwise");
+    assert!(link.is_connected(), "the link has not noticed the failure yet");
     let again = loop {
         match Endpoint::bind(EndpointConfig { bind: address, ..node_config.clone() }) {
             Ok(node) => break node,

@@ -75,7 +75,7 @@ fn cluster_stays_the_same_when_its_authority_is_replaced() {
     let [(founder, _), (newest, _)] = &trust.authorities().unwrap()[..] else { panic!("two authorities") };
     assert_eq!(*founder, old.fingerprint());
     trust.drop_authority(*founder).unwrap();
-    assert!(trust.drop_authority(*newest).is_err(), "somebody must be believed");
+    assert!(trust.drop_authority(*newest).is_err(), "at least one authority must stay trusted");
     trust.save_authorities(&files.ca).unwrap();
     let error = load(&files).unwrap_err().to_string();
     assert!(error.contains(files.certificate.to_str().unwrap()), "{error}");

@@ -259,7 +259,7 @@ fn file_changed_is_followed_and_bad_versions_are_not_used() {
     std::thread::sleep(Duration::from_millis(150));
     std::fs::write(&path, "nonsense\n").unwrap();
     std::thread::sleep(Duration::from_millis(150));
-    assert_eq!(wan.one_way("us", "eu"), None, "what was valid stays");
+    assert_eq!(wan.one_way("us", "eu"), None, "the last valid settings stay in force");
     let mut matrix = Matrix::preset("geo3", &regions()).unwrap();
     matrix.set_rtt("us", "eu", Duration::from_millis(80)).unwrap();
     write_file(&path, &matrix).unwrap();

@@ -96,7 +96,7 @@ pub(super) fn no_pages() -> Pages {
     // One shard, because an entry cannot be larger than its shard.
     let mut options = OptionsBuilder::new();
     options.shards(1).estimated_items_capacity(DIRECTORIES).weight_capacity(BYTES_MAX);
-    let options = options.build().expect("all that must be set is");
+    let options = options.build().expect("all required cache options are set");
     Pages::with_options(options, PagesWeight, DefaultHashBuilder::default(), Default::default())
 }
 

@@ -211,7 +211,7 @@ fn own_outcome_answers_until_something_newer_is_seen() {
         model.apply(&step);
     }
     model.cache.progress.see(G, LogIndex(3));
-    assert_eq!(model.cache.dirent(G, DIR, &name(0)), None, "nobody tells of changes to it");
+    assert_eq!(model.cache.dirent(G, DIR, &name(0)), None, "no stream reports changes to the entry");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn what_a_former_stream_brings_late_neither_fills_nor_moves_the_new_one() {
     for step in [Step::Ask(0), Step::Apply(0), Step::Resubscribe, Step::Receive(1), Step::ReceiveLate] {
         model.apply(&step);
     }
-    assert_eq!(model.cache.dirent(G, DIR, &name(0)), None, "the new stream would not tell when it changes");
+    assert_eq!(model.cache.dirent(G, DIR, &name(0)), None, "the new stream would not report changes to the entry");
     let (old, late) = (model.source.unwrap(), Message::Event { index: 9, keys: Vec::new() });
     model.apply(&Step::Resubscribe);
     model.apply(&Step::Receive(1));
@@ -282,7 +282,7 @@ fn whole_directory_knows_what_is_not_there_until_it_changes() {
     assert_eq!(found(1), Some(None));
     model.cache.invalidate(G, model.source.unwrap(), &[key_inode(DIR)], (LogIndex(5), LogIndex::ZERO));
     fill(5).attr(&directory(8));
-    assert_eq!(found(1), None, "somebody has made a name");
+    assert_eq!(found(1), None, "another client has created a name");
 }
 
 #[test]

@@ -255,7 +255,7 @@ impl Journal {
         }
         let time = leases.next_time(now);
         let outcome = leases.copy.execute(time, op).inspect_err(|error| {
-            tracing::error!(group = %self.home, %error, "a journal's copy has failed; please report this bug");
+            tracing::error!(group = %self.home, %error, "the journal's local rows failed; report this as a bug");
         });
         let outcome = outcome.ok()?;
         if let Ok(done) = &outcome {
@@ -371,8 +371,8 @@ impl Journal {
         }
         let (continuation, is_recalled) = match reply {
             Ok(Ok(Done::Batch(outcome))) => (self.apply(now, session, &sent, &outcome), outcome.is_recalled),
-            Ok(other) => (Continuation::Ends(format!("the group has not understood a batch: {other:?}")), false),
-            Err(why) => (Continuation::Ends(format!("a batch got no answer, and may yet be committed: {why}")), false),
+            Ok(other) => (Continuation::Ends(format!("unexpected reply from the group to a batch: {other:?}")), false),
+            Err(why) => (Continuation::Ends(format!("a batch got no reply, and may still be committed: {why}")), false),
         };
         // A journal that is recalled gets no leases, but the next one may.
         let requested = sent.requests.into_iter().flat_map(|request| request.inodes).filter(|_| !is_recalled);
@@ -386,15 +386,15 @@ impl Journal {
         match &outcome.end {
             Some(JournalEnd::Returned) => {
                 return Continuation::Ends(match self.upload_of(0) {
-                    Some(Upload::Failed(why)) => format!("the data of the first of them were not stored: {why}"),
+                    Some(Upload::Failed(why)) => format!("the data of the first update could not be stored: {why}"),
                     _ => "the leases were returned".into(),
                 });
             }
             Some(JournalEnd::Revoked) => {
-                return Continuation::Ends("the group has revoked the leases, as this mount was silent".into());
+                return Continuation::Ends("the group revoked the leases because this mount did not respond".into());
             }
             Some(JournalEnd::Refused(error)) => {
-                return Continuation::Ends(format!("the group has refused the first of them: {error:?}"));
+                return Continuation::Ends(format!("the group refused the first update: {error:?}"));
             }
             None => {}
         }

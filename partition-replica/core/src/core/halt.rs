@@ -67,7 +67,7 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Quarantines the replica if it has executed an entry that its group has skipped.
     pub(super) fn has_missed_skip(&mut self, now: Time) -> bool {
         let Some(index) = self.ordering.missed_skip() else { return false };
-        self.enter_quarantine(now, format!("it has executed entry {}, which its group has skipped", index.0));
+        self.enter_quarantine(now, format!("the replica has executed entry {}, which its group has skipped", index.0));
         true
     }
 }
@@ -152,11 +152,11 @@ mod tests {
         assert_eq!(execute(&mut replica), BAD);
         append(&mut replica, vec![entry(2, &Record::Skip { index: BAD })]);
         execute(&mut replica);
-        assert_eq!(replica.quarantine(), Some("it has executed entry 1, which its group has skipped"));
+        assert_eq!(replica.quarantine(), Some("the replica has executed entry 1, which its group has skipped"));
     }
 
     #[test]
-    fn replica_that_could_execute_an_entry_awaits_the_fate_of_its_skip() {
+    fn healthy_replica_awaits_the_result_of_a_pending_skip() {
         let skip = entry(2, &Record::Skip { index: BAD });
         let mut replica = replica(std::slice::from_ref(&skip));
         assert_eq!(execute(&mut replica), LogIndex::ZERO);
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn request_to_skip_ends_when_another_primary_appears_or_after_a_while() {
+    fn skip_request_ends_on_new_primary_or_timeout() {
         // Whether the replica, at that time, campaigns when the others are willing.
         let campaigns = |replica: &mut ReplicaCore<TestTicket>, now: Time| {
             replica.handle_turn(now, &MemStore::new()).unwrap();

@@ -40,7 +40,9 @@ impl<T: Ticket> ReplicaCore<T> {
         self.digests.retain(|replica| membership.voters().any(|voter| voter.replica == replica));
         let Some(found) = self.digests.divergence(membership.quorum_size()) else { return false };
         let Divergence { index, own, others } = found;
-        let why = format!("at index {index} its state is {own:032x}, that of a quorum of its group is {others:032x}");
+        let why = format!(
+            "at index {index} the replica's state digest is {own:032x}, but a quorum of its group has {others:032x}"
+        );
         self.enter_quarantine(now, why);
         true
     }
@@ -56,18 +58,18 @@ impl<T: Ticket> ReplicaCore<T> {
         }
         let status = self.ordering.status();
         if named != (status.replica, status.incarnation) {
-            return Err(Refusal::Failed("another replica is meant".into()));
+            return Err(Refusal::Failed("the request names another replica".into()));
         }
         if !self.ordering.is_member() {
-            return Err(Refusal::Failed("it is no member of its group".into()));
+            return Err(Refusal::Failed("the replica is not a member of its group".into()));
         }
         match status.primary {
             Some(primary) if primary != status.replica => {
-                self.enter_quarantine(now, "an operator has found rows in it that are not what was written".into());
+                self.enter_quarantine(now, "an operator found corrupt rows in the replica".into());
                 Ok(())
             }
             Some(_) if self.ordering.hand_over(now).is_none() => {
-                Err(Refusal::Failed("it leads its group, and nobody else can".into()))
+                Err(Refusal::Failed("the replica is the primary, and no other member can take over".into()))
             }
             Some(_) | None => Err(Refusal::Change(ChangeRefused::NotReady)),
         }

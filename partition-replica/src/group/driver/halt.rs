@@ -69,7 +69,7 @@ impl Driver {
     pub(super) fn resume_if_due(&mut self) {
         let DriverParts { group, core, view, .. } = &self.parts;
         let Some(halt) = self.halt.take_if(|_| core.halted().is_none()) else { return };
-        tracing::warn!(%group, index = halt.index, "this replica goes on past the entry at which it was halted");
+        tracing::warn!(%group, index = halt.index, "this replica has continued past the entry at which it was halted");
         let is_closed = self.is_outsider || core.quarantine().is_some();
         view.advance(|header, _| header.is_quarantined = is_closed);
     }

@@ -34,8 +34,8 @@ impl GroupState {
         let first = family_name(self.group);
         let generation: u64 = match live.strip_prefix(&first).map(|end| end.trim_start_matches('-')) {
             Some("") => 0,
-            Some(end) => end.parse().map_err(|_| self.damaged("its column family has a strange name"))?,
-            None => return Err(self.damaged("its column family has a strange name")),
+            Some(end) => end.parse().map_err(|_| self.damaged("the group's column family has an invalid name"))?,
+            None => return Err(self.damaged("the group's column family has an invalid name")),
         };
         let name = format!("{first}-{}", generation.wrapping_add(1));
         if self.db.cf_handle(&name).is_some() {

@@ -33,7 +33,7 @@ fn rows(folder: &Path) -> Result<usize> {
 }
 
 #[test]
-fn state_with_a_flipped_bit_in_a_table_is_an_error_that_says_what_to_do() {
+fn flipped_bit_in_a_table_is_an_error_with_advice() {
     let folder = tempfile::tempdir().unwrap();
     fill(folder.path());
     let tables = fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().path());
@@ -83,7 +83,7 @@ fn damage_that_a_reader_meets_is_known_to_the_replica() {
 }
 
 #[test]
-fn applied_index_that_is_no_number_is_refused() {
+fn malformed_applied_index_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let db = StateDb::open(folder.path(), &[GROUP], 1, 16 << 20).unwrap();
     let state = db.group(GROUP).unwrap();
@@ -96,7 +96,7 @@ fn applied_index_that_is_no_number_is_refused() {
 }
 
 #[test]
-fn table_that_the_disk_cannot_read_is_damaged_and_a_full_disk_is_not() {
+fn read_error_counts_as_damage_but_a_full_disk_does_not() {
     let told = |text: &str| is_unreadable(text);
     assert!(told("IO error: While pread offset 4096 len 8192: /data/state/000012.sst: Input/output error"));
     assert!(!told("IO error: No space left on device: While appending to file: /data/state/000012.sst"));

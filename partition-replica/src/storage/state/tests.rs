@@ -18,7 +18,7 @@ fn put(state: &GroupState, key: &[u8], value: &[u8], applied: u64) {
 }
 
 #[test]
-fn copy_that_comes_faster_than_it_is_merged_is_told_so_and_then_catches_up() {
+fn fast_state_transfer_is_throttled_until_merged() {
     let folder = tempfile::tempdir().unwrap();
     let (_db, state) = open(folder.path());
     let staged = state.stage().unwrap();
@@ -33,7 +33,7 @@ fn copy_that_comes_faster_than_it_is_merged_is_told_so_and_then_catches_up() {
     assert!(was_behind);
     let begun = std::time::Instant::now();
     while staged.is_behind().unwrap() {
-        assert!(begun.elapsed() < std::time::Duration::from_secs(30), "it never catches up");
+        assert!(begun.elapsed() < std::time::Duration::from_secs(30), "compaction never catches up");
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
 }
@@ -58,7 +58,7 @@ fn copy_takes_the_place_of_a_state_in_one_step_or_not_at_all() {
     {
         let (_db, state) = open(folder.path());
         assert_eq!((get(&state, b"old"), get(&state, b"new")), (Some(b"1".to_vec()), None));
-        assert_eq!(state.db.cf_handle("group-3-1").map(|_| ()), None, "what was half made is gone");
+        assert_eq!(state.db.cf_handle("group-3-1").map(|_| ()), None, "the partial column family is gone");
         for (applied, family) in [(9, "group-3-1"), (12, "group-3-2")] {
             let before = state.read_view().unwrap();
             state.replace_by(&stage(&state, applied)).unwrap();
@@ -164,7 +164,7 @@ fn many_rows_are_written_out_by_themselves() {
 }
 
 #[test]
-fn founding_is_seen_by_who_looked_before() {
+fn founding_is_visible_to_earlier_readers() {
     let folder = tempfile::tempdir().unwrap();
     let (_db, state) = open(folder.path());
     assert_eq!(state.get(b"volume").unwrap(), None);
@@ -195,11 +195,11 @@ fn rows_pending_go_with_the_state_that_they_belong_to() {
     put(&state, b"new", b"1", 10);
     state.end();
     state.read_view().unwrap();
-    assert_eq!(state.applied_index().unwrap(), LogIndex(9), "what has ended writes nothing");
+    assert_eq!(state.applied_index().unwrap(), LogIndex(9), "a removed state writes nothing");
 }
 
 #[test]
-fn refused_rows_stay_and_are_known_to_who_looks() {
+fn refused_rows_stay_visible_to_readers() {
     let folder = tempfile::tempdir().unwrap();
     let (db, state) = open(folder.path());
     put(&state, b"a", b"1", 1);
@@ -228,7 +228,7 @@ fn scan_stays_within_prefix_start_and_limit() {
 }
 
 #[test]
-fn blocks_that_are_used_stay_in_memory_however_full_the_write_buffers_are() {
+fn hot_blocks_stay_cached_with_full_write_buffers() {
     let folder = tempfile::tempdir().unwrap();
     let db = StateDb::open(folder.path(), &[GROUP], 1, 64 << 20).unwrap();
     let state = db.group(GROUP).unwrap();

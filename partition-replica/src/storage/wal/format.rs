@@ -138,7 +138,7 @@ impl<'a> RecordReader<'a> {
         if self.position == self.bytes.len() {
             return Ok(None);
         }
-        self.record().map(Some).ok_or("a record is cut off or of an unknown kind")
+        self.record().map(Some).ok_or("a record is truncated or of an unknown kind")
     }
 
     fn record(&mut self) -> Option<(WalRecord, usize)> {
@@ -232,17 +232,20 @@ impl SegmentHeader {
         let header: &[u8; SEGMENT_HEADER_BYTES] = bytes
             .get(..SEGMENT_HEADER_BYTES)
             .and_then(|header| header.try_into().ok())
-            .ok_or("the segment header is cut off")?;
+            .ok_or("the segment header is truncated")?;
         if header[..7] != SEGMENT_MAGIC[..7] {
-            return Err("this is not a log segment".into());
+            return Err("the file is not a log segment".into());
         }
         if header[7] != SEGMENT_MAGIC[7] {
-            return Err(format!("log format {}, this program knows {}", header[7], SEGMENT_MAGIC[7]));
+            return Err(format!(
+                "the log has format {}, but this program supports format {}",
+                header[7], SEGMENT_MAGIC[7]
+            ));
         }
         let word = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
         let crc = u32::from_le_bytes(header[32..36].try_into().expect("four bytes"));
         if crc != crc32c::crc32c(&header[..32]) {
-            return Err("the segment header's checksum does not fit".into());
+            return Err("the segment header has a wrong checksum".into());
         }
         Ok(SegmentHeader { number: word(8), salt: word(16), stamp: word(24) })
     }
@@ -337,7 +340,7 @@ mod tests {
 
     /// What a program reads that knows nothing of blocks.
     #[test]
-    fn batch_ends_with_its_block_and_what_fills_it_leaves_nothing() {
+    fn batch_is_padded_to_the_end_of_its_block() {
         let entry = |len: usize| {
             let (group, ballot) = (GroupId(2), Ballot { round: 3, owner: None });
             WalRecord::Append { group, index: LogIndex(5), ballot, bytes: vec![1; len].into() }

@@ -140,7 +140,7 @@ impl GroupLog {
             WalRecord::End { .. } => LogIndex::ZERO,
         };
         if far > INDEX_MAX {
-            return Err(format!("no log has an entry {far}"));
+            return Err(format!("entry index {far} is out of range"));
         }
         match record {
             WalRecord::Append { index, ballot, bytes, .. } => {
@@ -150,7 +150,7 @@ impl GroupLog {
             WalRecord::Truncate { from, .. } => self.truncate(*from)?,
             WalRecord::HardState { promised, committed, .. } => {
                 if *promised < self.promised {
-                    return Err("a promise goes back".into());
+                    return Err("a promised ballot is lower than an earlier one".into());
                 }
                 self.promised = *promised;
                 self.committed = self.committed.max(*committed);
@@ -177,7 +177,11 @@ impl GroupLog {
             self.skip_to(index);
         }
         if index <= self.trimmed.0 || index > self.last().next() {
-            return Err(format!("entry {index} follows {}..={}", self.trimmed.0, self.last()));
+            return Err(format!(
+                "entry {index} does not continue the log's range {}..={}",
+                self.trimmed.0,
+                self.last()
+            ));
         }
         self.truncate(index)?;
         if self.ballots.back().is_none_or(|&(_, newest)| newest != ballot) {
@@ -217,7 +221,10 @@ impl GroupLog {
             return Ok(());
         }
         if from <= self.trimmed.0 {
-            return Err(format!("truncation from {from}, though all through {} is trimmed", self.trimmed.0));
+            return Err(format!(
+                "truncation from index {from}, although the log is trimmed through {}",
+                self.trimmed.0
+            ));
         }
         let kept = usize::try_from(from.0 - self.trimmed.0.0 - 1).unwrap_or(usize::MAX);
         let dropped = self.positions.len() - kept;

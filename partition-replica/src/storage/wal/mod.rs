@@ -115,7 +115,7 @@ impl Wal {
                 let error = match ended {
                     Ok(Ok(())) => return,
                     Ok(Err(error)) => error,
-                    Err(_) => Error::State("the log's thread panicked".into()),
+                    Err(_) => Error::State("the log thread panicked".into()),
                 };
                 queue.fail();
                 report_failure(&on_failure, error);
@@ -124,7 +124,7 @@ impl Wal {
         let thread = std::thread::Builder::new()
             .name("log".into())
             .spawn(run)
-            .map_err(|source| Error::Thread { what: "the log's thread", source })?;
+            .map_err(|source| Error::Thread { what: "the log thread", source })?;
         let (thread, marked) = (Mutex::new(Some(thread)), AtomicU64::new(0));
         Ok(Wal { queue, tables, writer, on_failure, thread, marked })
     }

@@ -66,7 +66,7 @@ pub(super) fn recover(disk: &dyn Disk, config: &WalConfig) -> Result<(Tables, Op
 
 impl Recovery<'_> {
     fn open_segments(&mut self, disk: &dyn Disk) -> Result<()> {
-        let names = disk.list().map_err(Error::file("the log's folder"))?;
+        let names = disk.list().map_err(Error::file("the log directory"))?;
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| Segment::number_of(name)).collect();
         numbers.sort_unstable();
         for (&number, expected) in numbers.iter().zip(numbers.first().copied().unwrap_or(1)..) {
@@ -79,7 +79,7 @@ impl Recovery<'_> {
             file.read_at(0, &mut head).map_err(|source| unreadable(number, source))?;
             let header = SegmentHeader::decode(&head).map_err(|problem| corrupt(number, 0, problem))?;
             if header.number != number {
-                return Err(corrupt(number, 0, format!("the segment calls itself {}", header.number)));
+                return Err(corrupt(number, 0, format!("the segment's header has the number {}", header.number)));
             }
             if header.stamp != self.config.stamp {
                 let problem = "this log belongs to another node or cluster".into();
@@ -144,13 +144,13 @@ impl Recovery<'_> {
             // A log that has nothing but a mark is new.
             let expected = self.next.or(header.is_mark().then_some(1));
             if expected.is_some_and(|next| next != header.number) {
-                let problem = format!("batch {} where {:?} was expected", header.number, expected);
+                let problem = format!("found batch {} where {:?} was expected", header.number, expected);
                 return Err(corrupt(number, offset, problem));
             }
             if header.is_mark() {
                 // The next batch went elsewhere, or its first sector has not reached the disk.
                 let behind = offset + BATCH_HEADER_LEN as u64;
-                self.note_invalid(number, behind, bytes, "a batch without its beginning");
+                self.note_invalid(number, behind, bytes, "the beginning of a batch is missing");
                 return Ok(behind);
             }
             self.apply_batch(number, offset, records)?;
@@ -192,7 +192,7 @@ impl Recovery<'_> {
             let later = BatchHeader::decode(segment.header.salt, head).map(|header| header.number);
             // Without a preceding batch the torn one's number is unknown: it was the first of a new log, or is damaged.
             if later.is_some_and(|later| later > self.next.unwrap_or(1)) {
-                let problem = format!("{problem}, though it was durable before what follows was written");
+                let problem = format!("{problem}, although later batches show that it was durable");
                 return Err(corrupt(*torn, *torn_offset, problem));
             }
         }
@@ -213,17 +213,19 @@ impl Recovery<'_> {
 
 fn batch_at(bytes: &[u8], offset: u64, salt: u64) -> Result<(BatchHeader, &[u8]), &'static str> {
     let offset = usize::try_from(offset).unwrap_or(usize::MAX);
-    let (head, rest) =
-        bytes.get(offset..).and_then(|rest| rest.split_at_checked(BATCH_HEADER_LEN)).ok_or("no room for a batch")?;
-    let header = BatchHeader::decode(salt, head).ok_or("no batch header")?;
-    let records = rest.get(..header.len as usize).ok_or("a batch reaches beyond its segment")?;
-    if header.fits(salt, records) { Ok((header, records)) } else { Err("a batch's checksum does not fit") }
+    let (head, rest) = bytes
+        .get(offset..)
+        .and_then(|rest| rest.split_at_checked(BATCH_HEADER_LEN))
+        .ok_or("the rest of the segment is too short for a batch")?;
+    let header = BatchHeader::decode(salt, head).ok_or("the batch header is missing")?;
+    let records = rest.get(..header.len as usize).ok_or("a batch extends beyond its segment")?;
+    if header.fits(salt, records) { Ok((header, records)) } else { Err("a batch has a wrong checksum") }
 }
 
 /// Classifies a read error. EIO means a lost sector, which is corruption.
 fn unreadable(number: u64, source: io::Error) -> Error {
     if source.raw_os_error() == Some(Errno::IO.raw_os_error()) {
-        corrupt(number, 0, format!("the disk cannot read it: {source}"))
+        corrupt(number, 0, format!("cannot read from the disk: {source}"))
     } else {
         Error::file(Segment::name(number))(source)
     }

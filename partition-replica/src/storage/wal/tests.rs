@@ -325,7 +325,7 @@ fn disk_that_fails_at_any_write_loses_nothing_acknowledged() {
         let disk = SimDisk::default();
         disk.fail_after(count);
         let (found, history) = work_until_failure(&disk, 25, &mut random);
-        assert!(found.is_some(), "the disk failed behind op {count}, and nobody noticed");
+        assert!(found.is_some(), "the disk failed after op {count}, and the log did not notice");
         check_crash(&disk, &history, disk.op_count(), &mut random);
     }
 }
@@ -600,7 +600,7 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     assert!(wal.try_write_inline(&[append(1)]));
     assert_eq!(wal.state(GroupId(0)).last.0, LogIndex(1));
     let trim = WalRecord::Trim { group: GroupId(0), through: LogIndex(1), ballot: ballot(1) };
-    assert!(!wal.try_write_inline(&[trim]), "what follows a trim may take long");
+    assert!(!wal.try_write_inline(&[trim]), "the work after a trim may take long");
 
     // While the thread is not through with a batch, nobody else writes.
     let (begun, has_begun) = mpsc::channel();
@@ -614,7 +614,7 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     assert!(!wal.try_write_inline(&[append(3)]));
     let (third, is_third) = mpsc::channel();
     wal.submit(vec![append(3)], Box::new(move || third.send(()).unwrap()));
-    assert!(!wal.try_write_inline(&[append(4)]), "it would overtake what waits");
+    assert!(!wal.try_write_inline(&[append(4)]), "the write would overtake queued writes");
     go.send(()).unwrap();
     is_third.recv_timeout(Duration::from_secs(5)).unwrap();
     assert_eq!(wal.state(GroupId(0)).last.0, LogIndex(3));
@@ -629,7 +629,7 @@ fn records_are_written_in_the_callers_thread_while_nobody_else_writes() {
     disk.fail_after(usize::MAX);
     let before = disk.op_count();
     assert!(!wal.try_write_inline(&[append(4)]));
-    wal.submit(vec![append(4)], Box::new(|| panic!("it has failed")));
+    wal.submit(vec![append(4)], Box::new(|| panic!("a failed log must not acknowledge a write")));
     wal.stop();
     assert_eq!(disk.op_count(), before);
 }
@@ -737,7 +737,7 @@ fn batch_whose_flush_has_failed_counts_only_once_it_is_durable() {
     writer.write(&[appending(2, 100)]).unwrap_err();
     drop(writer);
     let after_restart = recovered(&disk, SEGMENT_BYTES);
-    assert_eq!(after_restart[&GroupId(0)].last(), 2, "it can be read");
+    assert_eq!(after_restart[&GroupId(0)].last(), 2, "the log can be read after a restart");
     let crashed = disk.crash(disk.op_count(), &mut || false);
     assert_eq!(recovered(&crashed, SEGMENT_BYTES), after_restart);
 }

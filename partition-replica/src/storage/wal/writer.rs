@@ -124,7 +124,7 @@ impl Segment {
             .read_at(u64::from(position.offset), &mut bytes)
             .map_err(|source| Error::LogFailed { file: name(), source })?;
         if crc32c::crc32c(&bytes) != position.crc32c {
-            let problem = "a log entry is not what was written".into();
+            let problem = "a log entry is corrupt".into();
             return Err(Error::Corrupt { file: name(), offset: u64::from(position.offset), problem });
         }
         Ok(bytes.into())

@@ -128,7 +128,7 @@ impl Deleter {
         let verdict = driver::decide(decision, &client, cluster).await;
         // Every open session delays the end of unlinked files.
         if let Err(error) = client.close().await {
-            tracing::debug!(%error, "a collector's sessions were not closed");
+            tracing::debug!(%error, "cannot close the collector's sessions");
         }
         if let Ok(mut past) = self.past.lock() {
             *past = Some(client.past());
@@ -171,7 +171,7 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
     let again = failed.iter().any(|(_, error)| error.class() == datastore::ErrorClass::Retry);
     let mut problem = failed.into_iter().next().map(|(_, error)| error.to_string());
     if let Some(blob) = unknown.first() {
-        problem = Some(format!("the bucket of region number {} cannot be used from here", blob.origin));
+        problem = Some(format!("the bucket of region number {} is not usable from this machine", blob.origin));
     }
     let gone = known.into_iter().filter(|blob| !left.contains(&name(*blob))).collect();
     Deleted { gone, problem, again }
@@ -208,7 +208,7 @@ pub fn check_known(cluster: &Cluster, groups: impl IntoIterator<Item = GroupId>)
     let stranger = groups.into_iter().find(|id| cluster.groups.iter().all(|group| group.id != *id));
     let Some(id) = stranger else { return Ok(()) };
     let problem = format!(
-        "{}: the cluster has a group number {id} that is not in this file: get the cluster's present configuration",
+        "{}: the cluster has a group number {id} that is not in this file: get the cluster's current configuration",
         cluster.file.display()
     );
     Err(Failure::new(ErrorKind::Config, problem))

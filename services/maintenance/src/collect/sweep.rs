@@ -97,7 +97,7 @@ impl Sweep {
             }
         }
         if let Err(error) = client.close().await {
-            tracing::debug!(%error, "a sweep's client was not closed");
+            tracing::debug!(%error, "cannot close the sweep's client");
         }
         Ok(has_turn)
     }

@@ -115,10 +115,10 @@ fn update_of_which_nobody_knows_may_have_happened_at_any_later_time_or_never() {
         let begun = vec![Call(1, create()), Return(1, created(ONE)), Call(2, unlink(ONE))];
         history(begun.into_iter().chain(rest).collect())
     };
-    assert!(with(vec![Call(3, create()), Return(3, created(TWO))]).is_ok(), "it was removed before");
+    assert!(with(vec![Call(3, create()), Return(3, created(TWO))]).is_ok(), "the name was removed before");
     assert!(with(vec![Call(3, create()), Return(3, exists(ONE))]).is_ok(), "not yet, or never");
     let again = vec![Call(3, create()), Return(3, created(TWO)), Call(4, create()), Return(4, exists(ONE))];
-    assert!(with(again).is_err(), "it cannot come back");
+    assert!(with(again).is_err(), "a removed inode cannot come back");
     // What is never answered may have made an inode that others come across.
     let stranger = vec![Call(1, create()), Call(2, create()), Return(2, exists(TWO))];
     assert!(history(stranger).is_ok());
