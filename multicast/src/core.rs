@@ -50,6 +50,9 @@ pub use status::{FollowerStatus, RoleName, Status, Unfinished, Wait};
 /// Most groups in a cluster.
 const GROUPS_MAX: usize = 4096;
 
+/// The interval at which a forced group repeats its membership to the other groups.
+const ANNOUNCE_FORCE_PAUSE_MS: u64 = 5_000;
+
 /// A replica's promise and log as recovered from disk.
 #[derive(Clone, Debug, Default)]
 pub struct Durable {
@@ -105,6 +108,7 @@ pub struct Core {
     subscribers: Subscribers,
     /// The members of the other groups, as far as known.
     directory: BTreeMap<GroupId, Membership>,
+    announce_force_at: Time,
     pub(crate) outputs: VecDeque<Output>,
     #[cfg(feature = "explore")]
     pub(crate) planted: Option<crate::planted::Planted>,
@@ -129,6 +133,7 @@ impl Core {
             sequencer: None,
             subscribers,
             directory,
+            announce_force_at: now,
             outputs: VecDeque::new(),
             #[cfg(feature = "explore")]
             planted: None,
@@ -501,9 +506,14 @@ impl Core {
         self.with_sequencer(|sequencer, cx| sequencer.handle_tick(cx));
     }
 
-    /// Tells groups that were forced which of their indexes this state depends on. Call it about once a second.
-    pub fn report_dependencies(&mut self, now: Time) {
+    /// Repeats the messages that a forced membership needs, in this group or another. Call it about once a second.
+    pub fn handle_housekeeping(&mut self, now: Time) {
         self.see_time(now);
+        // Other groups may know only members that are gone, and nothing acknowledges a broadcast.
+        if self.is_ready() && self.log.committed_membership().follows_force() && self.now >= self.announce_force_at {
+            self.announce_force_at = self.now.after_ms(ANNOUNCE_FORCE_PAUSE_MS);
+            self.broadcast_members();
+        }
         self.with_sequencer(|sequencer, cx| sequencer.report_dependencies(cx));
     }
 

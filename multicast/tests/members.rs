@@ -554,6 +554,7 @@ fn forced_group_unlocks_although_its_announcement_is_lost() {
     force_learner(&mut sim, voter, learner);
     sim.run_for_ms(1_000);
     sim.heal();
+    sim.force(learner, |core, time| core.handle_housekeeping(time));
     sim.run_for_ms(20_000);
     assert!(executes(&mut sim, A, &write(2, &[A]), 500), "{}", sim.describe());
 }
@@ -572,7 +573,7 @@ fn forced_group_pads_its_log_past_others_dependencies() {
     sim.run_for_ms(2_000);
     let needed = sim.core(other).order().depends_on().index(A);
     assert!(sim.core(learner).order().applied() < needed);
-    sim.force(other, |core, time| core.report_dependencies(time));
+    sim.force(other, |core, time| core.handle_housekeeping(time));
     sim.run_for_ms(500);
     assert_eq!(sim.core(learner).order().applied(), needed);
 }

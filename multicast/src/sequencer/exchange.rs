@@ -335,7 +335,6 @@ impl Sequencer {
         match self.peers.get_mut(&group) {
             Some(peer) => {
                 let target = peer.ask(cx.now, patience_ms);
-                Self::announce_force(cx, (group, target));
                 cx.send((group, target), message);
             }
             None => Self::report_unknown_group(cx, group),

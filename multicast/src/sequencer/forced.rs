@@ -10,7 +10,6 @@ use super::exchange::answer_rejected;
 use super::peers::Peer;
 use super::{CallContext, Sequencer};
 use crate::ids::{CommandId, GroupId, Level, LogIndex, ReplicaId};
-use crate::membership::Membership;
 use crate::message::{Message, UNASKED};
 use crate::record::{Record, Refusal, Rejection};
 
@@ -29,16 +28,6 @@ impl Sequencer {
     /// Tells a group that the facts for which it waits are lost.
     pub(super) fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
         answer_rejected(cx, to, id, binding, Rejection { by: self.group, reason: Refusal::StaleSequence });
-    }
-
-    /// Precedes a repeated request for facts. The receiver refuses it only if it knows of the force, and the one
-    /// broadcast of the membership may have been lost.
-    pub(super) fn announce_force(cx: &mut CallContext<'_>, to: (GroupId, ReplicaId)) {
-        let members = cx.log.committed_membership();
-        if members.follows_force() {
-            let message = Message::Members(Membership::clone(members));
-            cx.send(to, message);
-        }
     }
 
     /// Tells each forced group the index on which this state depends, until that group reports having reached it.

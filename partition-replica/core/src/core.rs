@@ -399,7 +399,7 @@ impl<T: Ticket> ReplicaCore<T> {
             self.ready_since = Some(now);
         }
         let Some(since) = self.ready_since.filter(|_| self.ordering.is_ready()) else { return };
-        self.ordering.report_dependencies(now);
+        self.ordering.handle_housekeeping(now);
         let sessions = self.ordering.order().sessions();
         for session in leases.expired(sessions, now, since, self.config.session_lease_ms) {
             self.outputs.push_back(Output::LogEvent(LogEvent::SessionExpired(session)));
