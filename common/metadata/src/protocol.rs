@@ -30,6 +30,10 @@ pub const HOLDING_INODES_MAX: usize = 1 << 16;
 /// reopened its session since first sending it.
 pub const STALE: &str = "the client has acknowledged this sequence already";
 
+/// The text of [`Reply::Unavailable`] for an update that a replica has accepted, and that may still execute. Nodes of
+/// all releases send these words.
+pub const STILL_PENDING: &str = "the update waits for others";
+
 /// A message from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ToNode {

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::protocol::{Reply, Request, STALE};
+use metadata::protocol::{Reply, Request, STALE, STILL_PENDING};
 use metadata::read::ReadOp;
 use multicast::ids::{GroupId, ReplicaId, VectorClock};
 
@@ -246,7 +246,8 @@ impl Call {
                 (format!("{node} is not the primary of {group}"), is_news)
             }
             Reply::Unavailable { group, ref why } => {
-                if waited >= SLOW_REFUSAL {
+                // The wait alone proves nothing, because the node's clock may have jumped.
+                if why == STILL_PENDING || waited >= SLOW_REFUSAL {
                     self.may_be_logged();
                 }
                 (format!("group {group}: {why}"), false)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use metadata::codec;
 use metadata::footprint::key_inode;
 use metadata::outcome::{Done, Outcome};
-use metadata::protocol::{Event, Executed, Position, Reply, STALE};
+use metadata::protocol::{Event, Executed, Position, Reply, STALE, STILL_PENDING};
 use multicast::command::{Command, Key};
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, VectorClock};
 use multicast::record::Rejection;
@@ -225,7 +225,7 @@ fn updated(reply: multicast::Reply, body: impl FnOnce(Outcome) -> Reply) -> Repl
 }
 
 fn expired(group: GroupId) -> Reply {
-    Reply::Unavailable { group, why: "the update is waiting for other updates".into() }
+    Reply::Unavailable { group, why: STILL_PENDING.into() }
 }
 
 fn refused(rejection: Rejection) -> Reply {

@@ -63,6 +63,15 @@ fn update_gets_a_new_id_after_an_expiry_only_if_it_cannot_have_been_logged() {
 }
 
 #[test]
+fn pending_update_gets_no_new_id_however_soon_it_is_answered() {
+    let (session, mut call) = (registered_session(), update());
+    send(&session, &mut call);
+    reply(&session, &mut call, &Reply::Unavailable { group: GROUP, why: STILL_PENDING.into() }).unwrap();
+    send(&session, &mut call);
+    assert_eq!(reply(&session, &mut call, &EXPIRED).err(), Some(CallError::SessionLost));
+}
+
+#[test]
 fn late_report_of_an_expiry_does_not_end_the_next_registration() {
     let session = registered_session();
     let (mut first, mut late) = (update(), update());
