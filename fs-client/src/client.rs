@@ -92,7 +92,7 @@ impl Client {
 
     /// Waits until the root directory answers, at most until the deadline.
     pub async fn ready(&self) -> Result<()> {
-        match tokio::time::timeout(self.fs.deadline(), self.fs.attr(root())).await {
+        match tokio::time::timeout(self.fs.deadline(), self.fs.attrs().attr(root())).await {
             Ok(answered) => Ok(answered.map(|_| ())?),
             Err(_) => Err(Error::Posix(Errno::ETIMEDOUT)),
         }
@@ -112,7 +112,7 @@ impl Client {
     pub async fn mkdir(&self, path: &str, mode: u16, placement: Option<GroupId>) -> Result<Attr> {
         let (parent, name) = self.parent_of(path).await?;
         let entry = NewEntry { node: NewNode::Directory { placement }, mode, umask: 0, uid: 0, gid: 0 };
-        match self.fs.create(parent, &name, &entry).await? {
+        match self.fs.names().create(parent, &name, &entry).await? {
             CreateOutcome::New(attr) => Ok(attr),
             CreateOutcome::Taken(_) => Err(Errno::EEXIST.into()),
         }
@@ -121,14 +121,14 @@ impl Client {
     /// A directory's entries.
     pub async fn read_dir(&self, path: &str) -> Result<Vec<ListEntry>> {
         let (node, _) = self.walk(path).await?;
-        Ok(self.fs.list(node).await?)
+        Ok(self.fs.names().list(node).await?)
     }
 
     /// Creates or replaces a file's content. Durable when it returns.
     pub async fn write_file(&self, path: &str, content: &[u8]) -> Result<Attr> {
         let (parent, name) = self.parent_of(path).await?;
         let entry = NewEntry { node: NewNode::File, mode: 0o644, umask: 0, uid: 0, gid: 0 };
-        let (node, is_new) = match self.fs.create(parent, &name, &entry).await? {
+        let (node, is_new) = match self.fs.names().create(parent, &name, &entry).await? {
             CreateOutcome::New(attr) => (node_of(&attr), true),
             CreateOutcome::Taken(dirent) if dirent.kind == FileKind::File => (dirent, false),
             CreateOutcome::Taken(_) => return Err(Errno::EISDIR.into()),
@@ -142,17 +142,17 @@ impl Client {
     async fn replace_content(&self, node: NodeRef, content: &[u8], is_new: bool) -> Result<Attr> {
         if !is_new {
             let set = SetAttr { size: Some(0), ..SetAttr::default() };
-            self.fs.set_attr(node, set).await?;
+            self.fs.attrs().set_attr(node, set).await?;
         }
         let file = self.fs.table.file(node.ino).ok_or(Error::Posix(Errno::EBADF))?;
         let mut offset = 0;
         for part in content.chunks(READ_BYTES as usize) {
             let write = Write { offset, bytes: part, append: false, kill_privileges: false };
-            self.fs.write_settled(&file, write).await?;
+            self.fs.writes().write_settled(&file, write).await?;
             offset += part.len() as u64;
         }
-        self.fs.flush(&file).await?;
-        Ok((*self.fs.attr(node).await?).clone())
+        self.fs.writes().flush(&file).await?;
+        Ok((*self.fs.attrs().attr(node).await?).clone())
     }
 
     /// A file's content.
@@ -165,7 +165,7 @@ impl Client {
         }
         let mut content = Vec::new();
         loop {
-            let part = self.fs.read(node, content.len() as u64, READ_BYTES).await?;
+            let part = self.fs.reads().read(node, content.len() as u64, READ_BYTES).await?;
             if part.is_empty() {
                 return Ok(content.into());
             }
@@ -177,14 +177,14 @@ impl Client {
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let (from, from_name) = self.parent_of(from).await?;
         let (to, to_name) = self.parent_of(to).await?;
-        Ok(self.fs.rename((from, &from_name), (to, &to_name), RenameMode::Replace).await?)
+        Ok(self.fs.names().rename((from, &from_name), (to, &to_name), RenameMode::Replace).await?)
     }
 
     /// unlink(2), or rmdir(2) of a directory.
     pub async fn remove(&self, path: &str) -> Result<()> {
         let (_, attr) = self.walk(path).await?;
         let (parent, name) = self.parent_of(path).await?;
-        Ok(self.fs.remove(parent, &name, attr.kind == FileKind::Directory).await?)
+        Ok(self.fs.names().remove(parent, &name, attr.kind == FileKind::Directory).await?)
     }
 
     /// Places a directory on a group, which becomes the home of inodes created below it from now on.
@@ -204,7 +204,7 @@ impl Client {
         let mut progress = MoveProgress::default();
         if ino != InodeId::ROOT {
             let (parent, name) = self.parent_of(path).await?;
-            progress.moved = u64::from(self.fs.move_inode(parent, &name, group).await?);
+            progress.moved = u64::from(self.fs.names().move_inode(parent, &name, group).await?);
         }
         let top = self.fs.table_or(ino, group);
         Ok(relocation::move_below(&self.fs, top, group, progress, report).await?)
@@ -215,19 +215,19 @@ impl Client {
         if attr.kind != FileKind::Directory {
             return Err(Errno::ENOTDIR.into());
         }
-        self.fs.set_placement(node, group).await?;
+        self.fs.names().set_placement(node, group).await?;
         Ok(node)
     }
 
     /// Directories placed otherwise than their parents, at most `depth` levels below the root.
     pub async fn placements(&self, depth: usize) -> Result<Vec<Placed>> {
-        let attr = self.fs.attr(root()).await?;
+        let attr = self.fs.attrs().attr(root()).await?;
         let mut found = vec![Placed { path: "/".into(), placement: attr.placement, home: attr.home }];
         let mut level = vec![(String::new(), root(), attr.placement)];
         for _ in 0..depth {
             let mut next = Vec::new();
             for (path, dir, placement) in level {
-                let entries = match self.fs.list(dir).await {
+                let entries = match self.fs.names().list(dir).await {
                     Err(Errno::ENOENT | Errno::ESTALE) => continue,
                     entries => entries?,
                 };
@@ -235,7 +235,7 @@ impl Client {
                     if entry.dirent.kind != FileKind::Directory {
                         continue;
                     }
-                    let attr = match self.fs.attr(entry.dirent).await {
+                    let attr = match self.fs.attrs().attr(entry.dirent).await {
                         Ok(attr) => attr,
                         Err(Errno::ENOENT | Errno::ESTALE) => continue,
                         Err(error) => return Err(error.into()),
@@ -260,7 +260,7 @@ impl Client {
                 lookup_groups.push(group);
             }
         };
-        let mut parent = self.fs.attr(root()).await?;
+        let mut parent = self.fs.attrs().attr(root()).await?;
         let mut found = Some(parent.clone());
         let mut names = names_of(path.as_bytes())?.into_iter().peekable();
         let mut name = Bytes::new();
@@ -268,7 +268,7 @@ impl Client {
             parent = found.take().ok_or(Error::Posix(Errno::ENOENT))?;
             name = next;
             pass(parent.home);
-            found = match self.fs.lookup(node_of(&parent), &name).await {
+            found = match self.fs.names().lookup(node_of(&parent), &name).await {
                 Ok(attr) => Some(attr),
                 Err(Errno::ENOENT) if names.peek().is_none() => None,
                 Err(error) => return Err(error.into()),
@@ -294,7 +294,8 @@ impl Client {
         let write_groups = vec![found.as_ref().map_or(parent.placement, |attr| attr.home)];
         let (mut content, mut pending) = (BTreeSet::new(), BTreeSet::new());
         if let Some(file) = found.as_ref().filter(|attr| attr.kind == FileKind::File && attr.size > 0) {
-            let blobs: Vec<BlobId> = self.fs.blobs_of(node_of(file)).await?.iter().map(|blob| blob.id).collect();
+            let blobs: Vec<BlobId> =
+                self.fs.reads().blobs_of(node_of(file)).await?.iter().map(|blob| blob.id).collect();
             for places in self.places(file.home, &blobs).await?.into_iter().flatten() {
                 pending.extend(places.pending.iter().map(|(region, _)| *region));
                 content.insert(places.stored);
@@ -395,14 +396,14 @@ impl Client {
         }
         let mut all = Vec::new();
         for part in blobs.chunks(BATCH_MAX) {
-            all.append(&mut self.fs.places(group, part.to_vec()).await?);
+            all.append(&mut self.fs.writes().places(group, part.to_vec()).await?);
         }
         Ok(all)
     }
 
     /// The own data policy of a file or directory.
     pub async fn policy(&self, path: &str) -> Result<InodePolicy> {
-        Ok(self.fs.inode_policy(self.walk(path).await?.0).await?)
+        Ok(self.fs.writes().inode_policy(self.walk(path).await?.0).await?)
     }
 
     /// Sets the own data policy of a file, or of a directory and all below it. Returns the number of inodes; `report`
@@ -459,7 +460,7 @@ impl Client {
 
     /// Commits all written data.
     pub async fn flush(&self) -> Result<()> {
-        self.fs.flush_bounded().await
+        self.fs.writes().flush_bounded().await
     }
 
     /// Flushes, closes sessions and connections; ends within the configured time.
@@ -474,12 +475,12 @@ impl Client {
     }
 
     async fn walk(&self, path: impl AsRef<[u8]>) -> Result<(NodeRef, Attr)> {
-        let mut attr = self.fs.attr(root()).await?;
+        let mut attr = self.fs.attrs().attr(root()).await?;
         for name in names_of(path.as_ref())? {
             if attr.kind != FileKind::Directory {
                 return Err(Errno::ENOTDIR.into());
             }
-            attr = self.fs.lookup(node_of(&attr), &name).await?;
+            attr = self.fs.names().lookup(node_of(&attr), &name).await?;
         }
         Ok((node_of(&attr), (*attr).clone()))
     }

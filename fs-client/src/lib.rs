@@ -13,15 +13,14 @@ pub mod connect;
 pub mod errno;
 pub mod error;
 
-pub(crate) mod buffer;
 mod counts;
-pub(crate) mod fs;
+#[doc(hidden)]
+pub mod fs;
 mod fuse;
 mod journaling;
 mod origin;
 pub(crate) mod session;
 mod signals;
-pub(crate) mod table;
 pub(crate) mod volume;
 pub(crate) mod waiting;
 

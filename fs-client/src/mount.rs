@@ -104,7 +104,7 @@ impl Mount {
         let (sender, checked) = tokio::sync::oneshot::channel();
         let check = move || _ = sender.send(clear_aborted(&path));
         std::thread::Builder::new().spawn(check).map_err(Error::kernel("checking the mount point"))?;
-        match tokio::time::timeout(self.client.fs().commit_patience(), checked).await {
+        match tokio::time::timeout(self.client.fs().writes().commit_patience(), checked).await {
             Ok(Ok(checked)) => checked,
             _ => Ok(()),
         }
@@ -113,13 +113,13 @@ impl Mount {
     /// Commits everything, and waits for that up to `wait`. No change is answered early until
     /// [`crate::UNMOUNT_WINDOW`] after that. Safe to cancel.
     pub async fn commit(&self, wait: Duration) -> Option<Uncommitted> {
-        self.client.fs().commit_for_unmount(wait).await
+        self.client.fs().writes().commit_for_unmount(wait).await
     }
 
     /// The longest wait for [`Mount::commit`] that is worthwhile.
     #[must_use]
     pub fn commit_patience(&self) -> Duration {
-        self.client.fs().commit_patience()
+        self.client.fs().writes().commit_patience()
     }
 
     /// Unmounts (lazily if the mount is in use), flushes, closes the sessions. Ends within the configured time and
@@ -136,7 +136,7 @@ impl KernelMount {
         let mountpoint = mountpoint.canonicalize().map_err(Error::kernel("finding the mount point"))?;
         let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
         let watched = fs.clone();
-        fs.suspend_access_times(options.read_only);
+        fs.attrs().suspend_access_times(options.read_only);
         // The kernel's handshake blocks.
         let served = tokio::task::spawn_blocking(move || {
             let target = mount(&path, &options)?;

@@ -32,7 +32,7 @@ pub(crate) async fn set_below(
     change: Change<'_>,
     mut report: impl FnMut(u64, u64),
 ) -> FsResult<u64> {
-    let policy = change(&fs.inode_policy(top).await?);
+    let policy = change(&fs.writes().inode_policy(top).await?);
     if policy != InodePolicy::default() || top.kind != FileKind::Directory {
         return set_trees(fs, vec![top], change, 0, &mut report).await;
     }
@@ -40,7 +40,7 @@ pub(crate) async fn set_below(
     let first = children(fs, top).await?;
     let known: BTreeSet<InodeId> = first.iter().map(|node| node.ino).collect();
     let done = set_trees(fs, first, change, 0, &mut report).await?;
-    fs.set_inode_policy(top, &policy).await?;
+    fs.writes().set_inode_policy(top, &policy).await?;
     let mut new = children(fs, top).await?;
     new.retain(|node| !known.contains(&node.ino));
     set_trees(fs, new, change, done + 1, &mut report).await
@@ -48,7 +48,7 @@ pub(crate) async fn set_below(
 
 /// The entries that can have a policy.
 async fn children(fs: &Arc<Fs>, dir: NodeRef) -> FsResult<Vec<NodeRef>> {
-    let nodes = fs.list(dir).await?.into_iter().map(|entry| entry.dirent);
+    let nodes = fs.names().list(dir).await?.into_iter().map(|entry| entry.dirent);
     Ok(nodes.filter(|node| matches!(node.kind, FileKind::File | FileKind::Directory)).collect())
 }
 
@@ -65,7 +65,7 @@ async fn set_trees(
         let batch = waiting.split_off(waiting.len().saturating_sub(8 * AT_ONCE));
         let found = done + (waiting.len() + batch.len()) as u64;
         let visit = |node: NodeRef| async move {
-            fs.set_inode_policy(node, &change(&fs.inode_policy(node).await?)).await?;
+            fs.writes().set_inode_policy(node, &change(&fs.writes().inode_policy(node).await?)).await?;
             if node.kind == FileKind::Directory { children(fs, node).await } else { Ok(Vec::new()) }
         };
         let mut visits = futures::stream::iter(batch).map(visit).buffer_unordered(AT_ONCE);
@@ -82,10 +82,11 @@ async fn set_trees(
 pub(crate) async fn list(fs: &Arc<Fs>, root: NodeRef, depth: usize) -> FsResult<Vec<(String, InodePolicy)>> {
     let (mut found, mut waiting) = (Vec::new(), vec![(String::new(), root, InodePolicy::default(), 0)]);
     while let Some((path, dir, above, level)) = waiting.pop() {
-        let Some(policy) = unless_gone(fs.inode_policy(dir).await.map(Some))? else { continue };
+        let Some(policy) = unless_gone(fs.writes().inode_policy(dir).await.map(Some))? else { continue };
         if level < depth {
-            for entry in
-                unless_gone(fs.list(dir).await)?.into_iter().filter(|entry| entry.dirent.kind == FileKind::Directory)
+            for entry in unless_gone(fs.names().list(dir).await)?
+                .into_iter()
+                .filter(|entry| entry.dirent.kind == FileKind::Directory)
             {
                 let path = format!("{path}/{}", String::from_utf8_lossy(&entry.name));
                 waiting.push((path, entry.dirent, policy.clone(), level + 1));

@@ -73,7 +73,7 @@ pub(crate) async fn move_below(
     // In flight or kept. Attempts under an inode's other names would queue up behind each other, in vain.
     let mut tried: HashSet<InodeId> = HashSet::new();
     let (mut steps, mut listings) = (JoinSet::new(), 1);
-    let mut step = Step::Listed { dir: top, entries: fs.list(top).await? };
+    let mut step = Step::Listed { dir: top, entries: fs.names().list(top).await? };
     loop {
         match step {
             Step::Listed { dir, entries } => {
@@ -123,7 +123,7 @@ pub(crate) async fn move_below(
 }
 
 async fn list(fs: Arc<Fs>, dir: NodeRef) -> FsResult<Step> {
-    let entries = match fs.list(dir).await {
+    let entries = match fs.names().list(dir).await {
         // Removed meanwhile.
         Err(Errno::ENOENT | Errno::ESTALE) => Vec::new(),
         entries => entries?,
@@ -134,7 +134,7 @@ async fn list(fs: Arc<Fs>, dir: NodeRef) -> FsResult<Step> {
 async fn move_entry(fs: Arc<Fs>, parent: NodeRef, name: Bytes, node: NodeRef, to: GroupId) -> FsResult<Step> {
     let moving = async {
         if node.kind == FileKind::Directory {
-            fs.set_placement(node, to).await?;
+            fs.names().set_placement(node, to).await?;
         }
         if node.home == to {
             return Ok(false);
@@ -143,7 +143,7 @@ async fn move_entry(fs: Arc<Fs>, parent: NodeRef, name: Bytes, node: NodeRef, to
         let op = FsOp::MoveInode { parent, name: name.clone(), node, to };
         match fs.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(_) => Ok(true),
-            Err(_) => fs.move_inode(parent, &name, to).await,
+            Err(_) => fs.names().move_inode(parent, &name, to).await,
         }
     };
     let (fate, home) = match moving.await {

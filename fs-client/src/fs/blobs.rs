@@ -7,7 +7,6 @@ use datastore::{BlobRef, BlobStore, Region, Uploader, UploaderConfig};
 use metadata::copies::StoredBlob;
 use metadata::types::{BlobId, BlobRange};
 
-use super::read::FailedFetches;
 use crate::config::ClientConfig;
 
 /// How often closed data are offered to a full bucket.
@@ -19,7 +18,6 @@ pub(super) struct Blobs {
     pub(super) uploader: Uploader,
     /// The sequence number of this session's next blob.
     pub(super) next: AtomicU64,
-    pub(super) missed: FailedFetches,
 }
 
 impl Blobs {
@@ -31,7 +29,7 @@ impl Blobs {
             ..UploaderConfig::default()
         };
         let uploader = Uploader::new(store.clone(), uploader);
-        Blobs { store, uploader, next: AtomicU64::new(1), missed: FailedFetches::default() }
+        Blobs { store, uploader, next: AtomicU64::new(1) }
     }
 
     pub(super) fn new_id(&self, writer: u64) -> datastore::BlobId {

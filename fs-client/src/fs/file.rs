@@ -7,10 +7,10 @@ use bytes::Bytes;
 use metadata::types::{Attr, InodeId};
 use parking_lot::Mutex;
 
-use super::copies::Unsynced;
-use super::drafts::Draft;
 use super::kernel_view::KernelView;
-use super::write_state::{ReadOverlay, Version, WriteState};
+use super::writes::copies::Unsynced;
+use super::writes::drafts::Draft;
+use super::writes::state::{ReadOverlay, Version, WriteState};
 
 /// The write state of an [`OpenFile`].
 pub type FileState = WriteState<Arc<Draft>>;

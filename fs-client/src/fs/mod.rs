@@ -1,74 +1,47 @@
 //! POSIX operations over inodes, on any [`Volume`]. Knows nothing of FUSE.
+//!
+//! [`Fs`] has five parts: [`Names`], [`Attrs`], [`Reads`], [`Writes`] and [`Locks`]. Each owns its state, and reaches
+//! the others only through their methods. They share the volume, the blobs and the table of inodes.
 
 pub mod file;
+pub mod table;
 
-mod accessed;
-mod acls;
 mod attrs;
 mod blobs;
-mod causes;
-mod changed_files;
-mod copies;
-mod dirs;
-mod drafts;
-mod durability;
-mod early_close;
-mod facts;
-mod flush;
-mod flusher;
-mod held_attrs;
 mod kernel_view;
-mod listing;
-mod lock_owners;
-mod lock_releases;
 mod locks;
-mod nameless;
 mod names;
-mod newest;
-mod orphans;
-mod prefetch;
-mod ranges;
-mod read;
-mod removals;
+mod reads;
 mod report;
-mod single_flight;
-mod unmounting;
-mod warmup;
-mod write;
-mod write_state;
+mod writes;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicI32, AtomicUsize};
-use std::sync::{Arc, Weak};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use datastore::BlobStore;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, OpError};
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use metadata::types::{FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::config::{ClientConfig, Consistency, Creation, Durability, Limits, Timeouts};
+use crate::config::{ClientConfig, Consistency, Durability, Limits, Timeouts};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
+use crate::fs::table::Table;
 use crate::journaling::Journaling;
-use crate::table::Table;
 use crate::volume::Volume;
 use blobs::Blobs;
-use changed_files::ChangedFiles;
-use facts::Facts;
-use orphans::UnlinkedInodes;
+use names::facts::Facts;
 
-pub use causes::{Thread, asked_by, known_asker};
-pub use dirs::Directory;
-pub use locks::LockRequest;
-pub use names::{CreateOutcome, NewEntry};
-pub use unmounting::{Cause, UNMOUNT_WINDOW, Uncommitted};
-pub use write::WriteOutcome;
-pub use write_state::Write;
+pub use attrs::Attrs;
+pub use locks::{LockRequest, Locks};
+pub use names::{CreateOutcome, Directory, Names, NewEntry};
+pub use reads::Reads;
+pub use writes::{Cause, Thread, UNMOUNT_WINDOW, Uncommitted, Write, WriteOutcome, Writes, asked_by, known_asker};
 
 /// Result of an operation, for an application.
 pub type FsResult<T> = std::result::Result<T, Errno>;
@@ -82,8 +55,6 @@ const LOOK_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// One client's file system.
 pub struct Fs {
     pub(crate) volume: Arc<dyn Volume>,
-    /// With [`Durability::Fsync`]: the same as `volume`.
-    journaling: Option<Arc<Journaling>>,
     pub(crate) table: Table,
     pub(crate) limits: Limits,
     /// As configured, except that `deadline` is that of applications' operations, which may be unlimited.
@@ -93,30 +64,15 @@ pub struct Fs {
     /// How fresh answers must be.
     pub(crate) consistency: Consistency,
     blobs: Option<Blobs>,
-    /// Bytes in memory, over all files.
-    dirty_bytes: AtomicUsize,
-    /// The errno of the latest upload; zero if it succeeded.
-    bucket_errno: AtomicI32,
-    locks: lock_owners::LockOwners,
-    lock_releases: Arc<lock_releases::LockReleases>,
-    attr_flights: single_flight::SingleFlight,
-    unlinked: Arc<Mutex<UnlinkedInodes>>,
-    removals: removals::Removals,
-    /// Groups where the session's registration has timed out and continues in the background.
-    unregistered: Arc<Mutex<BTreeSet<GroupId>>>,
-    /// Open files that others have changed: perhaps they have moved.
-    changed_files: Arc<ChangedFiles>,
-    drafts: Arc<drafts::Drafts>,
-    walks: newest::Walks,
-    prefetcher: prefetch::Prefetcher,
-    keeps_access_times: bool,
     /// See [`ClientConfig::is_mirror`].
     pub(crate) is_mirror: bool,
-    accessed: Arc<accessed::AccessTimes>,
-    /// For tasks that outlive their caller.
-    this: Weak<Fs>,
-    /// The last known inodes and bytes of each group.
-    usage: Mutex<BTreeMap<GroupId, (u64, u64)>>,
+    /// Groups where the session's registration has timed out and continues in the background.
+    unregistered: Arc<Mutex<BTreeSet<GroupId>>>,
+    names: names::State,
+    attrs: attrs::State,
+    reads: reads::State,
+    writes: writes::State,
+    locks: locks::State,
     /// Dropping this ends the background tasks.
     _alive: watch::Sender<()>,
 }
@@ -140,74 +96,40 @@ impl Fs {
     pub fn start(volume: Arc<dyn Volume>, config: &ClientConfig, store: Option<BlobStore>) -> Arc<Fs> {
         let blobs = store.map(|store| Blobs::new(store, config));
         let (alive, ended) = watch::channel(());
-        let unlinked = Arc::new(Mutex::new(UnlinkedInodes::default()));
+        let names = names::State::new(config);
         let journaling = (config.durability == Durability::Fsync).then(|| {
-            let (unlinked, uploader) = (unlinked.clone(), blobs.as_ref().map(|blobs| blobs.uploader.clone()));
+            let (on_loss, uploader) = (names.on_loss(), blobs.as_ref().map(|blobs| blobs.uploader.clone()));
             Journaling::start(volume.clone(), config, move |loss| {
-                // A file whose removal is lost can be opened again.
-                *unlinked.lock() = UnlinkedInodes::default();
+                on_loss();
                 uploader.iter().for_each(|uploader| blobs::abandon(uploader, &loss.unused_blobs));
             })
         });
-        // A journal answers every create at once, so drafts would add nothing.
-        let creation = if journaling.is_some() { Creation::Immediate } else { config.creation };
-        let fs = Arc::new_cyclic(|this| Fs {
+        let fs = Arc::new(Fs {
             volume: journaling.clone().map_or(volume, |journaling| journaling),
-            journaling,
             table: Table::default(),
             limits: config.limits.clone(),
             timeouts: Timeouts { deadline: config.patience(), ..config.timeouts.clone() },
             deadline: config.timeouts.deadline,
             consistency: config.consistency,
             blobs,
-            dirty_bytes: AtomicUsize::new(0),
-            bucket_errno: AtomicI32::new(0),
-            locks: lock_owners::LockOwners::default(),
-            lock_releases: Arc::default(),
-            attr_flights: single_flight::SingleFlight::default(),
-            unlinked,
-            removals: removals::Removals::default(),
-            unregistered: Arc::default(),
-            changed_files: Arc::default(),
-            drafts: Arc::new(drafts::Drafts::new(creation)),
-            walks: newest::Walks::default(),
-            prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
-            keeps_access_times: config.access_times,
             is_mirror: config.is_mirror,
-            accessed: Arc::default(),
-            this: this.clone(),
-            usage: Mutex::default(),
+            unregistered: Arc::default(),
+            names,
+            attrs: attrs::State::new(config),
+            reads: reads::State::default(),
+            writes: writes::State::new(config, journaling),
+            locks: locks::State::default(),
             _alive: alive,
         });
-        orphans::spawn_releaser(&fs, ended.clone());
-        flusher::spawn(&fs);
-        drafts::spawn_keeper(&fs, ended.clone());
-        accessed::spawn_reporter(&fs, ended.clone());
-        changed_files::spawn_refresher(&fs, ended);
+        names::spawn(&fs, ended.clone());
+        writes::spawn(&fs, ended.clone());
+        attrs::spawn(&fs, ended);
         fs
     }
 
     /// The reference for requests about an inode that the kernel knows.
     pub fn node(&self, ino: InodeId) -> NodeRef {
         self.table.node(ino)
-    }
-
-    /// The committed attributes if they are cached, or those of a draft.
-    pub fn cached_attr(&self, ino: InodeId) -> Option<Arc<Attr>> {
-        self.volume.cache().attr(self.table.home(ino), ino).or_else(|| self.drafted_inode(ino))
-    }
-
-    /// The committed attributes, or those of a draft.
-    pub async fn attr(&self, node: NodeRef) -> FsResult<Arc<Attr>> {
-        let cached = self.volume.cache().attr(node.home, node.ino);
-        if let Some(attr) = cached.or_else(|| self.drafted_inode(node.ino)) {
-            return Ok(attr);
-        }
-        if self.is_linearizable() {
-            // A shared request may have been answered before this call began.
-            return self.ask_attr(node).await;
-        }
-        self.attr_flights.get_attr(self, node).await
     }
 
     /// True if every read needs a request of its own.
@@ -220,28 +142,14 @@ impl Fs {
         self.deadline
     }
 
-    /// Prefetches attributes that the kernel will ask for, as it does for a directory after each change in it.
-    fn expect_attr(self: &Arc<Self>, node: NodeRef) {
-        if !self.is_linearizable() && self.volume.cache().attr(node.home, node.ino).is_none() {
-            let fs = self.clone();
-            tokio::spawn(async move {
-                let _ = fs.attr_flights.get_attr(&fs, node).await;
-            });
-        }
-    }
-
-    async fn ask_attr(&self, node: NodeRef) -> FsResult<Arc<Attr>> {
-        let known = || self.volume.cache().attr(node.home, node.ino);
-        match self.ask_unless(node, ReadOp::GetAttr { ino: node.ino }, known).await? {
-            Answer::Cache(attr) => Ok(attr),
-            Answer::Replica(ReadAnswer::Attr(attr)) => Ok(Arc::from(attr)),
-            Answer::Replica(_) => Err(Errno::EIO),
-        }
-    }
-
     /// Asks a replica, which may be far away, and polls the cache meanwhile. A stream lags behind the clock only
     /// briefly, and also brings the effects of this client's updates in groups that did not answer them.
-    async fn ask_unless<T>(&self, node: NodeRef, op: ReadOp, known: impl Fn() -> Option<T>) -> FsResult<Answer<T>> {
+    async fn ask_unless<T>(
+        self: &Arc<Self>,
+        node: NodeRef,
+        op: ReadOp,
+        known: impl Fn() -> Option<T>,
+    ) -> FsResult<Answer<T>> {
         let mut asking = std::pin::pin!(self.ask(node, op));
         let mut pause = LOOK_PAUSE_MIN;
         loop {
@@ -256,9 +164,9 @@ impl Fs {
     }
 
     /// Reads from an inode's home, following the inode if it moves.
-    async fn ask(&self, node: NodeRef, op: ReadOp) -> FsResult<ReadAnswer> {
+    async fn ask(self: &Arc<Self>, node: NodeRef, op: ReadOp) -> FsResult<ReadAnswer> {
         if matches!(op, ReadOp::ReadDir { .. }) {
-            self.settle_drafts_in(node.ino).await;
+            self.writes().settle_drafts_in(node.ino).await;
         }
         let mut home = node.home;
         for _ in 0..MOVES_MAX {
@@ -275,8 +183,8 @@ impl Fs {
     }
 
     /// Executes an update. `Ok(None)` means that it was stale, and must be rebuilt from the new `facts`.
-    async fn update(&self, op: FsOp, facts: &mut Facts) -> FsResult<Option<Done>> {
-        self.settle_drafts_before(&op).await;
+    async fn update(self: &Arc<Self>, op: FsOp, facts: &mut Facts) -> FsResult<Option<Done>> {
+        self.writes().settle_drafts_before(&op).await;
         match self.volume.update(op).await.map_err(|error| log_errno(&error))? {
             Ok(done) => Ok(Some(done)),
             Err(error) => {
@@ -311,50 +219,20 @@ impl Fs {
         tracing::debug!(%group, "no session yet: files opened there are not kept when others unlink them");
     }
 
-    /// The open files that others have changed.
-    pub(crate) fn changed_files(&self) -> &Arc<ChangedFiles> {
-        &self.changed_files
-    }
-
     /// A handle is closed.
-    pub fn close_handle(&self, ino: InodeId) {
+    pub fn close_handle(self: &Arc<Self>, ino: InodeId) {
         let file = self.table.file(ino);
         let closed = self.table.close(ino);
         if let Some(home) = closed.orphan_of {
-            self.put_orphan(home, ino);
+            self.names().put_orphan(home, ino);
         }
         let is_kept = |file: &Arc<file::OpenFile>| self.table.file(ino).is_some_and(|now| Arc::ptr_eq(&now, file));
         if let Some(file) = file.filter(|file| !is_kept(file)) {
-            self.end_draft(&file);
-            self.close_file(&file);
+            self.writes().end_draft(&file);
+            self.writes().close_file(&file);
         }
         if let Some(other) = closed.stood_for {
             self.close_handle(other);
-        }
-    }
-
-    /// Commits all files and journals, and returns the first error. Open handles still get their own reports of lost
-    /// data.
-    pub async fn flush_all(self: &Arc<Self>) -> FsResult<()> {
-        let mut result = Ok(());
-        let mut flushing = tokio::task::JoinSet::new();
-        for file in self.table.files() {
-            if file.needs_flush() {
-                let fs = self.clone();
-                flushing.spawn(async move { fs.flush_for(&file, file::ErrorRecipient::mount()).await });
-            }
-        }
-        while let Some(flushed) = flushing.join_next().await {
-            result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
-        }
-        result.and(self.sync_journals(None).await)
-    }
-
-    /// As [`Fs::flush_all`], within the configured time.
-    pub async fn flush_bounded(self: &Arc<Self>) -> Result<()> {
-        match tokio::time::timeout(self.timeouts.close, self.flush_all()).await {
-            Ok(result) => result.map_err(Error::Posix),
-            Err(_) => Err(Error::Posix(Errno::ETIMEDOUT)),
         }
     }
 
@@ -366,8 +244,8 @@ impl Fs {
 
     /// Flushes and ends the session; ends within the configured time.
     pub async fn close(self: &Arc<Self>) -> Result<()> {
-        let flushed = self.flush_bounded().await;
-        let ended = async { tokio::join!(self.volume.close(), self.delete_unused_blobs()) };
+        let flushed = self.writes().flush_bounded().await;
+        let ended = async { tokio::join!(self.volume.close(), self.writes().delete_unused_blobs()) };
         let _ = tokio::time::timeout(self.timeouts.close, ended).await;
         flushed
     }

@@ -27,7 +27,7 @@ fn bytes(name: &str) -> Bytes {
 
 pub(super) async fn make(fs: &Arc<Fs>, parent: NodeRef, name: &str, new: NewNode) -> Attr {
     let entry = NewEntry { node: new, mode: 0o755, umask: 0, uid: 0, gid: 0 };
-    match fs.create(parent, &bytes(name), &entry).await.unwrap() {
+    match fs.names().create(parent, &bytes(name), &entry).await.unwrap() {
         CreateOutcome::New(attr) => attr,
         CreateOutcome::Taken(dirent) => panic!("{name} is taken by {dirent:?}"),
     }
@@ -40,11 +40,11 @@ pub(super) async fn make_file(fs: &Arc<Fs>, parent: NodeRef, name: &str) -> (Nod
 }
 
 pub(super) async fn write(fs: &Arc<Fs>, file: &Arc<OpenFile>, offset: u64, bytes: &[u8]) {
-    fs.write_settled(file, Write { offset, bytes, append: false, kill_privileges: false }).await.unwrap();
+    fs.writes().write_settled(file, Write { offset, bytes, append: false, kill_privileges: false }).await.unwrap();
 }
 
 async fn append(fs: &Arc<Fs>, file: &Arc<OpenFile>, bytes: &[u8]) {
-    fs.write_settled(file, Write { offset: 0, bytes, append: true, kill_privileges: false }).await.unwrap();
+    fs.writes().write_settled(file, Write { offset: 0, bytes, append: true, kill_privileges: false }).await.unwrap();
 }
 
 pub(super) fn run<T>(test: impl Future<Output = T>) -> T {
@@ -133,24 +133,24 @@ async fn follow(steps: Vec<Step>) {
             }
             Step::Truncate(size) => {
                 let set = SetAttr { size: Some(size), ..SetAttr::default() };
-                assert_eq!(fs.set_attr(node, set).await.unwrap().size, size);
+                assert_eq!(fs.attrs().set_attr(node, set).await.unwrap().size, size);
                 model.0.resize(size as usize, 0);
             }
             Step::Read { offset, len } => {
                 let expected = model.get(offset, len.into());
-                if let Some(read) = fs.read_cached(node, offset, len) {
+                if let Some(read) = fs.reads().read_cached(node, offset, len) {
                     assert_eq!(&read[..], expected, "cached");
                 }
-                assert_eq!(&fs.read(node, offset, len).await.unwrap()[..], expected);
+                assert_eq!(&fs.reads().read(node, offset, len).await.unwrap()[..], expected);
             }
-            Step::Flush => fs.flush(&file).await.unwrap(),
+            Step::Flush => fs.writes().flush(&file).await.unwrap(),
             Step::Punch { offset, len } => {
                 let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-                fs.allocate(&file, offset, len, mode, false).await.unwrap();
+                fs.writes().allocate(&file, offset, len, mode, false).await.unwrap();
                 model.zero(offset, len);
             }
             Step::Zero { offset, len } => {
-                fs.allocate(&file, offset, len, libc::FALLOC_FL_ZERO_RANGE, false).await.unwrap();
+                fs.writes().allocate(&file, offset, len, libc::FALLOC_FL_ZERO_RANGE, false).await.unwrap();
                 model.zero(offset, len);
                 if model.0.len() < (offset + len) as usize {
                     model.0.resize((offset + len) as usize, 0);
@@ -158,13 +158,13 @@ async fn follow(steps: Vec<Step>) {
             }
             Step::Reserve { offset, len, keeps_size } => {
                 let mode = if keeps_size { libc::FALLOC_FL_KEEP_SIZE } else { 0 };
-                fs.allocate(&file, offset, len, mode, false).await.unwrap();
+                fs.writes().allocate(&file, offset, len, mode, false).await.unwrap();
                 if !keeps_size && model.0.len() < (offset + len) as usize {
                     model.0.resize((offset + len) as usize, 0);
                 }
             }
             Step::Copy { from, to, len } => {
-                let copied = fs.copy_range((node, from), (&file, to), len, false).await.unwrap();
+                let copied = fs.writes().copy_range((node, from), (&file, to), len, false).await.unwrap();
                 let bytes = model.get(from, copied).to_vec();
                 assert_eq!(bytes.len() as u64, copied);
                 assert!(copied > 0 || from >= model.0.len() as u64);
@@ -173,23 +173,23 @@ async fn follow(steps: Vec<Step>) {
                 }
             }
             Step::Stat => {
-                let attr = fs.stat(node).await.unwrap();
+                let attr = fs.attrs().stat(node).await.unwrap();
                 assert_eq!(attr.size, model.0.len() as u64);
                 assert!(!file.is_dirty());
             }
             Step::Other => {
-                fs.flush(&file).await.unwrap();
-                let seen = other.read(node, 0, SPAN as u32 * 4).await.unwrap();
+                fs.writes().flush(&file).await.unwrap();
+                let seen = other.reads().read(node, 0, SPAN as u32 * 4).await.unwrap();
                 assert_eq!(&seen[..], &model.0[..], "another client");
             }
         }
-        let attr = fs.attr(node).await.unwrap();
-        assert_eq!(fs.show(&attr).size, model.0.len() as u64, "shown size");
+        let attr = fs.attrs().attr(node).await.unwrap();
+        assert_eq!(fs.attrs().show(&attr).size, model.0.len() as u64, "shown size");
     }
-    fs.flush(&file).await.unwrap();
-    let whole = fs.read(node, 0, SPAN as u32 * 4).await.unwrap();
+    fs.writes().flush(&file).await.unwrap();
+    let whole = fs.reads().read(node, 0, SPAN as u32 * 4).await.unwrap();
     assert_eq!(&whole[..], &model.0[..]);
-    assert_eq!(fs.dirty_bytes.load(Ordering::Relaxed), 0);
+    assert_eq!(fs.writes().buffered_bytes(), 0);
     check_seeks(&fs, node, &model).await;
 }
 
@@ -198,7 +198,7 @@ async fn check_seeks(fs: &Arc<Fs>, node: NodeRef, model: &Model) {
     let size = model.0.len() as u64;
     let mut at = 0;
     while at < size {
-        let data = match fs.seek(node, at, false).await {
+        let data = match fs.writes().seek(node, at, false).await {
             Ok(data) => data,
             Err(errno) => {
                 assert_eq!(errno, Errno::ENXIO);
@@ -210,11 +210,11 @@ async fn check_seeks(fs: &Arc<Fs>, node: NodeRef, model: &Model) {
         if data == size {
             break;
         }
-        let hole = fs.seek(node, data, true).await.unwrap();
+        let hole = fs.writes().seek(node, data, true).await.unwrap();
         assert!(hole > data && hole <= size);
         at = hole;
     }
-    assert_eq!(fs.seek(node, size, true).await, Err(Errno::ENXIO));
+    assert_eq!(fs.writes().seek(node, size, true).await, Err(Errno::ENXIO));
 }
 
 proptest! {
@@ -232,13 +232,13 @@ fn reserved_space_behind_the_end_reads_as_zeros() {
         let folder = tempfile::tempdir().unwrap();
         let fs = MemCluster::new(1).fs(folder.path()).await;
         let (node, file) = make_file(&fs, ROOT, "f").await;
-        fs.set_attr(node, size(100)).await.unwrap();
-        fs.allocate(&file, 0, 1 << 20, libc::FALLOC_FL_KEEP_SIZE, false).await.unwrap();
+        fs.attrs().set_attr(node, size(100)).await.unwrap();
+        fs.writes().allocate(&file, 0, 1 << 20, libc::FALLOC_FL_KEEP_SIZE, false).await.unwrap();
         write(&fs, &file, 8192, b"x").await;
         for _ in 0..2 {
-            assert_eq!(&fs.read(node, 4096, 4096).await.unwrap()[..], &[0; 4096]);
+            assert_eq!(&fs.reads().read(node, 4096, 4096).await.unwrap()[..], &[0; 4096]);
         }
-        assert_eq!(&fs.read_cached(node, 4096, 4096).unwrap()[..], &[0; 4096]);
+        assert_eq!(&fs.reads().read_cached(node, 4096, 4096).unwrap()[..], &[0; 4096]);
     });
 }
 
@@ -250,17 +250,17 @@ fn read_of_more_pieces_than_one_answer_holds_has_what_is_not_flushed() {
         let fs = MemCluster::new(1).fs(folder.path()).await;
         let (node, file) = make_file(&fs, ROOT, "f").await;
         let pieces = 1100_usize;
-        fs.set_attr(node, size(pieces as u64 * 8)).await.unwrap();
+        fs.attrs().set_attr(node, size(pieces as u64 * 8)).await.unwrap();
         let mut expected = vec![0; pieces * 8];
         for at in (0..pieces * 8).step_by(8) {
             write(&fs, &file, at as u64, &[1]).await;
             expected[at] = 1;
         }
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         let last = pieces * 8 - 3;
         write(&fs, &file, last as u64, &[2]).await;
         expected[last] = 2;
-        assert!(fs.read(node, 0, pieces as u32 * 8).await.unwrap()[..] == expected[..]);
+        assert!(fs.reads().read(node, 0, pieces as u32 * 8).await.unwrap()[..] == expected[..]);
     });
 }
 
@@ -274,8 +274,8 @@ fn small_file_is_created_written_and_closed_with_two_updates() {
         let before = cluster.counts().0;
         let (_, file) = make_file(&fs, ROOT, "f").await;
         write(&fs, &file, 0, &[1; 1024]).await;
-        fs.flush(&file).await.unwrap();
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         assert_eq!(cluster.counts().0 - before, 2);
         let blobs = walk(&folder.path().join("bucket/blobs"));
         assert_eq!(blobs, 0, "small files need no bucket");
@@ -298,12 +298,12 @@ fn big_sequential_write_becomes_whole_blobs_within_the_buffer() {
         let size = 37_u64 << 20;
         for at in 0..size >> 20 {
             write(&fs, &file, at << 20, &vec![at as u8; 1 << 20]).await;
-            assert!(fs.dirty_bytes.load(Ordering::Relaxed) <= fs.limits.dirty_bytes_max / 2);
+            assert!(fs.writes().buffered_bytes() <= fs.limits.dirty_bytes_max / 2);
         }
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         assert_eq!(walk(&folder.path().join("bucket/blobs")), 10);
         for at in 0..size >> 20 {
-            let read = fs.read(node, at << 20, 1 << 20).await.unwrap();
+            let read = fs.reads().read(node, at << 20, 1 << 20).await.unwrap();
             assert!(read.len() == 1 << 20 && read.iter().all(|byte| *byte == at as u8));
         }
     });
@@ -319,12 +319,12 @@ fn failed_flush_keeps_the_data_and_tells_it_each_time() {
         for round in [3000_usize, 30_000] {
             write(&fs, &file, 0, &vec![round as u8; round]).await;
             cluster.cut.store(true, Ordering::Relaxed);
-            assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
-            assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
+            assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
+            assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
             write(&fs, &file, 10, b"later").await;
             cluster.cut.store(false, Ordering::Relaxed);
-            fs.flush(&file).await.unwrap();
-            let read = fs.read(node, 0, 60_000).await.unwrap();
+            fs.writes().flush(&file).await.unwrap();
+            let read = fs.reads().read(node, 0, 60_000).await.unwrap();
             assert_eq!(
                 (read.len(), &read[8..16]),
                 (round, &[&[round as u8; 2][..], b"later", &[round as u8]].concat()[..])
@@ -350,23 +350,23 @@ fn append_of_unknown_fate_is_asked_for_again_and_is_there_once() {
                 let part = vec![b'a' + round as u8; len];
                 append(&fs, &file, &part).await;
                 cluster.doom([fate]);
-                assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
+                assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
                 append(&fs, &file, b"later").await;
                 cluster.deliver_late();
-                fs.flush(&file).await.unwrap();
+                fs.writes().flush(&file).await.unwrap();
                 expected.extend([&part[..], b"later"].concat());
-                assert_eq!(&fs.read(node, 0, 1 << 20).await.unwrap()[..], &expected[..], "{fate:?}");
+                assert_eq!(&fs.reads().read(node, 0, 1 << 20).await.unwrap()[..], &expected[..], "{fate:?}");
             }
         }
         // Nobody can say any more: told once, and never repeated.
         append(&fs, &file, b"lost").await;
         cluster.doom([Fate::AnswerLost, Fate::SessionLost]);
-        assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
         append(&fs, &file, b"!").await;
-        assert_eq!(fs.flush(&file).await, Err(Errno::EIO));
-        fs.flush(&file).await.unwrap();
-        assert_eq!(&fs.read(node, 0, 1 << 20).await.unwrap()[..], &[&expected[..], b"lost!"].concat()[..]);
-        assert_eq!(fs.dirty_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
+        fs.writes().flush(&file).await.unwrap();
+        assert_eq!(&fs.reads().read(node, 0, 1 << 20).await.unwrap()[..], &[&expected[..], b"lost!"].concat()[..]);
+        assert_eq!(fs.writes().buffered_bytes(), 0);
     });
 }
 
@@ -383,15 +383,15 @@ fn write_of_unknown_fate_does_not_come_again_over_what_others_wrote_since() {
             for fate in [Fate::AnswerLost, Fate::Late] {
                 write(&fs, &file, 0, &vec![1; len]).await;
                 cluster.doom([fate]);
-                assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
-                assert_eq!(fs.read(node, 0, 10).await.unwrap()[..], [1; 10], "its writer sees it meanwhile");
+                assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
+                assert_eq!(fs.reads().read(node, 0, 10).await.unwrap()[..], [1; 10], "its writer sees it meanwhile");
                 assert!(file.is_dirty());
                 cluster.deliver_late();
                 write(&other, &other_file, 10, &[2; 10]).await;
-                other.flush(&other_file).await.unwrap();
+                other.writes().flush(&other_file).await.unwrap();
                 write(&fs, &file, 30, &[3; 10]).await;
-                fs.flush(&file).await.unwrap();
-                let read = fs.read(node, 0, 1 << 20).await.unwrap();
+                fs.writes().flush(&file).await.unwrap();
+                let read = fs.reads().read(node, 0, 1 << 20).await.unwrap();
                 assert_eq!(read.len(), len);
                 assert_eq!((read[10], read[20], read[30], read[40]), (2, 1, 3, 1), "{len} {fate:?}");
             }
@@ -414,16 +414,16 @@ fn write_in_several_commands_goes_on_behind_the_one_that_was_not_answered() {
             let bytes = [part + 1; 5000];
             let write =
                 Write { offset: u64::from(part) * 10_000, bytes: &bytes, append: false, kill_privileges: false };
-            fs.write(&file, write).unwrap();
+            fs.writes().write(&file, write).unwrap();
         }
         drop(work);
         cluster.trips();
         cluster.doom([Fate::Answered, Fate::Late]);
-        assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
-        fs.flush(&file).await.unwrap();
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
+        fs.writes().flush(&file).await.unwrap();
         assert_eq!(cluster.trips(), ["Write 0"; 4], "two, the second of them again, and one more");
         cluster.deliver_late();
-        let read = fs.read(node, 0, 1 << 20).await.unwrap();
+        let read = fs.reads().read(node, 0, 1 << 20).await.unwrap();
         assert!(
             (0..5).all(|part| read[part * 10_000] == part as u8 + 1 && read[part * 10_000 + 4999] == part as u8 + 1)
         );
@@ -440,10 +440,10 @@ fn truncate_waits_for_what_became_of_a_write_before_it() {
         let (node, file) = make_file(&fs, ROOT, "f").await;
         write(&fs, &file, 0, b"content").await;
         cluster.doom([Fate::Late]);
-        assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
-        assert_eq!(fs.set_attr(node, size(0)).await.unwrap().size, 0);
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
+        assert_eq!(fs.attrs().set_attr(node, size(0)).await.unwrap().size, 0);
         cluster.deliver_late();
-        assert_eq!(fs.read(node, 0, 100).await.unwrap().len(), 0, "it has not come back");
+        assert_eq!(fs.reads().read(node, 0, 100).await.unwrap().len(), 0, "it has not come back");
     });
 }
 
@@ -475,17 +475,17 @@ fn blob_that_was_waited_for_in_vain_is_not_waited_for_twice() {
         let fs = Fs::start(cluster.client(), &config, Some(store));
         let (node, file) = make_file(&fs, ROOT, "f").await;
         write(&fs, &file, 0, &[1; 100_000]).await;
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         faults.always(Operation::Get, Some(Fault::Hang));
         let started = std::time::Instant::now();
         // The kernel asks once more for what it could not read ahead.
         for _ in 0..2 {
-            assert!(fs.read(node, 0, 4096).await.is_err());
+            assert!(fs.reads().read(node, 0, 4096).await.is_err());
         }
         assert!(started.elapsed() < DEADLINE * 7 / 4, "{:?}", started.elapsed());
         faults.always(Operation::Get, None);
         let read = async {
-            while fs.read(node, 0, 4096).await != Ok(Bytes::from_static(&[1; 4096])) {
+            while fs.reads().read(node, 0, 4096).await != Ok(Bytes::from_static(&[1; 4096])) {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
         };
@@ -503,20 +503,20 @@ fn lock_does_not_stay_with_what_cannot_be_written() {
         let (fs, faults) = with_faulty_bucket(&cluster, folder.path());
         let other = cluster.fs(folder.path()).await;
         let (node, file) = make_file(&fs, ROOT, "f").await;
-        let request = |owner| super::locks::LockRequest {
+        let request = |owner| super::locks::requests::LockRequest {
             owner,
             handle: 1,
             pid: 1,
             range: LockRange { start: 0, end: i64::MAX as u64 },
             kind: Some(LockKind::Write),
         };
-        fs.lock(node, request(7)).await.unwrap();
+        fs.locks().lock(node, request(7)).await.unwrap();
         faults.always(Operation::Put, Some(Fault::Deny));
         write(&fs, &file, 0, &[1; 100_000]).await;
-        assert!(fs.flush(&file).await.is_err());
-        assert_eq!(other.lock(node, request(8)).await, Err(Errno::EAGAIN));
-        fs.unlock_all(node, 7, fs.last_lock()).await.unwrap();
-        other.lock(node, request(8)).await.unwrap();
+        assert!(fs.writes().flush(&file).await.is_err());
+        assert_eq!(other.locks().lock(node, request(8)).await, Err(Errno::EAGAIN));
+        fs.locks().unlock_all(node, 7, fs.locks().last_lock()).await.unwrap();
+        other.locks().lock(node, request(8)).await.unwrap();
     });
 }
 
@@ -528,7 +528,7 @@ fn room_of_failed_uploads_comes_back_however_their_data_go() {
         let cluster = MemCluster::new(1);
         let (fs, faults) = with_faulty_bucket(&cluster, folder.path());
         let status = || fs.blobs.as_ref().unwrap().uploader.status();
-        let dirty = || fs.dirty_bytes.load(Ordering::Relaxed);
+        let dirty = || fs.writes().buffered_bytes();
         for round in 0..4 {
             let (node, file) = make_file(&fs, ROOT, &format!("f{round}")).await;
             faults.always(Operation::Put, Some(Fault::Deny));
@@ -536,22 +536,22 @@ fn room_of_failed_uploads_comes_back_however_their_data_go() {
             write(&fs, &file, 0, &vec![1; 4 << 20]).await;
             write(&fs, &file, 5 << 20, &[1; 10_000]).await;
             write(&fs, &file, 6 << 20, &[1; 10_000]).await;
-            assert_eq!(fs.flush(&file).await, Err(Errno::EIO));
+            assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
             assert!(status().bytes > 4 << 20, "{:?}", status());
             match round {
                 // Overwritten, as writers do that try again.
                 0 => {
                     for _ in 0..3 {
                         write(&fs, &file, 0, &vec![2; 7 << 20]).await;
-                        assert_eq!(fs.flush(&file).await, Err(Errno::EIO));
+                        assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
                         assert!(status().bytes <= 8 << 20, "{:?}", status());
                     }
                     faults.heal();
-                    fs.flush(&file).await.unwrap();
-                    let read = fs.read(node, 3 << 20, 4 << 20).await.unwrap();
+                    fs.writes().flush(&file).await.unwrap();
+                    let read = fs.reads().read(node, 3 << 20, 4 << 20).await.unwrap();
                     assert!(read.iter().all(|byte| *byte == 2) && read.len() == 4 << 20);
                 }
-                1 => drop(fs.set_attr(node, size(0)).await.unwrap()),
+                1 => drop(fs.attrs().set_attr(node, size(0)).await.unwrap()),
                 // Given up: what was not even tried to be flushed as well.
                 2 => {
                     write(&fs, &file, 1 << 20, &[3; 1000]).await;
@@ -560,7 +560,7 @@ fn room_of_failed_uploads_comes_back_however_their_data_go() {
                 // The last flush fails, too.
                 _ => {
                     write(&fs, &file, 8 << 20, &[3; 1000]).await;
-                    assert_eq!(fs.flush(&file).await, Err(Errno::EIO));
+                    assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
                 }
             }
             fs.close_handle(node.ino);
@@ -583,12 +583,12 @@ fn file_that_is_closed_while_nobody_answers_leaves_nothing_behind() {
                 true => append(&fs, &file, &[1; 50_000]).await,
                 false => write(&fs, &file, 0, &[1; 50_000]).await,
             }
-            assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
+            assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
             assert!(file.is_dirty());
             fs.close_handle(node.ino);
             cluster.cut.store(false, Ordering::Relaxed);
             assert!(!file.is_dirty());
-            assert_eq!(fs.dirty_bytes.load(Ordering::Relaxed), 0);
+            assert_eq!(fs.writes().buffered_bytes(), 0);
         }
     });
 }
@@ -600,16 +600,16 @@ async fn quiet() {
 
 /// As the kernel does before it creates or renames: is the name free?
 async fn look(fs: &Arc<Fs>, dir: NodeRef, name: &str) -> bool {
-    match fs.lookup_cached(dir.ino, name.as_bytes()) {
+    match fs.names().lookup_cached(dir.ino, name.as_bytes()) {
         Some(found) => found.is_ok(),
-        None => fs.lookup(dir, &bytes(name)).await.is_ok(),
+        None => fs.names().lookup(dir, &bytes(name)).await.is_ok(),
     }
 }
 
 /// Two directories in two far groups, whose mount is warm.
 async fn far_directories(fs: &Arc<Fs>, cluster: &Arc<MemCluster>) -> [NodeRef; 2] {
     let mut dirs = [ROOT; 2];
-    fs.table.remember(&fs.attr(ROOT).await.unwrap());
+    fs.table.remember(&fs.attrs().attr(ROOT).await.unwrap());
     for (group, dir) in [1, 2].into_iter().zip(&mut dirs) {
         let placed = NewNode::Directory { placement: Some(GroupId(group)) };
         let attr = make(fs, ROOT, &format!("g{group}"), placed).await;
@@ -642,12 +642,12 @@ fn warm_operations_in_far_groups_cost_one_request_each() {
         assert!(!look(&fs, a, "f").await);
         let (f, file) = make_file(&fs, a, "f").await;
         write(&fs, &file, 0, b"small").await;
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         fs.close_handle(f.ino);
         costs(&["Create 1", "Write 1"]).await;
 
-        assert_eq!(fs.stat(f).await.unwrap().size, 5);
-        assert_eq!(fs.stat(a).await.unwrap().size, 2, "the directory");
+        assert_eq!(fs.attrs().stat(f).await.unwrap().size, 5);
+        assert_eq!(fs.attrs().stat(a).await.unwrap().size, 2, "the directory");
         costs(&[]).await;
 
         assert!(!look(&fs, a, "second").await);
@@ -656,19 +656,19 @@ fn warm_operations_in_far_groups_cost_one_request_each() {
         costs(&["Create 1"]).await;
 
         assert!(look(&fs, a, "second").await && !look(&fs, a, "third").await);
-        fs.rename((a, &bytes("second")), (a, &bytes("third")), RenameMode::Replace).await.unwrap();
+        fs.names().rename((a, &bytes("second")), (a, &bytes("third")), RenameMode::Replace).await.unwrap();
         assert!(!look(&fs, a, "second").await && look(&fs, a, "third").await);
         costs(&["Rename 1"]).await;
 
         assert!(look(&fs, a, "third").await && !look(&fs, b, "moved").await);
-        fs.rename((a, &bytes("third")), (b, &bytes("moved")), RenameMode::Replace).await.unwrap();
+        fs.names().rename((a, &bytes("third")), (b, &bytes("moved")), RenameMode::Replace).await.unwrap();
         costs(&["Rename 1+2"]).await;
 
         assert!(look(&fs, a, "f").await);
-        fs.remove(a, &bytes("f"), false).await.unwrap();
+        fs.names().remove(a, &bytes("f"), false).await.unwrap();
         assert!(!look(&fs, a, "f").await && !look(&fs, a, "third").await);
         costs(&["Unlink 1"]).await;
-        assert_eq!(fs.attr(second).await.unwrap().home, GroupId(2));
+        assert_eq!(fs.attrs().attr(second).await.unwrap().home, GroupId(2));
     });
 }
 
@@ -685,7 +685,7 @@ fn names_in_a_directory_that_is_known_as_a_whole_are_right_whoever_changes_them(
             make(&other, a, &name, NewNode::File).await;
             assert!(look(&fs, a, &name).await, "another has made it");
             make(&fs, a, &format!("own{round}"), NewNode::File).await;
-            other.remove(a, &bytes(&name), false).await.unwrap();
+            other.names().remove(a, &bytes(&name), false).await.unwrap();
             assert!(!look(&fs, a, &name).await);
             assert!(look(&fs, a, &format!("own{round}")).await);
         }
@@ -702,28 +702,28 @@ fn failed_truncate_keeps_what_was_written() {
         for to in [0, 3] {
             write(&fs, &file, 0, b"content").await;
             cluster.cut.store(true, Ordering::Relaxed);
-            assert_eq!(fs.set_attr(node, size(to)).await, Err(Errno::ETIMEDOUT));
+            assert_eq!(fs.attrs().set_attr(node, size(to)).await, Err(Errno::ETIMEDOUT));
             cluster.cut.store(false, Ordering::Relaxed);
-            fs.flush(&file).await.unwrap();
-            assert_eq!(&fs.read(node, 0, 100).await.unwrap()[..], b"content");
+            fs.writes().flush(&file).await.unwrap();
+            assert_eq!(&fs.reads().read(node, 0, 100).await.unwrap()[..], b"content");
             write(&fs, &file, 5, b"more").await;
-            assert_eq!(fs.set_attr(node, size(to)).await.unwrap().size, to);
+            assert_eq!(fs.attrs().set_attr(node, size(to)).await.unwrap().size, to);
             assert!(!file.is_dirty());
-            assert_eq!(&fs.read(node, 0, 100).await.unwrap()[..], &b"con"[..to as usize]);
+            assert_eq!(&fs.reads().read(node, 0, 100).await.unwrap()[..], &b"con"[..to as usize]);
         }
         append(&fs, &file, b"!").await;
         cluster.cut.store(true, Ordering::Relaxed);
-        assert_eq!(fs.set_attr(node, size(0)).await, Err(Errno::ETIMEDOUT));
+        assert_eq!(fs.attrs().set_attr(node, size(0)).await, Err(Errno::ETIMEDOUT));
         cluster.cut.store(false, Ordering::Relaxed);
-        assert_eq!(&fs.read(node, 0, 100).await.unwrap()[..], b"con!");
+        assert_eq!(&fs.reads().read(node, 0, 100).await.unwrap()[..], b"con!");
     });
 }
 
 /// A file whose inode is gone, though the mount has it open.
 async fn make_stale(fs: &Arc<Fs>, name: &str) -> (NodeRef, Arc<OpenFile>) {
     let (node, file) = make_file(fs, ROOT, name).await;
-    fs.remove(ROOT, &bytes(name), false).await.unwrap();
-    fs.release_orphans(node.home, vec![node.ino]).await;
+    fs.names().remove(ROOT, &bytes(name), false).await.unwrap();
+    fs.names().release_orphans(node.home, vec![node.ino]).await;
     (node, file)
 }
 
@@ -737,15 +737,15 @@ fn dropped_data_are_told_by_the_next_fsync_whoever_found_out() {
         for round in 0..3 {
             write(&fs, &file, 0, b"content").await;
             match round {
-                0 => drop(fs.stat(node).await),
-                1 => fs.flush_in_background(&file).await,
-                _ => drop(fs.set_attr(node, size(1)).await),
+                0 => drop(fs.attrs().stat(node).await),
+                1 => fs.writes().flush_in_background(&file).await,
+                _ => drop(fs.attrs().set_attr(node, size(1)).await),
             }
             assert!(!file.is_dirty());
-            drop(fs.stat(node).await);
-            fs.settle(&file).await;
-            assert_eq!(fs.flush(&file).await, Err(Errno::ESTALE));
-            fs.flush(&file).await.unwrap();
+            drop(fs.attrs().stat(node).await);
+            fs.writes().settle(&file).await;
+            assert_eq!(fs.writes().flush(&file).await, Err(Errno::ESTALE));
+            fs.writes().flush(&file).await.unwrap();
         }
     });
 }
@@ -758,26 +758,26 @@ fn write_that_fails_has_taken_nothing() {
         let (_, file) = make_file(&fs, ROOT, "f").await;
         let part = vec![1; 1 << 20];
         let write = |append, offset| Write { offset, bytes: &part, append, kill_privileges: false };
-        let held = |file: &Arc<OpenFile>| file.with(&fs.dirty_bytes, |dirty| dirty.memory_bytes());
+        let held = |file: &Arc<OpenFile>| fs.writes().with_state(file, |dirty| dirty.memory_bytes());
         // A flush hangs: what is taken meanwhile is bounded.
         let work = file.work.lock().await;
         for _ in 0..4 {
-            assert_ne!(fs.write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
+            assert_ne!(fs.writes().write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
         }
-        assert_eq!(fs.write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
+        assert_eq!(fs.writes().write(&file, write(true, 0)), Ok(super::WriteOutcome::FlushFirst));
         assert_eq!(held(&file), 4 << 20);
         drop(work);
-        let _ = fs.flush(&file).await;
+        let _ = fs.writes().flush(&file).await;
         let (_, other) = make_file(&fs, ROOT, "other").await;
         let _work = other.work.lock().await;
         let mut taken = 0_u64;
-        while fs.write(&other, write(false, (taken * 2) << 20)).unwrap() != super::WriteOutcome::FlushFirst {
+        while fs.writes().write(&other, write(false, (taken * 2) << 20)).unwrap() != super::WriteOutcome::FlushFirst {
             taken += 1;
         }
         assert_eq!(held(&other) as u64, taken << 20);
         assert!(held(&other) <= (fs.limits.dirty_bytes_max / 2) + part.len());
         assert_ne!(
-            fs.write(&file, write(false, 0)),
+            fs.writes().write(&file, write(false, 0)),
             Ok(super::WriteOutcome::FlushFirst),
             "another file writes through"
         );
@@ -797,12 +797,12 @@ fn flush_takes_what_was_there_at_its_start() {
             move || {
                 while !stop.load(Ordering::Relaxed) {
                     let write = Write { offset: 0, bytes: b"busy", append: false, kill_privileges: false };
-                    fs.write(&file, write).unwrap();
+                    fs.writes().write(&file, write).unwrap();
                 }
             }
         });
         for _ in 0..20 {
-            tokio::time::timeout(std::time::Duration::from_secs(3), fs.flush(&file)).await.unwrap().unwrap();
+            tokio::time::timeout(std::time::Duration::from_secs(3), fs.writes().flush(&file)).await.unwrap().unwrap();
         }
         stop.store(true, Ordering::Relaxed);
         writer.join().unwrap();
@@ -822,12 +822,12 @@ fn appends_of_two_clients_interleave_whole() {
             append(&one, &file, format!("one {round:04}\n").as_bytes()).await;
             append(&two, &file_two, format!("two {round:04}\n").as_bytes()).await;
             if round % 3 == 0 {
-                one.flush(&file).await.unwrap();
+                one.writes().flush(&file).await.unwrap();
             }
         }
-        one.flush(&file).await.unwrap();
-        two.flush(&file_two).await.unwrap();
-        let read = one.read(node, 0, 1 << 16).await.unwrap();
+        one.writes().flush(&file).await.unwrap();
+        two.writes().flush(&file_two).await.unwrap();
+        let read = one.reads().read(node, 0, 1 << 16).await.unwrap();
         let text = std::str::from_utf8(&read).unwrap();
         for who in ["one", "two"] {
             let lines: Vec<&str> = text.lines().filter(|line| line.starts_with(who)).collect();
@@ -849,29 +849,29 @@ fn names_are_found_cached_and_invalidated_across_clients_and_groups() {
         assert_eq!((a.home, b.home), (GroupId(1), GroupId(2)));
         let f = make(&one, a, "f", NewNode::File).await;
         assert_eq!(f.home, GroupId(1));
-        assert_eq!(two.lookup(a, &bytes("f")).await.unwrap().ino, f.ino);
-        two.table.remember(&two.attr(a).await.unwrap());
-        assert!(two.lookup_cached(a.ino, b"f").unwrap().is_ok());
-        assert_eq!(two.lookup(b, &bytes("g")).await, Err(Errno::ENOENT));
+        assert_eq!(two.names().lookup(a, &bytes("f")).await.unwrap().ino, f.ino);
+        two.table.remember(&two.attrs().attr(a).await.unwrap());
+        assert!(two.names().lookup_cached(a.ino, b"f").unwrap().is_ok());
+        assert_eq!(two.names().lookup(b, &bytes("g")).await, Err(Errno::ENOENT));
 
-        one.rename((a, &bytes("f")), (b, &bytes("g")), RenameMode::Replace).await.unwrap();
-        assert_eq!(two.lookup(a, &bytes("f")).await, Err(Errno::ENOENT));
-        let moved = two.lookup(b, &bytes("g")).await.unwrap();
+        one.names().rename((a, &bytes("f")), (b, &bytes("g")), RenameMode::Replace).await.unwrap();
+        assert_eq!(two.names().lookup(a, &bytes("f")).await, Err(Errno::ENOENT));
+        let moved = two.names().lookup(b, &bytes("g")).await.unwrap();
         assert_eq!((moved.ino, moved.home), (f.ino, GroupId(2)));
-        assert_eq!(two.attr(node(&f)).await.unwrap().home, GroupId(2), "asked for where it was");
+        assert_eq!(two.attrs().attr(node(&f)).await.unwrap().home, GroupId(2), "asked for where it was");
 
         // A directory is moved without its content.
         let d = node(&make(&one, a, "d", NewNode::Directory { placement: None }).await);
         make(&one, d, "inner", NewNode::File).await;
-        two.rename((a, &bytes("d")), (b, &bytes("d")), RenameMode::NoReplace).await.unwrap();
-        assert_eq!(one.attr(d).await.unwrap().parent, Some(b.ino));
+        two.names().rename((a, &bytes("d")), (b, &bytes("d")), RenameMode::NoReplace).await.unwrap();
+        assert_eq!(one.attrs().attr(d).await.unwrap().parent, Some(b.ino));
         let deep = node(&make(&one, d, "deep", NewNode::Directory { placement: None }).await);
-        let into_itself = two.rename((b, &bytes("d")), (deep, &bytes("x")), RenameMode::Replace).await;
+        let into_itself = two.names().rename((b, &bytes("d")), (deep, &bytes("x")), RenameMode::Replace).await;
         assert_eq!(into_itself, Err(Errno::EINVAL));
-        assert_eq!(one.remove(b, &bytes("d"), true).await, Err(Errno::ENOTEMPTY));
-        assert_eq!(one.remove(b, &bytes("d"), false).await, Err(Errno::EISDIR));
-        one.remove(b, &bytes("g"), false).await.unwrap();
-        assert_eq!(two.lookup(b, &bytes("g")).await, Err(Errno::ENOENT));
+        assert_eq!(one.names().remove(b, &bytes("d"), true).await, Err(Errno::ENOTEMPTY));
+        assert_eq!(one.names().remove(b, &bytes("d"), false).await, Err(Errno::EISDIR));
+        one.names().remove(b, &bytes("g"), false).await.unwrap();
+        assert_eq!(two.names().lookup(b, &bytes("g")).await, Err(Errno::ENOENT));
     });
 }
 
@@ -883,16 +883,16 @@ fn unlinked_file_lives_until_the_last_close_anywhere() {
         let (one, two) = (cluster.fs(folder.path()).await, cluster.fs(folder.path()).await);
         let (node, file) = make_file(&one, ROOT, "f").await;
         write(&one, &file, 0, b"still here").await;
-        one.flush(&file).await.unwrap();
-        two.remove(ROOT, &bytes("f"), false).await.unwrap();
+        one.writes().flush(&file).await.unwrap();
+        two.names().remove(ROOT, &bytes("f"), false).await.unwrap();
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-        assert_eq!(one.stat(node).await.unwrap().nlink, 0);
+        assert_eq!(one.attrs().stat(node).await.unwrap().nlink, 0);
         write(&one, &file, 10, b", and growing").await;
-        one.flush(&file).await.unwrap();
-        assert_eq!(&one.read(node, 0, 100).await.unwrap()[..], b"still here, and growing");
+        one.writes().flush(&file).await.unwrap();
+        assert_eq!(&one.reads().read(node, 0, 100).await.unwrap()[..], b"still here, and growing");
         one.close_handle(node.ino);
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-        assert_eq!(one.attr(node).await, Err(Errno::ESTALE));
+        assert_eq!(one.attrs().attr(node).await, Err(Errno::ESTALE));
     });
 }
 
@@ -910,13 +910,13 @@ fn file_that_is_opened_while_it_is_being_removed_is_kept_or_not_opened() {
             if opened_before {
                 fs.table.open(node.ino, node.kind, node.home);
             }
-            let removal = fs.begin_removal(node.ino);
+            let removal = fs.names().begin_removal(node.ino);
             assert_eq!(removal.keep_open, opened_before);
             fs.table.open(node.ino, node.kind, node.home);
-            let under_way = fs.removal_of(node.ino).unwrap();
+            let under_way = fs.names().removal_of(node.ino).unwrap();
             let opening = tokio::spawn({
                 let fs = fs.clone();
-                async move { fs.settle_open(node, under_way).await }
+                async move { fs.names().settle_open(node, under_way).await }
             });
             quiet().await;
             assert!(!opening.is_finished(), "nobody knows yet");
@@ -932,7 +932,7 @@ fn file_that_is_opened_while_it_is_being_removed_is_kept_or_not_opened() {
             let expected = if opened_before { Ok(()) } else { Err(Errno::ESTALE) };
             assert_eq!(opening.await.unwrap(), expected);
             assert!(fs.table.is_open(node.ino), "only the opener closes its handle");
-            assert!(fs.removal_of(node.ino).is_none());
+            assert!(fs.names().removal_of(node.ino).is_none());
         }
     });
 }
@@ -946,12 +946,12 @@ fn each_handle_is_told_once_that_data_were_lost() {
         let (_, file) = make_file(&fs, ROOT, "f").await;
         append(&fs, &file, b"lost").await;
         cluster.doom([Fate::AnswerLost, Fate::SessionLost]);
-        fs.flush_in_background(&file).await;
+        fs.writes().flush_in_background(&file).await;
         assert!(file.is_dirty(), "nobody knows yet");
-        fs.flush_in_background(&file).await;
+        fs.writes().flush_in_background(&file).await;
         assert!(!file.is_dirty() && file.needs_flush());
         let next = Arc::new(AtomicU64::new(4));
-        let close = async |handle| fs.flush_for(&file, ErrorRecipient { handle, next: next.clone() }).await;
+        let close = async |handle| fs.writes().flush_for(&file, ErrorRecipient { handle, next: next.clone() }).await;
         assert_eq!(close(2).await, Err(Errno::EIO));
         assert_eq!(close(2).await, Ok(()));
         assert_eq!(close(1).await, Err(Errno::EIO), "that somebody else knows is no help");
@@ -968,9 +968,9 @@ fn file_that_is_closed_takes_nothing() {
         fs.close_handle(node.ino);
         for append in [false, true] {
             let late = Write { offset: 0, bytes: b"late", append, kill_privileges: false };
-            assert_eq!(fs.write_settled(&file, late).await, Err(Errno::EBADF));
+            assert_eq!(fs.writes().write_settled(&file, late).await, Err(Errno::EBADF));
         }
-        assert_eq!(fs.dirty_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(fs.writes().buffered_bytes(), 0);
     });
 }
 
@@ -983,7 +983,7 @@ fn end_of_a_hole_is_found_at_any_distance() {
         let far = 1 << 60;
         write(&fs, &file, 0, b"near").await;
         write(&fs, &file, far, b"far").await;
-        let seek = async |from, hole| fs.seek(node, from, hole).await;
+        let seek = async |from, hole| fs.writes().seek(node, from, hole).await;
         assert_eq!((seek(0, true).await, seek(4, false).await), (Ok(4), Ok(far)));
         assert_eq!((seek(far, true).await, seek(far + 3, false).await), (Ok(far + 3), Err(Errno::ENXIO)));
     });
@@ -998,12 +998,12 @@ fn listing_shows_open_files_as_their_writers_see_them() {
         let (node, file) = make_file(&fs, ROOT, "f").await;
         let open = super::Directory::new(ROOT.ino);
         let size = async || {
-            let listed = fs.read_dir(&open, 2, true).await.unwrap();
+            let listed = fs.names().read_dir(&open, 2, true).await.unwrap();
             listed[0].attr.as_ref().unwrap().size
         };
         assert_eq!(size().await, 0);
         // The page that was read stays.
-        let grown = fs.set_attr(node, self::size(9000)).await.unwrap();
+        let grown = fs.attrs().set_attr(node, self::size(9000)).await.unwrap();
         assert_eq!((grown.size, size().await), (9000, 9000));
         append(&fs, &file, b"more").await;
         assert_eq!(size().await, 9004);
@@ -1021,12 +1021,12 @@ fn directory_is_listed_in_pages_that_survive_removals() {
             make(&fs, dir, &format!("f{number}"), NewNode::File).await;
         }
         let open = super::Directory::new(dir.ino);
-        fs.table.remember(&fs.attr(dir).await.unwrap());
+        fs.table.remember(&fs.attrs().attr(dir).await.unwrap());
         for plus in [false, true] {
             let (mut offset, mut names) = (0, Vec::new());
             loop {
                 // The kernel's buffer takes only some at a time.
-                let listed = fs.read_dir(&open, offset, plus).await.unwrap();
+                let listed = fs.names().read_dir(&open, offset, plus).await.unwrap();
                 let Some(last) = listed.iter().take(100).next_back() else { break };
                 offset = last.offset;
                 names.extend(listed.iter().take(100).map(|entry| String::from_utf8(entry.name.to_vec()).unwrap()));
@@ -1037,12 +1037,12 @@ fn directory_is_listed_in_pages_that_survive_removals() {
             names.dedup();
             assert_eq!(names.len(), 1502);
         }
-        let first = fs.read_dir(&open, 0, false).await.unwrap();
+        let first = fs.names().read_dir(&open, 0, false).await.unwrap();
         for number in 0..1500 {
-            fs.remove(dir, &bytes(&format!("f{number}")), false).await.unwrap();
+            fs.names().remove(dir, &bytes(&format!("f{number}")), false).await.unwrap();
         }
-        assert!(fs.read_dir(&open, first.last().unwrap().offset, false).await.unwrap().is_empty());
-        assert_eq!(fs.read_dir(&open, 0, false).await.unwrap().len(), 2);
+        assert!(fs.names().read_dir(&open, first.last().unwrap().offset, false).await.unwrap().is_empty());
+        assert_eq!(fs.names().read_dir(&open, 0, false).await.unwrap().len(), 2);
     });
 }
 
@@ -1056,13 +1056,13 @@ fn known_listing_is_asked_for_again_only_when_something_of_it_has_changed() {
         for number in 0..1500 {
             make(&other, dir, &format!("f{number}"), NewNode::File).await;
         }
-        fs.table.remember(&fs.attr(dir).await.unwrap());
+        fs.table.remember(&fs.attrs().attr(dir).await.unwrap());
         // As the kernel does: only the beginning with attributes. The sizes of files, and how much was asked.
         let list = async || {
             let (open, mut offset, mut sizes) = (super::Directory::new(dir.ino), 0, Vec::new());
             let before = cluster.counts().1;
             loop {
-                let listed = fs.read_dir(&open, offset, offset == 0).await.unwrap();
+                let listed = fs.names().read_dir(&open, offset, offset == 0).await.unwrap();
                 let Some(last) = listed.last() else { return (sizes, cluster.counts().1 - before) };
                 offset = last.offset;
                 sizes.extend(listed.iter().map(|entry| entry.attr.as_ref().map_or(0, |attr| attr.size)));
@@ -1072,11 +1072,11 @@ fn known_listing_is_asked_for_again_only_when_something_of_it_has_changed() {
         let (sizes, asked) = list().await;
         assert_eq!((sizes.len(), asked), (1502, 0));
 
-        other.remove(dir, &bytes("f7"), false).await.unwrap();
+        other.names().remove(dir, &bytes("f7"), false).await.unwrap();
         let (sizes, asked) = list().await;
         assert_eq!((sizes.len(), asked), (1501, 3), "the directory itself, and both pages");
-        let changed = node(&other.lookup(dir, &bytes("f9")).await.unwrap());
-        other.set_attr(changed, size(5)).await.unwrap();
+        let changed = node(&other.names().lookup(dir, &bytes("f9")).await.unwrap());
+        other.attrs().set_attr(changed, size(5)).await.unwrap();
         let (sizes, asked) = list().await;
         assert_eq!((sizes.iter().sum::<u64>(), asked), (5, 1), "the page with the attribute");
     });
@@ -1092,21 +1092,21 @@ fn listing_goes_on_behind_a_page_of_which_all_names_have_gone() {
         let dir = node(&make(&fs, ROOT, "dir", NewNode::Directory { placement: None }).await);
         let placing = metadata::op::FsOp::SetPlacement { dir, placement: GroupId(1) };
         fs.volume.update(placing).await.unwrap().unwrap();
-        fs.table.remember(&fs.attr(dir).await.unwrap());
+        fs.table.remember(&fs.attrs().attr(dir).await.unwrap());
         for number in 0..1200 {
             assert_eq!(make(&fs, dir, &format!("f{number}"), NewNode::File).await.home, GroupId(1));
         }
-        let all = fs.list(dir).await.unwrap();
+        let all = fs.names().list(dir).await.unwrap();
         let open = super::Directory::new(dir.ino);
-        let first = fs.read_dir(&open, 0, true).await.unwrap();
+        let first = fs.names().read_dir(&open, 0, true).await.unwrap();
         let at = first.last().unwrap().offset;
         let (gone, left): (Vec<_>, Vec<_>) =
             all.iter().enumerate().filter(|(_, entry)| entry.cookie > at).partition(|(number, _)| *number < 1024);
         assert!(!gone.is_empty() && !left.is_empty());
         for (_, entry) in gone {
-            fs.remove(dir, &entry.name, false).await.unwrap();
+            fs.names().remove(dir, &entry.name, false).await.unwrap();
         }
-        let next = fs.read_dir(&open, at, true).await.unwrap();
+        let next = fs.names().read_dir(&open, at, true).await.unwrap();
         assert_eq!(next.first().map(|entry| &entry.name), Some(&left[0].1.name));
     });
 }
@@ -1121,9 +1121,9 @@ fn appends_that_cannot_go_out_are_counted_once() {
         let (node, file) = make_file(&fs, ROOT, "f").await;
         append(&fs, &file, &[1; 10_000]).await;
         cluster.cut.store(true, Ordering::Relaxed);
-        fs.settle_size(node.ino).await;
-        let attr = fs.attr(node).await.unwrap();
-        assert_eq!((attr.size, fs.show(&attr).size), (0, 10_000));
+        fs.attrs().settle_size(node.ino).await;
+        let attr = fs.attrs().attr(node).await.unwrap();
+        assert_eq!((attr.size, fs.attrs().show(&attr).size), (0, 10_000));
     });
 }
 
@@ -1136,17 +1136,17 @@ fn copy_shares_blobs_within_a_group_and_copies_across() {
         let (source, file) = make_file(&fs, ROOT, "source").await;
         let content = pattern(100_000, 9);
         write(&fs, &file, 0, &content).await;
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         let blobs = walk(&folder.path().join("bucket/blobs"));
         let (near, near_file) = make_file(&fs, ROOT, "near").await;
-        assert_eq!(fs.copy_range((source, 10), (&near_file, 5), 1 << 20, false).await, Ok(99_990));
+        assert_eq!(fs.writes().copy_range((source, 10), (&near_file, 5), 1 << 20, false).await, Ok(99_990));
         assert_eq!(walk(&folder.path().join("bucket/blobs")), blobs, "shared");
         let dir = node(&make(&fs, ROOT, "dir", NewNode::Directory { placement: Some(GroupId(1)) }).await);
         let (far, far_file) = make_file(&fs, dir, "far").await;
-        assert_eq!(fs.copy_range((source, 10), (&far_file, 5), 1 << 20, false).await, Ok(99_990));
-        fs.flush(&far_file).await.unwrap();
+        assert_eq!(fs.writes().copy_range((source, 10), (&far_file, 5), 1 << 20, false).await, Ok(99_990));
+        fs.writes().flush(&far_file).await.unwrap();
         for copy in [near, far] {
-            let read = fs.read(copy, 0, 1 << 20).await.unwrap();
+            let read = fs.reads().read(copy, 0, 1 << 20).await.unwrap();
             assert_eq!((&read[..5], &read[5..]), (&[0; 5][..], &content[10..]));
         }
     });
@@ -1169,27 +1169,27 @@ fn repeated_write_of_a_collected_blob_is_uploaded_again_or_told_to_be_lost_once(
                 false => write(&fs, &file, 0, &content).await,
             }
             cluster.doom([Fate::Late]);
-            assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
+            assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
             let last = fs.blobs.as_ref().unwrap().next.load(Ordering::Relaxed) - 1;
             let collected = FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![blob(last)] };
             fs.volume.update(collected).await.unwrap().unwrap();
             write(&fs, &file, 200_000, b"later").await;
-            fs.flush(&file).await.unwrap();
-            let read = fs.read(node, 0, 1 << 20).await.unwrap();
+            fs.writes().flush(&file).await.unwrap();
+            let read = fs.reads().read(node, 0, 1 << 20).await.unwrap();
             assert_eq!((read.len(), &read[..100_000]), (200_005, &content[..]));
         }
         let (node, file) = make_file(&fs, ROOT, "c").await;
         write(&fs, &file, 0, &[8; 100_000]).await;
         cluster.doom([Fate::Late]);
-        assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
         let blobs = fs.blobs.as_ref().unwrap();
         let last = blob(blobs.next.load(Ordering::Relaxed) - 1);
         let collected = FsOp::Collected { home: GroupId::GLOBAL, blobs: vec![last] };
         fs.volume.update(collected).await.unwrap().unwrap();
         assert!(blobs.store.delete(&[super::blobs::blob_id(last)]).await.is_empty());
-        assert_eq!(fs.flush(&file).await, Err(Errno::EIO));
-        fs.flush(&file).await.unwrap();
-        assert_eq!(fs.read(node, 0, 10).await.unwrap().len(), 0);
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
+        fs.writes().flush(&file).await.unwrap();
+        assert_eq!(fs.reads().read(node, 0, 10).await.unwrap().len(), 0);
     });
 }
 
@@ -1208,26 +1208,26 @@ fn full_bucket_is_told_at_once_loses_nothing_and_is_used_again_when_it_has_room(
         let refused = loop {
             let bytes = part(taken);
             let write = Write { offset: taken << 20, bytes: &bytes, append: false, kill_privileges: false };
-            match fs.write_settled(&file, write).await {
+            match fs.writes().write_settled(&file, write).await {
                 Ok(()) => taken += 1,
                 Err(error) => break error,
             }
         };
         assert_eq!(refused, Errno::ENOSPC);
-        assert_eq!(fs.flush(&file).await, Err(Errno::ENOSPC));
-        assert_eq!(fs.stat(node).await.unwrap().size, taken << 20);
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::ENOSPC));
+        assert_eq!(fs.attrs().stat(node).await.unwrap().size, taken << 20);
         let (_, small) = make_file(&fs, ROOT, "small").await;
         write(&fs, &small, 0, b"inline").await;
-        fs.flush(&small).await.unwrap();
-        fs.remove(ROOT, &bytes("small"), false).await.unwrap();
+        fs.writes().flush(&small).await.unwrap();
+        fs.names().remove(ROOT, &bytes("small"), false).await.unwrap();
         assert!(started.elapsed() < std::time::Duration::from_secs(3), "nobody waits: {:?}", started.elapsed());
         faults.heal();
         write(&fs, &file, taken << 20, &part(taken)).await;
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         for at in 0..=taken {
-            assert_eq!(fs.read(node, at << 20, 1 << 20).await.unwrap()[..], part(at)[..]);
+            assert_eq!(fs.reads().read(node, at << 20, 1 << 20).await.unwrap()[..], part(at)[..]);
         }
-        assert!(!fs.is_bucket_failing());
+        assert!(!fs.writes().is_bucket_failing());
     });
 }
 
@@ -1238,7 +1238,7 @@ fn release_of_an_orphan_without_an_answer_is_asked_for_again() {
         let fs = Fs::start(cluster.client(), &cluster.config(), None);
         let node = node(&make(&fs, ROOT, "f", NewNode::File).await);
         cluster.cut.store(true, Ordering::Relaxed);
-        fs.release_orphans(node.home, vec![node.ino]).await;
+        fs.names().release_orphans(node.home, vec![node.ino]).await;
         cluster.cut.store(false, Ordering::Relaxed);
         cluster.trips();
         let until = std::time::Instant::now() + std::time::Duration::from_secs(10);
@@ -1258,20 +1258,22 @@ fn linearizable_reads_ask_each_time_and_share_no_answer() {
         let fs = cluster.fs(folder.path()).await;
         let (file, open) = make_file(&fs, ROOT, "f").await;
         write(&fs, &open, 0, b"old").await;
-        fs.flush(&open).await.unwrap();
+        fs.writes().flush(&open).await.unwrap();
         let asked = |before: u64| cluster.counts().1 - before;
         for round in 0..3 {
             let before = cluster.counts().1;
-            let (one, other) = tokio::join!(fs.attr(file), fs.attr(file));
+            let (one, other) = tokio::join!(fs.attrs().attr(file), fs.attrs().attr(file));
             assert_eq!((one.unwrap().size, other.unwrap().size), (3, 3));
             assert_eq!(asked(before), 2, "attributes, round {round}");
-            assert!(fs.cached_attr(file.ino).is_none() && fs.lookup_cached(ROOT.ino, b"f").is_none());
-            assert!(fs.lookup_cached(ROOT.ino, b"none").is_none() && fs.read_cached(file, 0, 3).is_none());
+            assert!(fs.attrs().cached_attr(file.ino).is_none() && fs.names().lookup_cached(ROOT.ino, b"f").is_none());
+            assert!(
+                fs.names().lookup_cached(ROOT.ino, b"none").is_none() && fs.reads().read_cached(file, 0, 3).is_none()
+            );
             let before = cluster.counts().1;
-            assert_eq!(fs.lookup(ROOT, &bytes("f")).await.unwrap().size, 3);
-            assert_eq!(fs.lookup(ROOT, &bytes("none")).await.unwrap_err(), Errno::ENOENT);
-            assert_eq!(fs.read(file, 0, 9).await.unwrap(), &b"old"[..]);
-            fs.usage(ROOT).await.unwrap();
+            assert_eq!(fs.names().lookup(ROOT, &bytes("f")).await.unwrap().size, 3);
+            assert_eq!(fs.names().lookup(ROOT, &bytes("none")).await.unwrap_err(), Errno::ENOENT);
+            assert_eq!(fs.reads().read(file, 0, 9).await.unwrap(), &b"old"[..]);
+            fs.attrs().usage(ROOT).await.unwrap();
             assert!(asked(before) >= 4, "name, no name, content, usage, round {round}");
         }
     });
@@ -1309,7 +1311,7 @@ fn what_is_kept_answers_as_soon_as_the_stream_has_come_so_far() {
         let client = cluster.client();
         let fs = Fs::start(client.clone(), &cluster.config(), None);
         make(&fs, ROOT, "dir", NewNode::Directory { placement: None }).await;
-        let known = fs.lookup(ROOT, &bytes("dir")).await.unwrap();
+        let known = fs.names().lookup(ROOT, &bytes("dir")).await.unwrap();
         let far = LogIndex(1 << 20);
         client.settle_stream(ROOT.home, far);
         let mut effects = VectorClock::new();
@@ -1319,7 +1321,7 @@ fn what_is_kept_answers_as_soon_as_the_stream_has_come_so_far() {
         cluster.trips();
         let lookup = tokio::spawn({
             let fs = fs.clone();
-            async move { fs.lookup(ROOT, &bytes("dir")).await }
+            async move { fs.names().lookup(ROOT, &bytes("dir")).await }
         });
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         assert!(!lookup.is_finished() && cluster.trips() == ["Lookup 0"]);
@@ -1340,25 +1342,25 @@ fn size_counts_appends_that_are_being_flushed_once() {
         let before = file.version().unwrap();
         // Uploads take long, and say nothing about the metadata.
         let work = file.work.lock().await;
-        let delivery = fs.begin_flush(&file).unwrap();
-        assert_eq!(fs.seen_attr(node).await.unwrap().1.size, 5);
-        fs.cancel_flush(&file, delivery, false);
+        let delivery = fs.writes().begin_flush(&file).unwrap();
+        assert_eq!(fs.attrs().seen_attr(node).await.unwrap().1.size, 5);
+        fs.writes().cancel_flush(&file, delivery, false);
         drop(work);
         // The metadata have it, and the answer is on its way.
         cluster.doom([Fate::AnswerLate]);
         let flushing = tokio::spawn({
             let (fs, file) = (fs.clone(), file.clone());
-            async move { fs.flush(&file).await }
+            async move { fs.writes().flush(&file).await }
         });
-        while fs.cached_attr(node.ino).is_none_or(|attr| attr.size == 0) {
+        while fs.attrs().cached_attr(node.ino).is_none_or(|attr| attr.size == 0) {
             tokio::time::sleep(std::time::Duration::from_millis(1)).await;
         }
-        assert!(fs.seen_attr_cached(node.ino).is_none());
-        assert_eq!(fs.seen_attr(node).await.unwrap().1.size, 5);
+        assert!(fs.attrs().seen_attr_cached(node.ino).is_none());
+        assert_eq!(fs.attrs().seen_attr(node).await.unwrap().1.size, 5);
         flushing.await.unwrap().unwrap();
-        assert_eq!(fs.seen_attr_cached(node.ino).unwrap().1.size, 5);
+        assert_eq!(fs.attrs().seen_attr_cached(node.ino).unwrap().1.size, 5);
         // Attributes from before the flush do not go with what is here after it.
-        let mut old = Attr { size: 0, ..(*fs.attr(node).await.unwrap()).clone() };
+        let mut old = Attr { size: 0, ..(*fs.attrs().attr(node).await.unwrap()).clone() };
         assert!(!file.show_since(before, &mut old));
     });
 }
@@ -1371,28 +1373,28 @@ fn appends_that_cannot_be_brought_home_are_read_at_the_end() {
         let (fs, faults) = with_faulty_bucket(&cluster, folder.path());
         let (node, file) = make_file(&fs, ROOT, "f").await;
         write(&fs, &file, 0, b"at home").await;
-        fs.flush(&file).await.unwrap();
+        fs.writes().flush(&file).await.unwrap();
         faults.always(datastore::faulty::Operation::Put, Some(datastore::faulty::Fault::Deny));
         append(&fs, &file, &[1; 9000]).await;
         append(&fs, &file, b"end").await;
-        assert_eq!(fs.read(node, 0, 7).await.unwrap(), &b"at home"[..]);
-        let whole = fs.read(node, 0, 1 << 20).await.unwrap();
+        assert_eq!(fs.reads().read(node, 0, 7).await.unwrap(), &b"at home"[..]);
+        let whole = fs.reads().read(node, 0, 1 << 20).await.unwrap();
         assert_eq!(whole, [b"at home", &[1; 9000][..], b"end"].concat());
-        assert_eq!(fs.read(node, 9000, 100).await.unwrap(), [&[1; 7][..], b"end"].concat());
-        assert_eq!(fs.read(node, 9010, 100).await.unwrap().len(), 0);
-        assert_eq!(fs.seen_attr(node).await.unwrap().1.size, 9010);
+        assert_eq!(fs.reads().read(node, 9000, 100).await.unwrap(), [&[1; 7][..], b"end"].concat());
+        assert_eq!(fs.reads().read(node, 9010, 100).await.unwrap().len(), 0);
+        assert_eq!(fs.attrs().seen_attr(node).await.unwrap().1.size, 9010);
         faults.always(datastore::faulty::Operation::Put, None);
-        fs.flush(&file).await.unwrap();
-        assert_eq!(fs.read(node, 0, 1 << 20).await.unwrap(), whole);
+        fs.writes().flush(&file).await.unwrap();
+        assert_eq!(fs.reads().read(node, 0, 1 << 20).await.unwrap(), whole);
         // The metadata have it, and nobody can say so.
         append(&fs, &file, b"once").await;
         cluster.doom([Fate::AnswerLost]);
-        assert_eq!(fs.flush(&file).await, Err(Errno::ETIMEDOUT));
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::ETIMEDOUT));
         cluster.cut.store(true, Ordering::Relaxed);
-        assert_eq!(fs.read(node, 9010, 100).await, Err(Errno::ETIMEDOUT));
-        assert_eq!(fs.read(node, 0, 7).await.unwrap(), &b"at home"[..]);
+        assert_eq!(fs.reads().read(node, 9010, 100).await, Err(Errno::ETIMEDOUT));
+        assert_eq!(fs.reads().read(node, 0, 7).await.unwrap(), &b"at home"[..]);
         cluster.cut.store(false, Ordering::Relaxed);
-        assert_eq!(fs.read(node, 9010, 100).await.unwrap(), &b"once"[..]);
+        assert_eq!(fs.reads().read(node, 9010, 100).await.unwrap(), &b"once"[..]);
     });
 }
 
@@ -1403,8 +1405,8 @@ fn file_that_was_removed_while_nobody_had_it_open_is_opened_too_late() {
         let cluster = MemCluster::new(1);
         let fs = cluster.fs(folder.path()).await;
         let [old, new] = [make(&fs, ROOT, "f", NewNode::File).await, make(&fs, ROOT, "tmp", NewNode::File).await];
-        fs.rename((ROOT, &bytes("tmp")), (ROOT, &bytes("f")), RenameMode::Replace).await.unwrap();
-        assert!(fs.is_gone(old.ino) && !fs.is_gone(new.ino));
+        fs.names().rename((ROOT, &bytes("tmp")), (ROOT, &bytes("f")), RenameMode::Replace).await.unwrap();
+        assert!(fs.names().is_gone(old.ino) && !fs.names().is_gone(new.ino));
     });
 }
 
@@ -1436,8 +1438,8 @@ fn lost_data_are_told_to_who_has_the_file_open_also_after_everything_was_flushed
         let (_, file) = make_file(&fs, ROOT, "f").await;
         append(&fs, &file, b"x").await;
         cluster.doom([Fate::SessionLost]);
-        assert_eq!(fs.flush_all().await, Err(Errno::EIO));
-        assert_eq!(fs.flush(&file).await, Err(Errno::EIO));
-        assert_eq!(fs.flush(&file).await, Ok(()));
+        assert_eq!(fs.writes().flush_all().await, Err(Errno::EIO));
+        assert_eq!(fs.writes().flush(&file).await, Err(Errno::EIO));
+        assert_eq!(fs.writes().flush(&file).await, Ok(()));
     });
 }

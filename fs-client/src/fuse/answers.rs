@@ -126,9 +126,9 @@ impl EntryReplier {
     pub(super) fn reply_found(&self, found: FsResult<Arc<Attr>>, from_cache: bool, reply: ReplyEntry) {
         match found {
             Ok(attr) => {
-                self.fs.note_look(attr.ino, self.asker);
+                self.fs.writes().note_look(attr.ino, self.asker);
                 let dir = self.aliases.inode(self.parent.0);
-                self.fs.note_name(self.asker, dir, &self.name, &attr);
+                self.fs.names().note_name(self.asker, dir, &self.name, &attr);
                 let was_known = self.fs.table.remember(&attr);
                 if !matches!(&self.name[..], b"." | b"..") {
                     self.fs.table.note_name(attr.ino, dir, &self.name);
@@ -165,7 +165,7 @@ impl EntryReplier {
     }
 
     pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
-        let mut shown = file_attr(&self.fs.show(attr));
+        let mut shown = file_attr(&self.fs.attrs().show(attr));
         if attr.kind == FileKind::Directory {
             shown.ino = INodeNo(self.aliases.show(attr.ino, self.parent.0, &self.name));
         }
@@ -175,7 +175,7 @@ impl EntryReplier {
 
 /// The TTL for committed attributes: zero if uncommitted writes make `shown` differ from them, or soon will.
 pub(super) fn attr_ttl(
-    fs: &Fs,
+    fs: &Arc<Fs>,
     caches: &KernelCaches,
     number: INodeNo,
     attr: &Attr,

@@ -38,11 +38,11 @@ impl FuseFilesystem {
         give: impl FnOnce(Result<(Duration, FileAttr), Errno>) + Send + 'static,
     ) {
         let ino = self.ino(number);
-        self.fs.note_look(ino, req.pid());
+        self.fs.writes().note_look(ino, req.pid());
         // With a handle the kernel only revalidates its pages. Without one this is stat(2), which must be exact.
         let exact = fh.is_none() && self.fs.table.file(ino).is_some_and(|file| file.is_dirty());
         if !exact
-            && let Some((attr, shown)) = self.fs.seen_attr_cached(ino)
+            && let Some((attr, shown)) = self.fs.attrs().seen_attr_cached(ino)
             && self.is_settled()
             && !self.caches.is_closed(number.0)
         {
@@ -53,12 +53,12 @@ impl FuseFilesystem {
         let (asker, leases) = (fs.clone(), caches.clone());
         let work = async move {
             if exact {
-                asker.settle_size(ino).await;
+                asker.attrs().settle_size(ino).await;
             }
             // A draft has its own attributes. If it became another file, that file lacks its data until a flush.
             let is_other = asker.table.stands_for(ino).is_some();
-            let node = if is_other { asker.settled_node(ino).await? } else { asker.node(ino) };
-            let seen = asker.seen_attr(node).await?;
+            let node = if is_other { asker.writes().settled_node(ino).await? } else { asker.node(ino) };
+            let seen = asker.attrs().seen_attr(node).await?;
             leases.settle_names(number.0).await;
             Ok(seen)
         };
@@ -88,8 +88,8 @@ impl FuseFilesystem {
         let fs = self.fs.clone();
         let work = async move {
             let _request = request;
-            let node = fs.settled_node(ino).await?;
-            if set == SetAttr::default() { fs.stat(node).await } else { fs.set_attr(node, set).await }
+            let node = fs.writes().settled_node(ino).await?;
+            if set == SetAttr::default() { fs.attrs().stat(node).await } else { fs.attrs().set_attr(node, set).await }
         };
         self.answer_to(req, work, move |attr| match attr {
             // No lease: the kernel takes this reply as current even if an invalidation has overtaken it.
@@ -111,9 +111,9 @@ impl FuseFilesystem {
         let (fs, ino, name, value) = (self.fs.clone(), self.ino(ino), to_name(name), Bytes::copy_from_slice(value));
         let work = async move {
             let _request = request;
-            let node = fs.settled_node(ino).await?;
-            fs.clear_set_group_id_for_acl(node, &name, |attr| may_keep_set_group_id(thread, attr)).await?;
-            fs.set_xattr(node, name, value, condition).await
+            let node = fs.writes().settled_node(ino).await?;
+            fs.attrs().clear_set_group_id_for_acl(node, &name, |attr| may_keep_set_group_id(thread, attr)).await?;
+            fs.attrs().set_xattr(node, name, value, condition).await
         };
         self.answer_to(req, work, move |set| reply_empty(set, reply));
     }
@@ -129,16 +129,16 @@ impl FuseFilesystem {
         let Some(reply) = self.tell_activity(req, name, size, reply) else { return };
         if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {
             let fs = self.fs.clone();
-            let work = async move { Ok(fs.warm(fs.node(ino), action, offset).await?.encode().into()) };
+            let work = async move { Ok(fs.reads().warm(fs.node(ino), action, offset).await?.encode().into()) };
             return self.answer_to(req, work, move |warmed| reply_xattr(warmed, size, reply));
         }
-        if let Some(result) = self.fs.xattr_cached(ino, name.as_bytes())
+        if let Some(result) = self.fs.attrs().xattr_cached(ino, name.as_bytes())
             && self.is_settled()
         {
             return reply_xattr(result, size, reply);
         }
         let (fs, name) = (self.fs.clone(), to_name(name));
-        let work = async move { fs.xattr(fs.node(ino), name).await };
+        let work = async move { fs.attrs().xattr(fs.node(ino), name).await };
         self.answer_to(req, work, move |value| reply_xattr(value, size, reply));
     }
 }

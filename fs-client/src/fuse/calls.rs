@@ -94,7 +94,7 @@ impl Filesystem for FuseFilesystem {
         let _span = self.begin(RequestKind::Other, req, ino);
         let node = self.fs.node(InodeId(ino.0));
         let fs = self.fs.clone();
-        self.answer_to(req, async move { fs.read_link(node).await }, move |target| reply_data(target, reply));
+        self.answer_to(req, async move { fs.attrs().read_link(node).await }, move |target| reply_data(target, reply));
     }
 
     fn mknod(
@@ -302,7 +302,9 @@ impl Filesystem for FuseFilesystem {
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let _span = self.begin(RequestKind::Other, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
-        self.answer_to(req, async move { fs.usage(fs.node(ino)).await }, move |usage| reply_statfs(usage, reply));
+        self.answer_to(req, async move { fs.attrs().usage(fs.node(ino)).await }, move |usage| {
+            reply_statfs(usage, reply)
+        });
     }
 
     fn setxattr(
@@ -327,7 +329,7 @@ impl Filesystem for FuseFilesystem {
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let _span = self.begin(RequestKind::Xattr, req, ino);
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
-        let work = async move { fs.xattr_names(fs.settled_node(ino).await?).await };
+        let work = async move { fs.attrs().xattr_names(fs.writes().settled_node(ino).await?).await };
         self.answer_to(req, work, move |names| reply_xattr(names.map(Bytes::from), size, reply));
     }
 
@@ -336,7 +338,7 @@ impl Filesystem for FuseFilesystem {
         let (request, fs, ino, name) = (self.begin_locked(ino), self.fs.clone(), self.ino(ino), to_name(name));
         let work = async move {
             let _request = request;
-            fs.remove_xattr(fs.settled_node(ino).await?, name).await
+            fs.attrs().remove_xattr(fs.writes().settled_node(ino).await?, name).await
         };
         self.answer_to(req, work, move |removed| reply_empty(removed, reply));
     }

@@ -23,21 +23,21 @@ impl FuseFilesystem {
     ) {
         let (ino, recipient) = (InodeId(ino.0), self.recipient(fh));
         let file = self.fs.table.file(ino).filter(|file| file.needs_flush());
-        let locks = self.fs.holds_locks(self.fs.node(ino).ino, lock_owner.0);
+        let locks = self.fs.locks().holds_locks(self.fs.node(ino).ino, lock_owner.0);
         let fs = self.fs.clone();
         let done = move |flushed| {
-            fs.note_descriptor_closed(ino, fh.0);
+            fs.locks().note_descriptor_closed(ino, fh.0);
             reply_empty(flushed, reply);
         };
         if file.is_none() && !locks {
             return done(Ok(()));
         }
-        let (fs, last) = (self.fs.clone(), self.fs.last_lock());
+        let (fs, last) = (self.fs.clone(), self.fs.locks().last_lock());
         let flush = async move |fs: &Arc<Fs>| match file {
-            Some(file) if OpenHandle::may_write(fh) => fs.flush_for(&file, recipient).await,
+            Some(file) if OpenHandle::may_write(fh) => fs.writes().flush_for(&file, recipient).await,
             // A reader may pass on what it has read, so that must be committed. Only writers get the errors.
             Some(file) => {
-                let _ = fs.write_back(&file).await;
+                let _ = fs.writes().write_back(&file).await;
                 Ok(())
             }
             None => Ok(()),
@@ -48,7 +48,7 @@ impl FuseFilesystem {
         }
         let work = async move {
             let flushed = flush(&fs).await;
-            flushed.and(fs.unlock_all(fs.node(ino), lock_owner.0, last).await)
+            flushed.and(fs.locks().unlock_all(fs.node(ino), lock_owner.0, last).await)
         };
         self.answer_anyway(req, work, done);
     }
@@ -60,9 +60,9 @@ impl FuseFilesystem {
         note_closed(&self.fs, ino, fh);
         let file = self.fs.table.file(ino).filter(|file| file.is_unsaved());
         let locked = self.fs.node(ino).ino;
-        let mut owners = self.fs.lock_owners(locked, fh.0);
+        let mut owners = self.fs.locks().lock_owners(locked, fh.0);
         // The handle's flock(2) owner may be about to acquire a lock.
-        let flock = lock_owner.map(|owner| owner.0).filter(|owner| self.fs.holds_locks(locked, *owner));
+        let flock = lock_owner.map(|owner| owner.0).filter(|owner| self.fs.locks().holds_locks(locked, *owner));
         owners.extend(flock.filter(|owner| !owners.contains(owner)));
         if file.is_none() && owners.is_empty() {
             self.fs.close_handle(ino);
@@ -70,19 +70,22 @@ impl FuseFilesystem {
             self.pages.catch_up(&self.fs, ino);
             return;
         }
-        let (fs, pages, closing) =
-            (self.fs.clone(), self.pages.clone(), (!owners.is_empty()).then(|| self.fs.begin_lock_release(locked)));
+        let (fs, pages, closing) = (
+            self.fs.clone(),
+            self.pages.clone(),
+            (!owners.is_empty()).then(|| self.fs.locks().begin_lock_release(locked)),
+        );
         self.runtime.spawn(asked_by(req.pid(), async move {
             let failure = match file {
-                Some(file) => fs.write_back(&file).await.err().map(|error| (file, error)),
+                Some(file) => fs.writes().write_back(&file).await.err().map(|error| (file, error)),
                 None => None,
             };
             for owner in owners {
-                fs.unlock_closed(fs.node(ino), owner, fh.0).await;
+                fs.locks().unlock_closed(fs.node(ino), owner, fh.0).await;
             }
             drop(closing);
             if let Some((file, error)) = failure
-                && let Err(error) = fs.await_room(&file, error).await
+                && let Err(error) = fs.writes().await_room(&file, error).await
             {
                 tracing::error!(%ino, %error, "flush after close failed; data may be lost, check the file");
             }
@@ -92,11 +95,11 @@ impl FuseFilesystem {
     }
 
     pub(super) fn sync_file(&self, req: &Request, ino: INodeNo, fh: FileHandle, reply: ReplyEmpty) {
-        let Some(file) = self.fs.table.file(InodeId(ino.0)).filter(|file| self.fs.needs_sync(file)) else {
+        let Some(file) = self.fs.table.file(InodeId(ino.0)).filter(|file| self.fs.writes().needs_sync(file)) else {
             return reply.ok();
         };
         let (fs, recipient) = (self.fs.clone(), self.recipient(fh));
-        self.answer_to(req, async move { fs.sync_file(&file, recipient).await }, move |flushed| {
+        self.answer_to(req, async move { fs.writes().sync_file(&file, recipient).await }, move |flushed| {
             reply_empty(flushed, reply)
         });
     }

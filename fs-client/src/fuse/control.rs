@@ -67,8 +67,8 @@ impl FuseFilesystem {
         let work = async move {
             match control {
                 Control::Commit { wait } => {
-                    let patience = fs.commit_patience();
-                    let mut uncommitted = fs.commit_for_unmount(wait.min(patience)).await;
+                    let patience = fs.writes().commit_patience();
+                    let mut uncommitted = fs.writes().commit_for_unmount(wait.min(patience)).await;
                     // Other users may have no right to see these names.
                     if let Some(uncommitted) = uncommitted.as_mut().filter(|_| !is_trusted) {
                         uncommitted.paths.clear();
@@ -79,7 +79,7 @@ impl FuseFilesystem {
                 Control::Remounted { is_read_only: false } if fs.volume.is_read_only() => Err(Errno::EROFS),
                 Control::Remounted { .. } if !is_trusted => Err(Errno::EPERM),
                 Control::Remounted { is_read_only } => {
-                    fs.suspend_access_times(is_read_only);
+                    fs.attrs().suspend_access_times(is_read_only);
                     Ok(Bytes::new())
                 }
             }

@@ -17,7 +17,7 @@ use crate::errno::Errno;
 impl FuseFilesystem {
     pub(super) fn open_directory(&self, req: &Request, ino: INodeNo, reply: ReplyOpen) {
         let node = self.fs.table.directory(self.ino(ino));
-        if self.fs.asks_at_open() {
+        if self.fs.names().asks_at_open() {
             return self.open_newest_dir(req, node, reply);
         }
         self.fs.table.open(node.ino, FileKind::Directory, node.home);
@@ -29,7 +29,7 @@ impl FuseFilesystem {
         let (fs, request) = (self.fs.clone(), self.caches.begin_request(ino.0));
         let work = async move {
             let _request = request;
-            fs.read_dir(&dir, offset, false).await
+            fs.names().read_dir(&dir, offset, false).await
         };
         self.answer_to(req, work, move |listed| match listed {
             Ok(entries) => {
@@ -58,7 +58,7 @@ impl FuseFilesystem {
         let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
         let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
         let request = caches.begin_request(ino.0);
-        self.answer_to(req, async move { asker.read_dir(&dir, offset, true).await }, move |listed| {
+        self.answer_to(req, async move { asker.names().read_dir(&dir, offset, true).await }, move |listed| {
             let (_request, dir) = (request, fs.table.directory(aliases.inode(ino.0)));
             let entries = match listed {
                 Ok(entries) => entries,
@@ -100,13 +100,13 @@ impl FuseFilesystem {
     }
 
     pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
-        if !self.fs.needs_dir_sync(self.ino(ino)) {
+        if !self.fs.writes().needs_dir_sync(self.ino(ino)) {
             return reply.ok();
         }
         let (fs, dir, request) = (self.fs.clone(), self.ino(ino), self.begin_locked(ino));
         let work = async move {
             let _request = request;
-            fs.sync_dir(dir).await
+            fs.writes().sync_dir(dir).await
         };
         self.answer_to(req, work, move |synced| reply_empty(synced, reply));
     }

@@ -22,10 +22,10 @@ impl FuseFilesystem {
         let fs = self.fs.clone();
         let work = async move {
             let gone = |error| if error == Errno::ENOENT { Errno::ESTALE } else { error };
-            let mut attr = fs.attr(fs.node(ino)).await.map_err(gone)?;
+            let mut attr = fs.attrs().attr(fs.node(ino)).await.map_err(gone)?;
             if is_parent {
                 let parent = attr.parent.ok_or(Errno::ESTALE)?;
-                attr = fs.attr(fs.table.directory(parent)).await.map_err(gone)?;
+                attr = fs.attrs().attr(fs.table.directory(parent)).await.map_err(gone)?;
             }
             let is_held = attr.nlink > 0 || fs.table.is_open(attr.ino);
             if is_held { Ok(attr) } else { Err(Errno::ESTALE) }
@@ -34,7 +34,7 @@ impl FuseFilesystem {
         self.answer_to(req, work, move |found| match found {
             Ok(attr) => {
                 fs.table.remember(&attr);
-                let mut shown = file_attr(&fs.show(&attr));
+                let mut shown = file_attr(&fs.attrs().show(&attr));
                 if attr.kind == FileKind::Directory {
                     shown.ino = INodeNo(aliases.find(attr.ino, (!is_parent).then_some(number.0)));
                 }

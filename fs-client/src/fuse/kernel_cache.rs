@@ -43,7 +43,7 @@ use tokio::sync::Notify;
 use super::device::Device;
 use super::name_leases::NameLeases;
 use crate::config::KernelCache;
-use crate::table::InoHasher;
+use crate::fs::table::InoHasher;
 
 /// The TTL of a lease. Correctness does not depend on it: it lets the records of unused leases expire.
 const LIFETIME: Duration = Duration::from_secs(60);

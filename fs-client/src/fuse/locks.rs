@@ -11,7 +11,7 @@ impl FuseFilesystem {
     pub(super) fn test_lock(&self, req: &Request, ino: INodeNo, request: LockRequest, reply: ReplyLock) {
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         let asker = fs.clone();
-        let work = async move { asker.test_lock(asker.settled_node(ino).await?, request).await };
+        let work = async move { asker.locks().test_lock(asker.writes().settled_node(ino).await?, request).await };
         self.answer_to(req, work, move |found| match found {
             Ok(None) => reply.locked(request.range.start, request.range.end, libc::F_UNLCK, 0),
             // A process of another mount means nothing here.
@@ -28,9 +28,17 @@ impl FuseFilesystem {
         let (fs, ino) = (self.fs.clone(), self.ino(ino));
         let done = move |locked| reply_empty(locked, reply);
         if request.kind.is_none() {
-            return self.answer_anyway(req, async move { fs.lock(fs.settled_node(ino).await?, request).await }, done);
+            return self.answer_anyway(
+                req,
+                async move { fs.locks().lock(fs.writes().settled_node(ino).await?, request).await },
+                done,
+            );
         }
         let wait = sleep.then_some(req.pid());
-        self.answer_to(req, async move { fs.lock_for(fs.settled_node(ino).await?, request, wait).await }, done);
+        self.answer_to(
+            req,
+            async move { fs.locks().lock_for(fs.writes().settled_node(ino).await?, request, wait).await },
+            done,
+        );
     }
 }

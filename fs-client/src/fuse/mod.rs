@@ -50,19 +50,19 @@ use crate::config::{KernelCache, MountOptions};
 use crate::errno::Errno;
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{Directory, Fs};
-
-pub use control::{CommitReport, Control};
 use counts::Counts;
-pub use counts::RequestKind;
 use device::Device;
 use directory_aliases::DirectoryAliases;
 use interrupts::Interrupts;
 use kernel_cache::KernelCaches;
 use name_leases::NameLeases;
-pub use newest::SYNC_ATTRIBUTE;
-pub use notify::notify_of_changes;
 use opening::OpenHandle;
 use pages::Pages;
+
+pub use control::{CommitReport, Control};
+pub use counts::RequestKind;
+pub use newest::SYNC_ATTRIBUTE;
+pub use notify::notify_of_changes;
 pub use read_ahead::raise_read_ahead;
 pub use timing::Requests;
 
@@ -115,7 +115,7 @@ impl FuseFilesystem {
         let kernel_cache = match options.kernel_cache {
             _ if fs.is_linearizable() => KernelCache::Off,
             // Close-to-open revalidates only those names whose lookups reach the mount.
-            KernelCache::On | KernelCache::Names if fs.asks_at_open() => KernelCache::Attributes,
+            KernelCache::On | KernelCache::Names if fs.names().asks_at_open() => KernelCache::Attributes,
             kernel_cache => kernel_cache,
         };
         FuseFilesystem {
@@ -234,7 +234,7 @@ fn configure(config: &mut KernelConfig, has_locks: bool) -> InitFlags {
 }
 
 /// Warnings for the user about missing capabilities.
-fn warnings(missing: InitFlags, fs: &Fs) -> Vec<String> {
+fn warnings(missing: InitFlags, fs: &Arc<Fs>) -> Vec<String> {
     let mut warnings = Vec::new();
     if fs.is_linearizable() && missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
         warnings.push(

@@ -32,8 +32,8 @@ use tokio::time::Instant;
 
 use super::device::Device;
 use crate::fs::Thread;
+use crate::fs::table::InoHasher;
 use crate::signals::is_at_rest;
-use crate::table::InoHasher;
 
 /// The longest lease, and so about the longest wait for a closed directory.
 const LIFETIME_MAX: Duration = Duration::from_secs(1);

@@ -24,7 +24,7 @@ impl FuseFilesystem {
         let caching = caching_flags(flags, &self.fs);
         let handle = self.next_handle(flags).with_caching(caching);
         // If the caller is interrupted, the create must still finish, so that the file can be closed again.
-        let work = async move { fs.create_nameless(dir, &entry).await };
+        let work = async move { fs.names().create_nameless(dir, &entry).await };
         let fs = self.fs.clone();
         self.answer_anyway(req, work, move |made| match made {
             Ok(made) => {

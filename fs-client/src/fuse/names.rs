@@ -20,15 +20,15 @@ impl FuseFilesystem {
         }
         let (dir, name) = (self.ino(parent), to_name(name));
         let replier = self.entry_replier(req, parent, &name);
-        if let Some(found) = self.fs.lookup_cached(dir, &name)
+        if let Some(found) = self.fs.names().lookup_cached(dir, &name)
             && self.is_settled()
         {
             return replier.reply_found(found, true, reply);
         }
         let fs = self.fs.clone();
         let work = async move {
-            fs.prefetch_for_lookup(dir, &name).await;
-            fs.lookup(fs.table.directory(dir), &name).await
+            fs.names().prefetch_for_lookup(dir, &name).await;
+            fs.names().lookup(fs.table.directory(dir), &name).await
         };
         self.answer_to(req, work, move |found| replier.reply_found(found, false, reply));
     }
@@ -48,7 +48,7 @@ impl FuseFilesystem {
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let replier = self.entry_replier(req, parent, &name);
         let work = async move {
-            match fs.create(fs.table.directory(dir), &name, &entry).await? {
+            match fs.names().create(fs.table.directory(dir), &name, &entry).await? {
                 CreateOutcome::New(attr) => Ok(attr),
                 CreateOutcome::Taken(_) => Err(Errno::EEXIST),
             }
@@ -62,7 +62,7 @@ impl FuseFilesystem {
     pub(super) fn remove(&self, req: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
         let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
         let entry = self.entry_replier(req, parent, &name);
-        let work = async move { fs.remove(fs.table.directory(dir), &name, directory).await };
+        let work = async move { fs.names().remove(fs.table.directory(dir), &name, directory).await };
         self.answer_to(req, work, move |removed| {
             if removed.is_ok() {
                 entry.caches.name_removed(entry.place(), entry.asker);
@@ -84,7 +84,7 @@ impl FuseFilesystem {
         let work = async move {
             let from = (fs.table.directory(aliases.inode(parent.0)), &name);
             let to = (fs.table.directory(aliases.inode(newparent.0)), &newname);
-            fs.rename(from, to, mode).await?;
+            fs.names().rename(from, to, mode).await?;
             aliases.renamed((parent.0, &name), (newparent.0, &newname), mode == RenameMode::Exchange);
             Ok(())
         };
@@ -107,9 +107,9 @@ impl FuseFilesystem {
         let (fs, dir, name) = (self.fs.clone(), self.ino(newparent), to_name(newname));
         let replier = self.entry_replier(req, newparent, &name);
         let work = async move {
-            fs.complete_nameless(InodeId(ino.0)).await?;
-            let node = fs.settled_node(InodeId(ino.0)).await?;
-            fs.link(node, fs.table.directory(dir), &name).await
+            fs.names().complete_nameless(InodeId(ino.0)).await?;
+            let node = fs.writes().settled_node(InodeId(ino.0)).await?;
+            fs.names().link(node, fs.table.directory(dir), &name).await
         };
         self.answer_to(req, work, move |linked| match linked {
             Ok(attr) => replier.reply_new(&attr, reply),

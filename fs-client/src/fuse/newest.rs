@@ -47,7 +47,7 @@ impl FuseFilesystem {
         let handle = self.open_dir(node.ino);
         let opening = OpenDirGuard { fs: self.fs.clone(), dirs: self.dirs.clone(), node, handle: Some(handle) };
         let work = async move {
-            opening.fs.see_newest(node).await?;
+            opening.fs.names().see_newest(node).await?;
             opening.end();
             Ok(())
         };
@@ -60,7 +60,7 @@ impl FuseFilesystem {
     /// See [`SYNC_ATTRIBUTE`].
     pub(super) fn catch_up(&self, req: &Request, size: u32, reply: ReplyXattr) {
         let fs = self.fs.clone();
-        let work = async move { fs.catch_up().await.map(|()| Bytes::new()) };
+        let work = async move { fs.names().catch_up().await.map(|()| Bytes::new()) };
         self.answer_to(req, work, move |done| reply_xattr(done, size, reply));
     }
 }

@@ -35,12 +35,12 @@ pub fn notify_of_changes(fs: &Arc<Fs>, notifier: Notifier, pages: Arc<Pages>) ->
     let run = move || invalidate_groups(&receiver, &was_full, &weak, &notifier);
     std::thread::Builder::new().name("fuse-notify".into()).spawn(run)?;
     let (weak, grown) = (Arc::downgrade(fs), pages.clone());
-    fs.changed_files().on_refresh(Box::new(move |attr| {
+    fs.attrs().changed_files().on_refresh(Box::new(move |attr| {
         if let Some(fs) = weak.upgrade() {
             grown.file_grown(&fs, attr);
         }
     }));
-    let (open, changed_files) = (fs.table.open_keys().clone(), fs.changed_files().clone());
+    let (open, changed_files) = (fs.table.open_keys().clone(), fs.attrs().changed_files().clone());
     fs.volume.cache().on_drop(Box::new(move |dropped| match dropped {
         Invalidation::Key(key) => {
             let Some(file) = open.lock().get(&key).cloned() else { return };
@@ -77,7 +77,7 @@ fn invalidate_groups(
             false => fs.table.files_at(group),
         };
         for file in files {
-            fs.changed_files().note(file.ino);
+            fs.attrs().changed_files().note(file.ino);
             // This mount's own writes are in the pages already. The kernel may have forgotten the inode, which is
             // harmless.
             if !file.is_dirty()

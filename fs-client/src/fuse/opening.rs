@@ -25,16 +25,16 @@ impl FuseFilesystem {
         }
         // Opened and closed by the kernel's number, whatever file that stands for.
         let node = NodeRef { ino: self.ino(ino), ..self.fs.node(self.ino(ino)) };
-        self.fs.note_look(node.ino, req.pid());
+        self.fs.writes().note_look(node.ino, req.pid());
         let caching = caching_flags(flags.0, &self.fs);
         let handle = self.next_handle(flags.0).with_caching(caching);
         let opening = OpenGuard::begin(&self.fs, node, handle);
-        let removal = self.fs.removal_of(node.ino);
-        if removal.is_none() && self.fs.is_gone(node.ino) {
+        let removal = self.fs.names().removal_of(node.ino);
+        if removal.is_none() && self.fs.names().is_gone(node.ino) {
             // The kernel looks its name up again.
             return reply.error(errno(Errno::ESTALE));
         }
-        let asks = self.fs.asks_at_open();
+        let asks = self.fs.names().asks_at_open();
         let is_kept = self.fs.is_mirror || self.fs.volume.is_session_open(node.home);
         if is_kept && removal.is_none() && !asks && opening.is_settled() {
             opening.end();
@@ -43,11 +43,11 @@ impl FuseFilesystem {
         let fs = self.fs.clone();
         let work = async move {
             if asks {
-                fs.see_newest(node).await?;
+                fs.names().see_newest(node).await?;
             }
             fs.ensure_session(node.home).await;
             if let Some(removal) = removal {
-                fs.settle_open(node, removal).await?;
+                fs.names().settle_open(node, removal).await?;
             }
             // Decided only now, by the newest attributes.
             let caching = with_keep_cache(caching, &fs, node.ino);
@@ -78,7 +78,7 @@ impl FuseFilesystem {
         let context = self.runtime.enter();
         if may_be_draft(flags)
             && !self.fs.volume.is_read_only()
-            && let Some(attr) = self.fs.draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
+            && let Some(attr) = self.fs.writes().draft(req.pid(), dir, &name, &entry, flags & libc::O_TRUNC != 0)
         {
             self.fs.table.remember(&attr);
             self.fs.table.note_name(attr.ino, dir, &name);
@@ -97,16 +97,16 @@ impl FuseFilesystem {
                 file.unsynced.lock().note_change(&attr);
             }
             // On ESTALE the kernel repeats the lookup and creates a new file.
-            match fs.removal_of(attr.ino) {
-                Some(removal) => fs.settle_open(node, removal).await.map_err(|_| Errno::ESTALE)?,
-                None if fs.is_gone(attr.ino) => return Err(Errno::ESTALE),
+            match fs.names().removal_of(attr.ino) {
+                Some(removal) => fs.names().settle_open(node, removal).await.map_err(|_| Errno::ESTALE)?,
+                None if fs.names().is_gone(attr.ino) => return Err(Errno::ESTALE),
                 None => {}
             }
             opening.settle().await;
             opening.end();
             fs.table.remember(&attr);
             fs.table.note_name(attr.ino, dir, &name);
-            Ok::<_, Errno>(file_attr(&fs.show(&attr)))
+            Ok::<_, Errno>(file_attr(&fs.attrs().show(&attr)))
         };
         self.answer_to(req, work, move |shown| match shown {
             Ok(shown) => reply.created(&NO_TTL, &shown, GENERATION, handle, caching),
@@ -204,19 +204,19 @@ impl OpenHandle {
 }
 
 /// The open file of this handle, if programs can write to memory that they have mapped through it.
-fn mapped(fs: &Fs, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile>> {
+fn mapped(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) -> Option<Arc<OpenFile>> {
     if handle.0 & OpenHandle::MAY_MAP == 0 { None } else { fs.table.file(ino) }
 }
 
 /// Registers the first handle of a new file, before the kernel gets it.
-pub(super) fn note_opened(fs: &Fs, ino: InodeId, handle: FileHandle) {
+pub(super) fn note_opened(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) {
     if let Some(file) = mapped(fs, ino, handle) {
         file.kernel_view.add_mapper();
     }
 }
 
 /// The kernel closes a handle that was opened with [`note_opened`] or by an [`OpenGuard`].
-pub(super) fn note_closed(fs: &Fs, ino: InodeId, handle: FileHandle) {
+pub(super) fn note_closed(fs: &Arc<Fs>, ino: InodeId, handle: FileHandle) {
     if let Some(file) = mapped(fs, ino, handle) {
         file.kernel_view.remove_mapper();
     }
@@ -276,16 +276,16 @@ impl Drop for OpenGuard {
 /// and appending handles bypass the cache. Other read-write handles use it: a database reads its pages far more often
 /// than others read them during a write. On a linearizable mount all handles bypass it, so that every read reaches the
 /// mount.
-pub(super) fn caching_flags(flags: i32, fs: &Fs) -> FopenFlags {
+pub(super) fn caching_flags(flags: i32, fs: &Arc<Fs>) -> FopenFlags {
     let only_writes = flags & libc::O_ACCMODE == libc::O_WRONLY;
     let is_past_cache = only_writes || flags & libc::O_APPEND != 0 || fs.is_linearizable();
     if is_past_cache { FopenFlags::FOPEN_DIRECT_IO } else { FopenFlags::empty() }
 }
 
 /// Adds `FOPEN_KEEP_CACHE` if the kernel's pages of the file that was just opened are still valid.
-fn with_keep_cache(caching: FopenFlags, fs: &Fs, ino: InodeId) -> FopenFlags {
+fn with_keep_cache(caching: FopenFlags, fs: &Arc<Fs>, ino: InodeId) -> FopenFlags {
     let is_certain = fs.table.stands_for(ino).is_none() && fs.table.file(ino).is_some_and(|file| !file.is_unsaved());
-    let version = fs.cached_attr(ino).filter(|_| is_certain).map(|attr| attr.data_version);
+    let version = fs.attrs().cached_attr(ino).filter(|_| is_certain).map(|attr| attr.data_version);
     if fs.table.keep_pages(ino, version) { caching | FopenFlags::FOPEN_KEEP_CACHE } else { caching }
 }
 
@@ -305,13 +305,13 @@ async fn create_or_open(
     caller: Caller,
 ) -> FsResult<(Attr, bool)> {
     let parent = fs.table.directory(parent);
-    if let CreateOutcome::New(attr) = fs.create(parent, name, entry).await? {
+    if let CreateOutcome::New(attr) = fs.names().create(parent, name, entry).await? {
         return Ok((attr, true));
     }
     if flags & libc::O_EXCL != 0 {
         return Err(Errno::EEXIST);
     }
-    let attr = fs.lookup(parent, name).await?;
+    let attr = fs.names().lookup(parent, name).await?;
     if attr.kind != FileKind::File || !caller.may_open(&attr, flags) {
         // The kernel looks again and then checks, follows or refuses by itself.
         return Err(Errno::ESTALE);
@@ -319,7 +319,7 @@ async fn create_or_open(
     if flags & libc::O_TRUNC != 0 {
         let set = SetAttr { size: Some(0), kill_privileges: caller.is_unprivileged(), ..SetAttr::default() };
         let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
-        return Ok((fs.set_attr(node, set).await?, false));
+        return Ok((fs.attrs().set_attr(node, set).await?, false));
     }
     Ok(((*attr).clone(), false))
 }

@@ -129,7 +129,7 @@ impl Pages {
         let (pages, fs, last) = (self.clone(), fs.clone(), attr.size - 1);
         let node = NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home };
         self.runtime.spawn(async move {
-            let byte = match fs.read(node, last, 1).await {
+            let byte = match fs.reads().read(node, last, 1).await {
                 Ok(byte) if byte.len() == 1 => byte,
                 // The file has changed again or cannot be read: this size is of no use.
                 _ => return,
@@ -151,7 +151,7 @@ impl Pages {
     /// Extends the kernel's size of a file if that was put off earlier.
     pub fn catch_up(self: &Arc<Self>, fs: &Arc<Fs>, ino: InodeId) {
         if fs.table.file(ino).is_some_and(|file| file.kernel_view.is_behind())
-            && let Some(attr) = fs.cached_attr(ino)
+            && let Some(attr) = fs.attrs().cached_attr(ino)
         {
             self.file_grown(fs, &attr);
         }

@@ -15,17 +15,17 @@ use std::time::Duration;
 use metadata::types::InodeId;
 use rustix::fs::{Mode, OFlags, XattrFlags};
 
-mod cuts;
-mod mapped_ids;
-mod names;
-mod pages;
-mod pruning;
-
 use super::counts::RequestKind;
 use crate::config::{Consistency, Creation, KernelCache, MountOptions};
 use crate::fs::Fs;
 use crate::mount::KernelMount;
 use crate::testing::MemCluster;
+
+mod cuts;
+mod mapped_ids;
+mod names;
+mod pages;
+mod pruning;
 
 /// A mount that is gone when it goes out of scope, also when the test fails.
 struct TestMount {
@@ -97,7 +97,7 @@ impl Fixture {
         for mount in &mut self.mounts {
             let mounted = mount.mounted.take().unwrap();
             self.runtime.block_on(async {
-                mount.fs.flush_all().await.unwrap();
+                mount.fs.writes().flush_all().await.unwrap();
                 mounted.unmount().await.unwrap();
             });
             assert_eq!(fs::read_dir(&mount.path).unwrap().count(), 0, "unmounted");
@@ -496,7 +496,7 @@ fn mount_survives_being_in_use_when_it_is_unmounted(mode: Variant) {
     drop(file);
     let other = fixture.runtime.block_on(fixture.cluster.fs(fixture.folder.path()));
     let root = other.table.directory(metadata::types::InodeId::ROOT);
-    let attr = fixture.runtime.block_on(other.lookup(root, &bytes::Bytes::from_static(b"f"))).unwrap();
+    let attr = fixture.runtime.block_on(other.names().lookup(root, &bytes::Bytes::from_static(b"f"))).unwrap();
     assert_eq!(attr.size, 13);
 }
 

@@ -35,7 +35,7 @@ pub struct Requests {
 
 impl Requests {
     /// All totals of the mount.
-    pub fn report(&self, fs: &Fs) -> MountReport {
+    pub fn report(&self, fs: &Arc<Fs>) -> MountReport {
         let readings = NAMES.iter().zip(&self.meters).map(|(name, meter)| ((*name).to_owned(), meter.read()));
         MountReport { pid: std::process::id(), operations: readings.collect(), ..fs.report() }
     }

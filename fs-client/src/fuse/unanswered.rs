@@ -30,6 +30,6 @@ impl EntryReplier {
         // A directory that the kernel has here was found above. A file's size must not be made up: its cached pages
         // depend on it.
         let attr = cache.attr_hint(known.home, known.ino).filter(|attr| attr.kind != FileKind::Directory)?;
-        table.remember_again(known.ino).then(|| file_attr(&self.fs.show(&attr)))
+        table.remember_again(known.ino).then(|| file_attr(&self.fs.attrs().show(&attr)))
     }
 }

@@ -51,7 +51,7 @@ impl FuseFilesystem {
         flags: OpenFlags,
     ) -> FsResult<WriteRequest> {
         let file = self.file(ino)?;
-        self.fs.note_write(file.ino, req.pid());
+        self.fs.writes().note_write(file.ino, req.pid());
         file.kernel_view.note_write();
         // Data from a memory mapping go to their offset, whatever the handle's flags are.
         let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
@@ -107,7 +107,7 @@ impl FuseFilesystem {
             Err(error) => return reply.error(errno(error)),
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
-        let work = async move { fs.allocate(&file, offset, length, mode, kill).await };
+        let work = async move { fs.writes().allocate(&file, offset, length, mode, kill).await };
         self.answer_anyway(req, work, move |allocated| reply_empty(allocated, reply));
     }
 
@@ -125,8 +125,8 @@ impl FuseFilesystem {
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
         let work = async move {
-            let source = fs.settled_node(InodeId(ino_in.0)).await?;
-            fs.copy_range((source, offset_in), (&target, offset_out), len, kill).await
+            let source = fs.writes().settled_node(InodeId(ino_in.0)).await?;
+            fs.writes().copy_range((source, offset_in), (&target, offset_out), len, kill).await
         };
         self.answer_anyway(req, work, move |copied| match copied {
             Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
@@ -145,7 +145,7 @@ impl WriteRequest {
         let written = match &self.other {
             // The other file's earlier writes must be committed first, or they would overwrite this one.
             Some(other) if other.is_dirty() => Ok(WriteOutcome::FlushFirst),
-            _ => self.fs.write(&self.file, self.write(bytes)),
+            _ => self.fs.writes().write(&self.file, self.write(bytes)),
         };
         self.note_direct();
         written
@@ -162,14 +162,14 @@ impl WriteRequest {
     async fn take(&self, bytes: &[u8]) -> FsResult<WriteOutcome> {
         if let Some(other) = &self.other {
             // The oldest first.
-            self.fs.write_back(&self.file).await?;
-            let flushed = self.fs.write_back(other).await;
+            self.fs.writes().write_back(&self.file).await?;
+            let flushed = self.fs.writes().write_back(other).await;
             // Dropped data are reported to their own writers.
             if other.is_dirty() {
                 flushed?;
             }
         }
-        self.fs.write_once_possible(&self.file, self.write(bytes)).await
+        self.fs.writes().write_once_possible(&self.file, self.write(bytes)).await
     }
 
     /// Does what [`WriteRequest::take_now`] has left. `bytes`: needed only if nothing was taken yet.
@@ -187,9 +187,9 @@ impl WriteRequest {
         let WriteRequest { fs, file, append, is_synchronous, thread, interrupt, recipient, .. } = self;
         let rest = tokio::spawn(async move {
             if written == WriteOutcome::Settle {
-                fs.settle(&file).await;
+                fs.writes().settle(&file).await;
             }
-            if is_synchronous { fs.sync_file(&file, recipient).await } else { Ok(()) }
+            if is_synchronous { fs.writes().sync_file(&file, recipient).await } else { Ok(()) }
         });
         // The data are accepted, but perhaps not durable. After EINTR a program would append them again, so only a
         // fatal signal ends a synchronous append.

@@ -19,7 +19,7 @@ fn client(cluster: &Arc<MemCluster>) -> Arc<Fs> {
 
 async fn make(fs: &Arc<Fs>, parent: NodeRef, name: &str, node: NewNode) -> NodeRef {
     let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
-    match fs.create(parent, &name.to_owned().into(), &entry).await.unwrap() {
+    match fs.names().create(parent, &name.to_owned().into(), &entry).await.unwrap() {
         CreateOutcome::New(Attr { ino, kind, home, .. }) => NodeRef { ino, kind, home },
         CreateOutcome::Taken(_) => panic!("{name} is taken"),
     }
@@ -44,8 +44,8 @@ async fn move_all(cluster: &Arc<MemCluster>, report: impl FnMut(MoveProgress)) -
 async fn left_behind(cluster: &Arc<MemCluster>) -> u64 {
     let (fs, mut unlisted, mut left) = (client(cluster), vec![ROOT], 0);
     while let Some(dir) = unlisted.pop() {
-        for ListEntry { dirent, .. } in fs.list(dir).await.unwrap() {
-            let attr = fs.attr(dirent).await.unwrap();
+        for ListEntry { dirent, .. } in fs.names().list(dir).await.unwrap() {
+            let attr = fs.attrs().attr(dirent).await.unwrap();
             left += u64::from(attr.home != TO || attr.placement != TO);
             unlisted.extend((dirent.kind == FileKind::Directory).then_some(dirent));
         }
@@ -89,7 +89,7 @@ async fn file_with_many_names_is_tried_once_and_kept() {
     let fs = client(&cluster);
     let file = make(&fs, ROOT, "file", NewNode::File).await;
     for link in 0..FILES {
-        fs.link(file, ROOT, &link.to_string().into()).await.unwrap();
+        fs.names().link(file, ROOT, &link.to_string().into()).await.unwrap();
     }
     let before = cluster.counts().0;
     let progress = move_all(&cluster, drop).await.unwrap();
@@ -104,7 +104,7 @@ async fn names_that_have_changed_since_the_listing_are_followed_or_skipped() {
     let (name, other) = (Bytes::from("name"), Bytes::from("other"));
     let (replaced, renamed) =
         (make(&fs, ROOT, "name", NewNode::File).await, make(&fs, ROOT, "other", NewNode::File).await);
-    fs.rename((ROOT, &other), (ROOT, &name), RenameMode::Replace).await.unwrap();
+    fs.names().rename((ROOT, &other), (ROOT, &name), RenameMode::Replace).await.unwrap();
     let gone = move_entry(fs.clone(), ROOT, other, renamed, TO).await;
     assert!(matches!(gone, Ok(Step::Tried { fate: Fate::Gone, .. })));
     let followed = move_entry(fs.clone(), ROOT, name, replaced, TO).await;

@@ -19,7 +19,7 @@ fn far_directory(fixture: &Fixture, home: GroupId) -> PathBuf {
     let node = NewNode::Directory { placement: Some(home) };
     let entry = NewEntry { node, mode: 0o755, umask: 0, uid: 0, gid: 0 };
     let fs = &fixture.mounts[0].fs;
-    let created = fixture.runtime.block_on(fs.create(root, &Bytes::from_static(b"far"), &entry)).unwrap();
+    let created = fixture.runtime.block_on(fs.names().create(root, &Bytes::from_static(b"far"), &entry)).unwrap();
     assert!(matches!(created, CreateOutcome::New(_)));
     fixture.path(0, "far")
 }

@@ -1,0 +1,32 @@
+//! Byte-range locks and flock(2).
+
+mod owners;
+mod releases;
+pub(super) mod requests;
+
+use std::sync::Arc;
+
+use super::Fs;
+
+pub use requests::LockRequest;
+
+/// Byte-range locks and flock(2).
+#[derive(Clone, Copy)]
+pub struct Locks<'a> {
+    fs: &'a Arc<Fs>,
+    state: &'a State,
+}
+
+/// The state of [`Locks`], which no other part can reach.
+#[derive(Default)]
+pub(super) struct State {
+    owners: owners::LockOwners,
+    releases: Arc<releases::LockReleases>,
+}
+
+impl Fs {
+    /// Byte-range locks and flock(2).
+    pub fn locks(self: &Arc<Self>) -> Locks<'_> {
+        Locks { fs: self, state: &self.locks }
+    }
+}

@@ -1,0 +1,67 @@
+//! Lookups, listings and changes of names.
+
+mod dirs;
+pub(super) mod entries;
+pub(super) mod facts;
+mod listing;
+mod nameless;
+mod newest;
+mod orphans;
+mod prefetch;
+mod removals;
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::Fs;
+use crate::config::ClientConfig;
+use orphans::UnlinkedInodes;
+
+pub use dirs::Directory;
+pub use entries::{CreateOutcome, NewEntry};
+
+/// Lookups, listings and changes of names.
+#[derive(Clone, Copy)]
+pub struct Names<'a> {
+    fs: &'a Arc<Fs>,
+    state: &'a State,
+}
+
+/// The state of [`Names`], which no other part can reach.
+pub(super) struct State {
+    unlinked: Arc<Mutex<UnlinkedInodes>>,
+    removals: removals::Removals,
+    walks: newest::Walks,
+    prefetcher: prefetch::Prefetcher,
+}
+
+impl State {
+    pub(super) fn new(config: &ClientConfig) -> State {
+        State {
+            unlinked: Arc::default(),
+            removals: removals::Removals::default(),
+            walks: newest::Walks::default(),
+            prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
+        }
+    }
+
+    /// To be called when a journal loses entries: a file whose removal is lost can be opened again.
+    pub(super) fn on_loss(&self) -> impl Fn() + Send + Sync + use<> {
+        let unlinked = self.unlinked.clone();
+        move || *unlinked.lock() = UnlinkedInodes::default()
+    }
+}
+
+/// Starts the background tasks, which run until `ended` closes.
+pub(super) fn spawn(fs: &Arc<Fs>, ended: watch::Receiver<()>) {
+    orphans::spawn_releaser(fs, ended);
+}
+
+impl Fs {
+    /// Lookups, listings and changes of names.
+    pub fn names(self: &Arc<Self>) -> Names<'_> {
+        Names { fs: self, state: &self.names }
+    }
+}

@@ -1,0 +1,339 @@
+//! Reading: the metadata's map of the file, blobs, and over both what this mount has written.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use client_core::content::{FileMap, Piece, Source};
+use client_core::walk::Demand;
+use datastore::BlobRef;
+use metadata::copies::StoredBlob;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
+use parking_lot::Mutex;
+
+use super::Reads;
+use crate::errno::Errno;
+use crate::error::Error;
+use crate::fs::attrs::inode::FLUSH_PATIENCE;
+use crate::fs::blobs::{blob_id, blob_ref};
+use crate::fs::file::OpenFile;
+use crate::fs::writes::buffer::Overlay;
+use crate::fs::writes::state::ReadOverlay;
+use crate::fs::{FsResult, log_errno};
+use crate::waiting;
+
+/// Content is asked for in stretches of this length at least, so that a sequential reader seldom asks.
+pub(in crate::fs) const STRETCH_BYTES: u64 = 1 << 30;
+/// A read that starts within this distance of the previous one's end counts as sequential.
+const NEAR_BYTES: u64 = 2 << 20;
+/// Attempts at one read, each with a fresh map, while the file keeps changing.
+const MAPS_MAX: u32 = 4;
+/// Extra time for the blob store, which gives up at the deadline itself, with a more precise error.
+const DEADLINE_GRACE: Duration = Duration::from_millis(500);
+/// After a slow fetch has failed, reads of that blob fail at once for this long.
+const MISSED_FOR: Duration = Duration::from_secs(1);
+
+impl Reads<'_> {
+    /// Reads from the caches, if they have everything. Never waits.
+    pub fn read_cached(self, node: NodeRef, offset: u64, size: u32) -> Option<Bytes> {
+        let file = self.fs.table.file(node.ino);
+        if let Some(file) = &file {
+            file.kernel_view.note_read();
+        }
+        let to = offset.saturating_add(u64::from(size));
+        let overlay = file.as_ref().map(|file| file.overlay(offset, to)).unwrap_or_default();
+        let map = self.fs.volume.cache().map(node.home, node.ino)?;
+        if !map.covers(offset, to) || (overlay.has_appends && to > map.attr.size) {
+            return None;
+        }
+        let end = to.min(map.attr.size.max(overlay.end));
+        if offset >= end {
+            return Some(Bytes::new());
+        }
+        let bytes = self.assemble_cached(&map, &overlay, offset, end)?;
+        if let Some(file) = &file {
+            self.read_ahead(file, &map, offset, end);
+        }
+        Some(bytes)
+    }
+
+    /// Reads up to `size` bytes; fewer only at the end of the file.
+    pub async fn read(self, node: NodeRef, offset: u64, size: u32) -> FsResult<Bytes> {
+        let file = self.fs.table.file(node.ino);
+        let to = offset.saturating_add(u64::from(size));
+        let (mut refused, began) = (Errno::EIO, Instant::now());
+        for fresh in 0..MAPS_MAX {
+            let mut overlay = file.as_ref().map(|file| file.overlay(offset, to)).unwrap_or_default();
+            let mut map = self.map(node, offset, to, fresh > 0).await?;
+            if overlay.has_appends
+                && to > map.attr.size
+                && let Some(file) = &file
+            {
+                // Appends get their offset only when committed. If the flush fails, they are shown at the current end.
+                let waiting = self.appends_left(file).await?;
+                overlay = file.overlay(offset, to);
+                map = self.map(node, offset, to, fresh > 0).await?;
+                if !waiting.is_empty() {
+                    if !file.waiting_appends().is_some_and(|now| now.starts_with(&waiting)) {
+                        continue;
+                    }
+                    overlay.append(map.attr.size, &waiting, (offset, to));
+                }
+            }
+            let end = to.min(map.attr.size.max(overlay.end));
+            if offset >= end {
+                return Ok(Bytes::new());
+            }
+            // The map may cover less than was asked for.
+            let end = if map.covers(offset, end) { end } else { end.min(map.known_to()) };
+            overlay.parts = overlay.parts.into_iter().filter_map(|part| part.before(end)).collect();
+            if let Some(file) = &file {
+                self.read_ahead(file, &map, offset, end);
+            }
+            match self.assemble(&map, &overlay, offset, end).await {
+                Ok(bytes) if end < to && end < map.attr.size => return self.read_on(node, bytes, end, to).await,
+                Ok(bytes) => return Ok(bytes),
+                // The store gives up before the deadline if another try would not end in time.
+                Err(errno) if began.elapsed() >= self.fs.deadline / 2 => return Err(errno),
+                // The blob may be gone because others have replaced it: then the map has changed, too.
+                Err(errno) => refused = errno,
+            }
+        }
+        Err(refused)
+    }
+
+    /// Flushes a file's appends. Returns those that are not committed and will not be soon.
+    async fn appends_left(self, file: &Arc<OpenFile>) -> FsResult<Bytes> {
+        let flush = async {
+            // Wait here first, or each reader that times out would leave a flush task behind.
+            drop(file.work.lock().await);
+            self.fs.writes().write_back(file).await
+        };
+        let flushed = tokio::time::timeout(FLUSH_PATIENCE, flush).await;
+        match (flushed, file.waiting_appends()) {
+            (Ok(Ok(())), _) => Ok(Bytes::new()),
+            // The appends are not sent, and their upload may take arbitrarily long.
+            (Ok(Err(_)) | Err(_), Some(waiting)) => Ok(waiting),
+            // The appends were sent: only the answer says whether they are committed.
+            (Ok(Err(errno)), None) => Err(errno),
+            (Err(_), None) => self.fs.writes().write_back(file).await.map(|()| Bytes::new()),
+        }
+    }
+
+    async fn read_on(self, node: NodeRef, head: Bytes, from: u64, to: u64) -> FsResult<Bytes> {
+        let tail = Box::pin(self.read(node, from, u32::try_from(to - from).unwrap_or(u32::MAX))).await?;
+        Ok([head, tail].concat().into())
+    }
+
+    /// The map of a file where it covers `offset`, and as far as one answer goes.
+    pub(in crate::fs) async fn map(self, node: NodeRef, offset: u64, to: u64, fresh: bool) -> FsResult<Arc<FileMap>> {
+        if !fresh
+            && let Some(map) = self.fs.volume.cache().map(node.home, node.ino)
+            && map.covers(offset, to)
+        {
+            return Ok(map);
+        }
+        self.fs.names().note_inode_miss(Demand::Content, node.ino);
+        self.fetch_map(node, offset, to).await
+    }
+
+    /// Asks for the map, without reading ahead.
+    pub(super) async fn fetch_map(self, node: NodeRef, offset: u64, to: u64) -> FsResult<Arc<FileMap>> {
+        let len = STRETCH_BYTES.max(to - offset);
+        let op = ReadOp::Content { ino: node.ino, offset, len };
+        let ReadAnswer::Content { attr, content } = self.fs.ask(node, op).await? else { return Err(Errno::EIO) };
+        FileMap::new(*attr, content, offset, len).map(Arc::new).ok_or(Errno::EIO)
+    }
+
+    /// The blobs of a file.
+    pub async fn blobs_of(self, node: NodeRef) -> FsResult<BTreeSet<StoredBlob>> {
+        let (mut at, mut blobs) = (0, BTreeSet::new());
+        loop {
+            let map = self.map(node, at, FILE_BYTES_MAX, false).await?;
+            let known = map.known_to().min(map.attr.size);
+            blobs.extend(map.pieces(at, known).filter_map(|piece| match piece.source {
+                Source::Blob(range) => Some(StoredBlob::from(range)),
+                Source::Inline(_) | Source::Zeros => None,
+            }));
+            if known <= at || known >= map.attr.size {
+                return Ok(blobs);
+            }
+            at = known;
+        }
+    }
+
+    async fn assemble(self, map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> FsResult<Bytes> {
+        if let Some(whole) = only_piece(map, overlay, from, to) {
+            return match whole.source {
+                Source::Inline(bytes) => Ok(bytes),
+                Source::Blob(range) => self.blob(&range, whole.len).await,
+                Source::Zeros => Ok(vec![0; (to - from) as usize].into()),
+            };
+        }
+        let mut buffer = vec![0; (to - from) as usize];
+        for piece in map.pieces(from, to.min(map.attr.size)) {
+            match &piece.source {
+                Source::Inline(bytes) => put(&mut buffer, from, piece.offset, bytes),
+                Source::Blob(range) => put(&mut buffer, from, piece.offset, &self.blob(range, piece.len).await?),
+                Source::Zeros => {}
+            }
+        }
+        for part in &overlay.parts {
+            match part {
+                Overlay::Bytes(offset, bytes) => put(&mut buffer, from, *offset, bytes),
+                Overlay::Blob(offset, len, range) => put(&mut buffer, from, *offset, &self.blob(range, *len).await?),
+            }
+        }
+        Ok(buffer.into())
+    }
+
+    fn assemble_cached(self, map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> Option<Bytes> {
+        if let Some(whole) = only_piece(map, overlay, from, to) {
+            return match whole.source {
+                Source::Inline(bytes) => Some(bytes),
+                Source::Blob(range) => self.blob_at_hand(&range, whole.len),
+                Source::Zeros => Some(vec![0; (to - from) as usize].into()),
+            };
+        }
+        let mut buffer = vec![0; (to - from) as usize];
+        for piece in map.pieces(from, to.min(map.attr.size)) {
+            match &piece.source {
+                Source::Inline(bytes) => put(&mut buffer, from, piece.offset, bytes),
+                Source::Blob(range) => {
+                    let at = (piece.offset - from) as usize;
+                    self.blob_at_hand_into(range, &mut buffer[at..at + piece.len as usize])?;
+                }
+                Source::Zeros => {}
+            }
+        }
+        for part in &overlay.parts {
+            match part {
+                Overlay::Bytes(offset, bytes) => put(&mut buffer, from, *offset, bytes),
+                Overlay::Blob(offset, len, range) => {
+                    let at = (offset - from) as usize;
+                    self.blob_at_hand_into(range, &mut buffer[at..at + *len as usize])?;
+                }
+            }
+        }
+        Some(buffer.into())
+    }
+
+    /// `len` bytes of a blob from where the range begins.
+    pub(in crate::fs) async fn blob(self, range: &BlobRange, len: u64) -> FsResult<Bytes> {
+        self.blob_bytes(range, len).await.map_err(|error| log_errno(&error))
+    }
+
+    /// As [`Reads::blob`], with the detailed error.
+    pub(in crate::fs) async fn blob_bytes(self, range: &BlobRange, len: u64) -> Result<Bytes, Error> {
+        if let Some(bytes) = self.blob_pending(range, len) {
+            return Ok(bytes);
+        }
+        let blobs = self.fs.blobs.as_ref().ok_or(Error::Posix(Errno::EIO))?;
+        if let Some(error) = self.state.missed.lately(range.blob) {
+            return Err(error);
+        }
+        // Uncommitted data name a diverted blob as it was submitted.
+        let blob = BlobRef { id: blobs.uploader.stored_as(blob_id(range.blob)), ..blob_ref(range) };
+        let since = waiting::since();
+        // Pieces lie within their blobs.
+        let getting = blobs.store.get(&blob, range.start..range.start + len as u32);
+        let until = since + self.fs.timeouts.deadline.saturating_add(DEADLINE_GRACE);
+        let error = match tokio::time::timeout_at(until.into(), getting).await {
+            Ok(Ok(bytes)) => {
+                waiting::note_progress();
+                return Ok(bytes);
+            }
+            Ok(Err(error)) => error.into(),
+            Err(_) => {
+                tracing::warn!(blob = ?range.blob, "a read timed out fetching a blob; check its bucket and the link");
+                Error::Posix(Errno::ETIMEDOUT)
+            }
+        };
+        if since.elapsed() >= self.fs.deadline / 2 {
+            self.state.missed.note(range.blob, &error);
+        }
+        Err(error)
+    }
+
+    fn blob_at_hand(self, range: &BlobRange, len: u64) -> Option<Bytes> {
+        let blobs = self.fs.blobs.as_ref()?;
+        let kept = blobs.store.try_get(&blob_ref(range), range.start..range.start + len as u32);
+        kept.or_else(|| self.blob_pending(range, len))
+    }
+
+    fn blob_at_hand_into(self, range: &BlobRange, buffer: &mut [u8]) -> Option<()> {
+        let blobs = self.fs.blobs.as_ref()?;
+        if blobs.store.try_get_into(&blob_ref(range), range.start, buffer) {
+            return Some(());
+        }
+        buffer.copy_from_slice(&self.blob_at_hand(range, buffer.len() as u64)?);
+        Some(())
+    }
+
+    /// A blob that is still on its way to the bucket.
+    fn blob_pending(self, range: &BlobRange, len: u64) -> Option<Bytes> {
+        // Only this session's own blobs can be.
+        if range.blob.writer != self.fs.volume.session().0 {
+            return None;
+        }
+        let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob_id(range.blob))?;
+        let start = range.start as usize;
+        (start + len as usize <= bytes.len()).then(|| bytes.slice(start..start + len as usize))
+    }
+
+    /// Fetches the next blobs when a sequential reader enters one.
+    fn read_ahead(self, file: &OpenFile, map: &FileMap, from: u64, to: u64) {
+        // The kernel's own read-ahead requests may overtake each other.
+        let sequential = file.read_next.swap(to, Ordering::Relaxed).abs_diff(from) <= NEAR_BYTES;
+        let Some(blobs) = &self.fs.blobs else { return };
+        let enters = map.pieces_behind(from).next().is_some_and(|piece| piece.offset < to);
+        if !sequential || !enters {
+            return;
+        }
+        let mut next = map.pieces_behind(to).filter_map(|piece| match &piece.source {
+            Source::Blob(range) => Some(blob_ref(range)),
+            Source::Inline(_) | Source::Zeros => None,
+        });
+        let Some(first) = next.next() else { return };
+        let count = blobs.store.ahead(&first, self.fs.limits.read_ahead_blobs as usize);
+        std::iter::once(first).chain(next).take(count).for_each(|blob| blobs.store.prefetch(&blob));
+    }
+}
+
+/// Blobs whose fetch has just failed after a long wait. The kernel repeats a failed read-ahead when the reader gets
+/// there, so one read(2) would otherwise wait twice.
+#[derive(Debug, Default)]
+pub(in crate::fs) struct FailedFetches(Mutex<BTreeMap<BlobId, (Instant, Error)>>);
+
+impl FailedFetches {
+    fn lately(&self, blob: BlobId) -> Option<Error> {
+        let missed = self.0.lock();
+        missed.get(&blob).filter(|(when, _)| when.elapsed() < MISSED_FOR).map(|(_, error)| error.clone())
+    }
+
+    fn note(&self, blob: BlobId, error: &Error) {
+        let mut missed = self.0.lock();
+        missed.retain(|_, (when, _)| when.elapsed() < MISSED_FOR);
+        missed.entry(blob).or_insert_with(|| (Instant::now(), error.clone()));
+    }
+}
+
+/// The piece that answers all of `from..to` alone, if one does.
+fn only_piece(map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> Option<Piece> {
+    if !overlay.parts.is_empty() || to > map.attr.size {
+        return None;
+    }
+    let piece = map.pieces(from, to).next()?;
+    (piece.offset == from && piece.len == to - from).then_some(piece)
+}
+
+fn put(buffer: &mut [u8], from: u64, offset: u64, bytes: &[u8]) {
+    let at = (offset - from) as usize;
+    buffer[at..at + bytes.len()].copy_from_slice(bytes);
+}
+
+#[cfg(test)]
+mod tests;

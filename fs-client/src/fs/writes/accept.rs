@@ -1,0 +1,166 @@
+//! Accepting writes into a file's buffer, with back-pressure. `flush.rs` commits them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use metadata::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX};
+
+use super::Writes;
+use super::buffer::WriteBuffer;
+use crate::errno::Errno;
+use crate::fs::blobs::blob_range;
+use crate::fs::file::{FileState, OpenFile};
+use crate::fs::{FsResult, Write};
+
+/// Buffered appends are flushed when they reach this length.
+const APPEND_BYTES_MAX: usize = 1 << 20;
+
+/// Bound of a file's uncommitted appends, in bytes: they must fit into one blob.
+const APPENDS_MAX: usize = BLOB_BYTES_MAX as usize;
+
+/// The work that remains before a write may be acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteOutcome {
+    /// The write is buffered, and nothing remains.
+    Done,
+    /// The write is buffered; [`Writes::settle`] must make room.
+    Settle,
+    /// The write was not accepted: flush, then write again.
+    FlushFirst,
+}
+
+impl Writes<'_> {
+    /// Buffers a write. Never waits.
+    pub fn write(self, file: &OpenFile, write: Write<'_>) -> FsResult<WriteOutcome> {
+        let end = write.offset.checked_add(write.bytes.len() as u64).ok_or(Errno::EFBIG)?;
+        if !write.append && end > FILE_BYTES_MAX || write.append && write.bytes.len() > APPENDS_MAX {
+            return Err(Errno::EFBIG);
+        }
+        let written = self.with_state(file, |state| {
+            if state.is_closed() {
+                // An interrupted copy_file_range(2) has outlived the last handle: nothing would ever flush its data.
+                return Err(Errno::EBADF);
+            }
+            let too_long = write.append && state.append_bytes() + write.bytes.len() > APPENDS_MAX;
+            // Accepted data stay even if their flush fails, so there must be room first. A file with an empty buffer
+            // writes through: it need not wait for another file that cannot be flushed.
+            let no_room = state.memory_bytes() > 0 && self.is_full();
+            // While the bucket is full, data that need it are not accepted, so that the writer gets the error at once.
+            let no_bucket = state.memory_bytes() > self.fs.limits.inline_bytes_max as usize && self.is_bucket_full();
+            if too_long || no_room || no_bucket || !state.try_write(write, Instant::now()) {
+                return Ok(WriteOutcome::FlushFirst);
+            }
+            let has_full_blob = state.buffered_writes().is_some_and(WriteBuffer::has_full);
+            Ok(if has_full_blob || self.is_batch_full(state) { WriteOutcome::Settle } else { WriteOutcome::Done })
+        })?;
+        Ok(if self.is_full() && written == WriteOutcome::Done { WriteOutcome::Settle } else { written })
+    }
+
+    /// Writes and makes room. Fails only if the write was not accepted, because an application that repeats a failed
+    /// write must not write twice. fsync reports accepted data that cannot be flushed.
+    pub async fn write_settled(self, file: &Arc<OpenFile>, write: Write<'_>) -> FsResult<()> {
+        if self.write_once_possible(file, write).await? == WriteOutcome::Settle {
+            self.settle(file).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the write is accepted. If the future is dropped earlier, nothing was written.
+    pub async fn write_once_possible(self, file: &Arc<OpenFile>, write: Write<'_>) -> FsResult<WriteOutcome> {
+        loop {
+            let taken = self.write(file, write)?;
+            if taken != WriteOutcome::FlushFirst {
+                return Ok(taken);
+            }
+            if self.is_full() {
+                self.make_room(file).await?;
+                if !self.is_full() {
+                    continue;
+                }
+                // No file has anything to flush beyond the flushes that are running.
+            }
+            let flushed = self.write_back(file).await;
+            // Dropped data no longer block this write, and fsync reports them.
+            if file.is_dirty() {
+                flushed?;
+            }
+        }
+    }
+
+    /// Back-pressure for writers: uploads full blobs, flushes a full batch, and makes room in the mount's buffer.
+    /// Errors are left to a later flush.
+    pub async fn settle(self, file: &Arc<OpenFile>) {
+        let uploaded = self.upload_full(file).await;
+        let is_batch_full = self.with_state(file, |state| self.is_batch_full(state));
+        if uploaded.is_ok() && is_batch_full && self.write_back(file).await.is_err() {
+            return;
+        }
+        let _ = self.make_room(file).await;
+    }
+
+    /// True if the file has buffered enough for one update.
+    fn is_batch_full(self, state: &FileState) -> bool {
+        state.buffered_appends().len() >= APPEND_BYTES_MAX
+            || state.buffered_writes().is_some_and(|writes| writes.count() > self.fs.limits.changes_max)
+    }
+
+    /// The bytes in memory, over all files.
+    pub(in crate::fs) fn buffered_bytes(self) -> usize {
+        self.state.dirty_bytes.load(Ordering::Relaxed)
+    }
+
+    fn is_full(self) -> bool {
+        self.buffered_bytes() > self.fs.limits.dirty_bytes_max / 2
+    }
+
+    /// Flushes until the mount's buffer has room, or this file has nothing in it.
+    async fn make_room(self, file: &Arc<OpenFile>) -> FsResult<()> {
+        while self.is_full() {
+            let bytes = |file: &Arc<OpenFile>| self.with_state(file, |state| state.memory_bytes());
+            let Some(largest) = self.fs.table.files().into_iter().max_by_key(bytes) else { return Ok(()) };
+            if bytes(&largest) == 0 {
+                return Ok(());
+            }
+            // Another file's failure is reported to that file's users.
+            let flushed = self.write_back(&largest).await;
+            if Arc::ptr_eq(&largest, file) {
+                flushed?;
+            } else if flushed.is_err() {
+                return self.write_back(file).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn upload_full(self, file: &OpenFile) -> FsResult<()> {
+        let Some(blobs) = &self.fs.blobs else { return Ok(()) };
+        let _work = file.work.lock().await;
+        loop {
+            let Some((chunk, bytes)) = self.with_state(file, |state| state.buffered_writes_mut()?.freeze_full()) else {
+                return Ok(());
+            };
+            let id = blobs.new_id(self.fs.volume.session().0);
+            let submitted = blobs.uploader.submit_with(id, bytes, Some(self.fallback(file))).await;
+            let unused = self.with_state(file, |state| {
+                let blob = submitted.as_ref().map(blob_range);
+                blob.iter().for_each(|blob| state.note_upload(blob.blob));
+                let is_wanted = match (blob, state.buffered_writes_mut()) {
+                    (Ok(blob), Some(writes)) => writes.become_blob(chunk, blob),
+                    (Err(_), Some(writes)) => {
+                        writes.thaw(chunk);
+                        true
+                    }
+                    // The file was closed meanwhile.
+                    (_, None) => false,
+                };
+                if is_wanted { Vec::new() } else { state.take_unused_blobs() }
+            });
+            self.abandon(unused);
+            // Success only means that the blob is queued, not that the bucket works.
+            if submitted.is_err() {
+                self.note_bucket(submitted)?;
+            }
+        }
+    }
+}

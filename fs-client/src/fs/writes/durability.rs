@@ -1,0 +1,80 @@
+//! fsync(2): commits what was answered before it was committed, which is buffered data, drafts and journal entries.
+
+use std::sync::Arc;
+
+use metadata::types::InodeId;
+
+use super::Writes;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::fs::file::{ErrorRecipient, OpenFile};
+use crate::fs::{FsResult, known_asker, log_errno};
+
+impl Writes<'_> {
+    /// Commits all files and journals, and returns the first error. Open handles still get their own reports of lost
+    /// data.
+    pub async fn flush_all(self) -> FsResult<()> {
+        let mut result = Ok(());
+        let mut flushing = tokio::task::JoinSet::new();
+        for file in self.fs.table.files() {
+            if file.needs_flush() {
+                let fs = self.fs.clone();
+                flushing.spawn(async move { fs.writes().flush_for(&file, ErrorRecipient::mount()).await });
+            }
+        }
+        while let Some(flushed) = flushing.join_next().await {
+            result = result.and(flushed.unwrap_or(Err(Errno::EIO)));
+        }
+        result.and(self.sync_journals(None).await)
+    }
+
+    /// As [`Writes::flush_all`], within the configured time.
+    pub async fn flush_bounded(self) -> Result<()> {
+        match tokio::time::timeout(self.fs.timeouts.close, self.flush_all()).await {
+            Ok(result) => result.map_err(Error::Posix),
+            Err(_) => Err(Error::Posix(Errno::ETIMEDOUT)),
+        }
+    }
+
+    /// False if fsync(2) of the file has nothing to commit or to report.
+    pub fn needs_sync(self, file: &OpenFile) -> bool {
+        self.state.journaling.is_some() || file.needs_flush() || self.waits_for_copies(file)
+    }
+
+    /// False if fsync(2) of a directory has nothing to commit or to report.
+    pub fn needs_dir_sync(self, dir: InodeId) -> bool {
+        self.state.journaling.is_some() || self.has_drafts() || self.may_wait_for_copies(dir) != Some(false)
+    }
+
+    /// Commits a file's data and attributes. In a journal that includes its name and all earlier changes in its group.
+    pub async fn sync_file(self, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
+        let flushed = self.write_back_for(file, known_asker()).await;
+        let committed = self.sync_journals(Some(file.ino)).await;
+        if committed == Err(Errno::EIO) {
+            // The journal reports a loss once, but every open handle must hear of it.
+            self.with_state(file, |state| state.note_loss(Errno::EIO));
+        }
+        self.report_loss(file, &recipient).and(flushed).and(committed)?;
+        let waits = file.unsynced.lock().is_any() || self.waits_for_copies(file);
+        if waits { self.sync_all_copies(file, &recipient).await } else { Ok(()) }
+    }
+
+    /// Commits the changes of a directory's names and attributes.
+    pub async fn sync_dir(self, dir: InodeId) -> FsResult<()> {
+        self.sync_drafts_in(dir).await.and(self.sync_journals(Some(dir)).await)?;
+        if self.may_wait_for_copies(dir) == Some(false) {
+            Ok(())
+        } else {
+            self.await_copies(self.fs.table.directory(dir), &[]).await
+        }
+    }
+
+    /// See [`crate::journaling::Journaling::sync`].
+    pub(super) async fn sync_journals(self, ino: Option<InodeId>) -> FsResult<()> {
+        let Some(journaling) = &self.state.journaling else { return Ok(()) };
+        journaling.sync(ino).await.map_err(|error| log_errno(&error))
+    }
+}
+
+#[cfg(test)]
+mod tests;

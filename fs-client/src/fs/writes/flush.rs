@@ -1,0 +1,573 @@
+//! Flushing: uploads a file's buffered data as blobs, then commits updates that refer to them. This is the I/O around
+//! the transitions of [`super::state`].
+//!
+//! A transient failure (no quorum, no bucket) keeps the data: the caller gets the error, and the next flush tries
+//! again. A refusal (no space, file too big, file gone) drops the data: fsync or close reports that once.
+//!
+//! An update without an answer is *in doubt*: it may have executed, or may yet. The next flush sends it again under the
+//! same id, before anything else of the file, and it executes once. So appends are not doubled, and writes are not
+//! repeated over newer data of other clients. The outcome stays unknown only if the group has forgotten the session, or
+//! has answered so many later updates that it need not remember. Then a write at an offset is sent as a new update (it
+//! overwrites other clients' data as if it had come later), and appends count as lost.
+//!
+//! Blobs that no update has named, or only refused ones, are deleted when the file no longer needs them.
+//!
+//! Small appends that end up in blobs are not merged with the file's tail. An update that replaced the tail would have
+//! to name its offset, another append may move the tail meanwhile, and updates cannot be made conditional on it.
+//! Instead, all buffered appends go into one blob per flush.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use datastore::{BlobRef, Fallback};
+use metadata::op::{Change, FsOp, WriteAt};
+use metadata::outcome::{OpError, Outcome};
+use metadata::types::{BLOB_BYTES_MAX, BlobId, BlobRange};
+use tokio::task::JoinHandle;
+
+use super::Writes;
+use super::buffer::{Data, LOOSE, Segment, WriteBuffer};
+use super::state::{Delivery, Failure};
+use crate::errno::Errno;
+use crate::error::Error;
+use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon, blob_id, blob_range};
+use crate::fs::file::{ErrorRecipient, FileState, OpenFile};
+use crate::fs::names::facts::Facts;
+use crate::fs::{FsResult, Thread, known_asker, log_errno};
+use crate::origin;
+use crate::volume::Update;
+use crate::waiting::note_progress;
+
+/// A segment of at least this length gets a blob of its own; shorter ones are packed together.
+const OWN_BLOB_BYTES_MIN: usize = 1 << 20;
+
+/// If a draft's upload takes longer than this, the file is first created empty. That costs one more update, which quick
+/// uploads are spared. Shorter than [`crate::fs::attrs::inode::FLUSH_PATIENCE`], the time for which operations wait for the name.
+const NAME_FIRST: Duration = Duration::from_millis(500);
+
+/// The result of one update of a flush.
+enum CommitOutcome {
+    Done,
+    /// The bytes do not fit inline.
+    NotInline,
+    /// A blob was collected before the command arrived: a repeated one may come late.
+    BlobGone(BlobId),
+}
+
+impl Writes<'_> {
+    /// Commits all written data durably, and reports and clears any earlier loss of data. For a caller that is the
+    /// file's only user; others use [`Writes::flush_for`] or [`Writes::write_back`].
+    pub async fn flush(self, file: &Arc<OpenFile>) -> FsResult<()> {
+        let flushed = self.write_back(file).await;
+        self.with_state(file, FileState::take_loss).map_or(flushed, Err)
+    }
+
+    /// As [`Writes::flush`], for fsync or close of one of several handles: a loss is reported once to each.
+    pub async fn flush_for(self, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
+        let flushed = self.write_back_for(file, known_asker()).await;
+        if flushed.is_err() && recipient.handle != ErrorRecipient::mount().handle {
+            self.with_state(file, FileState::note_failed_close);
+        }
+        self.report_loss(file, &recipient).and(flushed)?;
+        // With a journal, `close` promises nothing.
+        let waits = self.state.journaling.is_none() && file.unsynced.lock().is_any();
+        if waits { self.sync_copies(file).await } else { Ok(()) }
+    }
+
+    /// After a flush at a handle's release has failed with `errno`: if the bucket is full and no close(2) has said so,
+    /// as after writes through a mapping, waits until the data are sent. The caller keeps the handle open meanwhile.
+    pub async fn await_room(self, file: &Arc<OpenFile>, errno: Errno) -> FsResult<()> {
+        let is_owed = || self.with_state(file, |state| state.has_unreported_data());
+        let mut flushed = Err(errno);
+        while is_lack_of_room(errno) && flushed.is_err() && is_owed() {
+            tokio::time::sleep(ROOM_POLL_INTERVAL).await;
+            flushed = self.write_back(file).await;
+        }
+        flushed
+    }
+
+    /// Fails if the handle has yet to hear of a loss of data.
+    pub(super) fn report_loss(self, file: &OpenFile, recipient: &ErrorRecipient) -> FsResult<()> {
+        let lost =
+            self.with_state(file, |state| state.report_loss(recipient.handle, recipient.next.load(Ordering::Relaxed)));
+        lost.map_or(Ok(()), Err)
+    }
+
+    /// Commits the data written so far. A loss of data stays recorded, for fsync or close to report.
+    pub async fn write_back(self, file: &Arc<OpenFile>) -> FsResult<()> {
+        self.write_back_for(file, None).await
+    }
+
+    /// As [`Writes::write_back`]. The data are a change of `writer`'s, so they are dropped if its earlier ones were lost.
+    pub(super) async fn write_back_for(self, file: &Arc<OpenFile>, writer: Option<Thread>) -> FsResult<()> {
+        if !file.is_unsaved() {
+            return Ok(());
+        }
+        let (fs, file) = (self.fs.clone(), file.clone());
+        let flush = origin::written_by(writer, async move { fs.writes().flush_now(&file).await });
+        let flushed = tokio::spawn(flush).await.unwrap_or(Err(Errno::EIO));
+        if flushed.is_ok() {
+            note_progress();
+        }
+        flushed
+    }
+
+    /// Flushes in a task of its own: a flush that was cancelled half-way would neither commit nor restore its batch.
+    pub(super) fn spawn_flush(self, file: &Arc<OpenFile>) -> JoinHandle<FsResult<()>> {
+        let (fs, file) = (self.fs.clone(), file.clone());
+        tokio::spawn(async move { fs.writes().flush_now(&file).await })
+    }
+
+    /// A flush that no caller waits for. Must not be cancelled.
+    pub(in crate::fs) async fn flush_in_background(self, file: &Arc<OpenFile>) {
+        if self.flush_now(file).await.is_err() {
+            self.with_state(file, |state| state.postpone(Instant::now()));
+        }
+    }
+
+    /// True if the file has been dirty for `after`, and no flush is running.
+    pub(super) fn is_due(self, file: &OpenFile, after: Duration) -> bool {
+        self.with_state(file, |state| state.is_due(after, Instant::now()))
+    }
+
+    /// Runs `change` on the locked write state. Blobs that it overwrites completely are abandoned, which frees their
+    /// room in the uploader.
+    pub(in crate::fs) fn with_state<T>(self, file: &OpenFile, change: impl FnOnce(&mut FileState) -> T) -> T {
+        let (result, unused) = file.with(&self.state.dirty_bytes, |state| {
+            let result = change(state);
+            let overwritten = state.buffered_writes_mut().map(WriteBuffer::take_overwritten).unwrap_or_default();
+            (result, if overwritten.is_empty() { overwritten } else { state.take_unused_blobs() })
+        });
+        self.abandon(unused);
+        result
+    }
+
+    /// The last handle of a file is closed: discards the data that could not be flushed, and frees their room.
+    pub(in crate::fs) fn close_file(self, file: &OpenFile) {
+        let blobs = self.with_state(file, FileState::close);
+        self.abandon(blobs);
+    }
+
+    /// Takes the buffered data as a batch. The caller holds `file.work` from [`Writes::resolve_in_doubt`], which comes
+    /// first, until it has finished or cancelled the flush.
+    pub(in crate::fs) fn begin_flush(self, file: &OpenFile) -> Option<Delivery> {
+        self.with_state(file, FileState::begin_flush)
+    }
+
+    /// Ends a flush that has sent nothing: discards its batch, or buffers it again.
+    pub(in crate::fs) fn cancel_flush(self, file: &OpenFile, delivery: Delivery, discard: bool) {
+        let result = if discard { Ok(()) } else { Err(Failure::Retry(Errno::EIO)) };
+        let _ = self.finish_flush(file, delivery, result);
+    }
+
+    /// Deletes blobs that the write state has found unused.
+    pub(in crate::fs) fn abandon(self, unused: Vec<BlobId>) {
+        self.fs.blobs.iter().for_each(|blobs| abandon(&blobs.uploader, &unused));
+    }
+
+    /// Completes the deletions that would otherwise end with the process.
+    pub(in crate::fs) async fn delete_unused_blobs(self) {
+        if let Some(blobs) = &self.fs.blobs {
+            blobs.uploader.delete_abandoned().await;
+        }
+    }
+
+    /// Flushes only the data that are buffered at the start: otherwise a busy writer would keep the flush running
+    /// forever.
+    async fn flush_now(self, file: &Arc<OpenFile>) -> FsResult<()> {
+        self.publish_causes(file).await;
+        let _work = file.work.lock().await;
+        self.resolve_in_doubt(file).await?;
+        let mut delivery = match self.begin_flush(file) {
+            Some(delivery) => delivery,
+            None if file.draft().is_some() => Delivery::empty(),
+            None => return Ok(()),
+        };
+        let result = self.deliver(file, &mut delivery).await;
+        file.is_new.store(false, Ordering::Relaxed);
+        self.finish_flush(file, delivery, result)
+    }
+
+    /// Creates a draft's file in the metadata, without its data. After a transient failure it stays a draft.
+    pub(super) async fn publish(self, file: &OpenFile) {
+        let _work = file.work.lock().await;
+        if self.resolve_in_doubt(file).await.is_ok() && file.draft().is_some() {
+            let mut delivery = Delivery::empty();
+            let result = self.deliver(file, &mut delivery).await;
+            let _ = self.finish_flush(file, delivery, result);
+        }
+        // The draft became another file: its data must precede later writes to that file.
+        if self.fs.table.stands_for(file.ino).is_some()
+            && let Some(file) = self.fs.table.file(file.ino)
+        {
+            self.spawn_flush(&file);
+        }
+    }
+
+    /// Sends the update in doubt again, if there is one. Called under `file.work`, before any other update of the file.
+    /// Fails if the fate of earlier data stays unknown.
+    pub(in crate::fs) async fn resolve_in_doubt(self, file: &OpenFile) -> FsResult<()> {
+        if self.with_state(file, |state| state.is_flushing()) {
+            // An earlier flush has panicked. Its batch may not be committed, so no later fsync may succeed.
+            return Err(Errno::EIO);
+        }
+        let Some((update, mut delivery)) = self.with_state(file, |state| state.in_doubt()) else { return Ok(()) };
+        let settled = self.fs.volume.settle(&update).await;
+        if matches!(settled, Ok(Err(_))) {
+            self.with_state(file, |state| state.mark_rejected(&mut delivery));
+        }
+        let result = match settled {
+            Ok(Ok(done)) => {
+                file.unsynced.lock().note(&update.op, &done);
+                self.end_draft(file);
+                Ok(())
+            }
+            // The next flush sends the draft again and handles the refusal.
+            Ok(Err(_)) if file.draft().is_some() => Err(Failure::Retry(Errno::EIO)),
+            Ok(Err(error @ (OpError::Stale(_) | OpError::Moved { .. }))) => {
+                // The update had no effect: its data go out again with the rest.
+                let learned = Facts::new(self.fs.timeouts.deadline).learn(&self.fs.table, error).await;
+                Err(Failure::Retry(learned.err().unwrap_or(Errno::EIO)))
+            }
+            Ok(Err(error)) => Err(Failure::Dropped(Errno::from(&error))),
+            Err(error) => Err(failure(&error, &update, delivery.at)),
+        };
+        let unanswered = match &result {
+            Err(Failure::InDoubt(errno, _)) => Err(*errno),
+            Ok(()) | Err(Failure::Retry(_) | Failure::Dropped(_)) => Ok(()),
+        };
+        let _ = self.finish_flush(file, delivery, result);
+        unanswered
+    }
+
+    /// Applies a flush's result to the write state, and returns it as the caller's result.
+    fn finish_flush(self, file: &OpenFile, delivery: Delivery, result: Result<(), Failure>) -> FsResult<()> {
+        let errno = result.as_ref().err().map(Failure::errno);
+        let unused = self.with_state(file, |state| state.finish_flush(delivery, result, Instant::now()));
+        self.abandon(unused);
+        errno.map_or(Ok(()), Err)
+    }
+
+    /// Uploads and commits. `delivery` records the progress, so that a failure does not undo it.
+    async fn deliver(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
+        let mut facts = Facts::new(self.fs.timeouts.deadline);
+        if self.may_be_inline(file, delivery)
+            && let Some(changes) = inline_changes(&delivery.segments)
+        {
+            delivery.sent = delivery.segments.len();
+            if let CommitOutcome::Done = self.commit(file, changes, delivery, &mut facts).await? {
+                return Ok(());
+            }
+            // Other bytes of the file are inline already: these become a blob.
+        }
+        match &self.fs.blobs {
+            Some(blobs) if self.may_close_early(blobs, file, delivery) => {
+                // The entry names its blobs before they are stored, so they cannot be diverted.
+                let submitted = self.pack(blobs, file, &mut delivery.segments, None).await;
+                submitted.map_err(|error| Failure::Retry(log_errno(&Error::Data(error))))?;
+            }
+            _ => self.upload_new(file, delivery).await?,
+        }
+        while !delivery.segments.is_empty() {
+            delivery.sent = delivery.segments.len().min(self.fs.limits.changes_max.max(1));
+            let changes = delivery.segments[..delivery.sent].iter().filter_map(blob_change).collect();
+            match self.commit(file, changes, delivery, &mut facts).await? {
+                CommitOutcome::Done => {}
+                CommitOutcome::NotInline => return Err(Failure::Retry(Errno::EIO)),
+                CommitOutcome::BlobGone(gone) => {
+                    self.reload_collected(delivery, gone).await?;
+                    self.upload(file, delivery).await?;
+                    continue;
+                }
+            }
+            delivery.segments.drain(..delivery.sent);
+            delivery.kill_privileges = false;
+        }
+        Ok(())
+    }
+
+    /// As [`Writes::upload`]. If that takes long, a draft's file is created meanwhile, so that other clients find its name.
+    async fn upload_new(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
+        let Some(draft) = file.draft() else { return self.upload(file, delivery).await };
+        let (uploaded, unanswered) = {
+            let mut uploading = std::pin::pin!(self.upload(file, delivery));
+            if let Ok(uploaded) = tokio::time::timeout(NAME_FIRST, &mut uploading).await {
+                return uploaded;
+            }
+            let making = async {
+                let update = Arc::new(Update::new(draft.op(Vec::new())));
+                match self.fs.volume.settle(&update).await {
+                    Ok(Ok(_)) => self.end_draft(file),
+                    Err(error) if update.is_uncertain() => return Some((log_errno(&error), update)),
+                    // The commit after the upload handles the obstacle.
+                    Ok(Err(_)) | Err(_) => {}
+                }
+                None
+            };
+            tokio::join!(uploading, making)
+        };
+        match unanswered {
+            Some((errno, update)) => {
+                delivery.sent = 0;
+                Err(Failure::InDoubt(errno, update))
+            }
+            None => uploaded,
+        }
+    }
+
+    /// Uploads all segments and waits until they are in a bucket.
+    async fn upload(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
+        let Some(blobs) = &self.fs.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
+        let uploaded = async {
+            self.pack(blobs, file, &mut delivery.segments, Some(self.fallback(file))).await?;
+            let ids: Vec<_> = delivery.blobs().into_iter().map(blob_id).collect();
+            blobs.uploader.retry(&ids);
+            blobs.uploader.flush(&ids).await?;
+            for segment in &mut delivery.segments {
+                if let Data::Blob(range) = &mut segment.data {
+                    range.blob.origin = blobs.uploader.stored_as(blob_id(range.blob)).origin.0;
+                }
+            }
+            blobs.uploader.release(&ids);
+            Ok(())
+        };
+        self.note_bucket(uploaded.await).map_err(Failure::Retry)
+    }
+
+    /// Remembers whether the bucket takes blobs.
+    pub(super) fn note_bucket<T>(self, result: datastore::Result<T>) -> FsResult<T> {
+        let result = result.map_err(|error| log_errno(&Error::Data(error)));
+        self.state.bucket_errno.store(result.as_ref().err().map_or(0, |errno| errno.0), Ordering::Relaxed);
+        result
+    }
+
+    /// True if the latest upload failed.
+    pub(in crate::fs) fn is_bucket_failing(self) -> bool {
+        self.state.bucket_errno.load(Ordering::Relaxed) != 0
+    }
+
+    /// True if the latest upload failed for lack of space.
+    pub(super) fn is_bucket_full(self) -> bool {
+        is_lack_of_room(Errno(self.state.bucket_errno.load(Ordering::Relaxed)))
+    }
+
+    /// Reads segments back from blobs that were garbage-collected, to upload them under new ids. The bytes are in the
+    /// cache, or in the bucket until they are deleted there; otherwise they are lost.
+    async fn reload_collected(self, delivery: &mut Delivery, gone: BlobId) -> Result<(), Failure> {
+        for at in 0..delivery.segments.len() {
+            let segment = &delivery.segments[at];
+            let Data::Blob(range) = segment.data else { continue };
+            if range.blob.writer != gone.writer || range.blob.sequence > gone.sequence {
+                continue;
+            }
+            let bytes = match self.fs.reads().blob_bytes(&range, segment.len).await {
+                Ok(bytes) => bytes,
+                Err(Error::Data(error)) if error.class() == datastore::ErrorClass::Retry => {
+                    return Err(Failure::Retry(log_errno(&Error::Data(error))));
+                }
+                Err(error) => return Err(Failure::Dropped(log_errno(&error))),
+            };
+            delivery.segments[at].data = Data::Frozen { chunk: LOOSE, start: 0, bytes };
+        }
+        Ok(())
+    }
+
+    fn may_be_inline(self, file: &OpenFile, delivery: &Delivery) -> bool {
+        let max = u64::from(self.fs.limits.inline_bytes_max);
+        let last = delivery.segments.last().map_or(0, |segment| segment.offset + segment.len);
+        let known =
+            self.fs.volume.cache().attr_hint(self.fs.table.home(file.ino), file.ino).map_or(0, |attr| attr.size);
+        match delivery.at {
+            WriteAt::Offsets => last.max(known) <= max,
+            WriteAt::End => last + known <= max,
+        }
+    }
+
+    /// Commits `changes` in one update, following the file if it has moved.
+    async fn commit(
+        self,
+        file: &OpenFile,
+        changes: Vec<Change>,
+        delivery: &mut Delivery,
+        facts: &mut Facts,
+    ) -> Result<CommitOutcome, Failure> {
+        loop {
+            if let Some(errno) = self.with_state(file, |state| state.refusal()) {
+                return Err(Failure::Dropped(errno));
+            }
+            let draft = file.draft();
+            let update = Arc::new(Update::new(match &draft {
+                // A new file is empty, so appends start at offset zero, too.
+                Some(draft) => draft.op(changes.clone()),
+                None => {
+                    let node = facts.at_home(self.fs.node(file.ino));
+                    self.write_op((file, node), changes.clone(), delivery).await.map_err(Failure::Retry)?
+                }
+            }));
+            self.with_state(file, |state| state.mark_sent(delivery));
+            let settled = self.settle_write(&update, delivery).await;
+            if has_no_effect(&settled, &update) {
+                self.with_state(file, |state| state.mark_rejected(delivery));
+            }
+            match settled {
+                Ok(Ok(done)) => {
+                    file.unsynced.lock().note(&update.op, &done);
+                    if draft.is_some() {
+                        self.end_draft(file);
+                    }
+                    return Ok(CommitOutcome::Done);
+                }
+                Ok(Err(error)) if draft.is_some() || matches!(error, OpError::Stale(_) | OpError::Moved { .. }) => {
+                    match &draft {
+                        Some(draft) => self.place_draft(file, draft, error, facts).await?,
+                        None => facts.learn(&self.fs.table, error).await.map_err(Failure::Retry)?,
+                    }
+                    if std::mem::take(&mut facts.attr_refused)
+                        && changes.iter().any(|change| matches!(change, Change::Inline { .. }))
+                    {
+                        return Ok(CommitOutcome::NotInline);
+                    }
+                    if let Some(gone) = facts.blob_gone.take() {
+                        return Ok(CommitOutcome::BlobGone(gone));
+                    }
+                }
+                Ok(Err(error)) => return Err(Failure::Dropped(Errno::from(&error))),
+                Err(error) => return Err(failure(&error, &update, delivery.at)),
+            }
+        }
+    }
+
+    /// Hands everything that is in memory to the uploader: long segments as they are, short ones together.
+    async fn pack(
+        self,
+        blobs: &Blobs,
+        file: &OpenFile,
+        segments: &mut [Segment],
+        fallback: Option<Fallback>,
+    ) -> datastore::Result<()> {
+        let writer = self.fs.volume.session().0;
+        let submit = |bytes| {
+            let submitted = blobs.uploader.submit_with(blobs.new_id(writer), bytes, fallback.clone());
+            async {
+                submitted.await.inspect(|blob| self.with_state(file, |state| state.note_upload(blob_range(blob).blob)))
+            }
+        };
+        let mut packed: Vec<usize> = Vec::new();
+        let mut pack: Vec<u8> = Vec::new();
+        for at in 0..segments.len() {
+            let Data::Frozen { bytes, .. } = &segments[at].data else { continue };
+            let bytes = bytes.clone();
+            if bytes.len() >= OWN_BLOB_BYTES_MIN {
+                let blob = submit(bytes).await?;
+                segments[at].data = Data::Blob(blob_range(&blob));
+                continue;
+            }
+            if pack.len() + bytes.len() > BLOB_BYTES_MAX as usize {
+                submit_pack(&submit, segments, &mut packed, &mut pack).await?;
+            }
+            packed.push(at);
+            pack.extend_from_slice(&bytes);
+        }
+        submit_pack(&submit, segments, &mut packed, &mut pack).await
+    }
+
+    /// Commits changes other than writes: holes, zeros, preallocation, shared blobs. Flushes earlier writes first.
+    pub(in crate::fs) async fn change(
+        self,
+        file: &Arc<OpenFile>,
+        changes: Vec<Change>,
+        size_min: u64,
+        kill_privileges: bool,
+    ) -> FsResult<Facts> {
+        self.write_back(file).await?;
+        let _work = file.work.lock().await;
+        let mut facts = Facts::new(self.fs.timeouts.deadline);
+        loop {
+            let op = FsOp::Write {
+                node: facts.at_home(self.fs.node(file.ino)),
+                at: WriteAt::Offsets,
+                changes: changes.clone(),
+                size_min,
+                mtime: None,
+                kill_privileges,
+            };
+            let done = self.fs.update(op.clone(), &mut facts).await?;
+            done.iter().for_each(|done| file.unsynced.lock().note(&op, done));
+            if done.is_some() || facts.blob_gone.is_some() {
+                return Ok(facts);
+            }
+        }
+    }
+}
+
+fn is_lack_of_room(errno: Errno) -> bool {
+    matches!(errno, Errno::ENOSPC | Errno::EDQUOT)
+}
+
+/// True if the update was refused, or is known not to have reached any log.
+fn has_no_effect(settled: &Result<Outcome, Error>, update: &Update) -> bool {
+    match settled {
+        Ok(outcome) => outcome.is_err(),
+        Err(
+            Error::Timeout { .. } | Error::Unreachable { .. } | Error::AfterLoss | Error::Data(_) | Error::Posix(_),
+        ) => !update.is_uncertain(),
+        Err(_) => false,
+    }
+}
+
+/// Decides what becomes of the data of an update that got no answer.
+fn failure(error: &Error, update: &Arc<Update>, at: WriteAt) -> Failure {
+    let errno = log_errno(error);
+    match error {
+        _ if update.is_uncertain() => Failure::InDoubt(errno, update.clone()),
+        // The outcome will never be known, and a repeated append might appear twice.
+        Error::SessionLost { .. } | Error::Overtaken { .. } if at == WriteAt::End => Failure::Dropped(errno),
+        Error::AfterLoss => Failure::Dropped(errno),
+        _ => Failure::Retry(errno),
+    }
+}
+
+async fn submit_pack<F: Future<Output = datastore::Result<BlobRef>>>(
+    submit: impl Fn(Bytes) -> F,
+    segments: &mut [Segment],
+    packed: &mut Vec<usize>,
+    pack: &mut Vec<u8>,
+) -> datastore::Result<()> {
+    if pack.is_empty() {
+        return Ok(());
+    }
+    let blob = submit(Bytes::from(std::mem::take(pack))).await?;
+    let mut start = 0;
+    for at in packed.drain(..) {
+        let segment = &mut segments[at];
+        segment.data = Data::Blob(BlobRange { start, ..blob_range(&blob) });
+        // Packs are never longer than a blob.
+        start += segment.len as u32;
+    }
+    Ok(())
+}
+
+/// The segments as inline changes, if all of them are in memory.
+fn inline_changes(segments: &[Segment]) -> Option<Vec<Change>> {
+    segments
+        .iter()
+        .map(|segment| match &segment.data {
+            Data::Frozen { bytes, .. } => Some(Change::Inline { offset: segment.offset, bytes: bytes.clone() }),
+            Data::Memory(_) | Data::Blob(_) => None,
+        })
+        .collect()
+}
+
+fn blob_change(segment: &Segment) -> Option<Change> {
+    match &segment.data {
+        Data::Blob(range) => {
+            Some(Change::Blob { offset: segment.offset, len: segment.len, source: *range, fresh: true })
+        }
+        Data::Memory(_) | Data::Frozen { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

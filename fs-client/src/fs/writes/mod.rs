@@ -1,0 +1,69 @@
+//! Writes of file contents, from the buffer to the commit.
+
+mod accept;
+pub(super) mod buffer;
+pub(super) mod causes;
+pub(super) mod copies;
+pub(super) mod drafts;
+mod durability;
+mod early_close;
+mod flush;
+mod flusher;
+mod held_attrs;
+mod ranges;
+pub(super) mod state;
+mod unmounting;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, AtomicUsize};
+
+use tokio::sync::watch;
+
+use super::Fs;
+use crate::config::{ClientConfig, Creation};
+use crate::journaling::Journaling;
+
+pub use accept::WriteOutcome;
+pub use causes::{Thread, asked_by, known_asker};
+pub use state::Write;
+pub use unmounting::{Cause, UNMOUNT_WINDOW, Uncommitted};
+
+/// Writes of file contents, from the buffer to the commit.
+#[derive(Clone, Copy)]
+pub struct Writes<'a> {
+    fs: &'a Arc<Fs>,
+    state: &'a State,
+}
+
+/// The state of [`Writes`], which no other part can reach.
+pub(super) struct State {
+    /// With [`crate::Durability::Fsync`]: the same as the file system's volume.
+    journaling: Option<Arc<Journaling>>,
+    /// Bytes in memory, over all files.
+    dirty_bytes: AtomicUsize,
+    /// The errno of the latest upload; zero if it succeeded.
+    bucket_errno: AtomicI32,
+    drafts: Arc<drafts::Drafts>,
+}
+
+impl State {
+    pub(super) fn new(config: &ClientConfig, journaling: Option<Arc<Journaling>>) -> State {
+        // A journal answers every create at once, so drafts would add nothing.
+        let creation = if journaling.is_some() { Creation::Immediate } else { config.creation };
+        let drafts = Arc::new(drafts::Drafts::new(creation));
+        State { journaling, dirty_bytes: AtomicUsize::new(0), bucket_errno: AtomicI32::new(0), drafts }
+    }
+}
+
+/// Starts the background tasks, which run until `ended` closes.
+pub(super) fn spawn(fs: &Arc<Fs>, ended: watch::Receiver<()>) {
+    flusher::spawn(fs);
+    drafts::spawn_keeper(fs, ended);
+}
+
+impl Fs {
+    /// Writes of file contents, from the buffer to the commit.
+    pub fn writes(self: &Arc<Self>) -> Writes<'_> {
+        Writes { fs: self, state: &self.writes }
+    }
+}
