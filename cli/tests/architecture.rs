@@ -92,7 +92,7 @@ fn libraries_are_named_only_where_they_are_wrapped() {
     let homes = [
         ("rocksdb::", "partition-replica/src/storage"),
         ("object_store::", "datastore/src"),
-        ("fuser::", "fs-client/src/fuse"),
+        ("fuser::", "fs-client/fuse/src"),
         ("quinn::", "common/net/src"),
     ];
     for ours in OURS {

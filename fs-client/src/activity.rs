@@ -118,7 +118,7 @@ struct Kept {
 }
 
 impl AccessLog {
-    pub(crate) fn is_watched(&self) -> bool {
+    pub fn is_watched(&self) -> bool {
         self.is_watched.load(Ordering::Relaxed)
     }
 
@@ -127,7 +127,7 @@ impl AccessLog {
         self.is_permanent.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn push(&self, access: Access) {
+    pub fn push(&self, access: Access) {
         let mut kept = self.kept.lock();
         kept.last_number += 1;
         if !self.is_permanent.load(Ordering::Relaxed) && kept.asked.is_none_or(|asked| asked.elapsed() > WATCH_LASTS) {

@@ -86,7 +86,10 @@ impl Client {
         Ok(Client { fs, engine })
     }
 
-    pub(crate) fn fs(&self) -> &Arc<Fs> {
+    /// The file system by inodes, for the mount.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fs(&self) -> &Arc<Fs> {
         &self.fs
     }
 

@@ -29,7 +29,6 @@ impl<const N: usize> Counts<N> {
     }
 
     /// The count of a kind.
-    #[cfg(test)]
     pub fn get(&self, kind: impl Into<usize>) -> u64 {
         self.counts.get(kind.into()).map_or(0, |count| count.load(Ordering::Relaxed))
     }

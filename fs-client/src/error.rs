@@ -123,9 +123,15 @@ impl Error {
             },
         }
     }
+}
 
-    pub(crate) fn kernel(step: &'static str) -> impl Fn(io::Error) -> Error {
-        move |source| Error::Kernel { step, source: Arc::new(source) }
+/// Keeps the error number, so that [`io::Error::kind`] works.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Posix(errno) => io::Error::from_raw_os_error(errno.0),
+            error => io::Error::new(io::Error::from_raw_os_error(Errno::from(&error).0).kind(), error),
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! * `journaling`: between the two with `durability=fsync`; answers updates early and commits them in batches.
 //! * `fs`: POSIX operations over inodes. `fuse` is the only module that names fuser.
 
+#[doc(hidden)]
 pub mod activity;
 pub mod config;
 #[doc(hidden)]
@@ -13,37 +14,37 @@ pub mod connect;
 pub mod errno;
 pub mod error;
 
-mod counts;
+#[doc(hidden)]
+pub mod counts;
 #[doc(hidden)]
 pub mod fs;
-mod fuse;
 mod journaling;
 mod origin;
 pub(crate) mod session;
-mod signals;
-pub(crate) mod volume;
+#[doc(hidden)]
+pub mod volume;
 pub(crate) mod waiting;
 
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub mod testing;
 
 mod client;
 mod mirror;
-mod mount;
 mod policies;
 mod relocation;
 mod warmup;
 
 pub use client::{Client, Explanation, Placed};
 pub use config::{
-    ClientConfig, Consistency, Creation, Durability, GroupInfo, KernelCache, Limits, MountConfig, MountOptions,
-    NodeInfo, OnCut, SessionResume, Timeouts,
+    ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, SessionResume, Timeouts,
 };
 pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};
+#[doc(hidden)]
 pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
-pub use fuse::{CommitReport, Control, SYNC_ATTRIBUTE};
+#[doc(hidden)]
 pub use mirror::OrphanHolder;
-pub use mount::{Mount, Observer, check_mountpoint, unmount};
 pub use relocation::MoveProgress;
+#[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};

@@ -29,12 +29,14 @@ impl Warmed {
         format!("{PREFIX}{name}.{offset}")
     }
 
-    pub(crate) fn parse_attribute(name: &[u8]) -> Option<(Warm, u64)> {
+    /// The action and offset that an attribute name asks for.
+    pub fn parse_attribute(name: &[u8]) -> Option<(Warm, u64)> {
         let (name, offset) = std::str::from_utf8(name.strip_prefix(PREFIX.as_bytes())?).ok()?.split_once('.')?;
         Some((ACTIONS.iter().find(|(_, known)| *known == name)?.0, offset.parse().ok()?))
     }
 
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    /// The value of the attribute.
+    pub fn encode(&self) -> Vec<u8> {
         let Warmed { next, bytes, cached, problem } = self;
         let mut text =
             format!("{} {bytes} {cached} {}", next.unwrap_or(0), problem.as_deref().unwrap_or_default()).into_bytes();

@@ -19,12 +19,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_core::cache::Cache;
 use datastore::BlobStore;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, OpError};
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{FileKind, InodeId, NodeRef};
-use multicast::ids::GroupId;
+use multicast::ids::{GroupId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -65,7 +66,7 @@ pub struct Fs {
     pub(crate) consistency: Consistency,
     blobs: Option<Blobs>,
     /// See [`ClientConfig::is_mirror`].
-    pub(crate) is_mirror: bool,
+    is_mirror: bool,
     /// Groups where the session's registration has timed out and continues in the background.
     unregistered: Arc<Mutex<BTreeSet<GroupId>>>,
     names: names::State,
@@ -127,13 +128,48 @@ impl Fs {
         fs
     }
 
+    /// The inodes that are known or open.
+    pub fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// The metadata cache, whose invalidations a mount passes on to the kernel.
+    pub fn cache(&self) -> &Arc<Cache> {
+        self.volume.cache()
+    }
+
+    /// All groups.
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.volume.groups()
+    }
+
+    /// This client's session.
+    pub fn session(&self) -> SessionId {
+        self.volume.session()
+    }
+
+    /// See [`ClientConfig::is_mirror`].
+    pub fn is_mirror(&self) -> bool {
+        self.is_mirror
+    }
+
+    /// True while updates are refused because the client's region is a mirror.
+    pub fn is_read_only(&self) -> bool {
+        self.volume.is_read_only()
+    }
+
+    /// True if an open in this group needs no [`Fs::ensure_session`].
+    pub fn keeps_open_files(&self, group: GroupId) -> bool {
+        self.is_mirror || self.volume.is_session_open(group)
+    }
+
     /// The reference for requests about an inode that the kernel knows.
     pub fn node(&self, ino: InodeId) -> NodeRef {
         self.table.node(ino)
     }
 
     /// True if every read needs a request of its own.
-    pub(crate) fn is_linearizable(&self) -> bool {
+    pub fn is_linearizable(&self) -> bool {
         self.consistency == Consistency::Linearizable
     }
 

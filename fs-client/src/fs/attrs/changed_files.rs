@@ -16,24 +16,24 @@ const REFRESH_PAUSE: Duration = Duration::from_millis(200);
 
 /// The open files that wait for a refresh.
 #[derive(Default)]
-pub(crate) struct ChangedFiles {
+pub struct ChangedFiles {
     inodes: Mutex<BTreeSet<InodeId>>,
     news: Notify,
     listener: OnceLock<RefreshListener>,
 }
 
 /// Receives the new attributes of each refreshed file.
-pub(crate) type RefreshListener = Box<dyn Fn(&Attr) + Send + Sync>;
+pub type RefreshListener = Box<dyn Fn(&Attr) + Send + Sync>;
 
 impl ChangedFiles {
     /// Queues an open file that another client has changed.
-    pub(crate) fn note(&self, ino: InodeId) {
+    pub fn note(&self, ino: InodeId) {
         self.inodes.lock().insert(ino);
         self.news.notify_one();
     }
 
     /// Sets the only listener.
-    pub(crate) fn on_refresh(&self, listener: RefreshListener) {
+    pub fn on_refresh(&self, listener: RefreshListener) {
         if self.listener.set(listener).is_err() {
             tracing::error!("ignored a second listener for changed files; please report this bug");
         }

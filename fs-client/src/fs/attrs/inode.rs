@@ -29,7 +29,7 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 
 impl<'a> Attrs<'a> {
     /// The open files that others have changed.
-    pub(crate) fn changed_files(self) -> &'a Arc<ChangedFiles> {
+    pub fn changed_files(self) -> &'a Arc<ChangedFiles> {
         &self.state.changed_files
     }
 

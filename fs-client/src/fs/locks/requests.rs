@@ -17,7 +17,6 @@ use crate::errno::Errno;
 use crate::fs::names::facts::Facts;
 use crate::fs::writes::causes::spawn_for_asker;
 use crate::fs::{Fs, FsResult, log_errno};
-use crate::signals::has_signal;
 use crate::waiting::{self, awaited};
 
 const POLL_MIN: Duration = Duration::from_millis(10);
@@ -124,9 +123,14 @@ impl Locks<'_> {
         Ok(())
     }
 
-    /// Takes a lock. With `wait`, waits for conflicting locks until that thread gets a signal. If the future is
+    /// Takes a lock. With `wait`, waits for conflicting locks until that returns true. If the future is
     /// dropped, a lock that is granted later is released again.
-    pub async fn lock_for(self, node: NodeRef, request: LockRequest, wait: Option<u32>) -> FsResult<()> {
+    pub async fn lock_for(
+        self,
+        node: NodeRef,
+        request: LockRequest,
+        wait: Option<&(dyn Fn() -> bool + Sync)>,
+    ) -> FsResult<()> {
         // Makes the request visible to a concurrent close.
         let call = self.state.owners.begin((node.ino, request.owner));
         let mut lock_releases = self.state.releases.watch(node.ino);
@@ -163,8 +167,7 @@ impl Locks<'_> {
             }
             // The group is answering, and a lock may be held for any time: restart the deadline.
             since = Instant::now();
-            // Any signal ends the wait: programs limit it with `alarm(2)`.
-            if wait.is_some_and(has_signal) {
+            if wait.is_some_and(|is_interrupted| is_interrupted()) {
                 return Err(Errno::EINTR);
             }
         }
@@ -520,19 +523,19 @@ mod tests {
         let fixture = Fixture::new().await;
         let Fixture { one, other, file, cluster, .. } = &fixture;
         other.locks().lock(*file, request(1, 1)).await.unwrap();
-        let waiting = one.locks().lock_for(*file, request(OWNER, 1), Some(0));
+        let waiting = one.locks().lock_for(*file, request(OWNER, 1), Some(&|| false));
         assert!(tokio::time::timeout(Duration::from_millis(50), waiting).await.is_err());
         unlock_all(other, *file, 1).await.unwrap();
         tokio::time::sleep(POLL_MAX).await;
         assert!(fixture.is_free().await && !one.locks().holds_locks(file.ino, OWNER));
         // Interrupted while the answer is on its way.
         cluster.doom([Fate::AnswerLate]);
-        let taking = one.locks().lock_for(*file, request(OWNER, 1), Some(0));
+        let taking = one.locks().lock_for(*file, request(OWNER, 1), Some(&|| false));
         assert!(tokio::time::timeout(Duration::from_millis(5), taking).await.is_err());
         while !fixture.is_free().await || one.locks().holds_locks(file.ino, OWNER) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        one.locks().lock_for(*file, request(OWNER, 1), Some(0)).await.unwrap();
+        one.locks().lock_for(*file, request(OWNER, 1), Some(&|| false)).await.unwrap();
         assert!(!fixture.is_free().await);
     }
 

@@ -8,10 +8,10 @@ use futures::StreamExt;
 use metadata::types::{FILE_BYTES_MAX, NodeRef};
 
 use super::Reads;
+use crate::Warmed;
 use crate::errno::Errno;
 use crate::fs::FsResult;
 use crate::fs::blobs::blob_ref;
-use crate::warmup::Warmed;
 
 /// One step ends after so many blobs, so that its caller can show progress.
 const STEP_BLOBS: usize = 32;

@@ -1,0 +1,218 @@
+//! Replying to the kernel: running a request in a task, interrupts, and the TTLs of replies.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use fs_client::Errno;
+use fs_client::fs::{Fs, FsResult, Thread, asked_by};
+use fuser::{FileAttr, Generation, INodeNo, ReplyData, ReplyEmpty, ReplyEntry, ReplyXattr, Request};
+use metadata::types::{Attr, Dirent, FileKind};
+use tracing::Instrument as _;
+
+use crate::convert::{file_attr, nothing};
+use crate::directory_aliases::DirectoryAliases;
+use crate::interrupts::signalled;
+use crate::kernel_cache::KernelCaches;
+use crate::name_leases::{DirectoryRequest, Place};
+use crate::signals::interrupted;
+use crate::{FuseFilesystem, errno, timing};
+
+/// No lease: the kernel asks again each time.
+pub(super) const NO_TTL: Duration = Duration::ZERO;
+/// Inode numbers are never reused.
+pub(super) const GENERATION: Generation = Generation(0);
+
+impl FuseFilesystem {
+    /// Runs `work` in a task, and calls `give` once the kernel holds no lease that contradicts the result.
+    pub(super) fn answer<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+        give: impl FnOnce(T) + Send + 'static,
+    ) {
+        let (caches, timing) = (self.caches.clone(), timing::take());
+        let answered = async move {
+            let result = work.await;
+            caches.settle().await;
+            let _current = timing::resume(timing);
+            give(result);
+        };
+        self.runtime.spawn(answered.in_current_span());
+    }
+
+    /// As [`Self::answer`], but also waits for page invalidations, and can be interrupted. An interrupt drops `work`:
+    /// an update may then execute or not.
+    pub(super) fn answer_to<T: Send + 'static>(
+        &self,
+        asker: &Request,
+        work: impl Future<Output = FsResult<T>> + Send + 'static,
+        give: impl FnOnce(FsResult<T>) + Send + 'static,
+    ) {
+        let (work, pages) = (self.unless_interrupted(asker, work), self.pages.clone());
+        let settled = async move {
+            let result = work.await;
+            pages.settle().await;
+            result
+        };
+        self.answer(settled, give);
+    }
+
+    fn unless_interrupted<T>(
+        &self,
+        asker: &Request,
+        work: impl Future<Output = FsResult<T>> + Send + 'static,
+    ) -> impl Future<Output = FsResult<T>> + Send + 'static {
+        let (thread, interrupt) = (asker.pid(), self.interrupts.watch(asker));
+        async move {
+            tokio::select! {
+                biased;
+                result = asked_by(thread, work) => result,
+                () = interrupted(thread) => Err(Errno::EINTR),
+                () = signalled(interrupt.as_ref()) => Err(Errno::EINTR),
+            }
+        }
+    }
+
+    /// As [`Self::answer_to`], without waiting for page invalidations: they may themselves be waiting for this read.
+    pub(super) fn answer_to_reader<T: Send + 'static>(
+        &self,
+        asker: &Request,
+        work: impl Future<Output = FsResult<T>> + Send + 'static,
+        give: impl FnOnce(FsResult<T>) + Send + 'static,
+    ) {
+        self.answer(self.unless_interrupted(asker, work), give);
+    }
+
+    /// As [`Self::answer_to`], for work that must not stop half-way: it continues after an interrupt.
+    pub(super) fn answer_anyway<T: Send + 'static>(
+        &self,
+        asker: &Request,
+        work: impl Future<Output = FsResult<T>> + Send + 'static,
+        give: impl FnOnce(FsResult<T>) + Send + 'static,
+    ) {
+        let work = self.runtime.spawn(asked_by(asker.pid(), work));
+        self.answer_to(asker, async move { work.await.unwrap_or(Err(Errno::EIO)) }, give);
+    }
+
+    pub(super) fn entry_replier(&self, asker: &Request, parent: INodeNo, name: &Bytes) -> EntryReplier {
+        let (fs, aliases, caches) = (self.fs.clone(), self.aliases.clone(), self.caches.clone());
+        let _request = caches.begin_request(parent.0);
+        EntryReplier { fs, aliases, caches, asker: asker.pid(), parent, name: name.clone(), _request }
+    }
+}
+
+/// Replies with the inode behind one directory entry.
+pub(super) struct EntryReplier {
+    pub(super) fs: Arc<Fs>,
+    pub(super) aliases: Arc<DirectoryAliases>,
+    pub(super) caches: Arc<KernelCaches>,
+    pub(super) asker: Thread,
+    /// The directory, by the kernel's number.
+    pub(super) parent: INodeNo,
+    pub(super) name: Bytes,
+    _request: Option<DirectoryRequest>,
+}
+
+impl EntryReplier {
+    /// Replies with a new entry. Grants no lease: the kernel takes this reply as current even if an invalidation has
+    /// overtaken it.
+    pub(super) fn reply_new(&self, attr: &Attr, reply: ReplyEntry) {
+        self.fs.table().remember(attr);
+        self.fs.table().note_name(attr.ino, self.aliases.inode(self.parent.0), &self.name);
+        reply.entry(&NO_TTL, &self.attr(attr), GENERATION);
+    }
+
+    /// Replies to a lookup. `from_cache`: no replica was asked.
+    pub(super) fn reply_found(&self, found: FsResult<Arc<Attr>>, from_cache: bool, reply: ReplyEntry) {
+        match found {
+            Ok(attr) => {
+                self.fs.writes().note_look(attr.ino, self.asker);
+                let dir = self.aliases.inode(self.parent.0);
+                self.fs.names().note_name(self.asker, dir, &self.name, &attr);
+                let was_known = self.fs.table().remember(&attr);
+                if !matches!(&self.name[..], b"." | b"..") {
+                    self.fs.table().note_name(attr.ino, dir, &self.name);
+                }
+                let shown = self.attr(&attr);
+                let is_known = was_known && shown.ino.0 == attr.ino.0;
+                let attr_ttl = attr_ttl(&self.fs, &self.caches, shown.ino, &attr, &shown, is_known);
+                let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
+                reply.entry_with_ttls(&attr_ttl, &self.name_ttl(Some(there)), &shown, GENERATION);
+            }
+            // A first miss gets no negative entry: most such names are created next.
+            Err(Errno::ENOENT) if from_cache => {
+                let ttl = self.name_ttl(None);
+                if ttl.is_zero() {
+                    reply.error(errno(Errno::ENOENT));
+                } else {
+                    reply.entry(&ttl, &nothing(), GENERATION);
+                }
+            }
+            Err(error) => match self.unanswered(error) {
+                Some(known) => reply.entry(&NO_TTL, &known, GENERATION),
+                None => reply.error(errno(error)),
+            },
+        }
+    }
+
+    pub(super) fn name_ttl(&self, dirent: Option<Dirent>) -> Duration {
+        self.caches.name_ttl(self.place(), dirent, self.asker)
+    }
+
+    pub(super) fn place(&self) -> Place<'_> {
+        let dir = self.fs.table().directory(self.aliases.inode(self.parent.0));
+        Place { number: self.parent.0, dir, name: &self.name }
+    }
+
+    pub(super) fn attr(&self, attr: &Attr) -> FileAttr {
+        let mut shown = file_attr(&self.fs.attrs().show(attr));
+        if attr.kind == FileKind::Directory {
+            shown.ino = INodeNo(self.aliases.show(attr.ino, self.parent.0, &self.name));
+        }
+        shown
+    }
+}
+
+/// The TTL for committed attributes: zero if uncommitted writes make `shown` differ from them, or soon will.
+pub(super) fn attr_ttl(
+    fs: &Arc<Fs>,
+    caches: &KernelCaches,
+    number: INodeNo,
+    attr: &Attr,
+    shown: &FileAttr,
+    is_known: bool,
+) -> Duration {
+    let is_file = attr.kind == FileKind::File;
+    let is_changing = || fs.table().file(attr.ino).is_some_and(|file| file.is_about_to_change());
+    if is_file && (shown.size != attr.size || is_changing()) {
+        NO_TTL
+    } else {
+        caches.attr_ttl(number.0, attr, is_known)
+    }
+}
+
+pub(super) fn reply_data(result: FsResult<Bytes>, reply: ReplyData) {
+    match result {
+        Ok(bytes) => {
+            timing::note_bytes(bytes.len());
+            reply.data(&bytes);
+        }
+        Err(error) => reply.error(errno(error)),
+    }
+}
+
+pub(super) fn reply_empty(result: FsResult<()>, reply: ReplyEmpty) {
+    match result {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(errno(error)),
+    }
+}
+
+pub(super) fn reply_xattr(result: FsResult<Bytes>, size: u32, reply: ReplyXattr) {
+    match result {
+        Ok(value) if size == 0 => reply.size(u32::try_from(value.len()).unwrap_or(u32::MAX)),
+        Ok(value) if value.len() > size as usize => reply.error(errno(Errno::ERANGE)),
+        Ok(value) => reply.data(&value),
+        Err(error) => reply.error(errno(error)),
+    }
+}

@@ -1,0 +1,173 @@
+//! Requests for attributes, extended attributes and the volume's totals.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use fs_client::fs::FsResult;
+use fs_client::{Errno, Warmed};
+use fuser::{
+    FileAttr, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxAttr,
+};
+use metadata::op::{SetAttr, XattrCondition};
+use metadata::types::{FileKind, NAME_BYTES_MAX};
+
+use crate::answers::{NO_TTL, attr_ttl, reply_empty, reply_xattr};
+use crate::control::Control;
+use crate::convert::{file_attr, name as to_name};
+use crate::credentials::may_keep_set_group_id;
+use crate::name_leases::DirectoryRequest;
+use crate::opening::Caller;
+use crate::{FuseFilesystem, SYNC_ATTRIBUTE, errno};
+
+/// The volume has no capacity of its own, but programs expect one: 1 PiB, 2^32 inodes. Each figure must fit into
+/// 32 bits, or statfs(2) fails for older programs.
+const VOLUME_BLOCKS: u64 = 1 << 30;
+const VOLUME_INODES: u64 = u32::MAX as u64;
+const STATFS_BLOCK_BYTES: u32 = 1 << 20;
+
+impl FuseFilesystem {
+    /// Calls `give` with an inode's attributes and the time for which the kernel may cache them.
+    pub(super) fn get_attr(
+        &self,
+        req: &Request,
+        number: INodeNo,
+        fh: Option<FileHandle>,
+        give: impl FnOnce(Result<(Duration, FileAttr), Errno>) + Send + 'static,
+    ) {
+        let ino = self.ino(number);
+        self.fs.writes().note_look(ino, req.pid());
+        // With a handle the kernel only revalidates its pages. Without one this is stat(2), which must be exact.
+        let exact = fh.is_none() && self.fs.table().file(ino).is_some_and(|file| file.is_dirty());
+        if !exact
+            && let Some((attr, shown)) = self.fs.attrs().seen_attr_cached(ino)
+            && self.is_settled()
+            && !self.caches.is_closed(number.0)
+        {
+            let shown = file_attr(&shown);
+            return give(Ok((attr_ttl(&self.fs, &self.caches, number, &attr, &shown, true), shown)));
+        }
+        let (fs, caches) = (self.fs.clone(), self.caches.clone());
+        let (asker, leases) = (fs.clone(), caches.clone());
+        let work = async move {
+            if exact {
+                asker.attrs().settle_size(ino).await;
+            }
+            // A draft has its own attributes. If it became another file, that file lacks its data until a flush.
+            let is_other = asker.table().stands_for(ino).is_some();
+            let node = if is_other { asker.writes().settled_node(ino).await? } else { asker.node(ino) };
+            let seen = asker.attrs().seen_attr(node).await?;
+            leases.settle_names(number.0).await;
+            Ok(seen)
+        };
+        self.answer_to(req, work, move |seen| {
+            give(seen.map(|(attr, shown)| {
+                let shown = file_attr(&shown);
+                (attr_ttl(&fs, &caches, number, &attr, &shown, true), shown)
+            }));
+        });
+    }
+
+    /// Notes a request during which the kernel locks the inode, if that is a directory: expiring a name there would
+    /// block beyond the reach of signals.
+    pub(super) fn begin_locked(&self, number: INodeNo) -> Option<DirectoryRequest> {
+        let is_directory = self.fs.node(self.ino(number)).kind == FileKind::Directory;
+        is_directory.then(|| self.caches.begin_request(number.0))?
+    }
+
+    /// `set.kill_privileges` arrives as the kernel's flag, which older kernels never set.
+    pub(super) fn set_attr(&self, req: &Request, ino: INodeNo, mut set: SetAttr, reply: ReplyAttr) {
+        let request = self.begin_locked(ino);
+        let (ino, node) = (self.ino(ino), self.fs.node(self.ino(ino)));
+        // Set-id bits are cleared when the owner changes, and when an unprivileged caller changes the content.
+        let changes_owner = node.kind != FileKind::Directory && (set.uid.is_some() || set.gid.is_some());
+        let truncates = set.size.is_some() && Caller::of(req).is_unprivileged();
+        set.kill_privileges = set.mode.is_none() && (set.kill_privileges || changes_owner || truncates);
+        let fs = self.fs.clone();
+        let work = async move {
+            let _request = request;
+            let node = fs.writes().settled_node(ino).await?;
+            if set == SetAttr::default() { fs.attrs().stat(node).await } else { fs.attrs().set_attr(node, set).await }
+        };
+        self.answer_to(req, work, move |attr| match attr {
+            // No lease: the kernel takes this reply as current even if an invalidation has overtaken it.
+            Ok(attr) => reply.attr(&NO_TTL, &file_attr(&attr)),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    pub(super) fn set_xattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        condition: XattrCondition,
+        reply: ReplyEmpty,
+    ) {
+        let (request, thread) = (self.begin_locked(ino), req.pid());
+        let (fs, ino, name, value) = (self.fs.clone(), self.ino(ino), to_name(name), Bytes::copy_from_slice(value));
+        let work = async move {
+            let _request = request;
+            let node = fs.writes().settled_node(ino).await?;
+            fs.attrs().clear_set_group_id_for_acl(node, &name, |attr| may_keep_set_group_id(thread, attr)).await?;
+            fs.attrs().set_xattr(node, name, value, condition).await
+        };
+        self.answer_to(req, work, move |set| reply_empty(set, reply));
+    }
+
+    pub(super) fn get_xattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let ino = self.ino(ino);
+        if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {
+            return self.catch_up(req, size, reply);
+        }
+        if let Some(control) = Control::parse(name) {
+            return self.control(req, control, size, reply);
+        }
+        let Some(reply) = self.tell_activity(req, name, size, reply) else { return };
+        if let Some((action, offset)) = Warmed::parse_attribute(name.as_bytes()) {
+            let fs = self.fs.clone();
+            let work = async move { Ok(fs.reads().warm(fs.node(ino), action, offset).await?.encode().into()) };
+            return self.answer_to(req, work, move |warmed| reply_xattr(warmed, size, reply));
+        }
+        if let Some(result) = self.fs.attrs().xattr_cached(ino, name.as_bytes())
+            && self.is_settled()
+        {
+            return reply_xattr(result, size, reply);
+        }
+        let (fs, name) = (self.fs.clone(), to_name(name));
+        let work = async move { fs.attrs().xattr(fs.node(ino), name).await };
+        self.answer_to(req, work, move |value| reply_xattr(value, size, reply));
+    }
+}
+
+pub(super) fn reply_attr(result: FsResult<(Duration, FileAttr)>, reply: ReplyAttr) {
+    match result {
+        Ok((ttl, shown)) => reply.attr(&ttl, &shown),
+        Err(error) => reply.error(errno(error)),
+    }
+}
+
+pub(super) fn reply_statx(result: FsResult<(Duration, FileAttr)>, reply: ReplyStatx) {
+    match result {
+        Ok((ttl, shown)) => {
+            // The root has no birth time.
+            let btime = Some(shown.crtime).filter(|born| *born != SystemTime::UNIX_EPOCH);
+            reply.statx(&ttl, &StatxAttr { btime, ..StatxAttr::from(shown) });
+        }
+        Err(error) => reply.error(errno(error)),
+    }
+}
+
+pub(super) fn reply_statfs(usage: FsResult<(u64, u64)>, reply: ReplyStatfs) {
+    let (inodes, bytes) = match usage {
+        Ok(usage) => usage,
+        Err(error) => return reply.error(errno(error)),
+    };
+    let free = VOLUME_BLOCKS.saturating_sub(bytes.div_ceil(u64::from(STATFS_BLOCK_BYTES)));
+    let free_inodes = VOLUME_INODES.saturating_sub(inodes);
+    let name_max = u32::try_from(NAME_BYTES_MAX).unwrap_or(u32::MAX);
+    let block = STATFS_BLOCK_BYTES;
+    reply.statfs(VOLUME_BLOCKS, free, free, VOLUME_INODES, free_inodes, block, name_max, block);
+}

@@ -1,0 +1,427 @@
+//! The FUSE callbacks. Each opens a span, decodes its arguments, makes one call and replies. Requests that take more
+//! than that are handled in the neighbouring modules.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use fs_client::fs::LockRequest;
+use fuser::{
+    AccessFlags, BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, INodeNo, KernelConfig, LockOwner, OpenFlags,
+    Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
+    ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, StatxMask,
+    TimeOrNow, WriteFlags,
+};
+use metadata::op::{LockRange, NewNode, SetAttr};
+use metadata::types::InodeId;
+
+use crate::answers::{reply_data, reply_empty, reply_xattr};
+use crate::attrs::{reply_attr, reply_statfs, reply_statx};
+use crate::convert::{
+    lock_kind, name as to_name, new_entry, new_node, permissions, rename_mode, set_time, xattr_condition,
+};
+use crate::counts::RequestKind;
+use crate::opening::Caller;
+use crate::{FuseFilesystem, configure, errno, timing};
+
+impl Filesystem for FuseFilesystem {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        *self.missing.lock() = configure(config, !self.fs.is_mirror());
+        Ok(())
+    }
+
+    fn interrupt(&self, _req: &Request, request: RequestId) -> Result<(), fuser::Errno> {
+        self.interrupts.signal(request);
+        Ok(())
+    }
+
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let _span = self.begin_at(RequestKind::Lookup, req, parent, name);
+        self.look_up(req, parent, name, reply);
+    }
+
+    fn forget(&self, req: &Request, ino: INodeNo, nlookup: u64) {
+        let _span = self.begin(RequestKind::Forget, req, ino);
+        self.forget_inode(ino, nlookup);
+    }
+
+    fn getattr(&self, req: &Request, number: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
+        let _span = self.begin(RequestKind::GetAttr, req, number);
+        self.get_attr(req, number, fh, move |attr| reply_attr(attr, reply));
+    }
+
+    fn statx(
+        &self,
+        req: &Request,
+        number: INodeNo,
+        fh: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        let _span = self.begin(RequestKind::GetAttr, req, number);
+        self.get_attr(req, number, fh, move |attr| reply_statx(attr, reply));
+    }
+
+    fn setattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        _fh: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<BsdFileFlags>,
+        drops_privileges: bool,
+        reply: ReplyAttr,
+    ) {
+        let _span = self.begin(RequestKind::SetAttr, req, ino);
+        let (mode, atime, mtime) = (mode.map(permissions), atime.map(set_time), mtime.map(set_time));
+        let set = SetAttr { mode, uid, gid, size, atime, mtime, kill_privileges: drops_privileges };
+        self.set_attr(req, ino, set, reply);
+    }
+
+    fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        let _span = self.begin(RequestKind::Other, req, ino);
+        let node = self.fs.node(InodeId(ino.0));
+        let fs = self.fs.clone();
+        self.answer_to(req, async move { fs.attrs().read_link(node).await }, move |target| reply_data(target, reply));
+    }
+
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let _span = self.begin_at(RequestKind::Make, req, parent, name);
+        match new_node(mode, rdev) {
+            Ok(node) => self.make(req, parent, name, new_entry(node, mode, umask, owner), reply),
+            Err(error) => reply.error(errno(error)),
+        }
+    }
+
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let _span = self.begin_at(RequestKind::Make, req, parent, name);
+        let node = NewNode::Directory { placement: None };
+        self.make(req, parent, name, new_entry(node, mode, umask, owner), reply);
+    }
+
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _span = self.begin_at(RequestKind::Remove, req, parent, name);
+        self.remove(req, parent, name, false, reply);
+    }
+
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _span = self.begin_at(RequestKind::Remove, req, parent, name);
+        self.remove(req, parent, name, true, reply);
+    }
+
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        link_name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let _span = self.begin_at(RequestKind::Make, req, parent, link_name);
+        let node = NewNode::Symlink { target: to_name(target.as_os_str()) };
+        self.make(req, parent, link_name, new_entry(node, 0o777, 0, owner), reply);
+    }
+
+    fn rename(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        newparent: INodeNo,
+        newname: &OsStr,
+        flags: RenameFlags,
+        owner: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let _span = self.begin_at(RequestKind::Rename, req, parent, name);
+        match rename_mode(flags, owner) {
+            Ok(mode) => self.rename_entry(req, (parent, name), (newparent, newname), mode, reply),
+            Err(error) => reply.error(errno(error)),
+        }
+    }
+
+    fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let _span = self.begin(RequestKind::Link, req, ino);
+        self.link_inode(req, ino, newparent, newname, reply);
+    }
+
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _drops_privileges: bool, reply: ReplyOpen) {
+        let _span = self.begin(RequestKind::Open, req, ino);
+        self.open_file(req, ino, flags, reply);
+    }
+
+    fn create(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        drops_privileges: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let _span = self.begin_at(RequestKind::Create, req, parent, name);
+        let entry = new_entry(NewNode::File, mode, umask, owner);
+        let caller = Caller::of(req).dropping(drops_privileges);
+        self.create_file(req, (parent, name), entry, flags, caller, reply);
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _drops_privileges: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let _span = self.begin(RequestKind::Create, req, parent);
+        self.create_nameless(req, parent, new_entry(NewNode::File, mode, umask, owner), flags, reply);
+    }
+
+    fn read(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let _span = self.begin(RequestKind::Read, req, ino);
+        self.read_file(req, ino, offset, size, reply);
+    }
+
+    fn write(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let _span = self.begin(RequestKind::Write, req, ino);
+        timing::note_bytes(data.len());
+        match self.begin_write(req, ino, fh, offset, write_flags, flags) {
+            Ok(request) => self.write_and_reply(request, data, reply),
+            Err(error) => reply.error(errno(error)),
+        }
+    }
+
+    fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
+        let _span = self.begin(RequestKind::Flush, req, ino);
+        self.close_descriptor(req, ino, fh, lock_owner, reply);
+    }
+
+    fn release(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        _flags: OpenFlags,
+        lock_owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _span = self.begin(RequestKind::Release, req, ino);
+        self.release_file(req, ino, fh, lock_owner);
+        reply.ok();
+    }
+
+    fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        let _span = self.begin(RequestKind::Fsync, req, ino);
+        self.sync_file(req, ino, fh, reply);
+    }
+
+    fn opendir(&self, req: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let _span = self.begin(RequestKind::OpenDir, req, ino);
+        self.open_directory(req, ino, reply);
+    }
+
+    fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        let _span = self.begin(RequestKind::ReadDir, req, ino);
+        self.list(req, ino, fh, offset, reply);
+    }
+
+    fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+        let _span = self.begin(RequestKind::ReadDir, req, ino);
+        self.list_with_attrs(req, ino, fh, offset, reply);
+    }
+
+    fn releasedir(&self, _req: &Request, ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        self.release_directory(ino, fh);
+        reply.ok();
+    }
+
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.sync_directory(req, ino, reply);
+    }
+
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let _span = self.begin(RequestKind::Other, req, ino);
+        let (fs, ino) = (self.fs.clone(), self.ino(ino));
+        self.answer_to(req, async move { fs.attrs().usage(fs.node(ino)).await }, move |usage| {
+            reply_statfs(usage, reply)
+        });
+    }
+
+    fn setxattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        let _span = self.begin(RequestKind::Xattr, req, ino);
+        self.set_xattr(req, ino, name, value, xattr_condition(flags), reply);
+    }
+
+    fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let _span = self.begin(RequestKind::Xattr, req, ino);
+        self.get_xattr(req, ino, name, size, reply);
+    }
+
+    fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let _span = self.begin(RequestKind::Xattr, req, ino);
+        let (fs, ino) = (self.fs.clone(), self.ino(ino));
+        let work = async move { fs.attrs().xattr_names(fs.writes().settled_node(ino).await?).await };
+        self.answer_to(req, work, move |names| reply_xattr(names.map(Bytes::from), size, reply));
+    }
+
+    fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let _span = self.begin(RequestKind::Xattr, req, ino);
+        let (request, fs, ino, name) = (self.begin_locked(ino), self.fs.clone(), self.ino(ino), to_name(name));
+        let work = async move {
+            let _request = request;
+            fs.attrs().remove_xattr(fs.writes().settled_node(ino).await?, name).await
+        };
+        self.answer_to(req, work, move |removed| reply_empty(removed, reply));
+    }
+
+    fn access(&self, _req: &Request, _ino: INodeNo, _mask: AccessFlags, reply: ReplyEmpty) {
+        // The kernel checks modes itself (`default_permissions`).
+        reply.ok();
+    }
+
+    fn getlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        let _span = self.begin(RequestKind::Lock, req, ino);
+        let (owner, range) = (lock_owner.0, LockRange { start, end });
+        match lock_kind(typ) {
+            Ok(kind) => self.test_lock(req, ino, LockRequest { owner, handle: fh.0, pid, range, kind }, reply),
+            Err(error) => reply.error(errno(error)),
+        }
+    }
+
+    fn setlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let _span = self.begin(RequestKind::Lock, req, ino);
+        let (owner, range) = (lock_owner.0, LockRange { start, end });
+        match lock_kind(typ) {
+            Ok(kind) => self.set_lock(req, ino, LockRequest { owner, handle: fh.0, pid, range, kind }, sleep, reply),
+            Err(error) => reply.error(errno(error)),
+        }
+    }
+
+    fn fallocate(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let _span = self.begin(RequestKind::Other, req, ino);
+        self.allocate(req, ino, offset, length, mode, reply);
+    }
+
+    fn lseek(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        let _span = self.begin(RequestKind::Other, req, ino);
+        self.seek(req, ino, offset, whence, reply);
+    }
+
+    fn copy_file_range(
+        &self,
+        req: &Request,
+        ino_in: INodeNo,
+        _fh_in: FileHandle,
+        offset_in: u64,
+        ino_out: INodeNo,
+        _fh_out: FileHandle,
+        offset_out: u64,
+        len: u64,
+        _flags: CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        let _span = self.begin(RequestKind::Other, req, ino_out);
+        self.copy_range(req, (ino_in, offset_in), (ino_out, offset_out), len, reply);
+    }
+}

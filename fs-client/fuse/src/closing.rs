@@ -1,0 +1,106 @@
+//! close(2) and fsync(2). The kernel sends FLUSH for each closed descriptor and waits for the reply. It sends RELEASE
+//! when the last reference to a handle is gone, and no application waits for that.
+
+use std::sync::Arc;
+
+use fs_client::fs::{Fs, asked_by};
+use fuser::{FileHandle, INodeNo, LockOwner, ReplyEmpty, Request};
+use metadata::types::InodeId;
+
+use crate::FuseFilesystem;
+use crate::answers::reply_empty;
+use crate::opening::{OpenHandle, note_closed};
+
+impl FuseFilesystem {
+    /// FLUSH: commits the file's data, then releases the owner's fcntl(2) locks.
+    pub(super) fn close_descriptor(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        reply: ReplyEmpty,
+    ) {
+        let (ino, recipient) = (InodeId(ino.0), self.recipient(fh));
+        let file = self.fs.table().file(ino).filter(|file| file.needs_flush());
+        let locks = self.fs.locks().holds_locks(self.fs.node(ino).ino, lock_owner.0);
+        let fs = self.fs.clone();
+        let done = move |flushed| {
+            fs.locks().note_descriptor_closed(ino, fh.0);
+            reply_empty(flushed, reply);
+        };
+        if file.is_none() && !locks {
+            return done(Ok(()));
+        }
+        let (fs, last) = (self.fs.clone(), self.fs.locks().last_lock());
+        let flush = async move |fs: &Arc<Fs>| match file {
+            Some(file) if OpenHandle::may_write(fh) => fs.writes().flush_for(&file, recipient).await,
+            // A reader may pass on what it has read, so that must be committed. Only writers get the errors.
+            Some(file) => {
+                let _ = fs.writes().write_back(&file).await;
+                Ok(())
+            }
+            None => Ok(()),
+        };
+        if !locks {
+            // The flush runs in a task of its own, so an interrupt does not cancel it.
+            return self.answer_to(req, async move { flush(&fs).await }, done);
+        }
+        let work = async move {
+            let flushed = flush(&fs).await;
+            flushed.and(fs.locks().unlock_all(fs.node(ino), lock_owner.0, last).await)
+        };
+        self.answer_anyway(req, work, done);
+    }
+
+    /// RELEASE: commits remaining data, releases the handle's locks and closes it. Never waits: the kernel limits its
+    /// background requests, and pending releases would block read-ahead.
+    pub(super) fn release_file(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: Option<LockOwner>) {
+        let ino = InodeId(ino.0);
+        note_closed(&self.fs, ino, fh);
+        let file = self.fs.table().file(ino).filter(|file| file.is_unsaved());
+        let locked = self.fs.node(ino).ino;
+        let mut owners = self.fs.locks().lock_owners(locked, fh.0);
+        // The handle's flock(2) owner may be about to acquire a lock.
+        let flock = lock_owner.map(|owner| owner.0).filter(|owner| self.fs.locks().holds_locks(locked, *owner));
+        owners.extend(flock.filter(|owner| !owners.contains(owner)));
+        if file.is_none() && owners.is_empty() {
+            self.fs.close_handle(ino);
+            // Others may have the file open still.
+            self.pages.catch_up(&self.fs, ino);
+            return;
+        }
+        let (fs, pages, closing) = (
+            self.fs.clone(),
+            self.pages.clone(),
+            (!owners.is_empty()).then(|| self.fs.locks().begin_lock_release(locked)),
+        );
+        self.runtime.spawn(asked_by(req.pid(), async move {
+            let failure = match file {
+                Some(file) => fs.writes().write_back(&file).await.err().map(|error| (file, error)),
+                None => None,
+            };
+            for owner in owners {
+                fs.locks().unlock_closed(fs.node(ino), owner, fh.0).await;
+            }
+            drop(closing);
+            if let Some((file, error)) = failure
+                && let Err(error) = fs.writes().await_room(&file, error).await
+            {
+                tracing::error!(%ino, %error, "flush after close failed; data may be lost, check the file");
+            }
+            fs.close_handle(ino);
+            pages.catch_up(&fs, ino);
+        }));
+    }
+
+    pub(super) fn sync_file(&self, req: &Request, ino: INodeNo, fh: FileHandle, reply: ReplyEmpty) {
+        let Some(file) = self.fs.table().file(InodeId(ino.0)).filter(|file| self.fs.writes().needs_sync(file)) else {
+            return reply.ok();
+        };
+        let (fs, recipient) = (self.fs.clone(), self.recipient(fh));
+        self.answer_to(req, async move { fs.writes().sync_file(&file, recipient).await }, move |flushed| {
+            reply_empty(flushed, reply)
+        });
+    }
+}

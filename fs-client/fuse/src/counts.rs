@@ -1,0 +1,57 @@
+//! Counters of the kernel's requests.
+
+/// A kind of request.
+#[derive(Clone, Copy, Debug)]
+pub enum RequestKind {
+    Lookup,
+    Forget,
+    GetAttr,
+    SetAttr,
+    Create,
+    Make,
+    Remove,
+    Rename,
+    Link,
+    Open,
+    Read,
+    Write,
+    Flush,
+    Release,
+    Fsync,
+    OpenDir,
+    ReadDir,
+    Xattr,
+    Lock,
+    Other,
+}
+
+pub const NAMES: [&str; 20] = [
+    "lookup", "forget", "getattr", "setattr", "create", "make", "remove", "rename", "link", "open", "read", "write",
+    "flush", "release", "fsync", "opendir", "readdir", "xattr", "lock", "other",
+];
+
+impl RequestKind {
+    /// The name in logs and spans.
+    pub fn name(self) -> &'static str {
+        NAMES[self as usize]
+    }
+
+    /// False if the kernel may send such a request in the background, while its thread goes on.
+    pub fn is_awaited(self) -> bool {
+        !matches!(self, RequestKind::Forget | RequestKind::Read | RequestKind::Write | RequestKind::Release)
+    }
+}
+
+/// One counter for each [`RequestKind`].
+pub type Counts = fs_client::counts::Counts<{ NAMES.len() }>;
+
+/// All counters at zero.
+pub fn counts() -> Counts {
+    Counts::new(NAMES)
+}
+
+impl From<RequestKind> for usize {
+    fn from(kind: RequestKind) -> usize {
+        kind as usize
+    }
+}

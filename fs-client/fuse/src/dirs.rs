@@ -1,0 +1,113 @@
+//! Requests on open directories.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use fs_client::Errno;
+use fuser::{
+    FileAttr, FileHandle, FopenFlags, INodeNo, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyOpen, Request,
+};
+use metadata::types::{Dirent, FileKind};
+
+use crate::answers::{GENERATION, NO_TTL, attr_ttl, reply_empty};
+use crate::convert::{file_attr, file_type};
+use crate::name_leases::Place;
+use crate::{FuseFilesystem, errno};
+
+impl FuseFilesystem {
+    pub(super) fn open_directory(&self, req: &Request, ino: INodeNo, reply: ReplyOpen) {
+        let node = self.fs.table().directory(self.ino(ino));
+        if self.fs.names().asks_at_open() {
+            return self.open_newest_dir(req, node, reply);
+        }
+        self.fs.table().open(node.ino, FileKind::Directory, node.home);
+        reply.opened(FileHandle(self.open_dir(node.ino)), FopenFlags::empty());
+    }
+
+    pub(super) fn list(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
+        let (fs, request) = (self.fs.clone(), self.caches.begin_request(ino.0));
+        let work = async move {
+            let _request = request;
+            fs.names().read_dir(&dir, offset, false).await
+        };
+        self.answer_to(req, work, move |listed| match listed {
+            Ok(entries) => {
+                for entry in entries {
+                    let name = OsStr::from_bytes(&entry.name);
+                    if reply.add(INodeNo(entry.ino.0), entry.offset, file_type(entry.kind), name) {
+                        break;
+                    }
+                }
+                reply.ok();
+            }
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    /// Each entry that fits into the reply counts as a lookup, except `.` and `..`.
+    pub(super) fn list_with_attrs(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
+        let Some(dir) = self.dir(fh.0) else { return reply.error(errno(Errno::EBADF)) };
+        let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
+        let (asker, caches, thread) = (fs.clone(), self.caches.clone(), req.pid());
+        let request = caches.begin_request(ino.0);
+        self.answer_to(req, async move { asker.names().read_dir(&dir, offset, true).await }, move |listed| {
+            let (_request, dir) = (request, fs.table().directory(aliases.inode(ino.0)));
+            let entries = match listed {
+                Ok(entries) => entries,
+                Err(error) => return reply.error(errno(error)),
+            };
+            for entry in entries {
+                let name = OsStr::from_bytes(&entry.name);
+                // The kernel uses nothing of `.` and `..` but their numbers.
+                let dot = entry.attr.is_none();
+                let attr = entry.attr.as_deref().cloned().unwrap_or_else(|| entry.placeholder());
+                let counts = !dot && attr.kind == FileKind::Directory;
+                let number = if counts { aliases.show(attr.ino, ino.0, &entry.name) } else { entry.ino.0 };
+                let shown = FileAttr { ino: INodeNo(number), ..file_attr(&attr) };
+                let (mut attr_lease, mut name_lease) = (NO_TTL, NO_TTL);
+                if !dot {
+                    let is_known = number == attr.ino.0 && fs.table().is_known(attr.ino);
+                    attr_lease = attr_ttl(&fs, &caches, shown.ino, &attr, &shown, is_known);
+                    let there = Dirent { ino: attr.ino, kind: attr.kind, home: attr.home };
+                    name_lease = caches.name_ttl(Place { number: ino.0, dir, name: &entry.name }, Some(there), thread);
+                }
+                if reply.add_with_ttls(shown.ino, entry.offset, name, &attr_lease, &name_lease, &shown, GENERATION) {
+                    if counts {
+                        aliases.forget(number, 1);
+                    }
+                    break;
+                }
+                if !dot {
+                    fs.table().remember(&attr);
+                    fs.table().note_name(attr.ino, dir.ino, &entry.name);
+                }
+            }
+            reply.ok();
+        });
+    }
+
+    pub(super) fn release_directory(&self, ino: INodeNo, fh: FileHandle) {
+        self.dirs.lock().remove(&fh.0);
+        self.fs.close_handle(self.ino(ino));
+    }
+
+    pub(super) fn sync_directory(&self, req: &Request, ino: INodeNo, reply: ReplyEmpty) {
+        if !self.fs.writes().needs_dir_sync(self.ino(ino)) {
+            return reply.ok();
+        }
+        let (fs, dir, request) = (self.fs.clone(), self.ino(ino), self.begin_locked(ino));
+        let work = async move {
+            let _request = request;
+            fs.writes().sync_dir(dir).await
+        };
+        self.answer_to(req, work, move |synced| reply_empty(synced, reply));
+    }
+}

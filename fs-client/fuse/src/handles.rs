@@ -1,0 +1,46 @@
+//! Lookup by file handle, for an NFS server or open_by_handle_at(2).
+//!
+//! A handle holds the inode number, which is permanent and the same on every mount. If the kernel has forgotten the
+//! inode, it looks up `.` in it, and `..` to find a directory's parent. It sends these names in no other case.
+
+use fs_client::Errno;
+use fuser::{INodeNo, ReplyEntry, Request};
+use metadata::types::FileKind;
+
+use crate::answers::{GENERATION, NO_TTL};
+use crate::convert::file_attr;
+use crate::{FuseFilesystem, errno};
+
+impl FuseFilesystem {
+    /// Replies with the inode that has this number, or with its parent directory.
+    pub(super) fn find_by_handle(&self, req: &Request, number: INodeNo, is_parent: bool, reply: ReplyEntry) {
+        // The handle may come from another file system.
+        let known = self.aliases.kept_inode(number.0);
+        let Some(ino) = known.filter(|ino| self.fs.groups().contains(&ino.birth_group())) else {
+            return reply.error(errno(Errno::ESTALE));
+        };
+        let fs = self.fs.clone();
+        let work = async move {
+            let gone = |error| if error == Errno::ENOENT { Errno::ESTALE } else { error };
+            let mut attr = fs.attrs().attr(fs.node(ino)).await.map_err(gone)?;
+            if is_parent {
+                let parent = attr.parent.ok_or(Errno::ESTALE)?;
+                attr = fs.attrs().attr(fs.table().directory(parent)).await.map_err(gone)?;
+            }
+            let is_held = attr.nlink > 0 || fs.table().is_open(attr.ino);
+            if is_held { Ok(attr) } else { Err(Errno::ESTALE) }
+        };
+        let (fs, aliases) = (self.fs.clone(), self.aliases.clone());
+        self.answer_to(req, work, move |found| match found {
+            Ok(attr) => {
+                fs.table().remember(&attr);
+                let mut shown = file_attr(&fs.attrs().show(&attr));
+                if attr.kind == FileKind::Directory {
+                    shown.ino = INodeNo(aliases.find(attr.ino, (!is_parent).then_some(number.0)));
+                }
+                reply.entry(&NO_TTL, &shown, GENERATION);
+            }
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+}

@@ -1,0 +1,594 @@
+//! Leases on the attributes and names that the kernel caches, and their invalidation.
+//!
+//! A reply with a TTL is a lease: the kernel answers from it without asking. When an entry of the mount's cache becomes
+//! invalid, the kernel's copy must be invalidated *before* any reply that may depend on later state. Three rules ensure
+//! that:
+//!
+//! * Only entries that an invalidation stream covers are leased. A lease is recorded first and the entry checked again
+//!   afterwards: either a concurrent change finds the record, or the check finds the change.
+//! * [`DownstreamCache::keys_changed`] revokes leases on the stream's own task, before the stream's position advances.
+//! * Every reply passes [`KernelCaches::settle`] after it is computed. If a group has leases and its stream is behind
+//!   the clock, the reply waits briefly. If the stream stays behind or was replaced, all of the group's leases are
+//!   revoked.
+//!
+//! Invalidating attributes takes no kernel lock that a request may hold. But the kernel first looks up the inode, and
+//! waits if it is being evicted; the eviction may in turn wait for a page read that this mount must answer. So a worker
+//! thread invalidates regular files, and replies wait for it, up to [`STALL_TIMEOUT`]: an inode under eviction serves
+//! no stale data. Another worker then takes over the queue.
+//!
+//! The kernel ignores the invalidation of an inode that it does not know, even if a reply that introduces the inode is
+//! on its way. So that reply grants no lease. In case the kernel has forgotten an inode in between, ignored
+//! invalidations are retried.
+//!
+//! Names follow the same three rules. Revoking a short lease on one invalidates its directory's attributes, and
+//! [`crate::name_leases`] does the rest.
+
+mod names;
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::hash::BuildHasherDefault;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use client_core::cache::{Cache, DownstreamCache};
+use client_core::progress::{Epoch, Usable};
+use fs_client::fs::table::InoHasher;
+use metadata::footprint::{key_dirent, key_home, key_inode};
+use metadata::types::{Attr, Dirent, FileKind, InodeId};
+use multicast::command::Key;
+use multicast::ids::GroupId;
+use parking_lot::{Condvar, Mutex, RwLock};
+use tokio::sync::Notify;
+
+use crate::device::Device;
+use crate::name_leases::NameLeases;
+use crate::options::KernelCache;
+
+/// The TTL of a lease. Correctness does not depend on it: it lets the records of unused leases expire.
+const LIFETIME: Duration = Duration::from_secs(60);
+/// How long a lease stays recorded: longer than the kernel may use it.
+const RECORD_SECONDS: u32 = 2 * LIFETIME.as_secs() as u32;
+/// Attribute leases per group. At the bound no further ones are granted.
+const ATTRS_MAX: usize = 1 << 16;
+/// Keys of leased names per group. At the bound all names are invalidated.
+const NAMES_MAX: usize = 1 << 15;
+/// How long a reply waits for a stream that is behind the clock.
+const STREAM_PATIENCE: Duration = Duration::from_millis(5);
+const PAUSE: Duration = Duration::from_millis(1);
+/// An invalidation that takes this long is blocked by its inode's eviction: replies stop waiting for it.
+const STALL_TIMEOUT: Duration = Duration::from_millis(100);
+/// Stalled workers at once. At the bound no further worker is started.
+const STALLED_MAX: usize = 32;
+/// How often expired records are removed, and lost streams are noticed on an idle mount.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// Pauses between the retries of an ignored invalidation; each is ten times the previous one.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRIES_MAX: usize = 1024;
+
+type AttrLeases = HashMap<u64, Lease, BuildHasherDefault<InoHasher>>;
+type Names = HashSet<u64, BuildHasherDefault<InoHasher>>;
+
+/// The leases that the kernel holds, and the invalidations that are under way.
+#[derive(Debug)]
+pub struct KernelCaches {
+    mode: KernelCache,
+    cache: Arc<Cache>,
+    groups: RwLock<BTreeMap<GroupId, Arc<GroupLeases>>>,
+    device: OnceLock<Device>,
+    /// The kernel supports [`Device::forget_names`].
+    has_epochs: AtomicBool,
+    /// Set if names get short leases.
+    names: OnceLock<Arc<NameLeases>>,
+    started: Instant,
+    queue: Mutex<Queue>,
+    queued: Condvar,
+    /// Number of unfinished [`Invalidation`]s, which bypass the worker.
+    direct_pending: AtomicUsize,
+    /// Number of the worker's unfinished items, without the stalled ones.
+    queued_pending: AtomicUsize,
+    progress: Notify,
+    /// Invalidations sent so far: of attributes, and of names.
+    sent: [AtomicU64; 2],
+}
+
+/// One group's leases. `count` mirrors the table's size, for a check without the lock.
+#[derive(Debug, Default)]
+struct GroupLeases {
+    count: AtomicUsize,
+    table: Mutex<LeaseTable>,
+}
+
+#[derive(Debug, Default)]
+struct LeaseTable {
+    /// The stream and floor of the latest grant. The leases are valid while that stream is usable at this floor or a
+    /// lower one.
+    from: Option<Usable>,
+    /// By the inode's key in invalidations.
+    attrs: AttrLeases,
+    /// Keys of names, and of the directories that hold them.
+    names: Names,
+    /// [`NameLeases`] may have names of this group.
+    has_brief_names: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    /// The kernel's number for the inode.
+    number: u64,
+    /// The inode may have pages, so the worker must invalidate it.
+    is_file: bool,
+    /// The time of the grant, in seconds since the mount started.
+    since: u32,
+}
+
+impl Lease {
+    /// Stands for the attributes of directories, whether they are leased or not.
+    fn of_directories(numbers: impl IntoIterator<Item = u64>) -> Vec<Lease> {
+        numbers.into_iter().map(|number| Lease { number, is_file: false, since: 0 }).collect()
+    }
+}
+
+/// Revoked leases that the revoking thread invalidates itself.
+#[derive(Debug)]
+struct Invalidation {
+    numbers: Vec<u64>,
+    names: bool,
+}
+
+impl Invalidation {
+    fn is_any(&self) -> bool {
+        self.names || !self.numbers.is_empty()
+    }
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// The sequence number of the latest item.
+    sequence: u64,
+    waiting: VecDeque<Item>,
+    /// The start times of the items that are being sent, by sequence number.
+    in_flight: BTreeMap<u64, Instant>,
+    retries: Vec<Retry>,
+    stalled: usize,
+    closed: bool,
+}
+
+/// An inode for the worker to invalidate.
+#[derive(Clone, Copy, Debug)]
+struct Item {
+    sequence: u64,
+    number: u64,
+    /// The pause before a retry, if the kernel does not know the inode.
+    pause: Duration,
+}
+
+impl Queue {
+    fn put(&mut self, number: u64, pause: Duration) {
+        self.sequence += 1;
+        self.waiting.push_back(Item { sequence: self.sequence, number, pause });
+    }
+
+    /// The lowest sequence number that is not finished.
+    fn first(&self) -> Option<u64> {
+        self.in_flight.keys().next().copied().into_iter().chain(self.waiting.front().map(|item| item.sequence)).min()
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    number: u64,
+    due: Instant,
+    pause: Duration,
+}
+
+impl KernelCaches {
+    /// Leases entries of `cache`, but none before [`KernelCaches::start`].
+    pub fn new(mode: KernelCache, cache: Arc<Cache>) -> Arc<KernelCaches> {
+        Arc::new(KernelCaches {
+            mode,
+            cache,
+            groups: RwLock::default(),
+            device: OnceLock::new(),
+            has_epochs: AtomicBool::new(false),
+            names: OnceLock::new(),
+            started: Instant::now(),
+            queue: Mutex::default(),
+            queued: Condvar::new(),
+            direct_pending: AtomicUsize::new(0),
+            queued_pending: AtomicUsize::new(0),
+            progress: Notify::new(),
+            sent: Default::default(),
+        })
+    }
+
+    /// Starts granting leases, and the worker, which runs until [`KernelCaches::stop`].
+    pub fn start(self: &Arc<Self>, device: Device) -> std::io::Result<()> {
+        if self.mode == KernelCache::Off {
+            return Ok(());
+        }
+        if self.mode == KernelCache::Names {
+            match device.forget_names() {
+                Ok(()) => self.has_epochs.store(true, Ordering::Release),
+                Err(error) => {
+                    tracing::info!(%error, "the kernel cannot invalidate all names at once; it keeps them only briefly")
+                }
+            }
+        }
+        self.cache.lend_to(Arc::new(Listener(Arc::downgrade(self))));
+        self.start_thread()?;
+        let _ = self.device.set(device);
+        Ok(())
+    }
+
+    fn start_thread(self: &Arc<Self>) -> std::io::Result<()> {
+        let caches = self.clone();
+        std::thread::Builder::new().name("fuse-lent".into()).spawn(move || caches.run()).map(|_| ())
+    }
+
+    /// Ends the worker after the unmount.
+    pub fn stop(&self) {
+        self.queue.lock().closed = true;
+        self.queued.notify_all();
+        let [attrs, names] = [0, 1].map(|kind: usize| self.sent[kind].load(Ordering::Relaxed));
+        tracing::info!(attrs, names, "invalidations sent to the kernel in total");
+    }
+
+    /// Leases these attributes if possible, and returns their TTL. `number` is the kernel's number for the inode;
+    /// `is_known` says that the kernel has it already.
+    pub fn attr_ttl(&self, number: u64, attr: &Attr, is_known: bool) -> Duration {
+        let Some(usable) = self.cache.usable(attr.home).filter(|_| is_known && self.device.get().is_some()) else {
+            return Duration::ZERO;
+        };
+        let is_current = || self.cache.noted_attr(attr.home, attr.ino).is_some_and(|now| *now == *attr);
+        if !is_current() {
+            return Duration::ZERO;
+        }
+        let (leases, key) = (self.leases_of(attr.home), key_inode(attr.ino).0);
+        let lease = Lease { number, is_file: attr.kind == FileKind::File, since: self.seconds() };
+        if !leases.lease_attr(usable, key, lease) {
+            return Duration::ZERO;
+        }
+        // Any change from here on finds the lease.
+        let is_valid = is_current() && self.cache.usable(attr.home) == Some(usable);
+        if is_valid && !self.is_closed(number) { LIFETIME } else { Duration::ZERO }
+    }
+
+    /// The kernel has forgotten an inode.
+    pub fn forget(&self, home: GroupId, ino: InodeId) {
+        if let Some(leases) = self.groups.read().get(&home) {
+            leases.change(|table| table.attrs.remove(&key_inode(ino).0));
+        }
+    }
+
+    /// True if all leases are valid and no invalidation is pending: a reply computed before this call may be sent.
+    pub fn is_settled(&self) -> bool {
+        // Tables first: a revocation raises the pending counts before its leases disappear from a table.
+        self.groups.read().iter().all(|(group, leases)| leases.holds(self.cache.usable(*group)))
+            && self.direct_pending.load(Ordering::Acquire) == 0
+            && self.queued_pending.load(Ordering::Acquire) == 0
+    }
+
+    /// Returns when a reply computed before this call may be sent. Revokes leases if necessary.
+    pub async fn settle(self: &Arc<Self>) {
+        if self.is_settled() {
+            return;
+        }
+        let now = tokio::time::Instant::now;
+        let until = now() + STREAM_PATIENCE;
+        let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
+        for (group, leases) in groups {
+            loop {
+                let progress = self.progress.notified();
+                let (stream, usable) = (self.cache.stream(group), self.cache.usable(group));
+                if leases.holds(usable) {
+                    break;
+                }
+                if !leases.waits_for(stream, usable) || now() >= until {
+                    self.revoke_all(group, &leases);
+                    break;
+                }
+                let _ = tokio::time::timeout(PAUSE, progress).await;
+            }
+        }
+        let last = self.queue.lock().sequence;
+        while self.direct_pending.load(Ordering::Acquire) > 0 || self.must_wait_for(last) {
+            let progress = self.progress.notified();
+            if self.direct_pending.load(Ordering::Acquire) > 0 || self.must_wait_for(last) {
+                let _ = tokio::time::timeout(PAUSE, progress).await;
+            }
+        }
+    }
+
+    /// True if an item up to sequence number `last` must be waited for. Replaces a stalled worker.
+    fn must_wait_for(self: &Arc<Self>, last: u64) -> bool {
+        let mut queue = self.queue.lock();
+        if queue.closed || queue.first().is_none_or(|first| first > last) {
+            return false;
+        }
+        let stalled =
+            queue.in_flight.iter().find(|(_, since)| since.elapsed() >= STALL_TIMEOUT).map(|(sequence, _)| *sequence);
+        let Some(sequence) = stalled else { return true };
+        if queue.stalled >= STALLED_MAX || self.start_thread().is_err() {
+            return false;
+        }
+        tracing::debug!("an invalidation has stalled in the kernel; started another worker");
+        queue.in_flight.remove(&sequence);
+        queue.stalled += 1;
+        self.queued_pending.fetch_sub(1, Ordering::AcqRel);
+        queue.first().is_some_and(|first| first <= last)
+    }
+
+    fn leases_of(&self, group: GroupId) -> Arc<GroupLeases> {
+        if let Some(leases) = self.groups.read().get(&group) {
+            return leases.clone();
+        }
+        self.groups.write().entry(group).or_default().clone()
+    }
+
+    fn seconds(&self) -> u32 {
+        u32::try_from(self.started.elapsed().as_secs()).unwrap_or(u32::MAX)
+    }
+
+    fn keys_changed(&self, group: GroupId, keys: &[Key]) {
+        let leases = self.groups.read().get(&group).cloned();
+        let Some(leases) = leases else { return };
+        let invalidation = leases.change(|table| {
+            let mut revoked: Vec<Lease> = keys.iter().filter_map(|key| table.attrs.remove(&key.0)).collect();
+            if let Some(names) = self.names.get().filter(|_| table.has_brief_names) {
+                revoked.extend(Lease::of_directories(names.revoke(keys)));
+            }
+            let names = keys.iter().any(|key| table.names.contains(&key.0));
+            self.begin_invalidation(revoked, names)
+        });
+        self.finish_invalidation(&invalidation);
+    }
+
+    /// Revokes all leases of a group.
+    fn revoke_all(&self, group: GroupId, leases: &GroupLeases) {
+        let invalidation = leases.change(|table| {
+            table.from = None;
+            let revoked = std::mem::take(&mut table.attrs).into_values();
+            // They may be many, so all go to the worker.
+            let mut revoked: Vec<Lease> = revoked.map(|lease| Lease { is_file: true, ..lease }).collect();
+            if let Some(names) = self.names.get().filter(|_| std::mem::take(&mut table.has_brief_names)) {
+                revoked.extend(Lease::of_directories(names.revoke_group(group)));
+            }
+            self.begin_invalidation(revoked, !table.names.is_empty())
+        });
+        self.finish_invalidation(&invalidation);
+    }
+
+    /// Queues files for the worker, and returns the rest for [`KernelCaches::finish_invalidation`]. Called while the
+    /// leases' table is locked, so that replies wait from the moment the table no longer shows them.
+    fn begin_invalidation(&self, revoked: Vec<Lease>, names: bool) -> Invalidation {
+        let (files, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(|lease| lease.is_file);
+        if !files.is_empty() {
+            let mut queue = self.queue.lock();
+            files.iter().for_each(|lease| queue.put(lease.number, RETRY_PAUSE_MIN));
+            self.queued_pending.fetch_add(files.len(), Ordering::AcqRel);
+            drop(queue);
+            self.queued.notify_one();
+        }
+        let invalidation = Invalidation { numbers: others.into_iter().map(|lease| lease.number).collect(), names };
+        if invalidation.is_any() {
+            self.direct_pending.fetch_add(1, Ordering::AcqRel);
+        }
+        invalidation
+    }
+
+    fn finish_invalidation(&self, invalidation: &Invalidation) {
+        if !invalidation.is_any() {
+            return;
+        }
+        if invalidation.names {
+            self.invalidate_names();
+        }
+        for &number in &invalidation.numbers {
+            if !self.invalidate_attr(number) {
+                self.schedule_retry(Retry { number, due: Instant::now() + RETRY_PAUSE_MIN, pause: RETRY_PAUSE_MIN });
+            }
+        }
+        self.direct_pending.fetch_sub(1, Ordering::AcqRel);
+        self.progress.notify_waiters();
+    }
+
+    /// Invalidates the names of all groups at once.
+    fn invalidate_names(&self) {
+        let groups: Vec<_> = self.groups.read().values().cloned().collect();
+        for leases in groups {
+            leases.change(|table| table.names.clear());
+        }
+        let Some(device) = self.device.get() else { return };
+        self.sent[1].fetch_add(1, Ordering::Relaxed);
+        if let Err(error) = device.forget_names() {
+            tracing::debug!(%error, "invalidating the kernel's names failed");
+        }
+    }
+
+    /// Returns false if the kernel does not know the inode.
+    fn invalidate_attr(&self, number: u64) -> bool {
+        let Some(device) = self.device.get() else { return true };
+        self.sent[0].fetch_add(1, Ordering::Relaxed);
+        device.forget_attributes(number).unwrap_or_else(|error| {
+            tracing::debug!(ino = number, %error, "invalidating the kernel's attributes failed");
+            true
+        })
+    }
+
+    fn schedule_retry(&self, retry: Retry) {
+        let mut queue = self.queue.lock();
+        if queue.retries.len() < RETRIES_MAX {
+            queue.retries.push(retry);
+        }
+        drop(queue);
+        self.queued.notify_one();
+    }
+
+    /// The worker's loop.
+    fn run(&self) {
+        let mut swept = Instant::now();
+        while let Some(item) = self.next_item(swept) {
+            if let Some(Item { sequence, number, pause }) = item {
+                if !self.invalidate_attr(number) && pause <= RETRY_PAUSE_MAX {
+                    self.schedule_retry(Retry { number, due: Instant::now() + pause, pause });
+                }
+                if !self.finish_item(sequence) {
+                    return;
+                }
+            }
+            if swept.elapsed() >= SWEEP_INTERVAL {
+                swept = Instant::now();
+                self.sweep();
+            }
+        }
+    }
+
+    /// Waits for the next item. `Some(None)` if it woke up without one; `None` after [`KernelCaches::stop`].
+    fn next_item(&self, swept: Instant) -> Option<Option<Item>> {
+        let mut queue = self.queue.lock();
+        if queue.waiting.is_empty() && !queue.closed {
+            let next = queue.retries.iter().map(|retry| retry.due).min();
+            let until = (swept + SWEEP_INTERVAL).min(next.unwrap_or(swept + SWEEP_INTERVAL));
+            self.queued.wait_until(&mut queue, until);
+        }
+        if queue.closed {
+            return None;
+        }
+        let now = Instant::now();
+        let (due, later): (Vec<Retry>, Vec<Retry>) = queue.retries.drain(..).partition(|retry| retry.due <= now);
+        queue.retries = later;
+        self.queued_pending.fetch_add(due.len(), Ordering::AcqRel);
+        due.iter().for_each(|retry| queue.put(retry.number, retry.pause * 10));
+        let item = queue.waiting.pop_front();
+        if let Some(item) = item {
+            queue.in_flight.insert(item.sequence, now);
+        }
+        Some(item)
+    }
+
+    /// Returns false if the item had stalled: another worker has replaced this one.
+    fn finish_item(&self, sequence: u64) -> bool {
+        let mut queue = self.queue.lock();
+        let in_time = queue.in_flight.remove(&sequence).is_some();
+        if in_time {
+            self.queued_pending.fetch_sub(1, Ordering::AcqRel);
+            drop(queue);
+            self.progress.notify_waiters();
+        } else {
+            queue.stalled -= 1;
+        }
+        in_time
+    }
+
+    fn sweep(&self) {
+        let now = self.seconds();
+        let groups: Vec<_> = self.groups.read().iter().map(|(group, leases)| (*group, leases.clone())).collect();
+        for (group, leases) in groups {
+            if !leases.holds(self.cache.usable(group)) {
+                self.revoke_all(group, &leases);
+            }
+            leases.change(|table| table.attrs.retain(|_, lease| lease.since.saturating_add(RECORD_SECONDS) > now));
+        }
+    }
+}
+
+impl GroupLeases {
+    /// Changes the table and updates `count`.
+    fn change<T>(&self, change: impl FnOnce(&mut LeaseTable) -> T) -> T {
+        let mut table = self.table.lock();
+        let result = change(&mut table);
+        self.count.store(table.count(), Ordering::Release);
+        result
+    }
+
+    /// True if there are no leases, or they are valid under `usable`.
+    fn holds(&self, usable: Option<Usable>) -> bool {
+        self.count.load(Ordering::Acquire) == 0 || {
+            let table = self.table.lock();
+            table.count() == 0 || usable.is_some_and(|usable| table.is_within(usable))
+        }
+    }
+
+    /// True if the leases may soon be valid again: their stream is still there, but behind the clock. Replies do not
+    /// wait for an effect that was seen in another group, which may have to come from far away.
+    fn waits_for(&self, stream: Option<Epoch>, usable: Option<Usable>) -> bool {
+        stream.is_some() && usable.is_none() && self.table.lock().from.map(|from| from.epoch) == stream
+    }
+
+    fn lease_attr(&self, usable: Usable, key: u64, lease: Lease) -> bool {
+        self.change(|table| {
+            let has_room = match table.attrs.get(&key) {
+                // The kernel may know an inode by two numbers; only one gets a lease.
+                Some(known) if known.number != lease.number => return false,
+                known => known.is_some() || table.attrs.len() < ATTRS_MAX,
+            };
+            let may = has_room && table.may_grant(usable);
+            if may {
+                table.attrs.insert(key, lease);
+            }
+            may
+        })
+    }
+
+    fn lease_name(&self, usable: Usable, name: u64, home: u64) -> bool {
+        self.change(|table| {
+            let may = table.may_grant(usable);
+            if may {
+                table.names.extend([name, home]);
+            }
+            may
+        })
+    }
+}
+
+impl LeaseTable {
+    fn count(&self) -> usize {
+        self.attrs.len() + self.names.len() + usize::from(self.has_brief_names)
+    }
+
+    fn may_grant(&mut self, usable: Usable) -> bool {
+        if self.count() == 0 {
+            self.from = Some(usable);
+        }
+        let may = self.is_within(usable);
+        if may {
+            // A lease granted under the lower floor need not be valid under the higher one.
+            self.from = Some(usable);
+        }
+        may
+    }
+
+    fn is_within(&self, usable: Usable) -> bool {
+        self.from.is_some_and(|from| from.epoch == usable.epoch && from.floor >= usable.floor)
+    }
+}
+
+/// Receives the cache's invalidations. Weak, so that the cache does not keep the mount alive.
+struct Listener(Weak<KernelCaches>);
+
+impl DownstreamCache for Listener {
+    fn keys_changed(&self, group: GroupId, keys: &[Key]) {
+        if let Some(caches) = self.0.upgrade() {
+            caches.keys_changed(group, keys);
+        }
+    }
+
+    fn group_void(&self, group: GroupId) {
+        let Some(caches) = self.0.upgrade() else { return };
+        let leases = caches.groups.read().get(&group).cloned();
+        if let Some(leases) = leases {
+            caches.revoke_all(group, &leases);
+        }
+    }
+
+    fn stream_moved(&self) {
+        if let Some(caches) = self.0.upgrade() {
+            caches.progress.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

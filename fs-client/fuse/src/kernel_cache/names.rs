@@ -1,0 +1,129 @@
+//! Decides which names the kernel may keep. [`NameLeases`] has the short leases. With [`KernelCache::Names`], a name
+//! that has a subscription of its own gets a long one, which only [`Device::forget_names`] can end.
+
+use std::time::SystemTime;
+
+use client_core::cache::NotedName;
+use fs_client::fs::Thread;
+
+use super::*;
+use crate::convert::file_attr;
+use crate::name_leases::{DirectoryRequest, HeldName, Place, Term};
+
+impl KernelCaches {
+    /// Starts granting short leases on names, if the mode allows them.
+    pub fn start_names(&self, leases: Arc<NameLeases>) {
+        if matches!(self.mode, KernelCache::On | KernelCache::Names) {
+            let _ = self.names.set(leases);
+        }
+    }
+
+    /// See [`NameLeases::begin_request`].
+    pub fn begin_request(&self, number: u64) -> Option<DirectoryRequest> {
+        self.names.get().map(|names| names.begin_request(number))
+    }
+
+    /// See [`NameLeases::heard_from`].
+    pub fn heard_from(&self, thread: Thread) {
+        if let Some(names) = self.names.get() {
+            names.heard_from(thread);
+        }
+    }
+
+    /// See [`NameLeases::is_closed`].
+    pub fn is_closed(&self, number: u64) -> bool {
+        self.names.get().is_some_and(|names| names.is_closed(number))
+    }
+
+    /// Returns when attributes computed before this call may be sent: the kernel takes a directory's as permission to
+    /// use its names.
+    pub async fn settle_names(self: &Arc<Self>, number: u64) {
+        if let Some(names) = self.names.get() {
+            // This may close the directory.
+            self.settle().await;
+            names.opened(number).await;
+        }
+    }
+
+    /// Leases a directory entry, or its absence, to `thread` if possible, and returns its TTL.
+    pub fn name_ttl(&self, place: Place<'_>, dirent: Option<Dirent>, thread: Thread) -> Duration {
+        let is_wanted = |noted: NotedName| noted.dirent == dirent;
+        let granted = self.lease_noted(place, is_wanted, |usable, noted| {
+            // A listed name depends on every change in its directory, which is too often to drop all names.
+            if self.has_epochs.load(Ordering::Acquire) && !noted.is_listed {
+                return self.lease_name(place.dir.home, usable, place.dir.ino, place.name).then_some(LIFETIME);
+            }
+            // Some kernels do not expire names that do not exist.
+            dirent?;
+            let modified = file_attr(&*self.cache.attr_hint(place.dir.home, place.dir.ino)?).mtime;
+            let unchanged_for = SystemTime::now().duration_since(modified).ok()?;
+            self.lease_briefly(place, usable, noted, Term::New { unchanged_for }, thread)
+        });
+        granted.unwrap_or_default()
+    }
+
+    /// Before the reply to a successful unlink or rmdir.
+    pub fn name_removed(&self, place: Place<'_>, thread: Thread) {
+        if let Some(names) = self.names.get() {
+            names.removed(place, None, thread);
+        }
+    }
+
+    /// Before the reply to a successful rename. The kernel moves a lease along with its name.
+    pub fn name_renamed(&self, (from, to): (Place<'_>, Place<'_>), is_exchange: bool, thread: Thread) {
+        let Some(names) = self.names.get() else { return };
+        let forth = names.removed(from, Some(to.number), thread);
+        let back = names.removed(to, is_exchange.then_some(from.number), thread).filter(|_| is_exchange);
+        for (place, held) in [(to, forth), (from, back)] {
+            let Some(HeldName { ino, until }) = held else { continue };
+            let is_wanted = |noted: NotedName| noted.dirent.is_some_and(|dirent| Some(dirent.ino) == ino);
+            let grant = |usable, noted| self.lease_briefly(place, usable, noted, Term::Until(until), thread);
+            if self.lease_noted(place, is_wanted, grant).is_none() {
+                let invalidation = self.leases_of(place.dir.home).change(|_| {
+                    self.begin_invalidation(Lease::of_directories(names.revoke_arriving(place, until, thread)), false)
+                });
+                self.finish_invalidation(&invalidation);
+            }
+        }
+    }
+
+    /// Calls `grant` if the stream covers the name. Returns its TTL unless the name has changed meanwhile.
+    fn lease_noted(
+        &self,
+        place: Place<'_>,
+        is_wanted: impl Fn(NotedName) -> bool,
+        grant: impl FnOnce(Usable, NotedName) -> Option<Duration>,
+    ) -> Option<Duration> {
+        let home = place.dir.home;
+        let usable = self.cache.usable(home).filter(|_| self.device.get().is_some())?;
+        let noted = || self.cache.noted_dirent(home, place.dir.ino, place.name);
+        let before = noted().filter(|noted| is_wanted(*noted))?;
+        let ttl = grant(usable, before)?;
+        // Any change from here on finds the lease.
+        (noted() == Some(before) && self.cache.usable(home) == Some(usable)).then_some(ttl)
+    }
+
+    fn lease_briefly(
+        &self,
+        place: Place<'_>,
+        usable: Usable,
+        noted: NotedName,
+        term: Term,
+        thread: Thread,
+    ) -> Option<Duration> {
+        let (names, ino) = (self.names.get()?, noted.dirent?.ino);
+        self.leases_of(place.dir.home).change(|table| {
+            let ttl = table.may_grant(usable).then(|| names.grant(place, (ino, noted.is_listed), term, thread))??;
+            table.has_brief_names = true;
+            Some(ttl)
+        })
+    }
+
+    pub(super) fn lease_name(&self, home: GroupId, usable: Usable, parent: InodeId, name: &[u8]) -> bool {
+        let leases = self.leases_of(home);
+        if leases.table.lock().names.len() + 2 > NAMES_MAX {
+            self.finish_invalidation(&self.begin_invalidation(Vec::new(), true));
+        }
+        leases.lease_name(usable, key_dirent(parent, name).0, key_home(parent).0)
+    }
+}

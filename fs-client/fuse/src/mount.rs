@@ -1,0 +1,432 @@
+//! A client behind a mount point.
+
+use std::ffi::CString;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use fs_client::activity::{AccessLog, MountReport};
+use fs_client::fs::{Fs, Uncommitted};
+use fs_client::{Client, Error, Result};
+use rustix::fs::{Mode, OFlags};
+use rustix::mount::{MountFlags, UnmountFlags};
+use tokio::runtime::Handle;
+
+use crate::options::{MountConfig, MountOptions};
+use crate::{FuseSession, REQUEST_BYTES_MAX, Target};
+
+const DEVICE: &str = "/dev/fuse";
+/// The setuid program that mounts and unmounts for users other than root.
+const HELPER: &str = "fusermount3";
+/// The type that `mount` shows.
+const FS_TYPE: &str = "fuse.globalfs";
+/// After an orderly unmount the kernel lets go at once; after a lazy one when the last user is gone.
+const LET_GO_PATIENCE: Duration = Duration::from_secs(2);
+
+/// A mounted tree. Dropping it unmounts without waiting for anything; [`Mount::unmount`] is the orderly way.
+#[derive(Debug)]
+pub struct Mount {
+    client: Client,
+    filesystem: KernelMount,
+}
+
+/// Watches a mount from inside its process.
+#[derive(Clone, Debug)]
+pub struct Observer {
+    fs: Arc<Fs>,
+    requests: Arc<crate::Requests>,
+}
+
+impl Observer {
+    /// The totals so far.
+    #[must_use]
+    pub fn report(&self) -> MountReport {
+        self.requests.report(&self.fs)
+    }
+
+    /// The latest requests.
+    #[must_use]
+    pub fn accesses(&self) -> &AccessLog {
+        &self.requests.log
+    }
+}
+
+/// The kernel's side of a mount.
+#[derive(Debug)]
+pub(crate) struct KernelMount {
+    mountpoint: PathBuf,
+    served: FuseSession,
+}
+
+impl Mount {
+    /// Mounts the tree. Must be called inside a multi-threaded tokio runtime. Waits for no node; to know that the tree
+    /// answers, await [`Client::ready`].
+    pub async fn start(
+        config: MountConfig,
+        endpoint: net::Endpoint,
+        store: datastore::BlobStore,
+        mountpoint: &Path,
+    ) -> Result<Mount> {
+        check_mountpoint(mountpoint)?;
+        let client = Client::connect(config.client, endpoint, Some(store))?;
+        let filesystem = KernelMount::start(client.fs().clone(), &config.options, mountpoint).await?;
+        Ok(Mount { client, filesystem })
+    }
+
+    /// The client behind it.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// A view of what the mount does.
+    #[must_use]
+    pub fn observer(&self) -> Observer {
+        Observer { fs: self.client.fs().clone(), requests: self.filesystem.served.requests.clone() }
+    }
+
+    /// Limitations of this mount that are due to the kernel, for the user.
+    #[must_use]
+    pub fn warnings(&self) -> &[String] {
+        &self.filesystem.served.warnings
+    }
+
+    /// Waits until the kernel has let go of the mount: someone called `umount`, or [`Mount::unmount`] did. Fails if the
+    /// connection was aborted instead, and detaches the dead mount that this leaves.
+    pub async fn wait(&self) -> Result<()> {
+        self.filesystem.wait().await;
+        let path = self.filesystem.mountpoint.clone();
+        // The check blocks if another mount has taken the place and does not answer. Unlike a blocking task, a thread
+        // does not keep the process from ending then.
+        let (sender, checked) = tokio::sync::oneshot::channel();
+        let check = move || _ = sender.send(clear_aborted(&path));
+        std::thread::Builder::new().spawn(check).map_err(kernel_error("checking the mount point"))?;
+        match tokio::time::timeout(self.client.fs().writes().commit_patience(), checked).await {
+            Ok(Ok(checked)) => checked,
+            _ => Ok(()),
+        }
+    }
+
+    /// Commits everything, and waits for that up to `wait`. No change is answered early until
+    /// [`fs_client::UNMOUNT_WINDOW`] after that. Safe to cancel.
+    pub async fn commit(&self, wait: Duration) -> Option<Uncommitted> {
+        self.client.fs().writes().commit_for_unmount(wait).await
+    }
+
+    /// The longest wait for [`Mount::commit`] that is worthwhile.
+    #[must_use]
+    pub fn commit_patience(&self) -> Duration {
+        self.client.fs().writes().commit_patience()
+    }
+
+    /// Unmounts (lazily if the mount is in use), flushes, closes the sessions. Ends within the configured time and
+    /// drops what is uncommitted then, so call [`Mount::commit`] first.
+    pub async fn unmount(self) -> Result<()> {
+        let unmounted = self.filesystem.unmount().await;
+        unmounted.and(self.client.close().await)
+    }
+}
+
+impl KernelMount {
+    /// Mounts and serves a file system.
+    pub async fn start(fs: Arc<Fs>, options: &MountOptions, mountpoint: &Path) -> Result<KernelMount> {
+        let mountpoint = mountpoint.canonicalize().map_err(kernel_error("finding the mount point"))?;
+        let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
+        let watched = fs.clone();
+        fs.attrs().suspend_access_times(options.read_only);
+        // The kernel's handshake blocks.
+        let served = tokio::task::spawn_blocking(move || {
+            let target = mount(&path, &options)?;
+            let by_helper = matches!(target, Target::Helper(_));
+            let served = crate::serve(fs, runtime, target, &options).inspect(|_| crate::raise_read_ahead(&path));
+            served.map_err(|error| {
+                if by_helper {
+                    return helper_error(&error);
+                }
+                let _ = unmount(&path, UnmountFlags::DETACH);
+                kernel_error("talking to the kernel")(error)
+            })
+        });
+        let served = served.await.map_err(|_| Error::Closing)??;
+        crate::notify_of_changes(&watched, served.notifier.clone(), served.pages.clone())
+            .map_err(kernel_error("starting the thread that notifies the kernel"))?;
+        Ok(KernelMount { mountpoint, served })
+    }
+
+    /// Waits until the kernel has let go.
+    pub async fn wait(&self) {
+        let mut ended = self.served.ended.clone();
+        let _ = ended.wait_for(|ended| *ended).await;
+    }
+
+    /// Unmounts, lazily if need be.
+    pub async fn unmount(mut self) -> Result<()> {
+        if *self.served.ended.borrow() {
+            return Ok(());
+        }
+        let path = self.mountpoint.clone();
+        let orderly = tokio::task::spawn_blocking(move || unmount(&path, UnmountFlags::empty()));
+        let done = matches!(tokio::time::timeout(LET_GO_PATIENCE, orderly).await, Ok(Ok(Ok(()))));
+        if !done {
+            self.detach();
+        }
+        let _ = tokio::time::timeout(LET_GO_PATIENCE, self.wait()).await;
+        Ok(())
+    }
+
+    /// The number of the kernel's requests of this kind.
+    #[cfg(test)]
+    pub fn asked(&self, asked: crate::RequestKind) -> u64 {
+        self.served.counts.get(asked)
+    }
+
+    fn detach(&mut self) {
+        if !*self.served.ended.borrow()
+            && let Err(error) = unmount(&self.mountpoint, UnmountFlags::DETACH)
+        {
+            tracing::debug!(%error, "lazy unmount failed");
+        }
+    }
+}
+
+impl Drop for KernelMount {
+    fn drop(&mut self) {
+        self.detach();
+    }
+}
+
+fn kernel_error(step: &'static str) -> impl Fn(std::io::Error) -> Error {
+    move |source| Error::Kernel { step, source: Arc::new(source) }
+}
+
+/// Mounts as root; others need the helper.
+fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
+    // The helper does not support nosymfollow, and a restriction must not be dropped silently.
+    let helper = || match options.symlinks {
+        true => Ok(Target::Helper(path.to_owned())),
+        false => Err(Error::Config("only root can mount with nosymfollow".into())),
+    };
+    let device = match open_device() {
+        Ok(device) => device,
+        // The helper, too, opens the device with the user's rights.
+        Err(error @ (rustix::io::Errno::ACCESS | rustix::io::Errno::PERM)) => {
+            let step = "this user needs read and write access to /dev/fuse, which usually has mode 0666";
+            return Err(kernel_error(step)(error.into()));
+        }
+        Err(error) => return Err(kernel_error("opening /dev/fuse")(error.into())),
+    };
+    let mut data = format!(
+        "fd={},rootmode=40000,user_id={},group_id={},default_permissions,max_read={REQUEST_BYTES_MAX}",
+        device.as_raw_fd(),
+        rustix::process::getuid().as_raw(),
+        rustix::process::getgid().as_raw(),
+    );
+    if options.allow_other {
+        data.push_str(",allow_other");
+    }
+    let mut flags = MountFlags::NOATIME;
+    for (unless, flag) in [
+        (options.dev, MountFlags::NODEV),
+        (options.suid, MountFlags::NOSUID),
+        (options.exec, MountFlags::NOEXEC),
+        (options.symlinks, MountFlags::NOSYMFOLLOW),
+        (!options.read_only, MountFlags::RDONLY),
+    ] {
+        if !unless {
+            flags |= flag;
+        }
+    }
+    let data = CString::new(data).map_err(|error| Error::Config(error.to_string()))?;
+    match rustix::mount::mount(options.source.as_str(), path, FS_TYPE, flags, Some(data.as_c_str())) {
+        Ok(()) => Ok(Target::Device(device)),
+        Err(rustix::io::Errno::PERM) => helper(),
+        Err(error) => Err(kernel_error("mounting")(error.into())),
+    }
+}
+
+/// Adds the remedy to a failure of the helper.
+fn helper_error(error: &std::io::Error) -> Error {
+    let said = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
+    let remedy = match error.kind() {
+        std::io::ErrorKind::NotFound => "; install the package fuse3, or mount as root",
+        _ if said.contains("user_allow_other") => "; ask root to add that line, or mount with -o only_me",
+        _ => "",
+    };
+    kernel_error("mounting as a user other than root")(std::io::Error::new(error.kind(), format!("{said}{remedy}")))
+}
+
+/// As umount2(2), also for a user other than root who has made the mount.
+pub fn unmount(point: &Path, flags: UnmountFlags) -> std::io::Result<()> {
+    match rustix::mount::unmount(point, flags | UnmountFlags::NOFOLLOW) {
+        Err(rustix::io::Errno::PERM) => {}
+        unmounted => return Ok(unmounted?),
+    }
+    let options = if flags.contains(UnmountFlags::DETACH) { "-uz" } else { "-u" };
+    let output =
+        Command::new(HELPER).args([options, "--"]).arg(point).env("LC_ALL", "C").output().map_err(|error| {
+            std::io::Error::other(format!("users other than root need {HELPER}, from the package fuse3: {error}"))
+        })?;
+    match String::from_utf8_lossy(&output.stderr).trim() {
+        _ if output.status.success() => Ok(()),
+        said if said.ends_with("resource busy") => Err(rustix::io::Errno::BUSY.into()),
+        said => {
+            let problem = format!("only root and the user who has mounted it can unmount it ({said})");
+            Err(std::io::Error::new(std::io::ErrorKind::PermissionDenied, problem))
+        }
+    }
+}
+
+/// After the end of a connection: fails if that has left a dead mount, and detaches it.
+fn clear_aborted(point: &Path) -> Result<()> {
+    // A forced unmount aborts the connection a moment before it removes the mount.
+    let until = Instant::now() + LET_GO_PATIENCE;
+    while mounted_at(point).ok().flatten().is_some_and(|mounted| mounted.is_ours_and_dead(point)) {
+        if Instant::now() >= until {
+            let why = match unmount(point, UnmountFlags::DETACH) {
+                Ok(()) => "its connection to the kernel was aborted, as by `umount -f`; mount it again".into(),
+                Err(error) => format!("its connection to the kernel was aborted, and it cannot be detached: {error}"),
+            };
+            return Err(Error::MountPoint { path: point.to_owned(), why });
+        }
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    Ok(())
+}
+
+fn open_device() -> rustix::io::Result<OwnedFd> {
+    rustix::fs::open(DEVICE, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
+}
+
+/// Refuses a mount point that does not exist, is not an empty directory, or has something mounted on it. A dead
+/// GlobalFS mount is detached first.
+pub fn check_mountpoint(path: &Path) -> Result<()> {
+    let fail = |why: String| Error::MountPoint { path: path.to_owned(), why };
+    let failed = |error: std::io::Error| fail(error.to_string());
+    let at = locate(path).map_err(failed)?;
+    if let Some(mounted) = mounted_at(&at).map_err(failed)? {
+        if !mounted.is_ours_and_dead(&at) {
+            return Err(fail(format!("{} ({}) is mounted there already", mounted.source, mounted.fs_type)));
+        }
+        tracing::info!(path = %at.display(), "clearing away a dead mount");
+        unmount(&at, UnmountFlags::DETACH).map_err(failed)?;
+        // There may be another one below it.
+        return check_mountpoint(path);
+    }
+    let metadata = std::fs::metadata(&at).map_err(failed)?;
+    if !metadata.is_dir() {
+        return Err(fail("not a directory".into()));
+    }
+    if std::fs::read_dir(&at).map_err(failed)?.next().is_some() {
+        return Err(fail("the directory is not empty".into()));
+    }
+    Ok(())
+}
+
+/// The absolute path without symlinks; of a dead mount, whose own directory cannot be looked at, by way of its parent.
+fn locate(path: &Path) -> std::io::Result<PathBuf> {
+    match path.canonicalize() {
+        Err(error) if error.raw_os_error() == Some(libc::ENOTCONN) => {
+            let absolute = std::path::absolute(path)?;
+            match (absolute.parent(), absolute.file_name()) {
+                (Some(parent), Some(name)) => Ok(parent.canonicalize()?.join(name)),
+                _ => Err(error),
+            }
+        }
+        other => other,
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct MountInfo {
+    source: String,
+    fs_type: String,
+}
+
+impl MountInfo {
+    fn is_ours_and_dead(&self, point: &Path) -> bool {
+        // Not stat(2), which the kernel may answer from its cache.
+        self.is_ours() && rustix::fs::statfs(point).is_err_and(|error| error == rustix::io::Errno::NOTCONN)
+    }
+
+    fn is_ours(&self) -> bool {
+        // The helper of some systems leaves the subtype out.
+        self.fs_type == FS_TYPE || (self.fs_type == "fuse" && self.source.starts_with("globalfs"))
+    }
+}
+
+/// The topmost mount at exactly this path.
+fn mounted_at(path: &Path) -> std::io::Result<Option<MountInfo>> {
+    // Paths of other mounts need not be UTF-8.
+    Ok(find_mount(&String::from_utf8_lossy(&std::fs::read("/proc/self/mountinfo")?), path))
+}
+
+fn find_mount(mountinfo: &str, path: &Path) -> Option<MountInfo> {
+    let parse = |line: &str| {
+        let (before, after) = line.split_once(" - ")?;
+        let at = unescape(before.split(' ').nth(4)?);
+        let mut after = after.split(' ');
+        let fs_type = after.next()?.to_owned();
+        (at == path.to_string_lossy())
+            .then(|| MountInfo { source: after.next().map(unescape).unwrap_or_default(), fs_type })
+    };
+    mountinfo.lines().filter_map(parse).next_back()
+}
+
+/// Space, tab, newline and backslash stand as octal numbers in mountinfo.
+fn unescape(field: &str) -> String {
+    let mut plain = String::with_capacity(field.len());
+    let mut rest = field;
+    while let Some(at) = rest.find('\\') {
+        plain.push_str(&rest[..at]);
+        let code = rest.get(at + 1..at + 4).and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        let (character, skip) = code.map_or(('\\', 1), |code| (char::from(code), 4));
+        plain.push(character);
+        rest = &rest[at + skip..];
+    }
+    plain + rest
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const MOUNTS: &str = "\
+22 1 8:1 / / rw,relatime shared:1 - ext4 /dev/vda1 rw
+40 22 0:36 / /mnt/a\\040b rw,nosuid - fuse.globalfs globalfs rw,user_id=0
+41 40 0:37 / /mnt/a\\040b rw - tmpfs none rw
+42 22 0:38 / /mnt/c rw - fuse globalfs rw
+";
+
+    #[test]
+    fn mount_is_found_under_a_name_that_is_no_text() {
+        use std::os::unix::ffi::OsStrExt;
+        let table = b"40 22 0:36 / /mnt/donn\xe9es rw - fuse.globalfs globalfs rw\n";
+        let path = Path::new(std::ffi::OsStr::from_bytes(b"/mnt/donn\xe9es"));
+        assert!(find_mount(&String::from_utf8_lossy(table), path).unwrap().is_ours());
+    }
+
+    #[test]
+    fn mount_is_found_by_its_exact_path_and_the_topmost_counts() {
+        let found = find_mount(MOUNTS, Path::new("/mnt/a b")).unwrap();
+        assert_eq!(found, MountInfo { source: "none".into(), fs_type: "tmpfs".into() });
+        assert!(!found.is_ours());
+        assert!(find_mount(MOUNTS, Path::new("/mnt/c")).unwrap().is_ours());
+        assert_eq!(find_mount(MOUNTS, Path::new("/mnt")), None);
+    }
+
+    #[test]
+    fn mountpoint_must_be_an_empty_directory() {
+        let folder = tempfile::tempdir().unwrap();
+        check_mountpoint(folder.path()).unwrap();
+        let file = folder.path().join("file");
+        std::fs::write(&file, "").unwrap();
+        let why = |path: &Path| check_mountpoint(path).unwrap_err().to_string();
+        assert!(why(folder.path()).contains("not empty"));
+        assert!(why(&file).contains("not a directory"));
+        assert!(why(&folder.path().join("none")).contains("No such file"));
+        assert!(why(Path::new("/proc")).contains("mounted there already"));
+    }
+}

@@ -1,0 +1,42 @@
+//! open(2) with `O_TMPFILE`.
+
+use std::sync::atomic::Ordering;
+
+use fs_client::fs::NewEntry;
+use fuser::{INodeNo, ReplyCreate, Request};
+
+use crate::answers::{GENERATION, NO_TTL};
+use crate::convert::file_attr;
+use crate::opening::{caching_flags, note_opened};
+use crate::{FuseFilesystem, errno};
+
+impl FuseFilesystem {
+    /// Creates and opens a file without a name.
+    pub(super) fn create_nameless(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        entry: NewEntry,
+        flags: i32,
+        reply: ReplyCreate,
+    ) {
+        let (fs, dir) = (self.fs.clone(), self.fs.table().directory(self.ino(parent)));
+        let caching = caching_flags(flags, &self.fs);
+        let handle = self.next_handle(flags).with_caching(caching);
+        // If the caller is interrupted, the create must still finish, so that the file can be closed again.
+        let work = async move { fs.names().create_nameless(dir, &entry).await };
+        let fs = self.fs.clone();
+        self.answer_anyway(req, work, move |made| match made {
+            Ok(made) => {
+                let attr = made.take();
+                fs.table().remember(&attr);
+                if let Some(file) = fs.table().file(attr.ino) {
+                    file.is_new.store(true, Ordering::Relaxed);
+                }
+                note_opened(&fs, attr.ino, handle);
+                reply.created(&NO_TTL, &file_attr(&attr), GENERATION, handle, caching);
+            }
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+}

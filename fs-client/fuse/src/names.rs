@@ -1,0 +1,119 @@
+//! Requests that look up, create, remove or rename directory entries.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use fs_client::Errno;
+use fs_client::fs::{CreateOutcome, NewEntry};
+use fuser::{INodeNo, ReplyEmpty, ReplyEntry, Request};
+use metadata::op::RenameMode;
+use metadata::types::InodeId;
+
+use crate::answers::reply_empty;
+use crate::convert::name as to_name;
+use crate::{FuseFilesystem, errno};
+
+impl FuseFilesystem {
+    pub(super) fn look_up(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        if matches!(name.as_bytes(), b"." | b"..") {
+            return self.find_by_handle(req, parent, name.as_bytes() == b"..", reply);
+        }
+        let (dir, name) = (self.ino(parent), to_name(name));
+        let replier = self.entry_replier(req, parent, &name);
+        if let Some(found) = self.fs.names().lookup_cached(dir, &name)
+            && self.is_settled()
+        {
+            return replier.reply_found(found, true, reply);
+        }
+        let fs = self.fs.clone();
+        let work = async move {
+            fs.names().prefetch_for_lookup(dir, &name).await;
+            fs.names().lookup(fs.table().directory(dir), &name).await
+        };
+        self.answer_to(req, work, move |found| replier.reply_found(found, false, reply));
+    }
+
+    /// The kernel drops `nlookup` of its references to an inode.
+    pub(super) fn forget_inode(&self, ino: INodeNo, nlookup: u64) {
+        if ino.0 != InodeId::ROOT.0 {
+            let ino = self.aliases.forget(ino.0, nlookup);
+            if let Some(home) = self.fs.table().forget(ino, nlookup) {
+                self.caches.forget(home, ino);
+            }
+        }
+    }
+
+    /// mknod(2), mkdir(2) or symlink(2).
+    pub(super) fn make(&self, req: &Request, parent: INodeNo, name: &OsStr, entry: NewEntry, reply: ReplyEntry) {
+        let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
+        let replier = self.entry_replier(req, parent, &name);
+        let work = async move {
+            match fs.names().create(fs.table().directory(dir), &name, &entry).await? {
+                CreateOutcome::New(attr) => Ok(attr),
+                CreateOutcome::Taken(_) => Err(Errno::EEXIST),
+            }
+        };
+        self.answer_to(req, work, move |made| match made {
+            Ok(attr) => replier.reply_new(&attr, reply),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    pub(super) fn remove(&self, req: &Request, parent: INodeNo, name: &OsStr, directory: bool, reply: ReplyEmpty) {
+        let (fs, dir, name) = (self.fs.clone(), self.ino(parent), to_name(name));
+        let entry = self.entry_replier(req, parent, &name);
+        let work = async move { fs.names().remove(fs.table().directory(dir), &name, directory).await };
+        self.answer_to(req, work, move |removed| {
+            if removed.is_ok() {
+                entry.caches.name_removed(entry.place(), entry.asker);
+            }
+            reply_empty(removed, reply);
+        });
+    }
+
+    pub(super) fn rename_entry(
+        &self,
+        req: &Request,
+        (parent, name): (INodeNo, &OsStr),
+        (newparent, newname): (INodeNo, &OsStr),
+        mode: RenameMode,
+        reply: ReplyEmpty,
+    ) {
+        let (fs, aliases, name, newname) = (self.fs.clone(), self.aliases.clone(), to_name(name), to_name(newname));
+        let (old, new) = (self.entry_replier(req, parent, &name), self.entry_replier(req, newparent, &newname));
+        let work = async move {
+            let from = (fs.table().directory(aliases.inode(parent.0)), &name);
+            let to = (fs.table().directory(aliases.inode(newparent.0)), &newname);
+            fs.names().rename(from, to, mode).await?;
+            aliases.renamed((parent.0, &name), (newparent.0, &newname), mode == RenameMode::Exchange);
+            Ok(())
+        };
+        self.answer_to(req, work, move |renamed| {
+            if renamed.is_ok() {
+                old.caches.name_renamed((old.place(), new.place()), mode == RenameMode::Exchange, old.asker);
+            }
+            reply_empty(renamed, reply);
+        });
+    }
+
+    pub(super) fn link_inode(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        newparent: INodeNo,
+        newname: &OsStr,
+        reply: ReplyEntry,
+    ) {
+        let (fs, dir, name) = (self.fs.clone(), self.ino(newparent), to_name(newname));
+        let replier = self.entry_replier(req, newparent, &name);
+        let work = async move {
+            fs.names().complete_nameless(InodeId(ino.0)).await?;
+            let node = fs.writes().settled_node(InodeId(ino.0)).await?;
+            fs.names().link(node, fs.table().directory(dir), &name).await
+        };
+        self.answer_to(req, work, move |linked| match linked {
+            Ok(attr) => replier.reply_new(&attr, reply),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+}

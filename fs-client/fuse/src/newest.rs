@@ -1,0 +1,66 @@
+//! Close-to-open consistency for directories, and `globalfs sync`.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fs_client::fs::{Directory, Fs};
+use fuser::{FileHandle, FopenFlags, ReplyOpen, ReplyXattr, Request};
+use metadata::types::NodeRef;
+use parking_lot::Mutex;
+
+use crate::answers::reply_xattr;
+use crate::{FuseFilesystem, errno};
+
+/// Reading this extended attribute of any inode returns once all data that the mount has accepted are committed, and
+/// the mount shows everything that was acknowledged anywhere before. Its value is empty.
+pub const SYNC_ATTRIBUTE: &str = "system.globalfs.sync";
+
+/// Closes a directory handle if opendir(3) fails or is interrupted: the kernel will send no release for it.
+struct OpenDirGuard {
+    fs: Arc<Fs>,
+    dirs: Arc<Mutex<HashMap<u64, Arc<Directory>>>>,
+    node: NodeRef,
+    handle: Option<u64>,
+}
+
+impl OpenDirGuard {
+    /// Disarms the guard: the kernel gets the handle.
+    fn end(mut self) {
+        self.handle = None;
+    }
+}
+
+impl Drop for OpenDirGuard {
+    fn drop(&mut self) {
+        if let Some(handle) = self.handle {
+            self.dirs.lock().remove(&handle);
+            self.fs.close_handle(self.node.ino);
+        }
+    }
+}
+
+impl FuseFilesystem {
+    /// opendir(3) on a close-to-open mount.
+    pub(super) fn open_newest_dir(&self, req: &Request, node: NodeRef, reply: ReplyOpen) {
+        self.fs.table().open(node.ino, node.kind, node.home);
+        let handle = self.open_dir(node.ino);
+        let opening = OpenDirGuard { fs: self.fs.clone(), dirs: self.dirs.clone(), node, handle: Some(handle) };
+        let work = async move {
+            opening.fs.names().see_newest(node).await?;
+            opening.end();
+            Ok(())
+        };
+        self.answer_to(req, work, move |opened| match opened {
+            Ok(()) => reply.opened(FileHandle(handle), FopenFlags::empty()),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    /// See [`SYNC_ATTRIBUTE`].
+    pub(super) fn catch_up(&self, req: &Request, size: u32, reply: ReplyXattr) {
+        let fs = self.fs.clone();
+        let work = async move { fs.names().catch_up().await.map(|()| Bytes::new()) };
+        self.answer_to(req, work, move |done| reply_xattr(done, size, reply));
+    }
+}

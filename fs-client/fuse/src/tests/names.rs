@@ -1,0 +1,115 @@
+//! Names that the kernel keeps by default. The test cluster's times are long past, so every new directory gets leases.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::*;
+
+/// Looks at a path until the kernel answers without a lookup.
+fn lease(fixture: &Fixture, mount: usize, name: &str) {
+    for _ in 0..500 {
+        let before = fixture.asked(mount, RequestKind::Lookup);
+        fs::symlink_metadata(fixture.path(mount, name)).unwrap();
+        if fixture.asked(mount, RequestKind::Lookup) == before {
+            return;
+        }
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    panic!("the kernel does not keep {name}");
+}
+
+#[test]
+fn kept_name_goes_when_others_remove_it_and_mounts_on_other_names_stay() {
+    let Some(mut fixture) = Fixture::new(2, KernelCache::On) else { return };
+    let (here, there) = (fixture.path(0, ""), fixture.path(1, ""));
+    sh("mkdir -p d/top && touch d/f", &there);
+    // Listed names are all expired when one of them changes.
+    sh("ls -l d && mount -t tmpfs none d/top && touch d/top/inside", &here);
+    lease(&fixture, 0, "d/top");
+    lease(&fixture, 0, "d/f");
+    fs::rename(there.join("d/f"), there.join("d/g")).unwrap();
+    let is_gone = !here.join("d/f").exists();
+    fixture.mounts[0].fs.cache().end_stream(multicast::ids::GroupId::GLOBAL);
+    assert_eq!(sh("ls d/top; umount d/top", &here), "inside\n");
+    assert!(is_gone);
+    fixture.unmount_all();
+}
+
+#[test]
+fn lease_that_moves_with_an_own_rename_is_still_revoked() {
+    let Some(mut fixture) = Fixture::new(2, KernelCache::On) else { return };
+    for (round, flags) in [rustix::fs::RenameFlags::empty(), rustix::fs::RenameFlags::EXCHANGE].into_iter().enumerate()
+    {
+        let [from, to] = ["a", "b"].map(|dir| format!("{dir}{round}/f"));
+        sh(&format!("mkdir a{round} b{round} && touch {from} {to}"), &fixture.path(1, ""));
+        lease(&fixture, 0, &from);
+        if flags.is_empty() {
+            fs::remove_file(fixture.path(1, &to)).unwrap();
+        }
+        let cwd = rustix::fs::CWD;
+        rustix::fs::renameat_with(cwd, fixture.path(0, &from), cwd, fixture.path(0, &to), flags).unwrap();
+        fs::rename(fixture.path(1, &to), fixture.path(1, "away")).unwrap();
+        assert!(!fixture.path(0, &to).exists(), "{flags:?}");
+    }
+    fixture.unmount_all();
+}
+
+#[test]
+fn stale_name_is_not_used_while_a_waiting_request_holds_its_directory() {
+    let Some(mut fixture) = Fixture::new(2, KernelCache::On) else { return };
+    sh("mkdir d && touch d/f d/other", &fixture.path(1, ""));
+    lease(&fixture, 0, "d/f");
+    let (reads, path) = (fixture.cluster.counts().1, fixture.path(0, "d/other"));
+    fixture.cluster.mute.store(true, Ordering::Relaxed);
+    let mut waiting = Command::new("stat").arg(path).spawn().unwrap();
+    while fixture.cluster.counts().1 == reads {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    fixture.cluster.mute.store(false, Ordering::Relaxed);
+    let dir = fixture.mounts[1].fs.table().directory(InodeId(fs::metadata(fixture.path(1, "d")).unwrap().ino()));
+    let (from, to, mode) = ("f".into(), "g".into(), metadata::op::RenameMode::Replace);
+    fixture.runtime.block_on(fixture.mounts[1].fs.names().rename((dir, &from), (dir, &to), mode)).unwrap();
+    let is_gone = !fixture.path(0, "d/f").exists();
+    waiting.kill().unwrap();
+    waiting.wait().unwrap();
+    assert!(is_gone);
+    fixture.unmount_all();
+}
+
+/// One mount renames a name in directory after directory, and then leaves a mark elsewhere. Who has seen the mark does
+/// not find the name, while lookups, listings and updates go on in the same directory.
+#[test]
+fn name_is_gone_for_who_has_seen_what_followed_its_removal() {
+    const ROUNDS: usize = 40;
+    let Some(mut fixture) = Fixture::new(2, KernelCache::On) else { return };
+    let (here, there) = (fixture.path(0, ""), fixture.path(1, ""));
+    sh(&format!("mkdir marks && for n in $(seq 0 {ROUNDS}); do mkdir $n && touch $n/f; done"), &there);
+    for round in 0..ROUNDS {
+        let (dir, mark) = (here.join(round.to_string()), format!("marks/{round}"));
+        let is_over = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            for _ in 0..2 {
+                scope.spawn(|| {
+                    while !here.join(&mark).exists() {
+                        let _ = fs::metadata(dir.join("f"));
+                    }
+                    let is_gone = !dir.join("f").exists();
+                    is_over.store(true, Ordering::Relaxed);
+                    assert!(is_gone, "round {round}");
+                });
+            }
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    match round % 4 {
+                        0 => _ = fs::read_dir(&dir).unwrap().count(),
+                        1 => fs::create_dir(dir.join("own")).and_then(|()| fs::remove_dir(dir.join("own"))).unwrap(),
+                        _ => return,
+                    }
+                }
+            });
+            std::thread::sleep(Duration::from_micros(round as u64 * 50));
+            fs::rename(there.join(format!("{round}/f")), there.join(format!("{round}/g"))).unwrap();
+            fs::create_dir(there.join(&mark)).unwrap();
+        });
+    }
+    fixture.unmount_all();
+}

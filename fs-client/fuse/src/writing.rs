@@ -1,0 +1,211 @@
+//! write(2), fallocate(2) and copy_file_range(2). A write is usually buffered at once; remaining work runs in a task.
+
+use std::sync::Arc;
+
+use fs_client::Errno;
+use fs_client::fs::file::{ErrorRecipient, OpenFile};
+use fs_client::fs::{Fs, FsResult, Write, WriteOutcome};
+use fuser::{FileHandle, INodeNo, OpenFlags, ReplyEmpty, ReplyWrite, Request, WriteFlags};
+use metadata::types::InodeId;
+
+use crate::answers::reply_empty;
+use crate::interrupts::{InterruptWatch, signalled};
+use crate::opening::{Caller, OpenHandle};
+use crate::signals::{interrupted, killed};
+use crate::{FuseFilesystem, errno};
+
+/// A write request without its data.
+pub(super) struct WriteRequest {
+    fs: Arc<Fs>,
+    file: Arc<OpenFile>,
+    /// The file that this former draft stands for. Its readers on this mount must see the write.
+    other: Option<Arc<OpenFile>>,
+    /// Ignored for an append.
+    offset: u64,
+    /// `O_APPEND`.
+    append: bool,
+    /// The writer may not keep set-id bits.
+    kill_privileges: bool,
+    /// The write bypassed the kernel's page cache.
+    is_direct: bool,
+    /// The kernel's pages from `offset` on must be invalidated before the reply.
+    invalidates_pages: bool,
+    /// The data must be committed before the reply.
+    is_synchronous: bool,
+    /// The calling thread.
+    thread: u32,
+    /// Signals of a caller that is not visible from here.
+    interrupt: Option<InterruptWatch>,
+    recipient: ErrorRecipient,
+}
+
+impl FuseFilesystem {
+    /// Records that the file is being written, and decides how to handle the write.
+    pub(super) fn begin_write(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        write_flags: WriteFlags,
+        flags: OpenFlags,
+    ) -> FsResult<WriteRequest> {
+        let file = self.file(ino)?;
+        self.fs.writes().note_write(file.ino, req.pid());
+        file.kernel_view.note_write();
+        // Data from a memory mapping go to their offset, whatever the handle's flags are.
+        let mapped = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let append = flags.0 & libc::O_APPEND != 0 && !mapped;
+        let other = self.fs.table().stands_for(file.ino).and_then(|ino| self.fs.table().file(ino));
+        let is_direct = OpenHandle::is_direct(fh) && !mapped;
+        // A reader may have fetched a page again since the kernel dropped those that this write covers.
+        let invalidates_pages = is_direct && file.kernel_view.is_being_read();
+        Ok(WriteRequest {
+            fs: self.fs.clone(),
+            file,
+            offset,
+            append,
+            kill_privileges: write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID),
+            is_direct,
+            invalidates_pages,
+            // The kernel sends no FSYNC for writes that bypass its page cache.
+            is_synchronous: (self.is_synchronous || flags.0 & libc::O_DSYNC != 0) && !mapped || other.is_some(),
+            other,
+            thread: req.pid(),
+            interrupt: self.interrupts.watch(req),
+            recipient: self.recipient(fh),
+        })
+    }
+
+    pub(super) fn write_and_reply(&self, writing: WriteRequest, data: &[u8], reply: ReplyWrite) {
+        let outdated = writing.invalidates_pages.then(|| self.pages.clone());
+        // Requests are never longer than their buffer.
+        let count = data.len() as u32;
+        let written = match writing.take_now(data) {
+            Ok(WriteOutcome::Done) if !writing.is_synchronous && outdated.is_none() => return reply.written(count),
+            Ok(written) => written,
+            Err(error) => return reply.error(errno(error)),
+        };
+        let data = if matches!(written, WriteOutcome::FlushFirst) { data.to_vec() } else { Vec::new() };
+        let (ino, offset) = (writing.file.ino, writing.offset);
+        let work = async move {
+            let written = writing.finish(written, data).await;
+            if let Some(pages) = outdated {
+                pages.forget_from(ino, offset).await;
+            }
+            written
+        };
+        self.answer(work, move |written| match written {
+            Ok(()) => reply.written(count),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+
+    pub(super) fn allocate(&self, req: &Request, ino: INodeNo, offset: u64, length: u64, mode: i32, reply: ReplyEmpty) {
+        let file = match self.file(ino) {
+            Ok(file) => file,
+            Err(error) => return reply.error(errno(error)),
+        };
+        let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
+        let work = async move { fs.writes().allocate(&file, offset, length, mode, kill).await };
+        self.answer_anyway(req, work, move |allocated| reply_empty(allocated, reply));
+    }
+
+    pub(super) fn copy_range(
+        &self,
+        req: &Request,
+        (ino_in, offset_in): (INodeNo, u64),
+        (ino_out, offset_out): (INodeNo, u64),
+        len: u64,
+        reply: ReplyWrite,
+    ) {
+        let target = match self.file(ino_out) {
+            Ok(file) => file,
+            Err(error) => return reply.error(errno(error)),
+        };
+        let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
+        let work = async move {
+            let source = fs.writes().settled_node(InodeId(ino_in.0)).await?;
+            fs.writes().copy_range((source, offset_in), (&target, offset_out), len, kill).await
+        };
+        self.answer_anyway(req, work, move |copied| match copied {
+            Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),
+            Err(error) => reply.error(errno(error)),
+        });
+    }
+}
+
+impl WriteRequest {
+    fn write<'b>(&self, bytes: &'b [u8]) -> Write<'b> {
+        Write { offset: self.offset, bytes, append: self.append, kill_privileges: self.kill_privileges }
+    }
+
+    /// Buffers the data, if that is possible without waiting.
+    pub(super) fn take_now(&self, bytes: &[u8]) -> FsResult<WriteOutcome> {
+        let written = match &self.other {
+            // The other file's earlier writes must be committed first, or they would overwrite this one.
+            Some(other) if other.is_dirty() => Ok(WriteOutcome::FlushFirst),
+            _ => self.fs.writes().write(&self.file, self.write(bytes)),
+        };
+        self.note_direct();
+        written
+    }
+
+    /// Called after the data are buffered: attributes from before the write must differ from those after it.
+    fn note_direct(&self) {
+        if self.is_direct {
+            self.file.note_direct_write();
+        }
+    }
+
+    /// Waits until the data are buffered.
+    async fn take(&self, bytes: &[u8]) -> FsResult<WriteOutcome> {
+        if let Some(other) = &self.other {
+            // The oldest first.
+            self.fs.writes().write_back(&self.file).await?;
+            let flushed = self.fs.writes().write_back(other).await;
+            // Dropped data are reported to their own writers.
+            if other.is_dirty() {
+                flushed?;
+            }
+        }
+        self.fs.writes().write_once_possible(&self.file, self.write(bytes)).await
+    }
+
+    /// Does what [`WriteRequest::take_now`] has left. `bytes`: needed only if nothing was taken yet.
+    pub(super) async fn finish(self, written: WriteOutcome, bytes: Vec<u8>) -> FsResult<()> {
+        let written = match written {
+            WriteOutcome::FlushFirst => tokio::select! {
+                biased;
+                taken = self.take(&bytes) => taken?,
+                () = interrupted(self.thread) => return Err(Errno::EINTR),
+                () = signalled(self.interrupt.as_ref()) => return Err(Errno::EINTR),
+            },
+            taken => taken,
+        };
+        self.note_direct();
+        let WriteRequest { fs, file, append, is_synchronous, thread, interrupt, recipient, .. } = self;
+        let rest = tokio::spawn(async move {
+            if written == WriteOutcome::Settle {
+                fs.writes().settle(&file).await;
+            }
+            if is_synchronous { fs.writes().sync_file(&file, recipient).await } else { Ok(()) }
+        });
+        // The data are accepted, but perhaps not durable. After EINTR a program would append them again, so only a
+        // fatal signal ends a synchronous append.
+        let given_up = async {
+            match is_synchronous && append {
+                true => killed(thread).await,
+                false => tokio::select! {
+                    () = interrupted(thread) => {}
+                    () = signalled(interrupt.as_ref()) => {}
+                },
+            }
+        };
+        tokio::select! {
+            biased;
+            done = rest => done.unwrap_or(Err(Errno::EIO)),
+            () = given_up => if is_synchronous { Err(Errno::EINTR) } else { Ok(()) },
+        }
+    }
+}
