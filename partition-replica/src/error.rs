@@ -5,9 +5,6 @@ use std::path::PathBuf;
 
 use multicast::ids::GroupId;
 
-/// How the message of [`Error::CorruptState`] begins.
-pub(crate) const STATE_IS_DAMAGED: &str = "the state store is damaged";
-
 /// Result of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -177,16 +174,12 @@ impl Error {
         }
     }
 
-    /// Recovers this crate's error from a store error, which carries it only as text.
+    /// This crate's error for one that has passed through the namespace.
     pub(crate) fn of_store(error: &metadata::Error) -> Error {
-        let text = error.to_string();
-        match (error, text.split_once(STATE_IS_DAMAGED)) {
-            (metadata::Error::CorruptRow { .. }, _) => Error::CorruptState(text),
-            (_, Some((_, why))) => {
-                let why = why.split("; keep this node stopped").next().unwrap_or(why);
-                Error::CorruptState(why.trim_start_matches(": ").to_owned())
-            }
-            (_, None) => Error::State(text),
+        match error {
+            metadata::Error::CorruptRow { .. } => Error::CorruptState(error.to_string()),
+            metadata::Error::StoreCorrupt(why) => Error::CorruptState(why.clone()),
+            _ => Error::State(error.to_string()),
         }
     }
 

@@ -6,6 +6,9 @@ pub enum Error {
     /// The medium below the store failed.
     #[error("the state store failed: {0}")]
     StoreFailed(String),
+    /// The medium below the store has found its own data damaged.
+    #[error("the state store is damaged: {0}")]
+    StoreCorrupt(String),
     /// A row of the store cannot be decoded.
     #[error("the row with the key {key:02x?} is corrupt")]
     CorruptRow {

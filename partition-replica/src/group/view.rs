@@ -402,7 +402,7 @@ pub(super) mod tests {
             view.serve(PendingRead { op, ..read(&client, 1, 3, later()) });
             assert!(taken(&client)[0].contains("cannot read this replica's state"));
             let error = view.state.check().unwrap_err().to_string();
-            assert!(error.contains(crate::error::STATE_IS_DAMAGED) && error.contains("is corrupt"), "{error}");
+            assert!(error.contains("the state store is damaged") && error.contains("is corrupt"), "{error}");
         }
     }
 

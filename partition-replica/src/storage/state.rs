@@ -485,7 +485,10 @@ fn range_options(prefix: &[u8]) -> ReadOptions {
 }
 
 fn store_failed(error: Error) -> metadata::error::Error {
-    metadata::error::Error::StoreFailed(error.to_string())
+    match error {
+        Error::CorruptState(why) => metadata::Error::StoreCorrupt(why),
+        error => metadata::Error::StoreFailed(error.to_string()),
+    }
 }
 
 /// The smallest key after all keys with `prefix`.

@@ -31,7 +31,8 @@ impl Driver {
         let executed = catch_unwind(AssertUnwindSafe(|| core.execute(clock.now(), state, &mut Plain)));
         match (executed, core.failed_entry()) {
             (Ok(Ok(batch)), _) => Ok(batch.map_or(Execution::Idle, Execution::Batch)),
-            (Ok(Err(error @ metadata::Error::StoreFailed(_))), _) | (Ok(Err(error)), None) => Err(damaged(error)),
+            (Ok(Err(error @ (metadata::Error::StoreFailed(_) | metadata::Error::StoreCorrupt(_)))), _)
+            | (Ok(Err(error)), None) => Err(damaged(error)),
             (Ok(Err(error)), Some(index)) => Ok(Execution::Failed(index, error.to_string())),
             (Err(panic), Some(index)) => Ok(Execution::Failed(index, format!("panic: {}", message(&*panic)))),
             (Err(panic), None) => std::panic::resume_unwind(panic),

@@ -75,7 +75,7 @@ fn damage_that_a_reader_meets_is_known_to_the_replica() {
         assert_eq!(known.is_err(), failed);
         if let Err(error) = known {
             assert_eq!(error.class(), crate::error::ErrorClass::Corrupt);
-            assert_eq!(error.to_string().matches(crate::error::STATE_IS_DAMAGED).count(), 1, "{error}");
+            assert_eq!(error.to_string().matches("the state store is damaged").count(), 1, "{error}");
             met += 1;
         }
     }
