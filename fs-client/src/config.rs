@@ -222,19 +222,19 @@ impl ClientConfig {
         let fail = |why: String| Err(Error::Config(why));
         let numbers: BTreeSet<ReplicaId> = self.nodes.iter().map(|node| node.number).collect();
         if numbers.len() != self.nodes.len() {
-            return fail("two nodes share a number".into());
+            return fail("two nodes in the configuration have the same number".into());
         }
         let mut ids = BTreeSet::new();
         for group in &self.groups {
             if !ids.insert(group.id) {
-                return fail(format!("group number {} is given twice", group.id));
+                return fail(format!("group number {} appears twice in the configuration", group.id));
             }
             if group.voters.is_empty() {
                 return fail(format!("group {} has no voters", group.name));
             }
         }
         if !ids.contains(&GroupId::GLOBAL) {
-            return fail("there is no group 0, which holds the root directory".into());
+            return fail("the configuration has no group 0, which holds the root directory".into());
         }
         if self.durability == Durability::Fsync && self.consistency == Consistency::Linearizable {
             return fail("a linearizable client cannot answer updates before they are committed".into());

@@ -91,8 +91,6 @@ impl From<&Error> for Errno {
             | Error::Data(_)
             | Error::Net(_)
             | Error::Config(_)
-            | Error::MountPoint { .. }
-            | Error::Kernel { .. }
             | Error::Closing => Errno::EIO,
         }
     }

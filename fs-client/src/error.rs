@@ -1,7 +1,6 @@
 //! The crate's one error type, sorted by what the caller should do.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use multicast::ids::GroupId;
@@ -28,7 +27,7 @@ pub enum Error {
         why: String,
     },
     /// A group has not answered for longer than the deadline, so it was not asked.
-    #[error("group {group} cannot be reached since {silent_ms} ms; nothing was asked of it")]
+    #[error("group {group} has been unreachable for {silent_ms} ms; the request was not sent")]
     Unreachable {
         /// The group.
         group: GroupId,
@@ -36,19 +35,22 @@ pub enum Error {
         silent_ms: u64,
     },
     /// The session was forgotten by a group while an update was under way: it may have been executed.
-    #[error("group {group} has forgotten this session; whether the update was executed is not known")]
+    #[error("this session has expired in group {group}; the update may or may not have been executed")]
     SessionLost {
         /// The group.
         group: GroupId,
     },
     /// So many later updates were answered that a group need not remember what became of this one.
-    #[error("so much was asked of group {group} since that what became of an unanswered update is not known any more")]
+    #[error(
+        "the outcome of an unanswered update in group {group} is unknown, because too many later updates have \
+     overtaken it"
+    )]
     Overtaken {
         /// The group.
         group: GroupId,
     },
     /// A change was not made, because it may build on earlier ones that a journal has lost.
-    #[error("a change was refused, because earlier ones of the same login or service were lost")]
+    #[error("a change was refused, because earlier changes of the same login or service were lost")]
     AfterLoss,
     /// A node refused a request as invalid: client and node are incompatible.
     #[error("node {node} refused a request: {why}")]
@@ -67,22 +69,6 @@ pub enum Error {
     /// The configuration cannot work.
     #[error("{0}")]
     Config(String),
-    /// The mount point cannot be used.
-    #[error("mount point {}: {why}", path.display())]
-    MountPoint {
-        /// The mount point.
-        path: PathBuf,
-        /// The reason.
-        why: String,
-    },
-    /// The kernel refused the mount or the unmount.
-    #[error("{step}: {source}")]
-    Kernel {
-        /// The step that failed.
-        step: &'static str,
-        /// The system's error.
-        source: Arc<io::Error>,
-    },
     /// The client is closing.
     #[error("the client is closing")]
     Closing,
@@ -113,9 +99,7 @@ impl Error {
             | Error::Overtaken { .. }
             | Error::Closing
             | Error::Net(_) => ErrorClass::Retry,
-            Error::Config(_) | Error::MountPoint { .. } | Error::Kernel { .. } | Error::Refused { .. } => {
-                ErrorClass::Caller
-            }
+            Error::Config(_) | Error::Refused { .. } => ErrorClass::Caller,
             Error::Data(error) => match error.class() {
                 datastore::ErrorClass::Corrupt => ErrorClass::Corrupt,
                 datastore::ErrorClass::Caller => ErrorClass::Caller,

@@ -178,7 +178,7 @@ impl Journaling {
             }
             if tokio::time::timeout_at((since + self.patience).into(), answered).await.is_err() {
                 let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-                let why = "earlier changes of this mount, there or in another group, are not committed".into();
+                let why = "earlier changes of this mount, in this group or another, are not committed".into();
                 return Err(Error::Timeout { group, elapsed_ms, why });
             }
         }
@@ -226,7 +226,7 @@ async fn send_batches(journaling: Weak<Journaling>, due: Arc<Notify>) {
 }
 
 fn log_loss(Loss { group, why, ops, .. }: &Loss) {
-    tracing::error!(%group, count = ops.len(), why, "changes that were answered are lost; repeat the work that made them");
+    tracing::error!(%group, count = ops.len(), why, "acknowledged changes were lost; repeat the work that made them");
     for op in ops.iter().take(LOGGED_MAX) {
         let outline = op.outline();
         let names: Vec<_> = outline.names.iter().map(|name| name.name.escape_ascii().to_string()).collect();

@@ -1,13 +1,28 @@
-//! The mount: causal cache, routing, write buffering, FUSE.
+//! The client library of GlobalFS: the file system by paths, without a mount.
 //!
-//! * [`Mount`]: a tree behind a mount point. [`Client`]: the same tree by paths, without FUSE.
-//! * `session`: routing, retries until the deadline, clocks and invalidation streams.
-//! * `client_core`: the cache and the session's state, without I/O; the simulator drives it, too.
-//! * `journaling`: between the two with `durability=fsync`; answers updates early and commits them in batches.
-//! * `fs`: POSIX operations over inodes. `fuse` is the only module that names fuser.
+//! ```no_run
+//! use fs_client::{Client, ConnectOptions, User};
+//!
+//! #[tokio::main]
+//! async fn main() -> fs_client::Result<()> {
+//!     let client = Client::from_config("/etc/globalfs/cluster.toml", ConnectOptions::new("eu")).await?;
+//!     let user = client.as_user(User::new(1000, 1000));
+//!     user.write_file("/eu/reports/draft", b"hello").await?;
+//!     user.rename("/eu/reports/draft", "/us/reports/final").await?;
+//!     for entry in user.read_dir("/us/reports").await? {
+//!         println!("{}", String::from_utf8_lossy(&entry.name));
+//!     }
+//!     client.close().await
+//! }
+//! ```
+//!
+//! Start at [`Client::from_config`] and [`Client::open`]. Items that are hidden from this documentation serve the mount
+//! and the services, and may change in any release.
 
 #[doc(hidden)]
 pub mod activity;
+#[doc(hidden)]
+pub mod blob_ids;
 pub mod config;
 #[doc(hidden)]
 pub mod connect;
@@ -31,11 +46,9 @@ pub mod testing;
 
 mod client;
 mod mirror;
-mod policies;
-mod relocation;
 mod warmup;
 
-pub use client::{Client, Explanation, Placed};
+pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, OpenOptions, Placed, User};
 pub use config::{
     ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, SessionResume, Timeouts,
 };
@@ -45,6 +58,13 @@ pub use error::{Error, ErrorClass, Result};
 pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
 #[doc(hidden)]
 pub use mirror::OrphanHolder;
-pub use relocation::MoveProgress;
 #[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};
+
+pub use metadata::read::ListEntry;
+pub use metadata::types::{Attr, FileKind};
+
+/// Compiles the examples of the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/library.md")]
+struct Manual;

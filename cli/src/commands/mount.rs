@@ -103,7 +103,7 @@ pub fn run(globals: &Globals, args: &MountArgs) -> Result<Exit> {
         return remount::run(&entry, &all_options(args, remount::flags_of(&entry))?);
     }
     let plan = plan(globals, args)?;
-    fs_fuse::check_mountpoint(&plan.point).map_err(connect::client_failure)?;
+    fs_fuse::check_mountpoint(&plan.point)?;
     if args.foreground || args.detached {
         mount::serve(plan, args.detached, &service::program())?;
     } else {

@@ -14,6 +14,7 @@ mod damage;
 mod failover;
 mod fsck;
 mod journal;
+mod library;
 mod members;
 mod multi_group;
 mod options;

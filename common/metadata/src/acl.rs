@@ -65,6 +65,27 @@ pub fn as_mode(value: &[u8]) -> Option<u16> {
     Acl::decode(value).ok().filter(Acl::is_mode).map(|list| list.mode())
 }
 
+/// Whether an encoded access ACL grants all `wanted` bits of `rwx` to a user other than the owner, as in acl(5).
+/// `is_member` says whether the user is in a group. An invalid ACL grants nothing.
+#[must_use]
+pub fn permits(value: &[u8], uid: u32, is_member: impl Fn(u32) -> bool, owning_gid: u32, wanted: u16) -> bool {
+    let Ok(Acl(entries)) = Acl::decode(value) else { return false };
+    let grants = |entry: &Entry| entry.permissions & wanted == wanted;
+    let is_unmasked = entries.iter().filter(|entry| entry.tag == Tag::Mask).all(grants);
+    if let Some(own) = entries.iter().find(|entry| entry.tag == Tag::User && entry.id == uid) {
+        return grants(own) && is_unmasked;
+    }
+    let mut groups = entries.iter().filter(|entry| match entry.tag {
+        Tag::OwningGroup => is_member(owning_gid),
+        Tag::Group => is_member(entry.id),
+        Tag::Owner | Tag::User | Tag::Mask | Tag::Other => false,
+    });
+    if groups.clone().next().is_some() {
+        return groups.any(grants) && is_unmasked;
+    }
+    entries.iter().any(|entry| entry.tag == Tag::Other && grants(entry))
+}
+
 impl Acl {
     /// Reads an extended attribute's value.
     pub(crate) fn decode(value: &[u8]) -> Result<Acl, Errno> {

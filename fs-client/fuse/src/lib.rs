@@ -68,7 +68,7 @@ use timing::Requests;
 pub use control::{CommitReport, Control};
 pub use mount::{Mount, Observer, check_mountpoint, unmount};
 pub use newest::SYNC_ATTRIBUTE;
-pub use options::{KernelCache, MountConfig, MountOptions};
+pub use options::{KernelCache, MountOptions};
 
 /// Largest read or write in one request; the kernel's own limit unless raised by `fs.fuse.max_pages_limit`.
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
@@ -242,8 +242,8 @@ fn warnings(missing: InitFlags, fs: &Arc<Fs>) -> Vec<String> {
     let mut warnings = Vec::new();
     if fs.is_linearizable() && missing.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP) {
         warnings.push(
-            "this kernel cannot map files (mmap) of a mount with consistency=linearizable: programs that do, as those \
-             in Python and Java or with SQLite may, fail there with ENODEV. Linux 6.6 and newer can"
+            "this kernel cannot map files (mmap) on a mount with consistency=linearizable: programs that use mmap, \
+             such as Python, Java or SQLite, fail with ENODEV. Use Linux 6.6 or newer"
                 .to_owned(),
         );
     }
@@ -292,7 +292,7 @@ fn serve(fs: Arc<Fs>, runtime: Handle, target: Target, options: &MountOptions) -
     let counted = counts.clone();
     std::thread::Builder::new().name("fuse".into()).spawn(move || {
         if let Err(error) = session.run() {
-            tracing::warn!(%error, "the FUSE session has failed; unmount and mount again");
+            tracing::warn!(%error, "the FUSE session has failed; remount the file system");
         }
         caches.stop();
         tracing::info!(requests = %counts, "the FUSE session has ended");

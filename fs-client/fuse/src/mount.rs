@@ -7,14 +7,16 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::Client;
 use fs_client::activity::{AccessLog, MountReport};
+use fs_client::connect::client_failure;
 use fs_client::fs::{Fs, Uncommitted};
-use fs_client::{Client, Error, Result};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use tokio::runtime::Handle;
 
-use crate::options::{MountConfig, MountOptions};
+use crate::options::MountOptions;
 use crate::{FuseSession, REQUEST_BYTES_MAX, Target};
 
 const DEVICE: &str = "/dev/fuse";
@@ -63,15 +65,9 @@ pub(crate) struct KernelMount {
 impl Mount {
     /// Mounts the tree. Must be called inside a multi-threaded tokio runtime. Waits for no node; to know that the tree
     /// answers, await [`Client::ready`].
-    pub async fn start(
-        config: MountConfig,
-        endpoint: net::Endpoint,
-        store: datastore::BlobStore,
-        mountpoint: &Path,
-    ) -> Result<Mount> {
+    pub async fn start(client: Client, options: &MountOptions, mountpoint: &Path) -> Result<Mount> {
         check_mountpoint(mountpoint)?;
-        let client = Client::connect(config.client, endpoint, Some(store))?;
-        let filesystem = KernelMount::start(client.fs().clone(), &config.options, mountpoint).await?;
+        let filesystem = KernelMount::start(client.fs().clone(), options, mountpoint).await?;
         Ok(Mount { client, filesystem })
     }
 
@@ -125,14 +121,14 @@ impl Mount {
     /// drops what is uncommitted then, so call [`Mount::commit`] first.
     pub async fn unmount(self) -> Result<()> {
         let unmounted = self.filesystem.unmount().await;
-        unmounted.and(self.client.close().await)
+        unmounted.and(self.client.close().await.map_err(client_failure))
     }
 }
 
 impl KernelMount {
     /// Mounts and serves a file system.
     pub async fn start(fs: Arc<Fs>, options: &MountOptions, mountpoint: &Path) -> Result<KernelMount> {
-        let mountpoint = mountpoint.canonicalize().map_err(kernel_error("finding the mount point"))?;
+        let mountpoint = mountpoint.canonicalize().map_err(kernel_error("resolving the mount point"))?;
         let (options, path, runtime) = (options.clone(), mountpoint.clone(), Handle::current());
         let watched = fs.clone();
         fs.attrs().suspend_access_times(options.read_only);
@@ -146,10 +142,10 @@ impl KernelMount {
                     return helper_error(&error);
                 }
                 let _ = unmount(&path, UnmountFlags::DETACH);
-                kernel_error("talking to the kernel")(error)
+                kernel_error("starting the FUSE session")(error)
             })
         });
-        let served = served.await.map_err(|_| Error::Closing)??;
+        let served = served.await.map_err(|_| client_failure(fs_client::Error::Closing))??;
         crate::notify_of_changes(&watched, served.notifier.clone(), served.pages.clone())
             .map_err(kernel_error("starting the thread that notifies the kernel"))?;
         Ok(KernelMount { mountpoint, served })
@@ -197,8 +193,12 @@ impl Drop for KernelMount {
     }
 }
 
-fn kernel_error(step: &'static str) -> impl Fn(std::io::Error) -> Error {
-    move |source| Error::Kernel { step, source: Arc::new(source) }
+fn kernel_error(step: &'static str) -> impl Fn(std::io::Error) -> Failure {
+    move |error| Failure::new(ErrorKind::Other, format!("{step}: {error}"))
+}
+
+fn mountpoint_error(kind: ErrorKind, path: &Path, problem: impl std::fmt::Display) -> Failure {
+    Failure::new(kind, format!("mount point {}: {problem}", path.display()))
 }
 
 /// Mounts as root; others need the helper.
@@ -206,7 +206,7 @@ fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
     // The helper does not support nosymfollow, and a restriction must not be dropped silently.
     let helper = || match options.symlinks {
         true => Ok(Target::Helper(path.to_owned())),
-        false => Err(Error::Config("only root can mount with nosymfollow".into())),
+        false => Err(Failure::new(ErrorKind::Config, "only root can mount with nosymfollow")),
     };
     let device = match open_device() {
         Ok(device) => device,
@@ -238,7 +238,7 @@ fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
             flags |= flag;
         }
     }
-    let data = CString::new(data).map_err(|error| Error::Config(error.to_string()))?;
+    let data = CString::new(data).map_err(|error| Failure::new(ErrorKind::Config, error.to_string()))?;
     match rustix::mount::mount(options.source.as_str(), path, FS_TYPE, flags, Some(data.as_c_str())) {
         Ok(()) => Ok(Target::Device(device)),
         Err(rustix::io::Errno::PERM) => helper(),
@@ -247,7 +247,7 @@ fn mount(path: &Path, options: &MountOptions) -> Result<Target> {
 }
 
 /// Adds the remedy to a failure of the helper.
-fn helper_error(error: &std::io::Error) -> Error {
+fn helper_error(error: &std::io::Error) -> Failure {
     let said = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
     let remedy = match error.kind() {
         std::io::ErrorKind::NotFound => "; install the package fuse3, or mount as root",
@@ -285,10 +285,10 @@ fn clear_aborted(point: &Path) -> Result<()> {
     while mounted_at(point).ok().flatten().is_some_and(|mounted| mounted.is_ours_and_dead(point)) {
         if Instant::now() >= until {
             let why = match unmount(point, UnmountFlags::DETACH) {
-                Ok(()) => "its connection to the kernel was aborted, as by `umount -f`; mount it again".into(),
-                Err(error) => format!("its connection to the kernel was aborted, and it cannot be detached: {error}"),
+                Ok(()) => "the FUSE connection was aborted, for example by `umount -f`; remount it".into(),
+                Err(error) => format!("the FUSE connection was aborted, and the mount cannot be detached: {error}"),
             };
-            return Err(Error::MountPoint { path: point.to_owned(), why });
+            return Err(mountpoint_error(ErrorKind::Other, point, why));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -302,14 +302,14 @@ fn open_device() -> rustix::io::Result<OwnedFd> {
 /// Refuses a mount point that does not exist, is not an empty directory, or has something mounted on it. A dead
 /// GlobalFS mount is detached first.
 pub fn check_mountpoint(path: &Path) -> Result<()> {
-    let fail = |why: String| Error::MountPoint { path: path.to_owned(), why };
-    let failed = |error: std::io::Error| fail(error.to_string());
+    let fail = |why: String| mountpoint_error(ErrorKind::Conflict, path, why);
+    let failed = |error: std::io::Error| mountpoint_error(ErrorKind::Other, path, error);
     let at = locate(path).map_err(failed)?;
     if let Some(mounted) = mounted_at(&at).map_err(failed)? {
         if !mounted.is_ours_and_dead(&at) {
             return Err(fail(format!("{} ({}) is mounted there already", mounted.source, mounted.fs_type)));
         }
-        tracing::info!(path = %at.display(), "clearing away a dead mount");
+        tracing::info!(path = %at.display(), "detaching a dead mount");
         unmount(&at, UnmountFlags::DETACH).map_err(failed)?;
         // There may be another one below it.
         return check_mountpoint(path);
@@ -423,7 +423,7 @@ mod tests {
         check_mountpoint(folder.path()).unwrap();
         let file = folder.path().join("file");
         std::fs::write(&file, "").unwrap();
-        let why = |path: &Path| check_mountpoint(path).unwrap_err().to_string();
+        let why = |path: &Path| check_mountpoint(path).unwrap_err().message();
         assert!(why(folder.path()).contains("not empty"));
         assert!(why(&file).contains("not a directory"));
         assert!(why(&folder.path().join("none")).contains("No such file"));

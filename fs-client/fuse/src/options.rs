@@ -1,7 +1,5 @@
 //! The options of a mount.
 
-use fs_client::ClientConfig;
-
 /// How a mount looks to the kernel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountOptions {
@@ -61,13 +59,4 @@ impl Default for MountOptions {
             inode_bytes_max: 64 << 20,
         }
     }
-}
-
-/// Everything that [`crate::Mount`] needs to know.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MountConfig {
-    /// The cluster and the client's bounds.
-    pub client: ClientConfig,
-    /// The kernel's side.
-    pub options: MountOptions,
 }

@@ -16,7 +16,7 @@ const BATCH_MAX: usize = 1024;
 /// thread that answers requests can do it.
 pub fn start(fs: &Arc<Fs>, device: Device, bytes_max: usize) -> std::io::Result<()> {
     if let Err(error) = device.prune(&[]) {
-        tracing::info!(%error, "the kernel cannot be asked to forget inodes, so `memory=` does not limit their table");
+        tracing::info!(%error, "this kernel cannot evict inodes on request, so `memory=` does not limit the inode table");
         return Ok(());
     }
     let (growth, fs) = (fs.table().watch_growth(bytes_max), Arc::downgrade(fs));
@@ -24,7 +24,7 @@ pub fn start(fs: &Arc<Fs>, device: Device, bytes_max: usize) -> std::io::Result<
         for () in growth {
             let Some(surplus) = fs.upgrade().map(|fs| fs.table().take_surplus(bytes_max)) else { return };
             if let Err(error) = surplus.chunks(BATCH_MAX).try_for_each(|numbers| device.prune(numbers)) {
-                tracing::debug!(%error, "asking the kernel to forget inodes failed");
+                tracing::debug!(%error, "asking the kernel to evict inodes failed");
             }
         }
     };

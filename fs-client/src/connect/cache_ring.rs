@@ -115,7 +115,7 @@ impl SharedCache for Ring {
         let outcome = |reply| match reply? {
             Reply::Warmed(is_cached) => Ok(is_cached),
             Reply::Failed(why) => Err(why),
-            Reply::Blob(_) | Reply::Status(_) => Err("a cache node gave an answer of the wrong kind".to_owned()),
+            Reply::Blob(_) | Reply::Status(_) => Err("a cache node sent an unexpected reply".to_owned()),
         };
         if members.is_empty() {
             return None;
@@ -164,7 +164,8 @@ impl Member {
             let (sender, mut receiver) = self.connect().await?.open(CACHE_CHANNEL).await?;
             receiver.limit_frames(REPLY_BYTES_MAX);
             sender.send(codec::encode(VERSION, &request)?).await?;
-            let frame = receiver.recv().await?.ok_or_else(|| net::Error::Lost("it gave no answer".into()))?;
+            let frame =
+                receiver.recv().await?.ok_or_else(|| net::Error::Lost("the cache node did not reply".into()))?;
             codec::decode(VERSION, &frame, REPLY_BYTES_MAX)
         };
         let reply = exchange.await.map_err(|error| error.to_string());
@@ -172,9 +173,13 @@ impl Member {
             std::mem::replace(&mut *self.down.lock(), reply.as_ref().err().map(|why| (Instant::now(), why.clone())));
         match (&reply, was_down) {
             (Err(why), None) => {
-                tracing::warn!(cache = self.entry.name, why, "passing over a cache node; see `globalfs cache list`")
+                tracing::warn!(
+                    cache = self.entry.name,
+                    why,
+                    "skipping an unreachable cache node; see `globalfs cache list`"
+                )
             }
-            (Ok(_), Some(_)) => tracing::info!(cache = self.entry.name, "a cache node is back"),
+            (Ok(_), Some(_)) => tracing::info!(cache = self.entry.name, "a cache node is reachable again"),
             _ => {}
         }
         reply
@@ -188,7 +193,12 @@ impl Member {
             }
             let failed = |source| net::Error::Resolve { address: self.entry.address.clone(), source };
             let mut addresses = tokio::net::lookup_host(&self.entry.address).await.map_err(failed)?;
-            let address = addresses.next().ok_or_else(|| failed(std::io::Error::other("no address")))?;
+            let address = addresses.next().ok_or_else(|| {
+                failed(std::io::Error::other(
+                    "the host name resolves to no \
+             address",
+                ))
+            })?;
             Ok(kept.insert(self.endpoint.connect(address, &self.entry.name).await?).clone())
         };
         tokio::time::timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| net::Error::Lost("no answer".into()))?

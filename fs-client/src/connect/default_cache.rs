@@ -24,9 +24,12 @@ pub fn place(cluster: &str, region: &str) -> Option<PathBuf> {
 
 /// Opens the first cache in `place` that no other mount uses. It takes at most half of the disk's free space.
 pub fn open(place: &Path, bytes_max: u64) -> anyhow::Result<Cache> {
-    let disk = place.ancestors().find_map(|folder| rustix::fs::statfs(folder).ok()).context("it is on no disk")?;
+    let disk = place.ancestors().find_map(|folder| rustix::fs::statfs(folder).ok()).context(
+        "cannot determine the \
+     directory's file system",
+    )?;
     if NOT_DISKS.contains(&(disk.f_type as u32)) {
-        bail!("it is not on a local disk");
+        bail!("the directory is not on a local disk");
     }
     let bytes_max = bytes_max.min(disk.f_bavail.saturating_mul(disk.f_bsize as u64) / 2);
     let open =

@@ -1,5 +1,6 @@
 //! Builds clients and blob stores from the configuration, for mounts and tools.
 
+pub mod attachment;
 pub mod cache_protocol;
 pub mod cache_ring;
 pub mod default_cache;
@@ -163,7 +164,13 @@ pub async fn with_client<T>(
     work: impl AsyncFnOnce(&Client) -> Result<T>,
 ) -> Result<T> {
     let client = connect(cluster, client_options)?;
-    let done = work(&client).await.map_err(|failure| diagnose_silence(&client, failure));
+    let done = work(&client).await;
+    finish(&client, done).await
+}
+
+/// Closes a client whose work has ended with `done`.
+async fn finish<T>(client: &Client, done: Result<T>) -> Result<T> {
+    let done = done.map_err(|failure| diagnose_silence(client, failure));
     if let Err(error) = client.close().await {
         tracing::debug!(%error, "cannot close the client's sessions");
     }
@@ -258,8 +265,8 @@ fn store_with(
             }
             Some(OwnBucket::Down(error)) => {
                 warnings.push(format!(
-                    "until the bucket of region {name:?} works again, only contents with a copy can be read, and only \
-                     those with a data policy written: {error}"
+                    "until the bucket of region {name:?} works again, only files with a copy elsewhere can be read, \
+                     and only files with a data policy can be written: {error}"
                 ));
                 outage = Some(error);
             }
@@ -279,13 +286,13 @@ fn store_with(
         Some((folder, size)) if size.0 > 0 => {
             let config = CacheConfig { bytes_max: size.0, ..CacheConfig::new(folder) };
             let cache = Cache::open(config);
-            Some(cache.or_kind_with(ErrorKind::Config, || format!("cache folder {}", folder.display()))?)
+            Some(cache.or_kind_with(ErrorKind::Config, || format!("cache directory {}", folder.display()))?)
         }
         Some(_) => None,
         None => client_options.default_cache.as_ref().and_then(|(place, size)| {
             let opened = default_cache::open(place, size.0).inspect_err(|error| {
                 let (place, error) = (place.display(), format!("{error:#}"));
-                tracing::warn!(%place, error, "no disk cache; choose a folder with cache_dir=, or set cache_size=0");
+                tracing::warn!(%place, error, "no disk cache; choose a directory with cache_dir=, or set cache_size=0");
             });
             opened.ok()
         }),
@@ -315,8 +322,8 @@ pub fn diagnose_silence(client: &Client, failure: Failure) -> Failure {
     if failure.kind != ErrorKind::Unavailable || client.has_heard() {
         return failure;
     }
-    let problem = "no node can be reached from here: nothing has come back from any. Do they run, and does UDP pass \
-                   to their ports, both ways? `globalfs status` lists them";
+    let problem = "no node can be reached from here. Check that the nodes are running, and that UDP passes to their \
+     ports in both directions; `globalfs status` lists them";
     Failure::new(ErrorKind::Unavailable, problem)
 }
 
@@ -372,11 +379,8 @@ pub fn client_failure(error: crate::Error) -> Failure {
         Error::Timeout { .. } | Error::Unreachable { .. } => ErrorKind::Unavailable,
         Error::SessionLost { .. } | Error::Overtaken { .. } | Error::Net(_) | Error::Closing => ErrorKind::Unavailable,
         Error::Config(_) | Error::Refused { .. } | Error::Data(_) => ErrorKind::Config,
-        // An OS error means there is no such directory; otherwise the mount point is occupied.
-        Error::MountPoint { why, .. } if why.contains("os error") => ErrorKind::Other,
-        Error::MountPoint { .. } => ErrorKind::Conflict,
         Error::Posix(errno) => return posix_failure(*errno, error),
-        Error::Kernel { .. } | Error::AfterLoss => return Failure::from(error),
+        Error::AfterLoss => return Failure::from(error),
     };
     Failure { kind, error: error.into() }
 }
@@ -396,8 +400,8 @@ fn posix_failure(errno: crate::Errno, error: crate::Error) -> Failure {
         libc::EPERM | libc::EACCES | libc::EROFS => ErrorKind::NotPermitted,
         libc::EEXIST | libc::EBUSY | libc::ENOTEMPTY => ErrorKind::Conflict,
         libc::ETIMEDOUT | libc::EHOSTUNREACH => {
-            let problem = "no answer before the deadline: the nodes that are needed cannot be reached, or a quorum \
-                           of them is missing; `globalfs status` tells which";
+            let problem = "no answer before the deadline: the required nodes are unreachable or have no quorum; see \
+             `globalfs status`";
             return Failure::new(ErrorKind::Unavailable, problem);
         }
         _ => ErrorKind::Other,

@@ -161,7 +161,7 @@ async fn has_copies(cluster: &Cluster, client_options: &ClientOptions) -> Result
     let found = asked.any(|status| std::future::ready(status.ok().flatten().is_some_and(involves_own)));
     let found = timeout(PATIENCE, found).await.unwrap_or(false);
     if let Err(error) = client.close().await {
-        tracing::debug!(%error, "a client's sessions were not closed");
+        tracing::debug!(%error, "cannot close the client's sessions");
     }
     Ok(found)
 }

@@ -75,6 +75,16 @@ impl CertificateWatcher {
         std::thread::Builder::new().name("certificates".into()).spawn(follow).context("watching the certificates")?;
         Ok(())
     }
+
+    /// As [`CertificateWatcher::follow`], for as long as the future is polled.
+    pub(crate) async fn poll(&mut self, endpoint: &Endpoint) {
+        loop {
+            tokio::time::sleep(IDLE_INTERVAL).await;
+            if let Some(identity) = self.changed() {
+                note(endpoint.renew(&identity));
+            }
+        }
+    }
 }
 
 /// Logs the result of a reload.

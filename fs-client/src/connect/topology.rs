@@ -11,7 +11,7 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::process;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use metadata::op::FsOp;
+use metadata::op::{FsOp, TOPOLOGY_LEVEL};
 use metadata::outcome::{Errno, OpError};
 use metadata::rows;
 use multicast::Level;
@@ -32,8 +32,6 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How often a process checks its configuration file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// The first level at which the cluster stores a topology.
-const LEVEL: Level = Level(2);
 
 /// Applies the current topology. If no node tells it in time, uses the newest one that a node on this machine has
 /// saved, or else only the file, and sets [`Cluster::is_topology_unknown`].
@@ -69,8 +67,14 @@ fn ask(file: &Cluster, timeout: Duration) -> Result<Topology> {
 
 /// The [newest] topology, asked for with a client and a runtime of its own, within the deadline of `client_options`.
 pub fn fetch_blocking(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
-    let ask = async |client: &Client| newest(client, file, client_options.deadline).await;
-    let found = process::runtime()?.block_on(super::with_client(file, client_options, ask))?;
+    process::runtime()?.block_on(fetch_newest(file, client_options))
+}
+
+/// As [`fetch_blocking`], on the caller's runtime.
+pub(crate) async fn fetch_newest(file: &Cluster, client_options: &ClientOptions) -> Result<Topology> {
+    let client = super::connect(file, client_options)?;
+    let found = newest(&client, file, client_options.deadline).await;
+    let found = super::finish(&client, found).await?;
     denied::learn(&file.clone().with_topology(&found), &found);
     Ok(found)
 }
@@ -164,8 +168,8 @@ pub async fn change(
     mut change: impl FnMut(&mut Topology, Level) -> Result,
 ) -> Result<Topology> {
     let level = client.level(GroupId::GLOBAL).await.map_err(super::client_failure)?;
-    if level < LEVEL {
-        let problem = "the cluster still works as with an older program: run `globalfs upgrade finish` first";
+    if level < TOPOLOGY_LEVEL {
+        let problem = "the cluster is still at the level of an older release: run `globalfs upgrade finish` first";
         return Err(Failure::new(ErrorKind::Conflict, problem));
     }
     loop {
@@ -190,7 +194,10 @@ pub async fn change(
                 return Err(Failure::new(ErrorKind::NotPermitted, metadata::operate::Refusal::NotPermitted));
             }
             Err(error) => {
-                return Err(Failure::new(ErrorKind::Other, format!("the cluster has refused the change: {error:?}")));
+                return Err(Failure::new(
+                    ErrorKind::Other,
+                    format!("the cluster refused the topology change: {error:?}"),
+                ));
             }
         }
     }
@@ -198,5 +205,5 @@ pub async fn change(
 
 /// Whether the cluster's level allows storing a topology.
 pub async fn is_supported(client: &Client) -> Result<bool> {
-    Ok(client.level(GroupId::GLOBAL).await.map_err(super::client_failure)? >= LEVEL)
+    Ok(client.level(GroupId::GLOBAL).await.map_err(super::client_failure)? >= TOPOLOGY_LEVEL)
 }

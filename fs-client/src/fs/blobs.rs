@@ -1,12 +1,13 @@
-//! The mount's access to blobs, and conversions between the blob types of `metadata` and `datastore`.
+//! The mount's access to blobs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use datastore::{BlobRef, BlobStore, Region, Uploader, UploaderConfig};
+use datastore::{BlobRef, BlobStore, Uploader, UploaderConfig};
 use metadata::copies::StoredBlob;
 use metadata::types::{BlobId, BlobRange};
 
+use crate::blob_ids;
 use crate::config::ClientConfig;
 
 /// How often closed data are offered to a full bucket.
@@ -40,23 +41,14 @@ impl Blobs {
 /// Deletes blobs of this session that no update names.
 pub(super) fn abandon(uploader: &Uploader, unused: &[BlobId]) {
     if !unused.is_empty() {
-        uploader.abandon(&unused.iter().copied().map(blob_id).collect::<Vec<_>>());
+        uploader.abandon(&unused.iter().copied().map(blob_ids::object_id).collect::<Vec<_>>());
     }
 }
 
 pub(super) fn blob_ref(range: &BlobRange) -> BlobRef {
-    stored_ref(StoredBlob::from(*range))
-}
-
-pub(super) fn stored_ref(blob: StoredBlob) -> BlobRef {
-    BlobRef { id: blob_id(blob.id), len_bytes: blob.len, crc32c: blob.crc32c }
-}
-
-pub(super) fn blob_id(blob: BlobId) -> datastore::BlobId {
-    datastore::BlobId::new(Region(blob.origin), blob.writer, blob.sequence)
+    blob_ids::blob_ref(StoredBlob::from(*range))
 }
 
 pub(super) fn blob_range(blob: &BlobRef) -> BlobRange {
-    let id = BlobId { origin: blob.id.origin.0, writer: blob.id.writer, sequence: blob.id.sequence };
-    BlobRange { blob: id, blob_len: blob.len_bytes, crc32c: blob.crc32c, start: 0 }
+    BlobRange { blob: blob_ids::blob_id(blob.id), blob_len: blob.len_bytes, crc32c: blob.crc32c, start: 0 }
 }

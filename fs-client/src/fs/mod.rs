@@ -252,7 +252,7 @@ impl Fs {
             }
             Err(_) => asked.abort(),
         }
-        tracing::debug!(%group, "no session yet: files opened there are not kept when others unlink them");
+        tracing::debug!(%group, "no session in this group yet: its open files are not kept if another client unlinks them");
     }
 
     /// A handle is closed.

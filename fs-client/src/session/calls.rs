@@ -170,9 +170,9 @@ impl Engine {
                 tokio::time::sleep(pause).await;
             }
         }
-        let why = why.unwrap_or_else(|| "earlier requests of the same system call took all the time".into());
+        let why = why.unwrap_or_else(|| "earlier requests of the same system call used up the deadline".into());
         let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        tracing::warn!(%group, why, elapsed_ms, "gave up a request at its deadline; see `globalfs status`");
+        tracing::warn!(%group, why, elapsed_ms, "a request timed out; see `globalfs status`");
         Err(Error::Timeout { group, elapsed_ms, why })
     }
 
@@ -227,7 +227,7 @@ impl Engine {
         let name =
             |node: ReplicaId| self.links.get(node).map_or_else(|| node.to_string(), |link| link.node.name.clone());
         match error {
-            CallError::UnknownGroup(group) => Error::Config(format!("group {group} is not known")),
+            CallError::UnknownGroup(group) => Error::Config(format!("group {group} is unknown")),
             CallError::DeletedGroup => Error::Posix(Errno::ESTALE),
             CallError::SessionLost => Error::SessionLost { group },
             CallError::Overtaken => Error::Overtaken { group },

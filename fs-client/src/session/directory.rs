@@ -74,7 +74,7 @@ impl Engine {
         while !self.core().groups().contains_key(&group) {
             if started.elapsed() >= self.config.patience() {
                 let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-                let why = "no node has said who belongs to it".into();
+                let why = "no node has reported the group's members".into();
                 return Err(Error::Timeout { group, elapsed_ms, why });
             }
             let met = self.dispatcher.new_members.notified();
@@ -163,12 +163,12 @@ impl Engine {
         let refused = |why: String| Error::Refused { node: link.node.name.clone(), why };
         link.connected(Instant::now() + PATIENCE).await.map_err(unanswered)?;
         if link.dialect().is_some_and(|dialect| dialect < since.0) {
-            return Err(refused("its program is too old for this read".into()));
+            return Err(refused("the node's version is too old for this read".into()));
         }
         let (session, clock) = (self.core().id(), VectorClock::new());
         match self.ask_node(node, Request::Read { group, session, clock, linearizable: false, op }).await? {
             Reply::Read { result, .. } => Ok(result),
-            _ => Err(refused(format!("it has no readable replica of group {group}"))),
+            _ => Err(refused(format!("the node has no readable replica of group {group}"))),
         }
     }
 

@@ -323,7 +323,7 @@ async fn connect_soon(link: &Arc<Link>) -> net::Result<Channel> {
             ended = attempts.join_next() => match ended {
                 Some(Ok(Err(_))) if !attempts.is_empty() => {}
                 Some(Ok(result)) => return result,
-                Some(Err(_)) | None => return Err(net::Error::Lost("the attempt to connect was ended".into())),
+                Some(Err(_)) | None => return Err(net::Error::Lost("the connection attempt was cancelled".into())),
             },
             () = link.vouched.notified() => {
                 if newest.elapsed() >= ATTEMPT_INTERVAL {
@@ -341,7 +341,8 @@ async fn connect(link: Arc<Link>) -> net::Result<Channel> {
     let address = &link.node.address;
     let failed = |source| net::Error::Resolve { address: address.clone(), source };
     let mut addresses = tokio::net::lookup_host(address.as_str()).await.map_err(failed)?;
-    let found = addresses.next().ok_or_else(|| failed(std::io::Error::other("no address")))?;
+    let found =
+        addresses.next().ok_or_else(|| failed(std::io::Error::other("the host name resolves to no address")))?;
     let connection = link.endpoint.connect(found, &link.node.name).await?;
     let version = u8::try_from(CLIENT_PROTOCOL_VERSION).unwrap_or(u8::MAX);
     let (sender, receiver) = connection.open(ChannelKind::new(CLIENT_CHANNEL_KIND, version)).await?;
@@ -381,7 +382,7 @@ async fn receive(
     let mut frames = Vec::with_capacity(BATCH_MAX);
     loop {
         match receiver.recv_many(&mut frames, BATCH_MAX).await {
-            Ok(0) => return "the node has ended the channel".to_owned(),
+            Ok(0) => return "the node closed the channel".to_owned(),
             Ok(_) => {}
             Err(error) => return error.to_string(),
         }
@@ -469,7 +470,7 @@ impl Link {
             tracing::info!(
                 peer = self.node.name,
                 calls = calls.len(),
-                "the node is silent; its calls go to other nodes"
+                "the node is not responding; its requests go to other nodes"
             );
         } else if is_news {
             tracing::info!(peer = self.node.name, "the node answers again");

@@ -65,7 +65,10 @@ impl Engine {
                 }
                 (true, _) if Instant::now() + PAUSE >= deadline => {
                     let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-                    let why = format!("its replica in region {region}, which a file waits for, lags or is away");
+                    let why = format!(
+                        "a file waits for the group's replica in region {region}, which lags or is \
+                     unreachable"
+                    );
                     return Err(Error::Timeout { group, elapsed_ms, why });
                 }
                 (true, _) => tokio::time::sleep(PAUSE).await,

@@ -3,8 +3,7 @@
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::members::Members;
-use fs_client::{Client, connect};
-use maintenance::collect;
+use fs_client::{Client, blob_ids, connect};
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{Attr, BlobId, Content, FileKind};
 use serde::Serialize;
@@ -86,8 +85,10 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
         }));
         all.extend(extents.iter().map(|extent| {
             let blob = extent.source.map(|range| range.blob);
-            let (kind, object) =
-                (if blob.is_some() { "blob" } else { "zeros" }, blob.map(|blob| collect::name(blob).object_path()));
+            let (kind, object) = (
+                if blob.is_some() { "blob" } else { "zeros" },
+                blob.map(|blob| blob_ids::object_id(blob).object_path()),
+            );
             Piece { offset: extent.offset, bytes: extent.len, kind, object, blob, ..Piece::default() }
         }));
         let end = all.iter().map(|piece| piece.offset + piece.bytes).max();

@@ -12,8 +12,8 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::units::ByteSize;
 use datastore::{BlobStore, Region};
-use fs_client::Client;
 use fs_client::connect::{self, ClientOptions};
+use fs_client::{Client, blob_ids};
 use futures::StreamExt;
 use metadata::copies::{Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, REASON_BYTES_MAX};
 use metadata::op::FsOp;
@@ -23,8 +23,6 @@ use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-
-use crate::collect;
 
 /// Copies under way per worker, and their bytes per direction.
 const BLOBS_AT_ONCE: usize = 64;
@@ -197,7 +195,7 @@ impl Replicator {
         };
         let _room = budget.acquire_many(task.blob.len.min(BLOB_BYTES_MAX)).await;
         sleep_until(self.reserve(task.blob.len)).await;
-        let copied = store.copy(&collect::blob_ref(task.blob), Region(direction.target), task.may_exist).await;
+        let copied = store.copy(&blob_ids::blob_ref(task.blob), Region(direction.target), task.may_exist).await;
         CopyReport {
             blob: task.blob.id,
             number: task.number,

@@ -12,6 +12,7 @@ use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use cluster::progress::Counter;
 use datastore::{BlobStore, ListedObject};
 use fs_client::Client;
+use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::members::Members;
 use fs_client::connect::{self, ClientOptions, client_failure};
 use futures::{StreamExt, TryStreamExt};
@@ -24,7 +25,6 @@ use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
-use crate::collect::{self, blob_ref};
 use crate::spill::Spill;
 use crate::survey;
 
@@ -153,7 +153,7 @@ impl Scrub<'_> {
                 let see = |fact| match fact {
                     ScanFact::Held { blob, places, .. } if self.expects(&places) => {
                         let record = postcard::to_allocvec(&blob).expect("encoding a blob in memory cannot fail");
-                        spill.put(part_of(collect::name(blob.id).shard()), &record)
+                        spill.put(part_of(blob_ids::object_id(blob.id).shard()), &record)
                     }
                     _ => Ok(()),
                 };
@@ -181,7 +181,7 @@ impl Scrub<'_> {
         while let Some(object) = objects.try_next().await.or_kind(ErrorKind::Unavailable)? {
             match object {
                 ListedObject::Blob { id, len_bytes, modified } => {
-                    _ = listed.insert(collect::blob_id(id), (len_bytes, modified))
+                    _ = listed.insert(blob_ids::blob_id(id), (len_bytes, modified))
                 }
                 ListedObject::Foreign { .. } => findings.foreign += 1,
             }
@@ -269,8 +269,11 @@ impl Scrub<'_> {
     /// Deletes a copy, provided that a region which is meant to have the blob has the same bytes.
     async fn trim(&self, id: BlobId, len: u64, known: &BTreeMap<GroupId, Places>) -> Result<bool> {
         let Ok(len) = u32::try_from(len) else { return Ok(false) };
-        let Some(here) =
-            self.store.describe_stored(collect::name(id), len, self.bucket()).await.or_kind(ErrorKind::Unavailable)?
+        let Some(here) = self
+            .store
+            .describe_stored(blob_ids::object_id(id), len, self.bucket())
+            .await
+            .or_kind(ErrorKind::Unavailable)?
         else {
             return Ok(false);
         };
@@ -321,7 +324,7 @@ fn read_shard(spill: &mut Spill, shard: u8) -> Result<BTreeSet<StoredBlob>> {
     while !rest.is_empty() {
         let (blob, left): (StoredBlob, _) = postcard::take_from_bytes(rest)
             .or_kind_with(ErrorKind::Other, || "cannot read the scrub's temporary file")?;
-        blobs.extend((collect::name(blob.id).shard() == shard).then_some(blob));
+        blobs.extend((blob_ids::object_id(blob.id).shard() == shard).then_some(blob));
         rest = left;
     }
     Ok(blobs)

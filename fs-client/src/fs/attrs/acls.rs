@@ -2,17 +2,14 @@
 //! directory has no default ACL, and clears the set-group-id bit where chmod(2) would.
 
 use bytes::Bytes;
-use metadata::acl;
+use metadata::acl::{self, ACL_LEVEL};
 use metadata::op::{NewNode, SetAttr, UNMASKED};
 use metadata::types::{Attr, NodeRef};
-use multicast::Level;
 
 use super::Attrs;
 use crate::errno::Errno;
 use crate::fs::{FsResult, NewEntry};
 
-/// Groups below this level would store an ACL as an ordinary extended attribute, without effect.
-const ACL_LEVEL: Level = Level(2);
 const SET_GROUP_ID: u16 = 0o2000;
 
 impl Attrs<'_> {

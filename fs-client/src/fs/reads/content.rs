@@ -18,12 +18,12 @@ use super::Reads;
 use crate::errno::Errno;
 use crate::error::Error;
 use crate::fs::attrs::inode::FLUSH_PATIENCE;
-use crate::fs::blobs::{blob_id, blob_ref};
+use crate::fs::blobs::blob_ref;
 use crate::fs::file::OpenFile;
 use crate::fs::writes::buffer::Overlay;
 use crate::fs::writes::state::ReadOverlay;
 use crate::fs::{FsResult, log_errno};
-use crate::waiting;
+use crate::{blob_ids, waiting};
 
 /// Content is asked for in stretches of this length at least, so that a sequential reader seldom asks.
 pub(in crate::fs) const STRETCH_BYTES: u64 = 1 << 30;
@@ -236,7 +236,7 @@ impl Reads<'_> {
             return Err(error);
         }
         // Uncommitted data name a diverted blob as it was submitted.
-        let blob = BlobRef { id: blobs.uploader.stored_as(blob_id(range.blob)), ..blob_ref(range) };
+        let blob = BlobRef { id: blobs.uploader.stored_as(blob_ids::object_id(range.blob)), ..blob_ref(range) };
         let since = waiting::since();
         // Pieces lie within their blobs.
         let getting = blobs.store.get(&blob, range.start..range.start + len as u32);
@@ -279,7 +279,7 @@ impl Reads<'_> {
         if range.blob.writer != self.fs.volume.session().0 {
             return None;
         }
-        let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob_id(range.blob))?;
+        let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob_ids::object_id(range.blob))?;
         let start = range.start as usize;
         (start + len as usize <= bytes.len()).then(|| bytes.slice(start..start + len as usize))
     }

@@ -157,7 +157,7 @@ impl WriteBuffer {
                     continue;
                 }
             };
-            let (_, segment) = self.segments.range_mut(..offset).next_back().expect("the growing segment is there");
+            let (_, segment) = self.segments.range_mut(..offset).next_back().expect("the buffer has a growing segment");
             segment.len += taken as u64;
             if segment.len == BLOB_LEN as u64 {
                 self.full.push(segment.offset);

@@ -20,9 +20,9 @@ use metadata::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
 use super::Writes;
+use crate::blob_ids;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
-use crate::fs::blobs::stored_ref;
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::names::facts::Facts;
 use crate::fs::{FsResult, MOVES_MAX, log_errno};
@@ -112,7 +112,7 @@ impl Writes<'_> {
 
     /// Returns when the regions that a file waits for have all that this mount has committed to it.
     pub(super) async fn sync_copies(self, file: &OpenFile) -> FsResult<()> {
-        let (updates, blobs) = file.unsynced.lock().snapshot();
+        let (updates, blobs) = file.unsynced.lock().outstanding();
         self.await_copies(self.fs.node(file.ino), &blobs).await?;
         file.unsynced.lock().settle(updates, &blobs);
         Ok(())
@@ -153,7 +153,9 @@ impl Writes<'_> {
             while needed > 0 {
                 match all.next().await {
                     Some(Err(error)) if all.len() < needed => return Err(log_errno(&error)),
-                    Some(Err(error)) => tracing::debug!(%error, "a region has not got a file; others may"),
+                    Some(Err(error)) => {
+                        tracing::debug!(%error, "a file was not copied to one region of its policy; other regions may have it")
+                    }
                     Some(Ok(())) | None => needed -= 1,
                 }
             }
@@ -175,7 +177,9 @@ impl Writes<'_> {
                 Some((*blob, places?.pending.into_iter().find(|(region, _)| *region == target.0)?.1))
             };
             let tasks: Vec<(StoredBlob, u64)> = part.iter().zip(places).filter_map(task).collect();
-            let copy = |(blob, _): (StoredBlob, u64)| async move { store.copy(&stored_ref(blob), target, false).await };
+            let copy = |(blob, _): (StoredBlob, u64)| async move {
+                store.copy(&blob_ids::blob_ref(blob), target, false).await
+            };
             stream::iter(tasks.clone()).map(copy).buffer_unordered(COPIES_AT_ONCE).try_collect::<()>().await?;
             crate::waiting::note_progress();
             let mut by_origin: BTreeMap<u16, Vec<CopyReport>> = BTreeMap::new();
@@ -228,7 +232,7 @@ impl Unsynced {
         self.synced < self.committed
     }
 
-    fn snapshot(&self) -> (u64, Vec<StoredBlob>) {
+    fn outstanding(&self) -> (u64, Vec<StoredBlob>) {
         (self.committed, self.blobs.iter().copied().collect())
     }
 

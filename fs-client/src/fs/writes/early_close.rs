@@ -12,9 +12,10 @@ use metadata::outcome::Outcome;
 use super::Writes;
 use super::buffer::Data;
 use super::state::Delivery;
+use crate::blob_ids;
 use crate::error::Result;
 use crate::fs::Fs;
-use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, blob_id};
+use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL};
 use crate::fs::file::OpenFile;
 use crate::volume::Update;
 
@@ -44,7 +45,7 @@ impl Writes<'_> {
         let (Some(journaling), Some(blobs)) = (&self.state.journaling, &self.fs.blobs) else {
             return self.fs.volume.settle(update).await;
         };
-        let mut ids: Vec<_> = delivery.blobs().into_iter().map(blob_id).collect();
+        let mut ids: Vec<_> = delivery.blobs().into_iter().map(blob_ids::object_id).collect();
         ids.retain(|id| blobs.uploader.pending(*id).is_some());
         let Some((outcome, position)) = journaling.append(update, !ids.is_empty()).await? else {
             if ids.is_empty() {

@@ -32,13 +32,13 @@ use super::buffer::{Data, LOOSE, Segment, WriteBuffer};
 use super::state::{Delivery, Failure};
 use crate::errno::Errno;
 use crate::error::Error;
-use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon, blob_id, blob_range};
+use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon, blob_range};
 use crate::fs::file::{ErrorRecipient, FileState, OpenFile};
 use crate::fs::names::facts::Facts;
 use crate::fs::{FsResult, Thread, known_asker, log_errno};
-use crate::origin;
 use crate::volume::Update;
 use crate::waiting::note_progress;
+use crate::{blob_ids, origin};
 
 /// A segment of at least this length gets a blob of its own; shorter ones are packed together.
 const OWN_BLOB_BYTES_MIN: usize = 1 << 20;
@@ -322,12 +322,12 @@ impl Writes<'_> {
         let Some(blobs) = &self.fs.blobs else { return Err(Failure::Dropped(Errno::EIO)) };
         let uploaded = async {
             self.pack(blobs, file, &mut delivery.segments, Some(self.fallback(file))).await?;
-            let ids: Vec<_> = delivery.blobs().into_iter().map(blob_id).collect();
+            let ids: Vec<_> = delivery.blobs().into_iter().map(blob_ids::object_id).collect();
             blobs.uploader.retry(&ids);
             blobs.uploader.flush(&ids).await?;
             for segment in &mut delivery.segments {
                 if let Data::Blob(range) = &mut segment.data {
-                    range.blob.origin = blobs.uploader.stored_as(blob_id(range.blob)).origin.0;
+                    range.blob.origin = blobs.uploader.stored_as(blob_ids::object_id(range.blob)).origin.0;
                 }
             }
             blobs.uploader.release(&ids);

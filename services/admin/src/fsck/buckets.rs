@@ -5,10 +5,10 @@ use std::time::Duration;
 use cluster::config::Cluster;
 use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
+use fs_client::blob_ids;
 use fs_client::connect::{self, ClientOptions};
 use futures::StreamExt;
 use metadata::check::ScanFact;
-use metadata::types::BlobId;
 
 use super::report::BucketSummary;
 use super::scan::Scan;
@@ -48,7 +48,7 @@ async fn list_one(
         }
         stored.blobs += 1;
         stored.bytes += len_bytes;
-        let blob = BlobId { origin: id.origin.0, writer: id.writer, sequence: id.sequence };
+        let blob = blob_ids::blob_id(id);
         let is_new = !modified.elapsed().is_ok_and(|age| age >= stray);
         scan.add_blob(ScanFact::Stored { blob, len: len_bytes, is_new }).map_err(|error| error.to_string())?;
     }

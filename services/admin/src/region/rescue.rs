@@ -3,8 +3,8 @@
 use cluster::config::Region;
 use cluster::progress::Progress;
 use datastore::BlobStore;
+use fs_client::blob_ids::blob_ref;
 use futures::StreamExt;
-use maintenance::collect::blob_ref;
 use metadata::copies::StoredBlob;
 use metadata::types::BlobId;
 

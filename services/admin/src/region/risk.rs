@@ -6,9 +6,9 @@ use cluster::config::{Group, Node, Region};
 use cluster::error::{ErrorKind, OrKind, Result};
 use cluster::text::escaped;
 use datastore::{BlobStore, ListedObject};
+use fs_client::blob_ids::{self, blob_ref};
 use fs_client::connect::{self, ClientOptions};
 use futures::TryStreamExt;
-use maintenance::collect::{self, blob_ref};
 use maintenance::spill::Spill;
 use maintenance::{replicator, survey};
 use metadata::check::{CrossCheck, ScanFact};
@@ -223,10 +223,10 @@ async fn strike_found<T>(
         && let Some(object) = objects.try_next().await?
     {
         if let ListedObject::Blob { id, .. } = object
-            && let Some((blob, _)) = blobs.get(&collect::blob_id(id))
+            && let Some((blob, _)) = blobs.get(&blob_ids::blob_id(id))
             && store.verify(&blob_ref(*blob), region).await?
         {
-            blobs.remove(&collect::blob_id(id));
+            blobs.remove(&blob_ids::blob_id(id));
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use cluster::error::{ErrorKind, OrKind, Result};
 use datastore::BlobStore;
-use maintenance::collect::blob_ref;
+use fs_client::blob_ids::blob_ref;
 use metadata::rows::Source;
 use metadata::types::Attr;
 use tempfile::NamedTempFile;

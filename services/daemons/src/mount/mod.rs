@@ -14,17 +14,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::config::Cluster;
-use cluster::config::live::LiveConfig;
-use cluster::config::topology::Topology;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::process;
 use cluster::units::ByteSize;
-use datastore::{BlobStore, BucketConfig};
-use fs_client::connect::cache_ring::{Asker, Ring};
+use datastore::BucketConfig;
+use fs_client::Cause;
+use fs_client::connect::attachment::Attachment;
 use fs_client::connect::renewal::CertificateWatcher;
 use fs_client::connect::{self, ClientOptions, topology};
-use fs_client::{Cause, Client};
-use fs_fuse::{Mount, MountConfig, MountOptions, mounts};
+use fs_fuse::{Mount, MountOptions, mounts};
 use serde_json::json;
 use tokio::sync::Notify;
 
@@ -37,8 +35,6 @@ use observe::AccessFile;
 
 /// Limit for unmounting and closing the session after the commit. Shorter than [`fs_client::UNMOUNT_WINDOW`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
-/// How often the mount polls for added or removed regions and groups.
-const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A mount's configuration with all options and defaults resolved.
 #[derive(Debug)]
@@ -127,7 +123,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
             };
             tokio::spawn(replicate::start(plan.file.clone(), plan.cluster.clone(), client_options, rate)?);
         }
-        let (mount, store, ring, mut warnings) = tokio::select! {
+        let (mount, attachment, mut warnings) = tokio::select! {
             started = start(&plan) => started?,
             signal = ended() => {
                 return Err(Failure::new(ErrorKind::Interrupted, format!("received {signal} while mounting")));
@@ -148,7 +144,7 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
         }
         warnings.extend(plan.is_private_by_default.then(host::private_warning));
         if let (None, None, Some((place, _))) =
-            (store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
+            (attachment.store.cache(), &plan.client_options.cache, &plan.client_options.default_cache)
         {
             let remedy = "choose a directory on a local disk with cache_dir=, or set cache_size=0";
             warnings.push(format!("this mount has no disk cache, as {} cannot hold one: {remedy}", place.display()));
@@ -178,7 +174,9 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
             tracing::warn!("{warning}");
         }
         tracing::info!(region = plan.client_options.region, point, "ready");
-        let is_removed = follow(&plan, mount.client().clone(), store, ring);
+        let is_removed = Arc::new(Notify::new());
+        let removal = is_removed.clone();
+        tokio::spawn(attachment.follow(plan.file.clone(), move || removal.notify_one()));
         let mut unmounted = None;
         tokio::select! {
             signal = ended() => tracing::info!(signal, "unmounting"),
@@ -208,60 +206,32 @@ pub fn serve(plan: Plan, detached: bool, program: &Program) -> Result {
             return Err(end::last_words(&plan.point, &left));
         }
         unmounted.transpose()?;
-        closed.map_err(connect::client_failure)?;
+        closed?;
         Ok(())
     })
 }
 
-/// Applies topology changes without a remount. The result is notified when the mount's own region is removed or
-/// given up: nothing more may be written to its bucket.
-fn follow(plan: &Plan, client: Client, store: BlobStore, ring: Arc<Ring>) -> Arc<Notify> {
-    let is_removed = Arc::new(Notify::new());
-    let (live, removal) = (LiveConfig::new(plan.file.clone(), Topology::default()), is_removed.clone());
-    let (own, follower) = (plan.client_options.region.clone(), client.clone());
-    let changed = move |live: &LiveConfig| {
-        let cluster = live.cluster();
-        connect::learn_regions(&cluster, &store);
-        client.forget_groups(&cluster.deleted_groups);
-        ring.follow(&cluster, &own);
-        for region in cluster.regions.iter().chain(&cluster.removed_regions).filter(|region| region.name == own) {
-            client.set_read_only(region.is_read_only());
-            if !region.is_in_use() {
-                removal.notify_one();
-            }
-        }
-    };
-    tokio::spawn(topology::follow(live, follower, TOPOLOGY_INTERVAL, changed));
-    is_removed
-}
-
 /// Also returns warnings about the buckets.
-async fn start(plan: &Plan) -> Result<(Mount, BlobStore, Arc<Ring>, Vec<String>)> {
+async fn start(plan: &Plan) -> Result<(Mount, Attachment, Vec<String>)> {
     let certificates =
         CertificateWatcher::watch(&plan.cluster, plan.client_options.role, &plan.client_options.identity);
-    let (endpoint, wan) = connect::endpoint(&plan.cluster, &plan.client_options)?;
-    certificates.follow(endpoint.clone())?;
-    let (store, warnings) = connect::store(&plan.cluster, &plan.client_options, wan).await?;
-    let ring = Ring::new(endpoint.clone(), Asker::Mount);
-    store.share_cache(ring.clone());
-    let config = MountConfig {
-        client: connect::client_config(&plan.cluster, &plan.client_options),
-        options: plan.options.clone(),
-    };
-    let mount = Mount::start(config, endpoint, store.clone(), &plan.point).await.map_err(connect::client_failure)?;
+    let (attachment, warnings) = Attachment::connect(&plan.cluster, &plan.client_options).await?;
+    certificates.follow(attachment.endpoint.clone())?;
+    let mount = Mount::start(attachment.client.clone(), &plan.options, &plan.point).await?;
     if let Err(error) = mount.client().ready().await {
         let failure = connect::diagnose_silence(mount.client(), connect::client_failure(error));
         let unmounted = mount.unmount().await;
         if let Err(error) = unmounted {
-            tracing::warn!(%error, "cannot unmount after a failed start; run `globalfs umount --force`");
+            tracing::warn!(
+                error = error.message(),
+                "cannot unmount after a failed start; run `globalfs umount --force`"
+            );
         }
         return Err(failure);
     }
     // Contents may be in buckets of regions that the file does not have.
     if let Ok(topology) = topology::fetch(mount.client()).await {
-        let cluster = plan.file.clone().with_topology(&topology);
-        connect::learn_regions(&cluster, &store);
-        ring.follow(&cluster, &plan.client_options.region);
+        attachment.learn(&plan.file.clone().with_topology(&topology));
     }
-    Ok((mount, store, ring, warnings))
+    Ok((mount, attachment, warnings))
 }

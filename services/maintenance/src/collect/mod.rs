@@ -15,11 +15,10 @@ use std::time::Duration;
 use cluster::config::topology::Topology;
 use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, Result};
-use datastore::{BlobRef, BlobStore, Region};
+use datastore::{BlobStore, Region};
 use fs_client::connect::{self, ClientOptions};
-use fs_client::{Client, SessionResume};
+use fs_client::{Client, SessionResume, blob_ids};
 use maintenance_core::{Decision, Verdict};
-use metadata::copies::StoredBlob;
 use metadata::types::BlobId;
 use multicast::ids::GroupId;
 use net::wan::Wan;
@@ -164,7 +163,7 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
     let is_known =
         |blob: &&BlobId| store.knows(Region(blob.origin)) || removed.iter().any(|region| region.number == blob.origin);
     let (known, unknown): (Vec<BlobId>, Vec<BlobId>) = free.iter().partition(is_known);
-    let names: Vec<_> = known.iter().map(|blob| name(*blob)).collect();
+    let names: Vec<_> = known.iter().map(|blob| blob_ids::object_id(*blob)).collect();
     let failed = store.delete_fenced(&names, None, epoch).await;
     let left: BTreeSet<_> = failed.iter().map(|(id, _)| *id).collect();
     // A refusal is permanent; only transient errors are retried.
@@ -173,23 +172,8 @@ async fn delete(store: &BlobStore, free: &[BlobId], epoch: u64, removed: &[confi
     if let Some(blob) = unknown.first() {
         problem = Some(format!("the bucket of region number {} is not usable from this machine", blob.origin));
     }
-    let gone = known.into_iter().filter(|blob| !left.contains(&name(*blob))).collect();
+    let gone = known.into_iter().filter(|blob| !left.contains(&blob_ids::object_id(*blob))).collect();
     Deleted { gone, problem, again }
-}
-
-/// A blob of the metadata, as buckets name it.
-pub fn name(blob: BlobId) -> datastore::BlobId {
-    datastore::BlobId::new(Region(blob.origin), blob.writer, blob.sequence)
-}
-
-/// The reverse of [`name`].
-pub fn blob_id(name: datastore::BlobId) -> BlobId {
-    BlobId { origin: name.origin.0, writer: name.writer, sequence: name.sequence }
-}
-
-/// A blob of the metadata, as buckets verify it.
-pub fn blob_ref(blob: StoredBlob) -> BlobRef {
-    BlobRef { id: name(blob.id), len_bytes: blob.len, crc32c: blob.crc32c }
 }
 
 impl BlobDeleter for Deleter {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use cluster::config::{self, Cluster, Node};
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use datastore::{BlobStore, ListedObject, Region};
+use fs_client::blob_ids::blob_id;
 use fs_client::connect;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -16,7 +17,7 @@ use metadata::types::BlobId;
 use partition_replica::Deleted;
 use tokio::time::{sleep, timeout};
 
-use super::{Deleter, STATUS_TIMEOUT, blob_id};
+use super::{Deleter, STATUS_TIMEOUT};
 
 /// Objects that are checked in one batch.
 const BATCH: u32 = 256;

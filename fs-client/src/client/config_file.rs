@@ -1,0 +1,142 @@
+//! Connects a program to the cluster that a `cluster.toml` describes.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure};
+use cluster::units::ByteSize;
+use multicast::ids::GroupId;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+
+use super::Client;
+use crate::config::Consistency;
+use crate::connect::attachment::Attachment;
+use crate::connect::renewal::CertificateWatcher;
+use crate::connect::{ClientOptions, topology};
+use crate::error::{Error, Result};
+
+/// The settings of [`Client::from_config`]. Those that are not set come from `cluster.toml`.
+#[derive(Clone, Debug)]
+pub struct ConnectOptions {
+    region: String,
+    identity: Option<String>,
+    deadline: Option<Duration>,
+    memory: Option<u64>,
+    disk_cache: Option<(PathBuf, u64)>,
+    consistency: Consistency,
+}
+
+impl ConnectOptions {
+    /// For a program that runs in `region`: it reads from that region's nodes, and writes to its bucket.
+    #[must_use]
+    pub fn new(region: impl Into<String>) -> ConnectOptions {
+        let (region, consistency) = (region.into(), Consistency::Causal);
+        ConnectOptions { region, identity: None, deadline: None, memory: None, disk_cache: None, consistency }
+    }
+
+    /// Uses the certificate `client.NAME.crt` instead of the region's.
+    #[must_use]
+    pub fn identity(self, name: impl Into<String>) -> ConnectOptions {
+        ConnectOptions { identity: Some(name.into()), ..self }
+    }
+
+    /// Sets how long a call waits for nodes or buckets.
+    #[must_use]
+    pub fn deadline(self, deadline: Duration) -> ConnectOptions {
+        ConnectOptions { deadline: Some(deadline), ..self }
+    }
+
+    /// Sets the memory for caches and write buffers.
+    #[must_use]
+    pub fn memory(self, bytes: u64) -> ConnectOptions {
+        ConnectOptions { memory: Some(bytes), ..self }
+    }
+
+    /// Caches up to `bytes` of file contents in a directory that no other process uses. By default there is no such cache.
+    #[must_use]
+    pub fn disk_cache(self, directory: impl Into<PathBuf>, bytes: u64) -> ConnectOptions {
+        ConnectOptions { disk_cache: Some((directory.into(), bytes)), ..self }
+    }
+
+    /// Makes every read include all updates that were acknowledged before it, at the cost of a request to the primary.
+    #[must_use]
+    pub fn linearizable(self) -> ConnectOptions {
+        ConnectOptions { consistency: Consistency::Linearizable, ..self }
+    }
+
+    fn for_cluster(self, file: &Cluster) -> cluster::error::Result<ClientOptions> {
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Ok(ClientOptions {
+            identity: self.identity.unwrap_or_else(|| self.region.clone()),
+            region: self.region,
+            label: format!("{host}:library pid {}", std::process::id()),
+            consistency: self.consistency,
+            memory: self.memory.map_or(file.limits.client_memory, ByteSize),
+            cache: self.disk_cache.map(|(directory, bytes)| (directory, ByteSize(bytes))),
+            ..ClientOptions::tool(file, None, self.deadline.unwrap_or(file.timeouts.deadline))?
+        })
+    }
+}
+
+/// The task that keeps a client's topology and certificates up to date. It ends with the last clone of the client.
+#[derive(Debug)]
+pub(super) struct Follower(AbortHandle);
+
+impl Follower {
+    pub(super) fn stop(&self) {
+        self.0.abort();
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl Client {
+    /// Connects to the cluster that a `cluster.toml` describes, with the certificates that the file names.
+    ///
+    /// Like a mount, the client then follows new regions, replaced buckets and renewed certificates.
+    ///
+    /// # Errors
+    /// [`Error::Config`] if the file, the region, the certificate or the bucket is unusable, and [`Error::Timeout`] if
+    /// no node answers within the deadline.
+    pub async fn from_config(path: impl AsRef<Path>, options: ConnectOptions) -> Result<Client> {
+        let began = Instant::now();
+        Client::attach(path.as_ref(), options).await.map_err(|failure| match failure.kind {
+            ErrorKind::Unavailable | ErrorKind::TimedOut => {
+                let elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+                Error::Timeout { group: GroupId::GLOBAL, elapsed_ms, why: failure.message() }
+            }
+            _ => Error::Config(failure.message()),
+        })
+    }
+
+    async fn attach(path: &Path, options: ConnectOptions) -> cluster::error::Result<Client> {
+        let file = Cluster::load(path)?;
+        let mut options = options.for_cluster(&file)?;
+        let mut certificates = CertificateWatcher::watch(&file, options.role, &options.identity);
+        let cluster = file.clone().with_topology(&topology::fetch_newest(&file, &options).await?);
+        let region = cluster.region(&options.region)?;
+        if !region.is_in_use() {
+            let problem = format!("region {} has failed over or is being removed; use another region", region.name);
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+        options.is_mirror = region.is_read_only();
+        let (attachment, warnings) = Attachment::connect(&cluster, &options).await?;
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+        let client = attachment.client.clone();
+        client.set_read_only(options.is_mirror);
+        let task = tokio::spawn(async move {
+            let (endpoint, client) = (attachment.endpoint.clone(), attachment.client.clone());
+            tokio::join!(attachment.follow(file, || client.set_read_only(true)), certificates.poll(&endpoint))
+        });
+        Ok(Client { follower: Some(Arc::new(Follower(task.abort_handle()))), ..client })
+    }
+}

@@ -1,0 +1,137 @@
+//! [`Client`]: the file system by paths.
+
+mod config_file;
+mod file;
+mod paths;
+mod placement;
+mod policies;
+mod relocation;
+mod requests;
+mod user;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use multicast::ids::{GroupId, VectorClock};
+
+use crate::config::{ClientConfig, SessionResume};
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::fs::Fs;
+use crate::mirror;
+use crate::session::Engine;
+use crate::volume::Volume;
+use config_file::Follower;
+use paths::root;
+
+pub use config_file::ConnectOptions;
+pub use file::{File, OpenOptions};
+pub use placement::{Explanation, Placed};
+pub use relocation::MoveProgress;
+pub use user::User;
+
+/// A connection to a cluster, with its session, caches and write buffers.
+///
+/// Paths are absolute, have no `..`, and follow no symbolic links. A client acts as root, unless it comes from
+/// [`Client::as_user`]. It is cheap to clone, and [`Client::close`] ends all clones.
+#[derive(Clone, Debug)]
+pub struct Client {
+    fs: Arc<Fs>,
+    engine: Arc<Engine>,
+    user: Arc<User>,
+    /// The number of the next [`File`].
+    next_handle: Arc<AtomicU64>,
+    follower: Option<Arc<Follower>>,
+}
+
+impl Client {
+    /// Connects with parts that the caller has built; most programs use [`Client::from_config`].
+    ///
+    /// Succeeds without any node being up. Must be called inside a tokio runtime. Without a `store`, files
+    /// that are not inline cannot be read or written.
+    pub fn connect(
+        config: ClientConfig,
+        endpoint: net::Endpoint,
+        store: Option<datastore::BlobStore>,
+    ) -> Result<Client> {
+        if config.past.is_some() && store.is_some() {
+            return Err(Error::Config("a client that resumes a session cannot upload blobs".into()));
+        }
+        let engine = Engine::start(config.clone(), &endpoint)?;
+        let volume: Arc<dyn Volume> = engine.clone();
+        let fs = Fs::start(volume, &config, store);
+        if config.is_mirror {
+            mirror::spawn_reporter(&fs, &engine, config.timeouts.keep_alive);
+        }
+        Ok(Client { fs, engine, user: Arc::new(User::ROOT), next_handle: Arc::new(AtomicU64::new(1)), follower: None })
+    }
+
+    /// The same connection, acting as `user`: calls by path check that user's permissions, and new files are theirs.
+    ///
+    /// The checks run in this process. They keep a program from mistakes, and do not restrict its certificate.
+    #[must_use]
+    pub fn as_user(&self, user: User) -> Client {
+        Client { user: Arc::new(user), ..self.clone() }
+    }
+
+    /// The file system by inodes, for the mount.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fs(&self) -> &Arc<Fs> {
+        &self.fs
+    }
+
+    /// Waits until the root directory answers, at most until the deadline.
+    pub async fn ready(&self) -> Result<()> {
+        match tokio::time::timeout(self.fs.deadline(), self.fs.attrs().attr(root())).await {
+            Ok(answered) => Ok(answered.map(|_| ())?),
+            Err(_) => Err(Error::Posix(Errno::ETIMEDOUT)),
+        }
+    }
+
+    /// True if any node has ever answered, even with a refusal. None does where UDP is blocked.
+    #[must_use]
+    pub fn has_heard(&self) -> bool {
+        self.engine.has_heard()
+    }
+
+    /// Makes updates fail with `EROFS`, or lets them through again.
+    pub fn set_read_only(&self, is_read_only: bool) {
+        self.engine.set_read_only(is_read_only);
+    }
+
+    /// Forgets groups that have been removed.
+    pub fn forget_groups(&self, groups: &[GroupId]) {
+        self.engine.forget_groups(groups);
+    }
+
+    /// This client's vector clock. Pass it to another client's [`Client::await_clock`] to make that see the same.
+    #[must_use]
+    pub fn clock(&self) -> VectorClock {
+        self.engine.clock()
+    }
+
+    /// Makes all later reads include the updates in `clock`. Waits until the groups in `clock` have reached it.
+    pub async fn await_clock(&self, clock: &VectorClock) -> Result<()> {
+        self.engine.adopt(clock).await
+    }
+
+    /// Commits all written data.
+    pub async fn flush(&self) -> Result<()> {
+        self.fs.writes().flush_bounded().await
+    }
+
+    /// Flushes, closes sessions and connections; ends within the configured time.
+    pub async fn close(&self) -> Result<()> {
+        if let Some(follower) = &self.follower {
+            follower.stop();
+        }
+        self.fs.close().await
+    }
+
+    /// The session, for another client to resume once this one is closed.
+    #[must_use]
+    pub fn past(&self) -> SessionResume {
+        self.engine.past()
+    }
+}

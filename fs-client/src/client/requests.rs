@@ -1,0 +1,113 @@
+//! Requests to single nodes and groups, for tools that administer a cluster.
+
+use bytes::Bytes;
+use metadata::copies::{COPIES_LEVEL, CopyStatus, Places};
+use metadata::op::{FsOp, TOPOLOGY_LEVEL};
+use metadata::operate::{Directory, Operation};
+use metadata::outcome::Outcome;
+use metadata::protocol::Reply;
+use metadata::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::rows::Topology;
+use metadata::types::{BlobId, InodeId};
+use metadata::validate::BATCH_MAX;
+use multicast::ids::{GroupId, Level, ReplicaId};
+
+use super::Client;
+use crate::errno::Errno;
+use crate::error::Result;
+use crate::volume::Volume;
+
+impl Client {
+    /// A node's status document (JSON).
+    pub async fn node_status(&self, node: ReplicaId) -> Result<Bytes> {
+        self.engine.node_status(node).await
+    }
+
+    /// Sends an operator's request to a node and returns its reply unchecked.
+    pub async fn operate(&self, node: ReplicaId, operation: Operation) -> Result<Reply> {
+        self.engine.operate(node, operation).await
+    }
+
+    /// The groups' members, as far as a node knows them.
+    pub async fn node_directory(&self, node: ReplicaId) -> Result<Directory> {
+        self.engine.node_directory(node).await
+    }
+
+    /// Executes a raw update, for maintenance such as the collection of blobs.
+    pub async fn update(&self, op: FsOp) -> Result<Outcome> {
+        Volume::update(&*self.engine, op).await
+    }
+
+    /// Makes a raw read in one group; causal like every read.
+    pub async fn query(&self, group: GroupId, op: ReadOp) -> Result<ReadResult> {
+        Volume::read(&*self.engine, group, op).await
+    }
+
+    /// The group's level, as its nodes have reported it.
+    pub async fn level(&self, group: GroupId) -> Result<Level> {
+        self.engine.open_session(group).await?;
+        if self.engine.level(group) < Level::NEWEST {
+            // The reports may date from before the group's founding. The primary sends a new one ahead of this answer.
+            self.engine.ask_levels();
+            let _ = self.engine.read_newest(group, ReadOp::Usage).await?;
+        }
+        Ok(self.engine.level(group))
+    }
+
+    /// The cluster's topology, if its version is later than `known`. Only operators may change it.
+    pub async fn topology(&self, known: u64) -> Result<Option<Topology>> {
+        if !self.has_reached(GroupId::GLOBAL, TOPOLOGY_LEVEL).await? {
+            return Ok(None);
+        }
+        match self.query(GroupId::GLOBAL, ReadOp::Topology { known }).await? {
+            Ok(ReadAnswer::Topology(found)) => Ok(found),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// The topology in one node's replica of `global`, however far behind that is. Fails with [`crate::Error::Net`] if the
+    /// node cannot be reached, and with [`crate::Error::Refused`] if it cannot tell.
+    pub async fn topology_at(&self, node: ReplicaId) -> Result<Option<Topology>> {
+        match self.engine.read_at(node, GroupId::GLOBAL, ReadOp::Topology { known: 0 }, TOPOLOGY_LEVEL).await? {
+            Ok(ReadAnswer::Topology(found)) => Ok(found),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// A group's data policy and backlogs; `None` below the level of copies.
+    pub async fn copies(&self, group: GroupId) -> Result<Option<CopyStatus>> {
+        if !self.has_reached(group, COPIES_LEVEL).await? {
+            return Ok(None);
+        }
+        match self.query(group, ReadOp::Copies).await? {
+            Ok(ReadAnswer::Copies(status)) => Ok(Some(status)),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// The regions of blobs, in their order; `None` for one that the group does not refer to. Below the level of copies
+    /// that is each blob's origin.
+    pub async fn places(&self, group: GroupId, blobs: &[BlobId]) -> Result<Vec<Option<Places>>> {
+        if !self.has_reached(group, COPIES_LEVEL).await? {
+            return Ok(blobs
+                .iter()
+                .map(|blob| Some(Places { stored: vec![blob.origin], pending: Vec::new() }))
+                .collect());
+        }
+        let mut all = Vec::new();
+        for part in blobs.chunks(BATCH_MAX) {
+            all.append(&mut self.fs.writes().places(group, part.to_vec()).await?);
+        }
+        Ok(all)
+    }
+
+    /// As [`Client::level`], but opens no session.
+    async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
+        if self.engine.level(group) < level {
+            // The known level may be outdated, or not reported yet.
+            self.engine.ask_levels();
+            let _ = self.query(group, ReadOp::GetAttr { ino: InodeId::ROOT }).await?;
+        }
+        Ok(self.engine.level(group) >= level)
+    }
+}

@@ -1,0 +1,66 @@
+//! A client that reads and writes file contents, for a mount or a program, and follows changes of the cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster::config::Cluster;
+use cluster::config::live::LiveConfig;
+use cluster::config::topology::Topology;
+use cluster::error::Result;
+use datastore::BlobStore;
+use net::Endpoint;
+
+use super::cache_ring::{Asker, Ring};
+use super::{ClientOptions, topology};
+use crate::Client;
+
+/// How often the client polls for added or removed regions and groups.
+const TOPOLOGY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A client with the parts that change with the topology.
+pub struct Attachment {
+    pub client: Client,
+    pub endpoint: Endpoint,
+    pub store: BlobStore,
+    ring: Arc<Ring>,
+    region: String,
+}
+
+impl Attachment {
+    /// Checks the region's bucket, and waits for no node. Also returns warnings for the user.
+    pub async fn connect(cluster: &Cluster, options: &ClientOptions) -> Result<(Attachment, Vec<String>)> {
+        let (endpoint, wan) = super::endpoint(cluster, options)?;
+        let (store, warnings) = super::store(cluster, options, wan).await?;
+        let ring = Ring::new(endpoint.clone(), Asker::Mount);
+        ring.follow(cluster, &options.region);
+        store.share_cache(ring.clone());
+        let client = Client::connect(super::client_config(cluster, options), endpoint.clone(), Some(store.clone()));
+        let (client, region) = (client.map_err(super::client_failure)?, options.region.clone());
+        Ok((Attachment { client, endpoint, store, ring, region }, warnings))
+    }
+
+    /// Adopts the buckets and cache nodes of `cluster`.
+    pub fn learn(&self, cluster: &Cluster) {
+        super::learn_regions(cluster, &self.store);
+        self.ring.follow(cluster, &self.region);
+    }
+
+    /// Applies changes of the file and the topology for ever. Calls `on_removal` when the client's region is removed or
+    /// has failed over. Nothing more may be written to its bucket then.
+    pub async fn follow(self, file: Cluster, on_removal: impl Fn()) {
+        let changed = |live: &LiveConfig| {
+            let cluster = live.cluster();
+            self.learn(&cluster);
+            self.client.forget_groups(&cluster.deleted_groups);
+            let regions = cluster.regions.iter().chain(&cluster.removed_regions);
+            for region in regions.filter(|region| region.name == self.region) {
+                self.client.set_read_only(region.is_read_only());
+                if !region.is_in_use() {
+                    on_removal();
+                }
+            }
+        };
+        let live = LiveConfig::new(file, Topology::default());
+        topology::follow(live, self.client.clone(), TOPOLOGY_INTERVAL, changed).await;
+    }
+}
