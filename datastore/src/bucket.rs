@@ -230,10 +230,11 @@ impl Bucket {
         }
     }
 
-    async fn check_step<T>(
+    // With an `AsyncFnMut` bound, the compiler cannot prove that the callers' futures are `Send`.
+    async fn check_step<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         step: &'static str,
-        mut attempt: impl AsyncFnMut() -> Result<T, Failure>,
+        attempt: impl Fn() -> F,
     ) -> Result<T> {
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
         let mut attempts = 1;
