@@ -1,92 +1,106 @@
-//! The crate graph is the architecture: these arrows are checked, not hoped for.
+//! Checks the arrows between the crates, and between the top modules of those above the client.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const OURS: [&str; 9] =
-    ["multicast", "metadata", "replica", "net", "partition-replica", "datastore", "client-core", "fs-client", "cli"];
-const PURE: [&str; 4] = ["multicast", "metadata", "replica", "client-core"];
-const TOUCHES_THE_WORLD: [&str; 6] = ["tokio", "quinn", "rocksdb", "fuser", "object_store", "rand"];
+/// The product's crates: name, directory, and the crates that it may use.
+const CRATES: [(&str, &str, &[&str]); 15] = [
+    ("multicast", "multicast", &[]),
+    ("datastore", "datastore", &[]),
+    ("net", "common/net", &[]),
+    ("metadata", "common/metadata", &["multicast"]),
+    ("cluster", "common/cluster", &["multicast", "metadata", "net", "datastore"]),
+    ("replica", "partition-replica/core", &["multicast", "metadata"]),
+    ("partition-replica", "partition-replica", &["multicast", "metadata", "net", "replica"]),
+    ("client-core", "fs-client/core", &["multicast", "metadata"]),
+    ("fs-client", "fs-client", &["multicast", "metadata", "net", "datastore", "cluster", "client-core"]),
+    (
+        "fs-fuse",
+        "fs-client/fuse",
+        &["multicast", "metadata", "net", "datastore", "cluster", "client-core", "fs-client"],
+    ),
+    ("maintenance-core", "services/maintenance/core", &["multicast", "metadata"]),
+    ("maintenance", "services/maintenance", &["maintenance-core"]),
+    ("admin", "services/admin", &["fs-fuse", "maintenance"]),
+    ("daemons", "services/daemons", &["fs-fuse", "maintenance", "admin"]),
+    ("globalfs", "cli", &["fs-fuse", "maintenance", "admin", "daemons"]),
+];
+/// The services and the command line may also use these.
+const BASE: [&str; 7] = ["multicast", "metadata", "net", "datastore", "cluster", "partition-replica", "fs-client"];
+const PURE: [&str; 5] = ["multicast", "metadata", "replica", "client-core", "maintenance-core"];
+const DOES_IO: [&str; 6] = ["tokio", "quinn", "rocksdb", "fuser", "object_store", "rand"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
 }
 
-/// Crate → its direct normal dependencies, from `cargo metadata`.
-fn dependencies() -> BTreeMap<String, BTreeSet<String>> {
+fn is_above_client(directory: &str) -> bool {
+    (directory.starts_with("services/") && !directory.ends_with("/core")) || directory == "cli"
+}
+
+/// A crate's normal dependencies down to `depth`.
+fn dependencies(name: &str, depth: u32) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
+        .args(["tree", "--offline", "--locked", "--edges=normal", "--prefix=none", "--package", name])
+        .arg(format!("--depth={depth}"))
         .current_dir(root())
         .output()
         .unwrap();
-    assert!(output.status.success(), "cargo metadata: {}", String::from_utf8_lossy(&output.stderr));
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    let packages = metadata["packages"].as_array().unwrap();
-    packages
-        .iter()
-        .map(|package| {
-            let normal = package["dependencies"].as_array().unwrap().iter().filter(|one| one["kind"].is_null());
-            let names = normal.map(|one| one["name"].as_str().unwrap().to_owned()).collect();
-            // The folder `cli` has the package that `cargo install` knows as `globalfs`.
-            (package["name"].as_str().unwrap().replace("globalfs", "cli"), names)
-        })
-        .collect()
+    assert!(output.status.success(), "cargo tree: {}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).unwrap();
+    tree.lines().skip(1).map(|line| line.split(' ').next().unwrap().to_owned()).collect()
 }
 
-fn folder(name: &str) -> String {
-    match name {
-        "metadata" | "net" => format!("common/{name}"),
-        "replica" => "partition-replica/core".into(),
-        "client-core" => "fs-client/core".into(),
-        _ => name.into(),
-    }
-}
-
-fn rust_files(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
+/// The Rust files below a directory, by their paths from it.
+fn sources(directory: &Path) -> BTreeMap<PathBuf, String> {
+    let mut found = BTreeMap::new();
+    for entry in std::fs::read_dir(directory).unwrap() {
+        let (path, name) = entry.map(|entry| (entry.path(), PathBuf::from(entry.file_name()))).unwrap();
         if path.is_dir() {
-            rust_files(&path, found);
+            found.extend(sources(&path).into_iter().map(|(below, text)| (name.join(below), text)));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            found.push(path);
+            found.insert(name, std::fs::read_to_string(path).unwrap());
         }
     }
+    found
 }
 
 #[test]
-fn pure_crates_depend_on_nothing_that_touches_the_world() {
-    let dependencies = dependencies();
+fn pure_crates_depend_on_nothing_that_does_io() {
     for pure in PURE {
-        for banned in TOUCHES_THE_WORLD {
-            assert!(!dependencies[pure].contains(banned), "{pure} must stay pure but depends on {banned}");
+        let used = dependencies(pure, 100);
+        assert!(!used.is_empty());
+        for banned in DOES_IO {
+            assert!(!used.contains(banned), "{pure} must stay pure but depends on {banned}");
         }
     }
 }
 
 #[test]
 fn crates_depend_only_along_the_arrows() {
-    let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
-        ("multicast", &[][..]),
-        ("metadata", &["multicast"][..]),
-        ("replica", &["multicast", "metadata"][..]),
-        ("net", &[][..]),
-        ("datastore", &[][..]),
-        ("partition-replica", &["multicast", "metadata", "replica", "net"][..]),
-        ("client-core", &["multicast", "metadata"][..]),
-        ("fs-client", &["multicast", "metadata", "client-core", "net", "datastore"][..]),
-    ]);
-    let dependencies = dependencies();
-    for (name, allowed) in allowed {
-        for ours in OURS {
-            let depends = dependencies[name].contains(ours);
-            assert!(!depends || allowed.contains(&ours), "{name} must not depend on {ours}");
+    for (name, directory, allowed) in CRATES {
+        let used = dependencies(name, 1);
+        for (other, ..) in CRATES.into_iter().filter(|(other, ..)| used.contains(*other)) {
+            let is_allowed = allowed.contains(&other) || (is_above_client(directory) && BASE.contains(&other));
+            assert!(is_allowed, "{name} must not depend on {other}");
+        }
+        for terminal in ["clap", "indicatif"] {
+            assert!(directory == "cli" || !used.contains(terminal), "{name} must leave {terminal} to cli");
         }
     }
 }
 
-/// A library is named in the one folder that wraps it.
+#[test]
+fn library_links_neither_fuse_nor_rocksdb() {
+    let used = dependencies("fs-client", 100);
+    assert!(used.contains("quinn"), "indirect dependencies are missing from {used:?}");
+    for banned in ["fuser", "rocksdb", "librocksdb-sys", "clap", "indicatif"] {
+        assert!(!used.contains(banned), "fs-client depends on {banned}");
+    }
+}
+
 #[test]
 fn libraries_are_named_only_where_they_are_wrapped() {
     let homes = [
@@ -95,19 +109,46 @@ fn libraries_are_named_only_where_they_are_wrapped() {
         ("fuser::", "fs-client/fuse/src"),
         ("quinn::", "common/net/src"),
     ];
-    for ours in OURS {
-        let mut files = Vec::new();
-        rust_files(&root().join(folder(ours)).join("src"), &mut files);
-        assert!(!files.is_empty(), "{ours} has no sources");
-        for file in files {
-            let text = std::fs::read_to_string(&file).unwrap();
-            let path = file.strip_prefix(root()).unwrap().display().to_string();
+    for (name, directory, _) in CRATES {
+        let files = sources(&root().join(directory).join("src"));
+        assert!(!files.is_empty(), "{name} has no sources");
+        for (file, text) in files {
+            let path = format!("{directory}/src/{}", file.display());
             for (library, home) in homes {
                 assert!(
                     path.starts_with(home) || !text.contains(library),
-                    "{path} names {library}: it belongs to {home}"
+                    "{path} names {library}, as only {home} may"
                 );
             }
         }
+    }
+}
+
+#[test]
+fn top_modules_of_services_and_cli_form_no_cycle() {
+    for (name, directory, _) in CRATES.into_iter().filter(|(_, directory, _)| is_above_client(directory)) {
+        let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        for (file, text) in sources(&root().join(directory).join("src")) {
+            let module = file.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
+            let code = text.split("#[cfg(test)]").next().unwrap();
+            let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+            let used = code.split("crate::").skip(1).flat_map(first_segments);
+            imports.entry(module.into()).or_default().extend(used.filter(|used| used != module));
+        }
+        assert!(imports.values().any(|used| !used.is_empty()), "no imports were found in {name}");
+        let is_leaf = |used: &BTreeSet<String>, left: &BTreeMap<_, _>| !used.iter().any(|used| left.contains_key(used));
+        while let Some((leaf, _)) = imports.iter().find(|(_, used)| is_leaf(used, &imports)) {
+            imports.remove(&leaf.clone());
+        }
+        assert!(imports.is_empty(), "these modules of {name} are in or above a cycle: {imports:?}");
+    }
+}
+
+/// The modules that the text after `crate::` names: `a::b` gives `a`, and `{a, b::c}` gives `a` and `b`.
+fn first_segments(rest: &str) -> Vec<String> {
+    let first = |path: &str| path.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+    match rest.strip_prefix('{') {
+        Some(list) => list.split('}').next().unwrap().split(',').map(first).collect(),
+        None => vec![first(rest)],
     }
 }
