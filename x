@@ -14,6 +14,7 @@ pjdfstest_version=0.2.2
 fsx_version=0.3.2
 csi_sanity_version=5.4.0
 go_version=1.24.7
+deny_version=0.19.0
 
 say() { printf '\033[1m==> %s\033[0m\n' "$*" >&2; }
 
@@ -22,7 +23,8 @@ usage() {
 ./x up [OPTIONS]     build, start an embedded cluster and mount it (options: globalfs up --help)
 ./x test [FILTER]    install what is missing and run every check and test
 ./x build            build the globalfs binary and print its path
-./x lint             formatting and lints, warnings are errors
+./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks, in a few minutes
+./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
@@ -54,10 +56,19 @@ setup_build() {
   packages g++ pkg-config libclang1-14 libclang-common-14-dev
 }
 
-cargo_tool() { # name, version, root
+cargo_tool() { # name, version, and "conda" if conda-forge has it
   local at=$tools/bin/$1
   if [ -x "$at" ] && [ "$(cat "$tools/$1.version" 2>/dev/null)" = "$2" ]; then return 0; fi
   say "installing $1 $2 (once)"
+  # A ready-made binary saves minutes.
+  local unpacked=$tools/conda/$1
+  if [ "${3:-}" = conda ] && command -v micromamba >/dev/null &&
+    micromamba create -q -y -p "$unpacked" -c conda-forge "$1=$2" >/dev/null 2>&1; then
+    mkdir -p "$tools/bin"
+    ln -sf "$unpacked/bin/$1" "$at"
+    echo "$2" >"$tools/$1.version"
+    return 0
+  fi
   # Without optimisation: they are used a few times, and building them takes a quarter of the time.
   CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_INCREMENTAL=0 CARGO_TARGET_DIR=$CARGO_TARGET_DIR-tools cargo install --quiet --locked --root "$tools" --force "$1@$2"
   echo "$2" >"$tools/$1.version"
@@ -99,7 +110,7 @@ setup_tests() {
     mmdebstrap fuse3
   # The reports of the lab are looked at in a browser.
   command -v chromium >/dev/null || packages chromium
-  cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version
+  cargo nextest --version >/dev/null 2>&1 || cargo_tool cargo-nextest $nextest_version conda
   cargo_tool pjdfstest $pjdfstest_version
   cargo_tool fsx $fsx_version
   setup_promtool
@@ -121,9 +132,49 @@ setup_tests() {
 
 build() { cargo build --release --locked --bin globalfs; }
 
-lint() {
+lint_rust() {
   cargo fmt --all --check
   cargo clippy --release --locked --workspace --all-targets -- -D warnings
+}
+
+# Prints the tracked files with this suffix or interpreter, except for those in .config/unlinted-scripts.txt.
+scripts() { # suffix, interpreter
+  { git ls-files "*.$1"; git grep -InE "^#!.*[/ ]($2)( |\$)" | sed -n 's/^\([^:]*\):1:.*/\1/p' || true; } |
+    sort -u | grep -vxFf .config/unlinted-scripts.txt || true
+}
+
+lint_scripts() {
+  local shell python sources
+  mapfile -t shell < <(scripts sh 'sh|bash')
+  mapfile -t python < <(scripts py python3)
+  mapfile -t sources < <(scripts py python3 | grep -vE '(^|/)tests?[/_]')
+  if [ ${#shell[@]} -gt 0 ]; then
+    command -v shellcheck >/dev/null || packages shellcheck
+    shellcheck "${shell[@]}"
+  fi
+  [ ${#python[@]} -gt 0 ] || return 0
+  if [ ! -x "$tools/python/bin/mypy" ]; then
+    packages python3-venv
+    python3 -m venv "$tools/python"
+    "$tools/python/bin/pip" install --quiet ruff mypy
+  fi
+  "$tools/python/bin/ruff" check --no-cache "${python[@]}"
+  [ ${#sources[@]} -eq 0 ] || "$tools/python/bin/mypy" --strict --cache-dir "$CARGO_TARGET_DIR/mypy" "${sources[@]}"
+}
+
+lint() {
+  packages git
+  lint_rust
+  RUSTDOCFLAGS='-D warnings' cargo doc --release --locked --workspace --no-deps
+  cargo_tool cargo-deny $deny_version conda
+  "$tools/bin/cargo-deny" --locked check --config .config/deny.toml licenses sources
+  local manifest
+  for manifest in $(git ls-files '*/fuzz/Cargo.toml'); do
+    # The workspace's versions, so that nothing newer is fetched or compiled.
+    cp Cargo.lock "${manifest%.toml}.lock"
+    CARGO_TARGET_DIR=$CARGO_TARGET_DIR-fuzz cargo check --quiet --manifest-path "$manifest"
+  done
+  lint_scripts
 }
 
 soak() {
@@ -162,7 +213,8 @@ case $command in
   up) setup_build; build; exec "$binary" up "$@" ;;
   run) setup_build; build; exec "$binary" "$@" ;;
   lint) setup_build; lint ;;
-  unit) setup_tests; cargo nextest run --release --locked --workspace --exclude globalfs "$@" ;;
+  check) setup_tests; lint_rust; cargo nextest run --release --locked --workspace --profile check "$@" ;;
+  unit) setup_tests; cargo nextest run --release --locked --workspace -E 'not binary(e2e)' "$@" ;;
   peers) peers "$@" ;;
   copies) setup_build; packages python3 iproute2; build; exec python3 -B benches/peers/copies.py --globalfs "$binary" "$@" ;;
   package) setup_build; packages dpkg-dev; build; packaging/debian/build "$binary" dist ;;

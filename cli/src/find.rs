@@ -19,7 +19,7 @@ pub fn cluster(config: Option<&Path>, path: Option<&Path>) -> Result<Cluster> {
     cluster_and_region(config, path).map(|(cluster, _)| cluster)
 }
 
-/// As [`cluster`], plus the mount's region if the file was found through a mount.
+/// As [`cluster()`], plus the mount's region if the file was found through a mount.
 pub fn cluster_and_region(config: Option<&Path>, path: Option<&Path>) -> Result<(Cluster, Option<String>)> {
     if let Some(config) = config {
         return Ok((Cluster::load(config)?, None));

@@ -4,7 +4,7 @@ use thiserror::Error;
 
 use crate::ids::LogIndex;
 
-/// Classifies an [`Error`] by how the caller should react.
+/// Classifies an [`enum@Error`] by how the caller should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorClass {
     /// The peer sent something that this version does not understand: drop it, keep the connection or not.

@@ -10,7 +10,7 @@ use clap::Args;
 use cluster::error::{ErrorKind, Failure, OrKind, Result};
 use daemons::mount::{self, Location, Plan, background, host};
 use daemons::program;
-use fs_client::connect::{self, ClientOptions};
+use fs_client::connect::ClientOptions;
 use fs_fuse::{MountOptions, mounts};
 
 use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};

@@ -28,9 +28,11 @@ pub enum Event<'a> {
     Output(&'a str),
 }
 
+type Callback = dyn Fn(Event<'_>) + Send + Sync;
+
 /// A callback for [`Event`]s. The default one drops them.
 #[derive(Clone, Default)]
-pub struct Progress(Option<Arc<dyn Fn(Event<'_>) + Send + Sync>>);
+pub struct Progress(Option<Arc<Callback>>);
 
 impl Progress {
     /// Passes each event to `callback`.

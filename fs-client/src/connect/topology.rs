@@ -109,7 +109,7 @@ async fn topology_at(client: &Client, node: ReplicaId) -> Option<Result<Topology
     }
 }
 
-/// Reads the topology within [`FETCH_TIMEOUT`].
+/// Reads the topology within `FETCH_TIMEOUT`.
 pub async fn fetch(client: &Client) -> Result<Topology> {
     let asked = tokio::time::timeout(FETCH_TIMEOUT, latest(client, 0)).await;
     Ok(asked.map_err(|_| Failure::new(ErrorKind::Unavailable, "no answer"))??.unwrap_or_default())

@@ -292,7 +292,7 @@ impl<C: Connection> Subscriptions<C> {
     }
 
     /// A progress round: sends the applied index to the subscribers that [`Subscriptions::publish`] skipped, and marks
-    /// all as idle until their next request. Called [`PROGRESS_PAUSE_MS`] after publishing, and again for as long as it
+    /// all as idle until their next request. Called `PROGRESS_PAUSE_MS` after publishing, and again for as long as it
     /// returns true: then dormant subscribers are still behind.
     pub fn tell_progress(&mut self, header: &StateHeader, tell: &mut impl FnMut(&C, Event)) -> bool {
         let active = std::mem::take(&mut self.active);

@@ -1,6 +1,6 @@
 //! Read-only inspection of all rows of a replica as of one log index: the building block of `fsck`.
 //!
-//! A running node is inspected over a dedicated connection ([`ask`], [`accept`]): a thread scans a read view and
+//! A running node is inspected over a dedicated connection ([`ask`], `accept`): a thread scans a read view and
 //! streams its findings ([`metadata::check::ScanFact`]) at the client's pace. A stopped node is inspected through its
 //! data directory ([`StoppedNode`]).
 

@@ -49,7 +49,7 @@ pub trait DiskFile: Send + Sync {
     /// True if these bytes are on the device itself, not only in the page cache. False if that cannot be determined.
     fn has_on_disk(&self, offset: u64, bytes: &[u8]) -> bool;
 
-    /// Overwrites durably. The following bytes up to the next multiple of [`BLOCK`] may be zeroed.
+    /// Overwrites durably. The following bytes up to the next multiple of `BLOCK` may be zeroed.
     fn write_durably(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.write_at(offset, bytes)?;
         self.sync()
