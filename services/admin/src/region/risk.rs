@@ -162,7 +162,9 @@ async fn assess_with<'a>(
     let mut blobs: BTreeMap<BlobId, (StoredBlob, BTreeSet<InodeId>)> = BTreeMap::new();
     let (mut inodes, mut policies) = (BTreeSet::new(), BTreeSet::new());
     for Standing { group, outside, inside, .. } in &standings {
-        let Some((node, _)) = outside.first().or(inside.first()) else { continue };
+        // A loss is judged by what the others know. A departure must not miss the files that a learner lacks.
+        let primary = newest_primary(outside, inside).filter(|_| departs);
+        let Some((node, _)) = primary.or(outside.first()).or(inside.first()) else { continue };
         let see = |fact| match fact {
             ScanFact::Held { ino, blob, places } => {
                 // A blob that was lost before does not concern this region.
@@ -209,6 +211,15 @@ async fn assess_with<'a>(
     let policies = policies.iter().filter(is_top).cloned().collect();
     let blobs = blobs.into_values().map(|(blob, _)| blob).collect();
     Ok(Risk { standings, paths: paths.into_iter().collect(), policies, blobs, problems })
+}
+
+/// The primary of the highest ballot, on either side of the border.
+pub(super) fn newest_primary<'s, N>(
+    outside: &'s [(N, GroupStatus)],
+    inside: &'s [(N, GroupStatus)],
+) -> Option<&'s (N, GroupStatus)> {
+    let primaries = outside.iter().chain(inside).filter(|(_, replica)| replica.role == ReplicaRole::Primary);
+    primaries.max_by_key(|(_, replica)| replica.ballot_round)
 }
 
 /// Removes the blobs that a bucket has after all: copies that were not reported yet, seeds, and rescued ones.
@@ -266,5 +277,21 @@ impl Risk<'_> {
     /// The size of the blobs.
     pub fn bytes(&self) -> u64 {
         self.blobs.iter().map(|blob| u64::from(blob.len)).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn departure_is_surveyed_at_the_newest_primary() {
+        let replica = |name, role, ballot_round| (name, GroupStatus { role, ballot_round, ..GroupStatus::default() });
+        let surveyed = |outside, inside| newest_primary(&[outside], &[inside]).map(|(name, _)| *name);
+        let learner = || replica("learner", ReplicaRole::Follower, 1);
+        let own = || replica("own", ReplicaRole::Primary, 1);
+        assert_eq!(surveyed(learner(), own()), Some("own"));
+        assert_eq!(surveyed(replica("forced", ReplicaRole::Primary, 9), own()), Some("forced"));
+        assert_eq!(surveyed(learner(), learner()), None);
     }
 }

@@ -169,8 +169,8 @@ async fn copy_sole_blobs(
     copied: &mut BTreeSet<BlobId>,
 ) -> Result<Option<String>> {
     let mut risk = risk::assess_departure(operator, client_options, region).await?;
-    if let Some(silent) = risk.standings.iter().find(|one| one.outside.is_empty() && one.inside.is_empty()) {
-        let problem = format!("no replica of group {} answers, so its files are unknown", silent.group.name);
+    if let Some(silent) = risk.standings.iter().find(|one| risk::newest_primary(&one.outside, &one.inside).is_none()) {
+        let problem = format!("no primary of group {} answers, so its latest files are unknown", silent.group.name);
         return Err(Failure::new(ErrorKind::Unavailable, problem));
     }
     risk.blobs.retain(|blob| !copied.contains(&blob.id));
