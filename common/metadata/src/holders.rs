@@ -34,11 +34,12 @@ pub struct Decision {
     pub inodes: Vec<(InodeId, Vec<SessionId>)>,
 }
 
-/// All undecided inodes, each with the index since which it is so.
+/// All undecided inodes, each with the index since which it is so. An undecodable row is left out: it only keeps a
+/// removed file's space, while an error would stop every node that becomes primary.
 pub fn undecided(store: &(impl Store + ?Sized)) -> Result<Vec<(LogIndex, InodeId)>, Error> {
     let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
-        let Undecided { since, .. } = rows::decode(&key, &value)?;
-        Ok((since, keys::number_at(&key, 1).map(InodeId).ok_or(Error::CorruptRow { key })?))
+        let Undecided { since, .. } = rows::decode(&key, &value).ok()?;
+        Some((since, InodeId(keys::number_at(&key, 1)?)))
     };
-    store.scan(&[keys::UNDECIDED], &[], usize::MAX)?.into_iter().map(decode).collect()
+    Ok(store.scan(&[keys::UNDECIDED], &[], usize::MAX)?.into_iter().filter_map(decode).collect())
 }

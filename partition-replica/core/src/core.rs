@@ -372,7 +372,10 @@ impl<T: Ticket> ReplicaCore<T> {
     fn continue_deferred(&mut self, now: Time, store: &impl Store) -> Result<(), Error> {
         let undecided = match &mut self.undecided {
             Some(undecided) => undecided,
-            None => self.undecided.insert(Undecided::new(metadata::holders::undecided(store)?)),
+            None => self.undecided.insert(Undecided::new(
+                metadata::holders::undecided(store)?,
+                self.ordering.order().skipped().last().copied(),
+            )),
         };
         if let Some(decision) = undecided.poll_decision() {
             self.ordering.handle_instruction(now, metadata::codec::encode_decision(&decision));
@@ -694,9 +697,12 @@ fn is_locked(order: &OrderState, ino: InodeId) -> bool {
 }
 
 fn needs_ticks(store: &impl Store, order: &OrderState) -> Result<bool, Error> {
-    metadata::namespace::needs_ticks(store, |ino| {
-        order.level() >= metadata::holders::HOLDERS_LEVEL && is_locked(order, ino)
-    })
+    let is_locked = |ino| order.level() >= metadata::holders::HOLDERS_LEVEL && is_locked(order, ino);
+    match metadata::namespace::needs_ticks(store, is_locked) {
+        // Here the error would stop the node. The tick meets the same row, and halts only this replica.
+        Err(Error::CorruptRow { .. }) => Ok(true),
+        needs => needs,
+    }
 }
 
 /// The command `id`, if this entry executed it.

@@ -31,8 +31,13 @@ pub(crate) struct Undecided {
 }
 
 impl Undecided {
-    pub fn new(inodes: Vec<(LogIndex, InodeId)>) -> Undecided {
-        Undecided { waiting: inodes.into_iter().collect(), ..Undecided::default() }
+    /// Leaves out the inodes from before the last `skipped` entry. It may have been the decision on them, which would
+    /// halt the group again.
+    pub fn new(inodes: Vec<(LogIndex, InodeId)>, skipped: Option<LogIndex>) -> Undecided {
+        Undecided {
+            waiting: inodes.into_iter().filter(|(since, _)| Some(*since) > skipped).collect(),
+            ..Undecided::default()
+        }
     }
 
     pub fn extend(&mut self, inodes: impl IntoIterator<Item = (LogIndex, InodeId)>) {
@@ -170,5 +175,12 @@ mod tests {
         let decisions = round(&mut undecided, 0, &sessions);
         assert_eq!(decisions.iter().map(|decision| decision.inodes.len()).collect::<Vec<_>>(), [1024, 976]);
         assert!(decisions.iter().all(|decision| decision.silent.is_empty()));
+    }
+
+    #[test]
+    fn decision_from_before_a_skip_is_not_repeated() {
+        let inodes = vec![(LogIndex(3), FILE), (LogIndex(5), InodeId(8))];
+        let decisions = round(&mut Undecided::new(inodes, Some(LogIndex(4))), 0, &[]);
+        assert_eq!(decisions[0].inodes, [(InodeId(8), Vec::new())]);
     }
 }

@@ -166,6 +166,22 @@ mod tests {
     }
 
     #[test]
+    fn undecodable_row_asks_for_a_tick_instead_of_failing() {
+        /// Answers every read of a row with bytes that decode as nothing.
+        struct Junk;
+        impl metadata::Store for Junk {
+            fn get(&self, _: &[u8]) -> Result<Option<Vec<u8>>, metadata::Error> {
+                Ok(Some(vec![0xff; 40]))
+            }
+            fn scan(&self, prefix: &[u8], _: &[u8], _: usize) -> Result<Vec<(Vec<u8>, Vec<u8>)>, metadata::Error> {
+                Ok(vec![([prefix, &[0; 8]].concat(), vec![0xff; 40])])
+            }
+        }
+        assert_eq!(super::super::needs_ticks(&Junk, &OrderState::new(GROUP)), Ok(true));
+        assert_eq!(metadata::holders::undecided(&Junk), Ok(Vec::new()));
+    }
+
+    #[test]
     fn skip_request_ends_on_new_primary_or_timeout() {
         // Whether the replica, at that time, campaigns when the others are willing.
         let campaigns = |replica: &mut ReplicaCore<TestTicket>, now: Time| {
