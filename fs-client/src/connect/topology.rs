@@ -30,6 +30,8 @@ const REQUIRED_TIMEOUT: Duration = Duration::from_secs(10);
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(600);
 /// The pause before an unreachable node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Every so many polls fetch the topology whatever its version: after a failover, a newer one may have a lower version.
+const POLLS_PER_FETCH: u64 = 10;
 /// How often a process checks its configuration file for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,8 +81,7 @@ pub(crate) async fn fetch_newest(file: &Cluster, client_options: &ClientOptions)
     Ok(found)
 }
 
-/// Asks all nodes of the file at once, because any replica of `global` may be the last one that runs. A failover's
-/// epoch outranks the version: the region that was given up may have gone on changing its own topology.
+/// Asks all nodes of the file at once, because any replica of `global` may be the last one that runs.
 pub async fn newest(client: &Client, file: &Cluster, timeout: Duration) -> Result<Topology> {
     let answers: FuturesUnordered<_> = file.nodes.iter().map(|node| topology_at(client, node.id)).collect();
     let mut answers = answers.filter_map(std::future::ready);
@@ -93,7 +94,7 @@ pub async fn newest(client: &Client, file: &Cluster, timeout: Duration) -> Resul
     };
     let mut others = pin!(answers.take_until(sleep(STRAGGLER_TIMEOUT)));
     while let Some(found) = others.next().await {
-        best = std::cmp::max_by_key(best, found?, |topology| (topology.epoch, topology.version));
+        best = std::cmp::max_by_key(best, found?, Topology::rank);
     }
     Ok(best)
 }
@@ -130,11 +131,14 @@ fn parse(found: Option<rows::Topology>) -> Result<Option<Topology>> {
 pub async fn follow(mut live: LiveConfig, client: Client, interval: Duration, mut changed: impl FnMut(&LiveConfig)) {
     enforce(&live);
     let (mut asked, mut warned): (Option<Instant>, _) = (None, String::new());
+    let mut polls: u64 = 0;
     loop {
         let mut is_new = live.reload();
         // After a change of the file, fetch at once: the topology may override it.
         if is_new || asked.is_none_or(|asked| asked.elapsed() >= interval) {
-            match tokio::time::timeout(interval.max(FETCH_TIMEOUT), latest(&client, live.topology().version)).await {
+            let known = if polls.is_multiple_of(POLLS_PER_FETCH) { 0 } else { live.topology().version };
+            polls += 1;
+            match tokio::time::timeout(interval.max(FETCH_TIMEOUT), latest(&client, known)).await {
                 Ok(Ok(Some(topology))) => is_new |= live.learn(topology),
                 // Warn only once: the error persists until an operator acts.
                 Ok(Err(failure)) if failure.kind == ErrorKind::Config && failure.message() != warned => {

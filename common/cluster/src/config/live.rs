@@ -36,7 +36,7 @@ impl LiveConfig {
 
     /// Adopts the topology if it is newer. Returns whether it did.
     pub fn learn(&mut self, topology: Topology) -> bool {
-        let is_new = topology.version > self.topology.version;
+        let is_new = topology.rank() > self.topology.rank();
         if is_new {
             self.topology = topology;
         }

@@ -238,3 +238,11 @@ fn bucket_is_a_place_or_a_table() {
     let failure = bucket_option("{ ulr = \"s3://b\" }").unwrap_err();
     assert!(failure.kind == ErrorKind::InvalidInput && failure.message().contains("ulr"), "{failure:?}");
 }
+
+#[test]
+fn topology_of_a_failover_replaces_one_with_a_higher_version() {
+    let of = |epoch, version| topology::Topology { epoch, version, ..Default::default() };
+    let mut live = live::LiveConfig::new(parse(&render(&plan(1))).unwrap(), of(0, 9));
+    assert!(live.learn(of(1, 8)));
+    assert!(!live.learn(of(0, 10)) && !live.learn(of(1, 8)));
+}

@@ -159,6 +159,12 @@ pub struct GroupEntry {
 }
 
 impl Topology {
+    /// Orders topologies by age. A failover's epoch outranks the version, because the region that was given up may have
+    /// had later changes.
+    pub fn rank(&self) -> (u64, u64) {
+        (self.epoch, self.version)
+    }
+
     /// Decodes the row of the global group.
     pub fn parse(row: &rows::Topology) -> Result<Topology, String> {
         let parsed: Topology = serde_json::from_slice(&row.document)
@@ -288,7 +294,7 @@ impl Cluster {
     /// Applies the newest topology that a node on this machine has saved.
     #[must_use]
     pub fn with_saved_topology(self) -> Cluster {
-        let saved = self.nodes.iter().map(|node| Topology::load(&node.data)).max_by_key(|saved| saved.version);
+        let saved = self.nodes.iter().map(|node| Topology::load(&node.data)).max_by_key(Topology::rank);
         self.with_topology(&saved.unwrap_or_default())
     }
 

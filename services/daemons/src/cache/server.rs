@@ -131,7 +131,7 @@ async fn keep_saved(latest: &Mutex<Topology>, folder: &Path) {
     loop {
         tokio::time::sleep(TOPOLOGY_INTERVAL).await;
         let latest = latest.lock();
-        if Topology::load(folder).version != latest.version
+        if Topology::load(folder).rank() != latest.rank()
             && let Err(error) = latest.save(folder)
         {
             tracing::debug!(%error, folder = %folder.display(), "cannot save the topology again");
