@@ -136,12 +136,20 @@ impl Sweep {
         }
         // All blobs of another cluster would look like strays.
         store.confirm(region).await.or_kind(ErrorKind::Config)?;
-        let Deleted { gone, problem, .. } = self.deleter.delete_free(None, &blobs).await?;
+        let Deleted { gone, problem, again } = self.deleter.delete_free(None, &blobs).await?;
         if !gone.is_empty() {
             self.deleter.strays.fetch_add(gone.len() as u64, Ordering::Relaxed);
             tracing::info!(count = gone.len(), "the sweep deleted blobs that were never referenced");
         }
-        problem.map_or(Ok(()), |problem| Err(Failure::new(ErrorKind::Other, problem)))
+        match problem {
+            Some(problem) if again => return Err(Failure::new(ErrorKind::Other, problem)),
+            // Repeating this shard would not help, and would keep the sweep from all later ones.
+            Some(problem) => {
+                tracing::warn!(problem, "the sweep cannot delete some blobs, and leaves them for its next pass")
+            }
+            None => {}
+        }
+        Ok(())
     }
 }
 
