@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::FuseFilesystem;
 use crate::answers::reply_xattr;
-use crate::signals::is_owner_or_root;
+use crate::signals::{is_owner_or_root, user_of};
 
 const COMMIT: &str = "system.globalfs.commit.";
 const READ_ONLY: &str = "system.globalfs.remounted.ro";
@@ -64,8 +64,12 @@ impl Control {
 impl FuseFilesystem {
     pub(super) fn control(&self, req: &Request, control: Control, size: u32, reply: ReplyXattr) {
         let (fs, is_trusted) = (self.fs.clone(), is_owner_or_root(req.pid()));
+        // Unlike a caller that is only invisible from here, such a one cannot unmount.
+        let is_stranger = !is_trusted && user_of(req.pid()).is_some();
         let work = async move {
             match control {
+                // The commit pauses the journals, and reports a loss only once.
+                Control::Commit { .. } if is_stranger => Err(Errno::EPERM),
                 Control::Commit { wait } => {
                     let patience = fs.writes().commit_patience();
                     let mut uncommitted = fs.writes().commit_for_unmount(wait.min(patience)).await;

@@ -83,6 +83,8 @@ impl Writes<'_> {
         if let Some(journaling) = &self.state.journaling {
             let mut synced = journaling.sync(None).await;
             while matches!(synced, Err(Error::Timeout { .. })) {
+                // Otherwise the request's deadline has passed for good, and this loop would spin.
+                crate::waiting::note_progress();
                 synced = journaling.sync(None).await;
             }
             match synced {
