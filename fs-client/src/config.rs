@@ -141,7 +141,7 @@ pub enum Durability {
 }
 
 /// A deadline that never passes in practice.
-const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+pub(crate) const FOREVER: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// A closed session that another client can resume. Groups remember a bounded number of ended sessions, so that nothing
 /// executes twice when a mount returns late; a series of short-lived clients should not use that up. Only for clients

@@ -12,6 +12,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// An error of the client. Cheap to clone, so that one failure can be returned to many waiters.
 #[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The namespace's answer, or what the client itself must answer, for the application.
     #[error("{0}")]
@@ -92,6 +93,7 @@ impl Error {
     #[must_use]
     pub fn class(&self) -> ErrorClass {
         match self {
+            Error::Posix(Errno::ETIMEDOUT | Errno::EHOSTUNREACH) => ErrorClass::Retry,
             Error::Posix(_) | Error::AfterLoss => ErrorClass::Application,
             Error::Timeout { .. }
             | Error::Unreachable { .. }

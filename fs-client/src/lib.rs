@@ -17,12 +17,13 @@
 //! ```
 //!
 //! Start at [`Client::from_config`] and [`Client::open`]. Items that are hidden from this documentation serve the mount
-//! and the services, and may change in any release.
+//! and the services; other programs should not use them.
 
 #[doc(hidden)]
 pub mod activity;
 #[doc(hidden)]
 pub mod blob_ids;
+#[doc(hidden)]
 pub mod config;
 #[doc(hidden)]
 pub mod connect;
@@ -49,6 +50,7 @@ mod mirror;
 mod warmup;
 
 pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, OpenOptions, Placed, User};
+#[doc(hidden)]
 pub use config::{
     ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, SessionResume, Timeouts,
 };
@@ -61,8 +63,11 @@ pub use mirror::OrphanHolder;
 #[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};
 
+pub use bytes::Bytes;
+pub use metadata::copies::InodePolicy;
 pub use metadata::read::ListEntry;
 pub use metadata::types::{Attr, FileKind};
+pub use multicast::ids::{GroupId, VectorClock};
 
 /// Compiles the examples of the manual.
 #[cfg(doctest)]

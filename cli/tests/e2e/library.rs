@@ -81,6 +81,27 @@ fn file_is_read_and_written_at_offsets_and_outlives_its_name() {
 }
 
 #[test]
+fn file_that_is_replaced_by_renames_can_always_be_read() {
+    let (cluster, runtime) = start();
+    runtime.block_on(async {
+        let client = connect(&cluster, "eu").await;
+        client.mkdir("/eu/placed", 0o755, client.group_id("us")).await.unwrap();
+        assert_eq!(Some(client.write_file("/eu/placed/file", b"whole").await.unwrap().home), client.group_id("us"));
+        let writer = client.clone();
+        let replacing = tokio::spawn(async move {
+            for _ in 0..100 {
+                writer.write_file("/eu/placed/next", b"whole").await.unwrap();
+                writer.rename("/eu/placed/next", "/eu/placed/file").await.unwrap();
+            }
+        });
+        while !replacing.is_finished() {
+            assert_eq!(client.read_file("/eu/placed/file").await.unwrap(), "whole");
+        }
+        replacing.await.unwrap();
+    });
+}
+
+#[test]
 fn user_is_held_to_modes_acls_and_sticky_bits() {
     let (cluster, runtime) = start();
     let path = |name: &str| cluster.path("us", format!("us/{name}"));

@@ -8,11 +8,12 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure};
 use cluster::units::ByteSize;
 use multicast::ids::GroupId;
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use super::Client;
-use crate::config::Consistency;
+use crate::config::{Consistency, FOREVER};
 use crate::connect::attachment::Attachment;
 use crate::connect::renewal::CertificateWatcher;
 use crate::connect::{ClientOptions, topology};
@@ -43,10 +44,10 @@ impl ConnectOptions {
         ConnectOptions { identity: Some(name.into()), ..self }
     }
 
-    /// Sets how long a call waits for nodes or buckets.
+    /// Sets how long a call waits for nodes or buckets: at least 100 ms, and at most 100 years.
     #[must_use]
     pub fn deadline(self, deadline: Duration) -> ConnectOptions {
-        ConnectOptions { deadline: Some(deadline), ..self }
+        ConnectOptions { deadline: Some(deadline.clamp(Duration::from_millis(100), FOREVER)), ..self }
     }
 
     /// Sets the memory for caches and write buffers.
@@ -83,11 +84,15 @@ impl ConnectOptions {
 
 /// The task that keeps a client's topology and certificates up to date. It ends with the last clone of the client.
 #[derive(Debug)]
-pub(super) struct Follower(AbortHandle);
+pub(super) struct Follower {
+    task: AbortHandle,
+    /// The cluster at the time of connecting.
+    cluster: Cluster,
+}
 
 impl Follower {
     pub(super) fn stop(&self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 
@@ -116,6 +121,18 @@ impl Client {
         })
     }
 
+    /// The id of a group by its name, for placements. `None` unless [`Client::from_config`] has found that group.
+    #[must_use]
+    pub fn group_id(&self, name: &str) -> Option<GroupId> {
+        Some(self.follower.as_ref()?.cluster.group(name).ok()?.id)
+    }
+
+    /// The number of a region by its name, for data policies. `None` unless [`Client::from_config`] has found it.
+    #[must_use]
+    pub fn region_number(&self, name: &str) -> Option<u16> {
+        Some(self.follower.as_ref()?.cluster.region(name).ok()?.number)
+    }
+
     async fn attach(path: &Path, options: ConnectOptions) -> cluster::error::Result<Client> {
         let file = Cluster::load(path)?;
         let mut options = options.for_cluster(&file)?;
@@ -135,8 +152,17 @@ impl Client {
         client.set_read_only(options.is_mirror);
         let task = tokio::spawn(async move {
             let (endpoint, client) = (attachment.endpoint.clone(), attachment.client.clone());
-            tokio::join!(attachment.follow(file, || client.set_read_only(true)), certificates.poll(&endpoint))
+            let is_removed = Notify::new();
+            let retire = async {
+                is_removed.notified().await;
+                // As a mount does before it unmounts: a region that is being removed waits for this.
+                if let Err(error) = client.fs.writes().flush_all().await {
+                    tracing::error!(%error, "the client's region is no longer in use, and some writes were not committed");
+                }
+                client.set_read_only(true);
+            };
+            tokio::join!(attachment.follow(file, || is_removed.notify_one()), certificates.poll(&endpoint), retire)
         });
-        Ok(Client { follower: Some(Arc::new(Follower(task.abort_handle()))), ..client })
+        Ok(Client { follower: Some(Arc::new(Follower { task: task.abort_handle(), cluster })), ..client })
     }
 }

@@ -12,12 +12,14 @@ use super::Client;
 use super::paths::node_of;
 use super::user::{READ, WRITE};
 use crate::errno::Errno;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::{CreateOutcome, Fs, Write};
 
 /// Larger reads and writes are split, so that each piece fits into the client's buffers.
 const PIECE_BYTES: usize = 4 << 20;
+/// Attempts to open a name whose file keeps being replaced.
+const ATTEMPTS_MAX: u32 = 64;
 
 /// How [`Client::open`] opens a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,12 +108,13 @@ impl Client {
         if is_for_writing && self.fs.is_read_only() {
             return Err(Errno::EROFS.into());
         }
-        let (attr, is_new) = self.find_or_create(path, options).await?;
-        check_is_file(&attr)?;
-        if !is_new {
-            self.check_access(&attr, options.access).await?;
-        }
-        let file = self.hold(node_of(&attr), options.access).await?;
+        let mut attempts = 1;
+        let (file, attr, is_new) = loop {
+            match self.find_and_hold(path, options).await {
+                Err(Error::Posix(Errno::ESTALE)) if attempts < ATTEMPTS_MAX => attempts += 1,
+                held => break held?,
+            }
+        };
         if is_new {
             file.file.unsynced.lock().note_change(&attr);
         } else if options.truncates {
@@ -120,14 +123,23 @@ impl Client {
         Ok(file)
     }
 
-    /// The flag is true for a new file.
+    /// Fails with `ESTALE` if the file is removed or replaced meanwhile. The flag is true for a new file.
+    async fn find_and_hold(&self, path: &str, options: OpenOptions) -> Result<(File, Arc<Attr>, bool)> {
+        let (attr, is_new) = self.find_or_create(path, options).await?;
+        check_is_file(&attr)?;
+        if !is_new {
+            self.check_access(&attr, options.access).await.map_err(gone_as_stale)?;
+        }
+        Ok((self.hold(node_of(&attr), options.access).await.map_err(gone_as_stale)?, attr, is_new))
+    }
+
     async fn find_or_create(&self, path: &str, options: OpenOptions) -> Result<(Arc<Attr>, bool)> {
         let Some(mode) = options.create else { return Ok((self.walk(path).await?, false)) };
         let (parent, name) = self.parent_of(path).await?;
         match self.create(&parent, &name, NewNode::File, mode).await? {
             CreateOutcome::New(attr) => Ok((Arc::new(attr), true)),
             CreateOutcome::Taken(_) if options.is_exclusive => Err(Errno::EEXIST.into()),
-            CreateOutcome::Taken(node) => Ok((self.fs.attrs().attr(node).await?, false)),
+            CreateOutcome::Taken(node) => Ok((self.fs.attrs().attr(node).await.map_err(gone_as_stale)?, false)),
         }
     }
 
@@ -199,9 +211,11 @@ impl File {
 
     /// Commits the writes of a file that is open for writing, and closes it.
     pub async fn close(self) -> Result<()> {
-        if self.access & WRITE == 0 {
-            return Ok(());
-        }
+        if self.access & WRITE == 0 { Ok(()) } else { self.flush().await }
+    }
+
+    /// Commits the writes so far, as [`File::close`] does.
+    pub(super) async fn flush(&self) -> Result<()> {
         Ok(self.client.fs.writes().flush_for(&self.file, self.recipient.clone()).await?)
     }
 
@@ -211,7 +225,10 @@ impl File {
     }
 
     fn check_mode(&self, wanted: u16) -> Result<()> {
-        if self.access & wanted == 0 { Err(Errno::EBADF.into()) } else { Ok(()) }
+        if self.access & wanted == 0 {
+            return Err(Errno::EBADF.into());
+        }
+        if wanted == WRITE && self.client.fs.is_read_only() { Err(Errno::EROFS.into()) } else { Ok(()) }
     }
 }
 
@@ -234,7 +251,15 @@ impl Drop for File {
     }
 }
 
-pub(super) fn check_is_file(attr: &Attr) -> Result<()> {
+/// An inode that a lookup has found is gone, but its name may stand for another one by now.
+fn gone_as_stale(error: impl Into<Error>) -> Error {
+    match error.into() {
+        Error::Posix(Errno::ENOENT) => Errno::ESTALE.into(),
+        error => error,
+    }
+}
+
+fn check_is_file(attr: &Attr) -> Result<()> {
     match attr.kind {
         FileKind::File => Ok(()),
         FileKind::Directory => Err(Errno::EISDIR.into()),
@@ -242,7 +267,7 @@ pub(super) fn check_is_file(attr: &Attr) -> Result<()> {
     }
 }
 
-pub(super) async fn read_range(fs: &Arc<Fs>, node: NodeRef, offset: u64, len: usize) -> Result<Bytes> {
+async fn read_range(fs: &Arc<Fs>, node: NodeRef, offset: u64, len: usize) -> Result<Bytes> {
     let mut content = Vec::new();
     while content.len() < len && offset < FILE_BYTES_MAX {
         let wanted = (len - content.len()).min(PIECE_BYTES);

@@ -49,6 +49,7 @@ impl Client {
     ///
     /// Succeeds without any node being up. Must be called inside a tokio runtime. Without a `store`, files
     /// that are not inline cannot be read or written.
+    #[doc(hidden)]
     pub fn connect(
         config: ClientConfig,
         endpoint: net::Endpoint,
@@ -91,16 +92,19 @@ impl Client {
 
     /// True if any node has ever answered, even with a refusal. None does where UDP is blocked.
     #[must_use]
+    #[doc(hidden)]
     pub fn has_heard(&self) -> bool {
         self.engine.has_heard()
     }
 
     /// Makes updates fail with `EROFS`, or lets them through again.
+    #[doc(hidden)]
     pub fn set_read_only(&self, is_read_only: bool) {
         self.engine.set_read_only(is_read_only);
     }
 
     /// Forgets groups that have been removed.
+    #[doc(hidden)]
     pub fn forget_groups(&self, groups: &[GroupId]) {
         self.engine.forget_groups(groups);
     }
@@ -118,19 +122,24 @@ impl Client {
 
     /// Commits all written data.
     pub async fn flush(&self) -> Result<()> {
-        self.fs.writes().flush_bounded().await
+        match self.follower {
+            // A program's uploads may take as long as the link needs. Each step still has the deadline.
+            Some(_) => Ok(self.fs.writes().flush_all().await?),
+            None => self.fs.writes().flush_bounded().await,
+        }
     }
 
-    /// Flushes, closes sessions and connections; ends within the configured time.
+    /// Commits all written data, and closes the session and the connections.
     pub async fn close(&self) -> Result<()> {
-        if let Some(follower) = &self.follower {
-            follower.stop();
-        }
-        self.fs.close().await
+        let Some(follower) = &self.follower else { return self.fs.close().await };
+        let flushed = self.flush().await;
+        follower.stop();
+        flushed.and(self.fs.close().await)
     }
 
     /// The session, for another client to resume once this one is closed.
     #[must_use]
+    #[doc(hidden)]
     pub fn past(&self) -> SessionResume {
         self.engine.past()
     }

@@ -8,7 +8,6 @@ use metadata::read::ListEntry;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
-use super::file::{check_is_file, read_range};
 use super::user::{READ, SEARCH, WRITE};
 use super::{Client, OpenOptions};
 use crate::errno::Errno;
@@ -51,16 +50,13 @@ impl Client {
     pub async fn write_file(&self, path: &str, content: &[u8]) -> Result<Attr> {
         let file = self.open(path, OpenOptions::write_only().create(0o644).truncate()).await?;
         file.write_at(0, content).await?;
-        file.sync().await?;
+        file.flush().await?;
         file.stat().await
     }
 
     /// The whole content of a file.
     pub async fn read_file(&self, path: &str) -> Result<Bytes> {
-        let attr = self.walk(path).await?;
-        check_is_file(&attr)?;
-        self.check_access(&attr, READ).await?;
-        read_range(&self.fs, node_of(&attr), 0, usize::MAX).await
+        self.open(path, OpenOptions::read_only()).await?.read_at(0, usize::MAX).await
     }
 
     /// Renames atomically, also between regions, and replaces the target as rename(2) does.

@@ -10,6 +10,7 @@ use multicast::ids::GroupId;
 
 use super::paths::{names_of, node_of, root};
 use super::relocation::{self, MoveProgress};
+use super::user::SEARCH;
 use super::{Client, policies};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
@@ -80,6 +81,7 @@ impl Client {
     }
 
     /// Directories placed otherwise than their parents, at most `depth` levels below the root.
+    /// Checks no permissions.
     pub async fn placements(&self, depth: usize) -> Result<Vec<Placed>> {
         let attr = self.fs.attrs().attr(root()).await?;
         let mut found = vec![Placed { path: "/".into(), placement: attr.placement, home: attr.home }];
@@ -127,6 +129,7 @@ impl Client {
         while let Some(next) = names.next() {
             parent = found.take().ok_or(Error::Posix(Errno::ENOENT))?;
             name = next;
+            self.check_access(&parent, SEARCH).await?;
             pass(parent.home);
             found = match self.fs.names().lookup(node_of(&parent), &name).await {
                 Ok(attr) => Some(attr),
@@ -196,6 +199,7 @@ impl Client {
     }
 
     /// The directories whose own data policy is not their parent's, at most `depth` levels below the root.
+    /// Checks no permissions.
     pub async fn policies(&self, depth: usize) -> Result<Vec<(String, InodePolicy)>> {
         Ok(policies::list(&self.fs, root(), depth).await?)
     }

@@ -19,31 +19,37 @@ use crate::volume::Volume;
 
 impl Client {
     /// A node's status document (JSON).
+    #[doc(hidden)]
     pub async fn node_status(&self, node: ReplicaId) -> Result<Bytes> {
         self.engine.node_status(node).await
     }
 
     /// Sends an operator's request to a node and returns its reply unchecked.
+    #[doc(hidden)]
     pub async fn operate(&self, node: ReplicaId, operation: Operation) -> Result<Reply> {
         self.engine.operate(node, operation).await
     }
 
     /// The groups' members, as far as a node knows them.
+    #[doc(hidden)]
     pub async fn node_directory(&self, node: ReplicaId) -> Result<Directory> {
         self.engine.node_directory(node).await
     }
 
     /// Executes a raw update, for maintenance such as the collection of blobs.
+    #[doc(hidden)]
     pub async fn update(&self, op: FsOp) -> Result<Outcome> {
         Volume::update(&*self.engine, op).await
     }
 
     /// Makes a raw read in one group; causal like every read.
+    #[doc(hidden)]
     pub async fn query(&self, group: GroupId, op: ReadOp) -> Result<ReadResult> {
         Volume::read(&*self.engine, group, op).await
     }
 
     /// The group's level, as its nodes have reported it.
+    #[doc(hidden)]
     pub async fn level(&self, group: GroupId) -> Result<Level> {
         self.engine.open_session(group).await?;
         if self.engine.level(group) < Level::NEWEST {
@@ -55,6 +61,7 @@ impl Client {
     }
 
     /// The cluster's topology, if its version is later than `known`. Only operators may change it.
+    #[doc(hidden)]
     pub async fn topology(&self, known: u64) -> Result<Option<Topology>> {
         if !self.has_reached(GroupId::GLOBAL, TOPOLOGY_LEVEL).await? {
             return Ok(None);
@@ -67,6 +74,7 @@ impl Client {
 
     /// The topology in one node's replica of `global`, however far behind that is. Fails with [`crate::Error::Net`] if the
     /// node cannot be reached, and with [`crate::Error::Refused`] if it cannot tell.
+    #[doc(hidden)]
     pub async fn topology_at(&self, node: ReplicaId) -> Result<Option<Topology>> {
         match self.engine.read_at(node, GroupId::GLOBAL, ReadOp::Topology { known: 0 }, TOPOLOGY_LEVEL).await? {
             Ok(ReadAnswer::Topology(found)) => Ok(found),
@@ -75,6 +83,7 @@ impl Client {
     }
 
     /// A group's data policy and backlogs; `None` below the level of copies.
+    #[doc(hidden)]
     pub async fn copies(&self, group: GroupId) -> Result<Option<CopyStatus>> {
         if !self.has_reached(group, COPIES_LEVEL).await? {
             return Ok(None);
@@ -87,6 +96,7 @@ impl Client {
 
     /// The regions of blobs, in their order; `None` for one that the group does not refer to. Below the level of copies
     /// that is each blob's origin.
+    #[doc(hidden)]
     pub async fn places(&self, group: GroupId, blobs: &[BlobId]) -> Result<Vec<Option<Places>>> {
         if !self.has_reached(group, COPIES_LEVEL).await? {
             return Ok(blobs

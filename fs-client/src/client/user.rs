@@ -98,7 +98,11 @@ impl Client {
         if attr.xattrs == 0 || attr.mode & GROUP_BITS == 0 {
             return Ok(None);
         }
-        match self.fs.attrs().xattr(node_of(attr), Bytes::from_static(acl::ACCESS)).await {
+        let list = match self.fs.attrs().xattr_cached(attr.ino, acl::ACCESS) {
+            Some(cached) => cached,
+            None => self.fs.attrs().xattr(node_of(attr), Bytes::from_static(acl::ACCESS)).await,
+        };
+        match list {
             Ok(list) => Ok(Some(list)),
             Err(Errno::ENODATA) => Ok(None),
             Err(error) => Err(error.into()),

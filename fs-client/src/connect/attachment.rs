@@ -48,14 +48,19 @@ impl Attachment {
     /// Applies changes of the file and the topology for ever. Calls `on_removal` when the client's region is removed or
     /// has failed over. Nothing more may be written to its bucket then.
     pub async fn follow(self, file: Cluster, on_removal: impl Fn()) {
+        let mut is_removed = false;
         let changed = |live: &LiveConfig| {
             let cluster = live.cluster();
             self.learn(&cluster);
             self.client.forget_groups(&cluster.deleted_groups);
             let regions = cluster.regions.iter().chain(&cluster.removed_regions);
             for region in regions.filter(|region| region.name == self.region) {
-                self.client.set_read_only(region.is_read_only());
+                // A client from before a failover must not write again when its region returns.
+                if !is_removed {
+                    self.client.set_read_only(region.is_read_only());
+                }
                 if !region.is_in_use() {
+                    is_removed = true;
                     on_removal();
                 }
             }
