@@ -95,7 +95,7 @@ pub enum Command {
 
 /// Default log levels: services log their activity, tools print their own messages.
 const LOG_SERVICE: &str = "info";
-const LOG_TOOL: &str = "error,cluster=warn";
+const LOG_TOOL: &str = "error";
 
 /// Runs a command. An error has a code of its own; a command that worked may still have found problems.
 pub fn run(cli: Cli) -> Result<Exit> {

@@ -27,7 +27,9 @@ static REGION: OnceLock<String> = OnceLock::new();
 
 /// Starts logging with the filter of `RUST_LOG`, or else `default`.
 pub fn init(format: LogFormat, default: &str) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default));
+    let chosen = std::env::var(EnvFilter::DEFAULT_ENV).ok().filter(|chosen| EnvFilter::try_new(chosen).is_ok());
+    // Warnings about the configuration, such as a key that others can read, show unless the filter names `cluster`.
+    let filter = EnvFilter::new(format!("cluster=warn,{}", chosen.as_deref().unwrap_or(default)));
     // An unwritable log (a full disk) must not stop a node, and the library panics when it reports such an error.
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).log_internal_errors(false);
     // Log each enabled span's duration when it closes.

@@ -46,7 +46,7 @@ impl StatusError {
     pub fn new(error: &Error) -> Self {
         let brief = match error {
             Error::Net(error) => match **error {
-                net::Error::Refused(_) => "connection refused",
+                net::Error::Refused(_) => "rejected by the node",
                 net::Error::Resolve { .. } => "address unknown",
                 net::Error::Timeout { .. } => "no answer",
                 _ => "no connection",
