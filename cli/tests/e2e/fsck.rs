@@ -224,7 +224,7 @@ fn replica_with_a_wrong_row_is_rebuilt_from_its_group_when_told_to() {
         let is_wrong = |said: &Value| problems(said).iter().any(|(what, _)| what.contains(&format!("(on {name})")));
         let (code, said) = fsck(&cluster, &["--online", "--repair"]);
         assert!(code == 5 && is_wrong(&said), "{said}");
-        assert!(said["repairs"].to_string().contains("would have the replica of group us on"), "{said}");
+        assert!(said["repairs"].to_string().contains("would rebuild the replica of group us on"), "{said}");
         let (code, said) = fsck(&cluster, &["--online"]);
         assert!(code == 5 && is_wrong(&said), "nothing is changed without --yes: {said}");
         let (code, said) = fsck(&cluster, &["--online", "--repair", "--yes"]);

@@ -65,13 +65,13 @@ fn a_mount_refuses_a_wrong_bucket_warns_of_a_new_one_and_does_without_its_own_if
     let exchange = || renameat_with(CWD, &us, CWD, &aside, RenameFlags::EXCHANGE).unwrap();
     let (take_away, bring_back) = (exchange, exchange);
     take_away();
-    mount(&cluster, "uncopied", "us", |file| file).is_refused("belongs to region \"us\"");
+    mount(&cluster, "uncopied", "us", |file| file).is_refused("bucket of region \"us\"");
     bring_back();
     cluster.globalfs_ok(&["data", "set", "/us", "--regions", "us,eu"]);
     await_copies(&cluster);
     take_away();
     let copied = mount(&cluster, "copied", "us", |file| file);
-    copied.warns("until the belongs to region \"us\" works again");
+    copied.warns("until the bucket of region \"us\" works again");
     assert!(fs::read(copied.point.join("us/old")).unwrap() == old);
     let content = Random::fresh().bytes(BLOB);
     create(&copied.point.join("us/diverted"), &content).unwrap();
