@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -25,26 +25,29 @@ const FILES_MIN: usize = 60;
 /// Makes files one after the other, all the time.
 struct Writer {
     stop: Arc<AtomicBool>,
+    /// Locked while a file is open.
+    turn: Arc<Mutex<()>>,
     thread: JoinHandle<(Vec<PathBuf>, Duration)>,
 }
 
 impl Writer {
     fn start(folder: PathBuf) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
+        let (stopped, turn) = (stop.clone(), Arc::new(Mutex::new(())));
+        let own_turn = turn.clone();
         let work = move || {
             let (mut made, mut slowest) = (Vec::new(), Duration::ZERO);
             fs::create_dir_all(&folder).unwrap();
             while !stopped.load(Ordering::Relaxed) || made.len() < FILES_MIN {
                 let (path, begun) = (folder.join(format!("file-{}", made.len())), Instant::now());
-                create(&path, content(&path).as_bytes()).unwrap();
+                own_turn.lock().map(|_turn| create(&path, content(&path).as_bytes())).unwrap().unwrap();
                 made.push(path);
                 slowest = slowest.max(begun.elapsed());
                 std::thread::sleep(Duration::from_millis(2));
             }
             (made, slowest)
         };
-        Writer { stop, thread: std::thread::spawn(work) }
+        Writer { stop, turn, thread: std::thread::spawn(work) }
     }
 
     /// What it was told to be done.
@@ -560,8 +563,11 @@ fn cluster_grows_and_shrinks_by_commands_while_everybody_works() {
     }
     // Nodes that start anew know of the group, though their file does not.
     assert!(!text(&cluster.machine("us-1", &[]).config()).contains("name = \"sa\""));
+    // The new process would inherit the writer's open file, and closing that waits for the node that it is to become.
+    let paused = writers[0].turn.lock().unwrap();
     cluster.kill_for_good(&["us-1"]);
     cluster.start_node("us-1");
+    drop(paused);
     eventually(Duration::from_secs(30), "us-1 to vote again", || replica(&cluster, "us-1", "sa"));
 
     let (code, why) = refused(&cluster, &["group", "delete", "sa"]);
