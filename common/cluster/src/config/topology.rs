@@ -453,7 +453,7 @@ mod tests {
     fn member_with_an_old_file_knows_what_was_added_and_removed() {
         let (old, new) = (file(&["us", "eu"]), file(&["us", "ap", "eu"]));
         let problem = first(&old).with_file(&new, Level(2)).unwrap_err();
-        assert!(problem.contains("\"ap-1\" has the number 2, which is eu-1's"), "{problem}");
+        assert!(problem.contains("\"ap-1\" has the number 2, which belongs to eu-1"), "{problem}");
         let mut grown = first(&old);
         let bucket = BucketConfig::new("buckets/ap");
         grown.regions.push(RegionEntry { name: "ap".into(), bucket, closing: true, ..grown.regions[0].clone() });
