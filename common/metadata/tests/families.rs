@@ -1310,6 +1310,24 @@ mod placement {
     }
 
     #[test]
+    fn inode_does_not_return_to_a_group_that_lost_its_departure() {
+        let mut cluster = cluster(3);
+        let (dir, file) = (cluster.mkdir_on(S, ROOT, "d", 1), cluster.mkfile(S, ROOT, "f"));
+        cluster.submit(S, &move_op(ROOT, "f", file, 1)).unwrap();
+        let (file, before) = (NodeRef { home: GroupId(1), ..file }, cluster.stores[&GroupId(1)].clone());
+        for (entry, node) in [("d", dir), ("f", file)] {
+            cluster.submit(S, &move_op(ROOT, entry, node, 2)).unwrap();
+        }
+        cluster.stores.insert(GroupId(1), before);
+        let forced = cluster.stores.clone();
+        for (entry, node) in [("d", dir), ("f", file)] {
+            let back = move_op(ROOT, entry, NodeRef { home: GroupId(2), ..node }, 1);
+            assert_eq!(cluster.submit(S, &back), errno(Errno::StaleHandle));
+        }
+        assert_eq!(cluster.stores, forced);
+    }
+
+    #[test]
     fn directory_moves_with_its_entries_and_leaves_a_forward() {
         let mut cluster = cluster(3);
         let dir = cluster.mkdir_on(S, ROOT, "d", 1);

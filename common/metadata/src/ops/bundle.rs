@@ -3,16 +3,20 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use multicast::ids::GroupId;
+use multicast::ids::{GroupId, Level};
 
 use super::copies::Reference;
 use crate::error::Error;
 use crate::namespace::Namespace;
+use crate::outcome::Errno;
 use crate::rows::{BlobRow, ExtentRow, InodeRow, Source};
 use crate::store::{Row, StoreMut};
-use crate::types::{Attr, BlobId, FileKind, InodeId, TimeNs};
-use crate::verdict::InodeBundle;
+use crate::types::{Attr, BlobId, FileKind, InodeId, NodeRef, TimeNs};
+use crate::verdict::{Contribution, EarlyExit, InodeBundle, Rank, note};
 use crate::{keys, rows};
+
+/// From this level on, a group checks that it does not have an arriving inode.
+const ABSENCE_LEVEL: Level = Level(5);
 
 /// Most extents of a file that moves at once.
 pub const MOVE_EXTENTS_MAX: u64 = 1024;
@@ -96,6 +100,17 @@ impl<S: StoreMut> Namespace<S> {
         self.remove(&keys::inode(ino))?;
         self.put(keys::of_inode(keys::FORWARD, ino), rows::encode(&to))?;
         self.account(-1, -i64::try_from(row.attr.allocated).unwrap_or(i64::MAX))
+    }
+
+    /// Refuses to take in an inode that this group has already, which would mix the rows of both. That happens after a
+    /// forced membership has lost this group's half of the inode's departure.
+    pub(super) fn check_absent(&self, node: NodeRef, part: &mut Contribution) -> Result<(), Error> {
+        let is_foreign = node.home != self.group && self.level >= ABSENCE_LEVEL;
+        if is_foreign && self.store.get(&keys::inode(node.ino))?.is_some() {
+            // The last rank: if the inode has only moved here meanwhile, its old home says so.
+            note(&mut part.refusals, Err::<(), _>(EarlyExit::errno(Rank::Gone, Errno::StaleHandle)))?;
+        }
+        Ok(())
     }
 
     /// Takes in an inode that lives here from now on.

@@ -34,6 +34,7 @@ impl<S: StoreMut> Namespace<S> {
             note(&mut part.refusals, checked)?;
         }
         if to == self.group {
+            self.check_absent(node, part)?;
             let checked = self.arrived_ahead(node.ino);
             part.facts.ahead = note(&mut part.refusals, checked)?.flatten();
         }

@@ -105,7 +105,14 @@ impl<S: StoreMut> Namespace<S> {
             self.check_chain(chains.target, chains.target_rest, target, part)?;
         }
         note(&mut part.refusals, rename.check_kinds())?;
-        self.check_nodes(&rename, part)
+        self.check_nodes(&rename, part)?;
+        let exchanged = rename.target.filter(|_| rename.exchanges()).map(|target| (target, rename.from_parent));
+        for (node, parent) in exchanged.into_iter().chain([(rename.source, rename.to_parent)]) {
+            if parent.home == self.group && !is_directory(node) {
+                self.check_absent(node, part)?;
+            }
+        }
+        Ok(())
     }
 
     fn check_from(&self, rename: &Rename<'_>, part: &mut Contribution) -> Result<(), Error> {

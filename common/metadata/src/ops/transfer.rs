@@ -56,6 +56,7 @@ impl<S: StoreMut> Namespace<S> {
             part.facts.chunk = note(&mut part.refusals, checked)?;
         }
         if stage.to == self.group {
+            self.check_absent(stage.dir, part)?;
             let checked = self.check_arriving(stage);
             note(&mut part.refusals, checked)?;
         }
