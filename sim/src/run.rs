@@ -162,12 +162,14 @@ impl World {
     /// readable replicas have applied the whole log.
     fn is_settled(&self, group: GroupId) -> bool {
         let Some((_, primary)) = self.primary_of(group) else { return false };
-        let (last, members) = (primary.status().last, primary.membership());
+        let (last, ballot, members) = (primary.status().last, primary.status().last_ballot, primary.membership());
         let of = |id: &ReplicaId| self.nodes.get(id)?.replicas.get(&group);
         let has_all = |replica: &Replica| {
             let live = replica.live.as_ref();
-            live.is_some_and(|live| live.ordering().order().applied() == last && is_idle(&live.store.rows))
-                && !replica.is_quarantined()
+            // The log of a voter that was given up may end at the same index by chance.
+            let is_level =
+                |core: &multicast::Core| core.order().applied() == last && core.status().last_ballot == ballot;
+            live.is_some_and(|live| is_level(live.ordering()) && is_idle(&live.store.rows)) && !replica.is_quarantined()
         };
         let is_in_place = |member: &multicast::Member| {
             member.role != MemberRole::Joining
