@@ -23,7 +23,7 @@ usage() {
 ./x up [OPTIONS]     build, start an embedded cluster and mount it (options: globalfs up --help)
 ./x test [FILTER]    install what is missing and run every check and test
 ./x build            build the globalfs binary and print its path
-./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks, in a few minutes
+./x check [FILTER]   rustfmt, clippy and the tests that a change usually breaks
 ./x lint             all lints: also rustdoc, licences, the fuzz targets and scripts; warnings are errors
 ./x unit [FILTER]    only the tests that need no cluster
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
