@@ -9,56 +9,31 @@
 //! Nothing here starts a runtime. Every `async` function must be polled inside a tokio runtime with time (and I/O, for
 //! buckets over the network) enabled.
 
-mod ahead;
-mod backend;
 mod backoff;
-mod breaker;
 mod bucket;
 mod cache;
-mod clouds;
-mod config;
-mod connect;
-mod copy;
-mod credentials;
-mod delete;
-mod discard;
-mod divert;
 mod error;
-mod failure;
 #[cfg(any(test, feature = "testing"))]
 pub mod faulty;
-mod fence;
-mod fetch;
-mod folder;
-mod following;
 mod id;
-mod limiter;
-mod link;
-mod listing;
-mod lru;
-mod memory_cache;
-mod nearest;
-#[cfg(test)]
-mod s3_tests;
-mod shared_cache;
-mod stamp;
+mod read;
 mod store;
 #[cfg(test)]
 mod testing;
-mod uploader;
+mod write;
 
+pub use bucket::config::{BucketConfig, Credentials};
+pub use bucket::connect::install_tls_provider;
+pub use bucket::link::{Direct, Link, Unreachable};
+pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
+pub use cache::shared::{SharedCache, Warm};
 pub use cache::{Cache, CacheConfig, CacheStatus};
-pub use config::{BucketConfig, Credentials};
-pub use connect::install_tls_provider;
-pub use divert::Fallback;
 pub use error::{BucketAttempt, Error, ErrorClass, Result};
 pub use id::{BlobId, BlobRef, InvalidBlobName, Region};
-pub use link::{Direct, Link, Unreachable};
-pub use shared_cache::{SharedCache, Warm};
-pub use stamp::Owner;
 pub use store::{BlobStore, BucketStatus, StoreLimits, Traffic};
-pub use uploader::{Uploader, UploaderConfig, UploaderStatus};
+pub use write::divert::Fallback;
+pub use write::uploader::{Uploader, UploaderConfig, UploaderStatus};
 
 /// Longest blob that is stored or fetched unless [`StoreLimits`] says otherwise: 4 MiB.
 pub const BLOB_LEN_BYTES_MAX: u32 = 4 << 20;

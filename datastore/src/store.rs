@@ -1,5 +1,4 @@
-//! The view over all regions' buckets: put. Reading is in `fetch.rs`, listing in `listing.rs`, copying in `copy.rs`,
-//! deleting in `delete.rs`.
+//! The view over all regions' buckets, and its puts. The rest of its methods are in `read/`, `write/` and `bucket/`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -13,11 +12,11 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::backend::{Backend, Backends};
 use crate::backoff::Backoff;
-use crate::failure::{Failure, FailureKind};
-use crate::fetch::Flights;
-use crate::memory_cache::MemoryCache;
+use crate::bucket::backend::{Backend, Backends};
+use crate::bucket::failure::{Failure, FailureKind};
+use crate::cache::memory::MemoryCache;
+use crate::read::fetch::Flights;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result, SharedCache};
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.

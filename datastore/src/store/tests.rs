@@ -7,11 +7,10 @@ use futures::StreamExt;
 use proptest::prelude::*;
 
 use super::*;
-use crate::BucketAttempt;
 use crate::cache::CacheConfig;
 use crate::faulty::{Fault, Faults, Operation, memory_bucket};
 use crate::testing::blob;
-use crate::{Direct, ListedObject, Unreachable};
+use crate::{BucketAttempt, Direct, ListedObject, Unreachable};
 
 const US: Region = Region(0);
 const EU: Region = Region(1);

@@ -11,10 +11,10 @@ use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey as GoogleKey}
 use object_store::{BackoffConfig, ClientOptions, RetryConfig};
 use url::{Host, Url};
 
-use crate::connect::invalid;
-use crate::credentials::{self, Pairs};
-use crate::failure::explain;
-use crate::following::{Clients, RegionHint, RegionHintConnector};
+use super::connect::invalid;
+use super::credentials::{self, Pairs};
+use super::failure::explain;
+use super::following::{Clients, RegionHint, RegionHintConnector};
 use crate::{BucketConfig, Credentials, Result};
 
 /// How long a server may take to accept a connection.

@@ -10,7 +10,7 @@ use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::backend::Backend;
+use crate::bucket::backend::Backend;
 use crate::store::StoreInner;
 use crate::{BlobId, Region};
 

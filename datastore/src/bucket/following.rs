@@ -21,7 +21,7 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::failure::between;
+use super::failure::between;
 
 /// How often the credentials file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

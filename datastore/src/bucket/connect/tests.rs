@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ErrorClass;
-use crate::failure::explain;
+use crate::bucket::failure::explain;
 
 const KEYS: &str = "aws_access_key_id = a\naws_secret_access_key = b\n";
 
@@ -111,18 +111,18 @@ fn errors_of_stores_are_shortened_and_stripped_of_queries() {
 fn full_bucket_is_distinguished_from_a_failing_one() {
     let answer = |code: &str| {
         let text = format!("Error performing PUT: <Error><Code>{code}</Code><Message>x</Message></Error>");
-        crate::failure::Failure::from(object_store::Error::Generic { store: "S3", source: text.into() }).kind
+        crate::bucket::failure::Failure::from(object_store::Error::Generic { store: "S3", source: text.into() }).kind
     };
-    assert_eq!(answer("XMinioStorageFull"), crate::failure::FailureKind::Full);
-    assert_eq!(answer("QuotaExceeded"), crate::failure::FailureKind::OverQuota);
-    assert_eq!(answer("SlowDown"), crate::failure::FailureKind::Transient);
-    assert_eq!(answer("ExpiredToken"), crate::failure::FailureKind::Denied);
-    assert_eq!(answer("InvalidObjectState"), crate::failure::FailureKind::Misconfigured);
+    assert_eq!(answer("XMinioStorageFull"), crate::bucket::failure::FailureKind::Full);
+    assert_eq!(answer("QuotaExceeded"), crate::bucket::failure::FailureKind::OverQuota);
+    assert_eq!(answer("SlowDown"), crate::bucket::failure::FailureKind::Transient);
+    assert_eq!(answer("ExpiredToken"), crate::bucket::failure::FailureKind::Denied);
+    assert_eq!(answer("InvalidObjectState"), crate::bucket::failure::FailureKind::Misconfigured);
     let system = |kind: std::io::ErrorKind| {
         let source = std::io::Error::from(kind).into();
-        crate::failure::Failure::from(object_store::Error::Generic { store: "folder", source }).kind
+        crate::bucket::failure::Failure::from(object_store::Error::Generic { store: "folder", source }).kind
     };
-    assert_eq!(system(std::io::ErrorKind::StorageFull), crate::failure::FailureKind::Full);
-    assert_eq!(system(std::io::ErrorKind::QuotaExceeded), crate::failure::FailureKind::OverQuota);
-    assert_eq!(system(std::io::ErrorKind::PermissionDenied), crate::failure::FailureKind::Denied);
+    assert_eq!(system(std::io::ErrorKind::StorageFull), crate::bucket::failure::FailureKind::Full);
+    assert_eq!(system(std::io::ErrorKind::QuotaExceeded), crate::bucket::failure::FailureKind::OverQuota);
+    assert_eq!(system(std::io::ErrorKind::PermissionDenied), crate::bucket::failure::FailureKind::Denied);
 }

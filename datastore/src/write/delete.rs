@@ -6,9 +6,9 @@ use std::sync::Arc;
 use object_store::path::Path;
 use tokio::time::Instant;
 
-use crate::backend::Backend;
 use crate::backoff::Backoff;
-use crate::failure::{Failure, FailureKind};
+use crate::bucket::backend::Backend;
+use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::{StoreInner, bucket_error};
 use crate::{BlobId, BlobStore, Error, Result};
 

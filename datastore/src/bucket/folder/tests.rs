@@ -2,14 +2,13 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 
 use super::*;
-use std::time::Duration;
-
-use crate::failure::FailureKind;
+use crate::bucket::failure::FailureKind;
 use crate::{BlobId, Bucket, BucketConfig, Error, ErrorClass, ListedObject, Region};
 
 /// Tells the child of the crash test where to put its blobs.
@@ -157,7 +156,7 @@ async fn folder_killed_writer_leaves_whole_blobs_only() {
     let mut acknowledged = Vec::new();
     for round in 0..3_u64 {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "folder::tests::crash_child", "--ignored", "--nocapture"])
+            .args(["--exact", "bucket::folder::tests::crash_child", "--ignored", "--nocapture"])
             .env(CHILD_FOLDER, format!("{}:{round}", folder.path().display()))
             .stdout(Stdio::piped())
             .stderr(Stdio::null())

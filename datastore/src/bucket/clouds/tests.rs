@@ -68,7 +68,7 @@ fn bucket_is_named_in_the_host_if_not_in_the_path() {
 #[test]
 fn environment_endpoint_is_refused_unless_one_is_configured() {
     let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "clouds::tests::endpoint_child", "--ignored", "--nocapture"])
+        .args(["--exact", "bucket::clouds::tests::endpoint_child", "--ignored", "--nocapture"])
         .env(CHILD, "1")
         .env("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1/elsewhere")
         .env("AWS_ACCESS_KEY_ID", "a")

@@ -4,8 +4,8 @@
 use object_store::path::Path;
 use tokio::time::Instant;
 
-use crate::backend::Backend;
-use crate::failure::{Failure, FailureKind};
+use crate::bucket::backend::Backend;
+use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::{StoreInner, bucket_error};
 use crate::{BlobId, BlobRef, BlobStore, Error, Region, Result};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::lru::Lru;
 use crate::BlobRef;
-use crate::lru::Lru;
 
 /// A blob that was fetched and not read to its end is kept for its reader for so long after its last use.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,7 +2,7 @@
 
 use std::path::Path as FilePath;
 
-use crate::connect::invalid;
+use super::connect::invalid;
 use crate::{BucketConfig, Result};
 
 /// Longest credentials file that is read.

@@ -28,7 +28,7 @@ use object_store::{
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, flock, linkat, renameat_with};
 
-use crate::stamp::{STAMP, STAMP_LEN_MAX};
+use super::stamp::{STAMP, STAMP_LEN_MAX};
 
 const STORE: &str = "folder";
 /// Sub-folder for files being written. The name is distinctive because the bucket's folder may hold unrelated files.

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 
-use crate::discard::Discards;
-use crate::divert::Targets;
+use super::discard::Discards;
+use super::divert::Targets;
 use crate::{BlobId, BlobRef, BlobStore, Error, Fallback, Region, Result};
 
 /// So many released names of diverted blobs stay known, for reads that were under way.

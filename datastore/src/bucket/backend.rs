@@ -7,11 +7,11 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::ahead::ReadAhead;
-use crate::breaker::{Admission, Breaker, Permit};
-use crate::failure::{Failure, FailureKind};
-use crate::limiter::ConcurrencyLimiter;
-use crate::nearest::Sightings;
+use super::breaker::{Admission, Breaker, Permit};
+use super::failure::{Failure, FailureKind};
+use super::limiter::ConcurrencyLimiter;
+use crate::read::ahead::ReadAhead;
+use crate::read::nearest::Sightings;
 use crate::store::{StoreInner, StoreLimits, Traffic};
 use crate::{BlobStore, Bucket, Link, Region};
 

@@ -5,8 +5,8 @@
 use futures::future::join_all;
 use object_store::path::Path;
 
-use crate::backend::Backend;
-use crate::failure::{Failure, FailureKind};
+use crate::bucket::backend::Backend;
+use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::bucket_error;
 use crate::{BlobId, BlobStore, Error, Region, Result};
 

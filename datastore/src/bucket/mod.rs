@@ -1,5 +1,21 @@
 //! One region's bucket: single attempts, no retries, no verification of blobs.
 
+pub(crate) mod backend;
+pub(crate) mod breaker;
+mod clouds;
+pub(crate) mod config;
+pub(crate) mod connect;
+mod credentials;
+pub(crate) mod failure;
+mod folder;
+mod following;
+pub(crate) mod limiter;
+pub(crate) mod link;
+mod listing;
+#[cfg(test)]
+mod s3_tests;
+pub(crate) mod stamp;
+
 use std::fmt;
 use std::path::Path as FilePath;
 use std::sync::Arc;
@@ -16,9 +32,9 @@ use object_store::{
 use tokio::time::timeout;
 
 use crate::backoff::Backoff;
-use crate::failure::{Failure, FailureKind, ignore_missing, is_not_implemented};
-use crate::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
-use crate::{BlobId, BucketConfig, Error, Owner, Region, Result, connect, folder};
+use crate::bucket::failure::{Failure, FailureKind, ignore_missing, is_not_implemented};
+use crate::bucket::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
+use crate::{BlobId, BucketConfig, Error, Owner, Region, Result};
 
 /// Folder of the objects that [`Bucket::check`] writes.
 const PROBE_FOLDER: &str = "probe";

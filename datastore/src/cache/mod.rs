@@ -8,6 +8,9 @@
 
 mod blocks;
 mod directory;
+mod lru;
+pub(crate) mod memory;
+pub(crate) mod shared;
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -22,7 +25,7 @@ use parking_lot::Mutex;
 
 use self::blocks::{Checksums, Source};
 use self::directory::{Directory, LockFile};
-use crate::lru::Lru;
+use crate::cache::lru::Lru;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Error, Result};
 
 /// When the disk is full, the capacity divided by this is evicted.

@@ -6,9 +6,9 @@ use futures::stream::{self, BoxStream};
 use object_store::path::Path;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::backend::Backend;
+use super::backend::Backend;
+use super::failure::{Failure, FailureKind};
 use crate::backoff::Backoff;
-use crate::failure::{Failure, FailureKind};
 use crate::store::{StoreInner, bucket_error};
 use crate::{BlobStore, Error, ListedObject, Region, Result};
 

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use crate::backend::Backend;
 use crate::backoff::Backoff;
-use crate::breaker::Admission;
-use crate::failure::{Failure, FailureKind};
+use crate::bucket::backend::Backend;
+use crate::bucket::breaker::Admission;
+use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::{CORRUPT_ATTEMPTS_MAX, StoreInner};
 use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result};
 

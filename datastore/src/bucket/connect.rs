@@ -9,9 +9,9 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use url::Url;
 
-use crate::clouds::{self, CloudBucket};
-use crate::folder::FolderStore;
-use crate::following::{RegionHint, ReloadingStore};
+use super::clouds::{self, CloudBucket};
+use super::folder::FolderStore;
+use super::following::{RegionHint, ReloadingStore};
 use crate::{Bucket, BucketConfig, Error, Result};
 
 /// See [`Bucket::configure`].

@@ -1,0 +1,8 @@
+//! Everything that changes buckets: uploads, copies and deletions.
+
+mod copy;
+mod delete;
+mod discard;
+pub(crate) mod divert;
+mod fence;
+pub(crate) mod uploader;
