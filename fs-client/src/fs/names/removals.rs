@@ -75,10 +75,16 @@ impl Names<'_> {
         Removal { fs: self.fs.clone(), ino, keep_open }
     }
 
-    /// True if this mount has removed the file's last name without having it open. An open now comes from an older
-    /// lookup.
+    /// True if this mount has removed the file's last name without having it open, or if the number was a draft's that
+    /// never got an inode. An open now comes from an older lookup. The caller has registered its handle.
     pub fn is_gone(self, ino: InodeId) -> bool {
-        self.state.unlinked.lock().contains(ino)
+        // A draft that became another file is usable for as long as one of its handles has stayed open.
+        self.state.unlinked.lock().contains(ino) && self.fs.table.stands_for(ino).is_none()
+    }
+
+    /// A draft has ended without an inode of its number.
+    pub(in crate::fs) fn note_never_created(self, ino: InodeId) {
+        self.state.unlinked.lock().insert(ino);
     }
 
     /// The file's pending removals. If there are any, an open must call [`Names::settle_open`].

@@ -373,6 +373,7 @@ impl Writes<'_> {
             Errno::ETIMEDOUT | Errno::EHOSTUNREACH | Errno::EIO => Failure::Retry(errno),
             errno => {
                 let errno = gone(errno);
+                self.fs.names().note_never_created(file.ino);
                 self.end_draft(file);
                 self.with_state(file, |state| state.refuse(errno));
                 Failure::Dropped(errno)
@@ -422,6 +423,7 @@ impl Writes<'_> {
         if !self.fs.table.stand_for(file.ino, node) {
             self.fs.close_handle(node.ino);
         }
+        self.fs.names().note_never_created(file.ino);
         self.end_draft(file);
     }
 }

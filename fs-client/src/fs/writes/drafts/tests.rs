@@ -182,6 +182,22 @@ fn what_is_written_goes_into_the_file_that_has_the_name_by_now() {
 }
 
 #[test]
+fn late_open_of_a_replaced_draft_must_look_up_again() {
+    run(async {
+        let mount = deferred().await;
+        let other = mount.cluster.fs(mount.folder.path()).await;
+        let (draft, file) = mount.open("f");
+        other.names().create(ROOT, &"f".into(), &entry()).await.unwrap();
+        mount.fs.writes().flush(&file).await.unwrap();
+        assert!(!mount.fs.names().is_gone(draft.ino), "a further handle would be redirected like the first");
+        mount.fs.close_handle(draft.ino);
+        // A second program had found the draft by its name, and opens it only now.
+        mount.fs.table.open(draft.ino, draft.kind, draft.home);
+        assert!(mount.fs.names().is_gone(draft.ino), "its writes would go to an inode that does not exist");
+    });
+}
+
+#[test]
 fn what_stands_in_the_way_is_told_by_close() {
     run(async {
         let mount = deferred().await;
