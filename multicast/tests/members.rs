@@ -526,6 +526,35 @@ fn command_is_unlocked_when_a_forced_group_has_lost_its_prepare() {
     assert!(executes(&mut sim, B, &write(2, &[B]), 500), "{}", sim.describe());
 }
 
+/// B has committed the first command by the lost timestamp. The forced group orders it after the second.
+#[test]
+fn second_prepare_after_a_force_causes_no_deadlock() {
+    let mut sim = cluster(&[1, 1], 1, |_| {});
+    let (voter, learner, other) = (replica(&sim, 0), replica(&sim, 1), sim.primary(B).unwrap());
+    add_learner(&mut sim, learner);
+    sim.cut(voter, learner);
+    let (before, first, second) = (sim.core(voter).order().applied(), write(1, &[A, B]), write(2, &[A, B]));
+    sim.submit(other, &first);
+    while sim.core(voter).order().applied() == before {
+        sim.step();
+    }
+    sim.crash(voter);
+    sim.run_for_ms(300);
+    sim.submit(other, &second);
+    sim.cut_groups(A, B);
+    force_learner(&mut sim, voter, learner);
+    sim.run_for_ms(500);
+    sim.submit(learner, &second);
+    sim.submit(learner, &first);
+    sim.run_for_ms(500);
+    assert_eq!(sim.core(learner).unfinished().len(), 2, "{}", sim.describe());
+    sim.heal();
+    sim.run_for_ms(30_000);
+    for primary in [learner, other] {
+        assert!(sim.core(primary).unfinished().is_empty(), "{}", sim.describe());
+    }
+}
+
 /// Crashes the voter, and forces the learner.
 fn force_learner(sim: &mut Sim, voter: Address, learner: Address) {
     sim.crash(voter);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::forced::lost_by;
 use super::multi::Stage;
 use super::proof::{INDEX_MAX, ProgressReport};
 use super::{CallContext, PendingClose, Sequencer, TIMESTAMP_MAX, is_well_formed, len_bytes};
@@ -169,7 +170,8 @@ impl Sequencer {
         if facts.contribution.as_ref().is_some_and(|contribution| !is_reasonable(contribution)) {
             return ignore(cx, from, "contribution that is too large, or has an index out of range");
         }
-        let is_lost = facts.refused.is_some() && self.may_have_lost(cx, from.0);
+        let is_forced = self.may_have_lost(cx, from.0);
+        let is_lost = facts.refused.is_some_and(|rejection| is_forced || self.may_have_lost(cx, rejection.by));
         let Some(multi) = self.multis.get_mut(id).filter(|multi| multi.binding == binding) else {
             return self.handle_facts_of_unknown(cx, from, &facts);
         };
@@ -177,6 +179,12 @@ impl Sequencer {
             return ignore(cx, from, "facts from a group that is not a destination");
         };
         remote.closed |= facts.closed;
+        // A group that has lost its `Prepare` may log another; see `forced.rs`.
+        let is_other = remote.timestamp.zip(facts.timestamp).is_some_and(|(known, told)| known != told);
+        let is_restamped = is_forced && is_other;
+        if multi.stage == Stage::Committing && facts.timestamp > Some(multi.bound) {
+            multi.restamped_by = Some(from.0);
+        }
         let wants_contribution = matches!(multi.stage, Stage::Preparing | Stage::Ordered | Stage::Committing);
         if facts.contribution.is_some() && remote.contribution.is_none() && wants_contribution {
             remote.contribution = facts.contribution;
@@ -191,8 +199,8 @@ impl Sequencer {
         if let Some(timestamp) = facts.timestamp {
             self.learn_timestamp(id, from.0, timestamp);
         }
-        if let Some(rejection) = facts.refused {
-            self.abort(cx, id, rejection);
+        if let Some(rejection) = facts.refused.or(is_restamped.then(|| lost_by(from.0))) {
+            self.abort(cx, id, rejection, is_lost || is_restamped);
         }
         if facts.ask {
             self.answer(cx, from, id, binding);
@@ -318,6 +326,9 @@ impl Sequencer {
     fn ask_about(&mut self, cx: &mut CallContext<'_>, id: CommandId, group: GroupId) {
         let Some(multi) = self.multis.get(id) else { return };
         let mut facts = own_facts(cx.order, id, multi.binding);
+        if facts.contribution.is_some() && multi.stage == Stage::Committing {
+            facts.refused = multi.restamped_by.filter(|&group| self.may_have_lost(cx, group)).map(lost_by);
+        }
         let propose = multi.stage == Stage::Preparing;
         let command = multi.command.clone();
         if let Some(command) = command.filter(|_| propose) {

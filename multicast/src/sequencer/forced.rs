@@ -3,6 +3,10 @@
 //! A force can undo a `Prepare`, or a `Finish` after which the others have forgotten the command. A group would then
 //! wait for facts that nobody has, with its keys locked. It is refused instead, even after its `Commit`.
 //!
+//! The forced group may also prepare such a command again, with another timestamp. The destinations then disagree on
+//! its place in the order, and could wait for each other. One that notices aborts the command or, after its `Commit`,
+//! asks the others to. They do unless they have committed, too, and then they have a contribution to send.
+//!
 //! Other groups' states may also depend on lost indexes, and pass them on to every reader. The forced group would make
 //! those readers wait, so it pads its log past these indexes.
 
@@ -19,6 +23,11 @@ const DEPENDS_ON_LEVEL: Level = Level(5);
 /// Most padding entries that may be uncommitted. The other group repeats its message until the log is long enough.
 const PADDING_MAX: u64 = 16_384;
 
+/// The rejection of a command whose facts `group` has lost.
+pub(super) fn lost_by(group: GroupId) -> Rejection {
+    Rejection { by: group, reason: Refusal::StaleSequence }
+}
+
 impl Sequencer {
     /// True if this group or the other one may have lost committed entries.
     pub(super) fn may_have_lost(&self, cx: &CallContext<'_>, other: GroupId) -> bool {
@@ -27,7 +36,7 @@ impl Sequencer {
 
     /// Tells a group that the facts for which it waits are lost.
     pub(super) fn refuse_lost(&self, cx: &mut CallContext<'_>, to: (GroupId, ReplicaId), id: CommandId, binding: u64) {
-        answer_rejected(cx, to, id, binding, Rejection { by: self.group, reason: Refusal::StaleSequence });
+        answer_rejected(cx, to, id, binding, lost_by(self.group));
     }
 
     /// Tells each forced group the index on which this state depends, until that group reports having reached it.

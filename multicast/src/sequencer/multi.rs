@@ -32,6 +32,8 @@ pub(super) struct MultiCommand {
     pub(super) bound: Timestamp,
     /// The facts received from the other destinations.
     pub(super) others: ByGroup<RemoteFacts>,
+    /// A destination whose timestamp exceeds the final one that this group has committed.
+    pub(super) restamped_by: Option<GroupId>,
     since: Time,
     pub(super) resend_due: Time,
     /// The time of its entry in [`Sequencer::timers`]; never after `resend_due`.
@@ -79,6 +81,7 @@ impl MultiCommand {
             needs_order_alone: false,
             bound: Timestamp::default(),
             others: others.map(|group| (group, RemoteFacts::default())).collect(),
+            restamped_by: None,
             since: now,
             resend_due: now,
             timer_at: None,
@@ -290,10 +293,11 @@ impl Sequencer {
         }
     }
 
-    /// Aborts a command that another destination has refused: it will never execute anywhere.
-    pub(super) fn abort(&mut self, cx: &mut CallContext<'_>, id: CommandId, rejection: Rejection) {
+    /// Aborts a command that another destination has refused: it will never execute anywhere. Only after a forced
+    /// membership (`is_lost`) can that happen to a command whose timestamps are all known.
+    pub(super) fn abort(&mut self, cx: &mut CallContext<'_>, id: CommandId, rejection: Rejection, is_lost: bool) {
         let Some(multi) = self.multis.get_mut(id) else { return };
-        if multi.stage == Stage::Preparing {
+        if multi.stage == Stage::Preparing || (is_lost && multi.stage == Stage::Ordered) {
             multi.stage = Stage::Aborting;
             cx.append(Record::Abort { id, rejection });
             self.conflicts.remove(id, &mut self.awake);
