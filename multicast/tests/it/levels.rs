@@ -1,19 +1,16 @@
 //! What a group's log may hold: raised by a record, so that replicas whose programs differ do the same with one log.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::sim::{Address, Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::core::Durable;
 use multicast::ids::{CommandId, GroupId, LogIndex, ReplicaId, SessionId, Timestamp, VectorClock};
 use multicast::{
     ChangeRefused, Config, Context, Contributions, Core, Inert, Level, Machine, OrderState, Output, Record, Time,
 };
+
+use crate::harness::sim::{Address, Options, Sim};
 
 const A: GroupId = GroupId(0);
 

@@ -1,11 +1,7 @@
 //! Whole clusters under random faults: safety while they last, liveness after they end.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
-use harness::Rnd;
-use harness::sim::{Options, Sim};
+use crate::harness::Rnd;
+use crate::harness::sim::{Options, Sim};
 
 /// How many seeds run by default; `MULTICAST_SEEDS=from..to` runs others.
 const SEEDS: std::ops::Range<u64> = 0..120;

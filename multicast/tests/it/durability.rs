@@ -1,7 +1,5 @@
 //! What a voter may say, and when: one core, messages by hand.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

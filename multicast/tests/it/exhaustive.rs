@@ -2,16 +2,14 @@
 //!
 //! The ordinary tests take the smaller scopes; `--ignored` the larger ones, which print what they did.
 
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
+#![allow(clippy::disallowed_methods)]
 
-mod explore;
-mod harness;
-
-use explore::actor::{Flush, Identity};
-use explore::patterns::{Pattern, Shape, Symmetry};
-use explore::search::{Explored, Faults, Reduction, Scope, Violation, explore};
 use multicast::planted::Planted;
 use rustix::time::{ClockId, clock_gettime};
+
+use crate::explore::actor::{Flush, Identity};
+use crate::explore::patterns::{Pattern, Shape, Symmetry};
+use crate::explore::search::{Explored, Faults, Reduction, Scope, Violation, explore};
 
 /// With equal clocks two groups' timestamps may be equal, and ids decide: each command is another.
 const EQUAL_CLOCKS: Symmetry = Symmetry { groups: true, commands: false };

@@ -1,7 +1,4 @@
 //! Copies of blobs: the groups' rows against a model of the buckets, with replicators that die, fail and come late.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +12,8 @@ use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, BlobRange, Content, NodeRef};
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
-use support::{Cluster, ROOT, name};
+
+use crate::support::{Cluster, ROOT, name};
 
 const S: SessionId = SessionId(7);
 const HERE: GroupId = GroupId(0);

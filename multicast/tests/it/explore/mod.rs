@@ -5,7 +5,7 @@
 //! itself and what it is given, so each pair of (actor's state, input) is played once on the real core and then looked
 //! up; a state of the whole is a few numbers. See docs/protocol.md, section 11.
 
-#![allow(clippy::unwrap_used, dead_code)]
+#![allow(dead_code)]
 
 pub mod actor;
 pub mod patterns;

@@ -1,7 +1,4 @@
 //! The overlay against a plain map, the digest, and stores that fail.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +11,8 @@ use metadata::{MemStore, Namespace, Overlay, Store, StoreMut};
 use multicast::Contributions;
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
-use support::{Cluster, ROOT};
+
+use crate::support::{self, Cluster, ROOT};
 
 #[derive(Clone, Debug)]
 enum Action {

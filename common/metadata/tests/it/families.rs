@@ -1,7 +1,4 @@
 //! The edges of each family of operations, one by one.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use bytes::Bytes;
 use metadata::footprint::{key_births, key_home, key_inode};
@@ -16,7 +13,8 @@ use metadata::types::{
 use multicast::Contributions;
 use multicast::command::Command;
 use multicast::ids::{GroupId, Level, SessionId};
-use support::{Cluster, INLINE_BYTES_MAX, ROOT, create_op, name, node_of, write_op};
+
+use crate::support::{Cluster, INLINE_BYTES_MAX, ROOT, create_op, name, node_of, write_op};
 
 const S: SessionId = SessionId(7);
 const OTHER: SessionId = SessionId(8);
@@ -334,10 +332,10 @@ mod create {
 
 /// Access control lists: mode and list follow each other.
 mod lists {
+    use crate::support::model::list;
     use metadata::acl::{ACCESS, DEFAULT};
     use metadata::op::UNMASKED;
     use multicast::Level;
-    use support::model::list;
 
     use super::*;
 

@@ -1,5 +1,5 @@
 //! A cluster of namespaces without a log: one serial order, driven by hand.
-#![allow(dead_code, missing_docs, clippy::unwrap_used, clippy::manual_is_multiple_of, clippy::too_many_arguments)]
+#![allow(dead_code, missing_docs, clippy::manual_is_multiple_of, clippy::too_many_arguments)]
 
 pub mod driver;
 pub mod model;

@@ -1,17 +1,11 @@
 //! Bytes: what goes out comes back, what is nonsense is an error, and the format of today is the format of tomorrow.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::Rnd;
-use harness::sim::{Address, Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::core::Durable;
 use multicast::ids::{Ballot, CommandId, GroupId, Incarnation, LogIndex, ReplicaId, SessionId, Timestamp, VectorClock};
@@ -22,6 +16,9 @@ use multicast::{
     Refusal, Time, TransferHeader,
 };
 use proptest::prelude::*;
+
+use crate::harness::Rnd;
+use crate::harness::sim::{Address, Options, Sim};
 
 fn sample_command() -> Arc<Command> {
     let footprint = vec![(Key(3), Mode::Read), (Key(300), Mode::Add), (Key(u64::MAX), Mode::Write)];

@@ -1,7 +1,7 @@
 //! A cluster of cores joined by queues in virtual time, under one seed: delays, loss, duplication, reordering, crashes
 //! that lose unsynced writes, cuts, skewed clocks. Checkers watch from outside.
 
-#![allow(clippy::unwrap_used, dead_code)]
+#![allow(dead_code)]
 
 pub mod checks;
 pub mod client;

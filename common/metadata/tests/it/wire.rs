@@ -1,7 +1,4 @@
 //! Bytes on the wire and on disk: fixed once and for all, and harmless when they come from strangers.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::fmt::Write;
 
@@ -29,10 +26,11 @@ use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::membership::{ChangeRefused, ForceRefused, Member, MemberChange, MemberRole, Membership};
 use proptest::prelude::*;
-use support::{Cluster, ROOT, name};
+
+use crate::support::{self, Cluster, ROOT, name};
 
 const S: SessionId = SessionId(7);
-const GOLDEN: &str = include_str!("golden/wire.txt");
+const GOLDEN: &str = include_str!("../golden/wire.txt");
 
 fn node(ino: u64) -> NodeRef {
     NodeRef { ino: InodeId(ino), kind: FileKind::File, home: GroupId(1) }

@@ -1,20 +1,17 @@
 //! What clients have just seen of another group is known to be true without asking each time.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::sim::{MS, Options, Sim};
 use multicast::Message;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, VectorClock};
 use multicast::message::UNASKED;
+
+use crate::harness::sim::{MS, Options, Sim};
 
 const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);

@@ -1,8 +1,5 @@
 //! Blobs are deleted only when nothing refers to them and nothing will: the steps of a collector, and whoever comes
 //! between.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use metadata::answer::garbage_after;
 use metadata::op::{Change, FsOp, RenameMode};
@@ -11,7 +8,8 @@ use metadata::read::{ReadAnswer, ReadOp};
 use metadata::rows::Moves;
 use metadata::types::{BlobId, BlobRange, NodeRef, TimeNs};
 use multicast::ids::{GroupId, SessionId};
-use support::{Cluster, ROOT, name};
+
+use crate::support::{Cluster, ROOT, name};
 
 const S: SessionId = SessionId(7);
 

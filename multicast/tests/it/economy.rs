@@ -1,21 +1,18 @@
 //! What is not said, and what need not be heard at once.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::machine::ORDERED_ONLY;
-use harness::sim::{MS, Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::core::{DeferrableInputs, Durable};
 use multicast::ids::{Ballot, CommandId, GroupId, Incarnation, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::{Config, Core, Entry, Inert, Message, OrderState, Output, Position, Record, Time};
+
+use crate::harness::machine::ORDERED_ONLY;
+use crate::harness::sim::{MS, Options, Sim};
 
 const GROUP: GroupId = GroupId(0);
 const OTHER: GroupId = GroupId(1);

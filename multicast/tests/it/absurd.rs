@@ -1,16 +1,10 @@
 //! Well-formed nonsense: every message and every record, with numbers that no honest replica would say, in every role.
 //! A replica drops it or takes it; it lives, and says no more than it should.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::Rnd;
-use harness::machine::{ORDERED_ONLY, TestMachine};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::core::{Durable, SessionChange};
 use multicast::ids::{Ballot, CommandId, GroupId, Incarnation, LogIndex, ReplicaId, SessionId, Timestamp, VectorClock};
@@ -20,6 +14,9 @@ use multicast::{
     Config, Context, Contributions, Core, Entry, Machine, Member, MemberRole, Membership, Message, OrderState, Output,
     Position, Record, Refusal, Time,
 };
+
+use crate::harness::Rnd;
+use crate::harness::machine::{ORDERED_ONLY, TestMachine};
 
 const OWN: GroupId = GroupId(0);
 const OTHER: GroupId = GroupId(1);

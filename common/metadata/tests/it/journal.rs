@@ -1,7 +1,4 @@
 //! The group's side of journals: leases, batches, recalls and revocation.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use metadata::codec::encode_op;
 use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
@@ -11,7 +8,8 @@ use metadata::outcome::{Done, Errno, OpError, Outcome};
 use metadata::read::ReadOp;
 use metadata::types::{FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::{GroupId, Level, SessionId};
-use support::{Cluster, ROOT, create_op, name, node_of, write_op};
+
+use crate::support::{Cluster, ROOT, create_op, name, node_of, write_op};
 
 const HOLDER: SessionId = SessionId(1);
 const OTHER: SessionId = SessionId(2);

@@ -1,16 +1,13 @@
 //! One member that is wrong, slow or dead must not spoil it for the others.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::sim::{MS, Options, Sim};
 use multicast::Decline;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, VectorClock};
+
+use crate::harness::sim::{MS, Options, Sim};
 
 const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);

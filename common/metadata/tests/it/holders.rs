@@ -1,7 +1,4 @@
 //! Who holds removed inodes, and what work without a footprint may touch, with the records of a real log.
-#![allow(clippy::unwrap_used)]
-
-mod support;
 
 use std::sync::Arc;
 
@@ -18,7 +15,8 @@ use multicast::command::Command;
 use multicast::ids::{GroupId, Level, LogIndex, SessionId, Timestamp};
 use multicast::record::{Contribution, Refusal, Rejection};
 use multicast::{OrderState, Record};
-use support::{Cluster, ROOT, create_op, name, node_of, write_op};
+
+use crate::support::{Cluster, ROOT, create_op, name, node_of, write_op};
 
 const HOME: GroupId = GroupId(0);
 const FAR: GroupId = GroupId(1);

@@ -1,16 +1,13 @@
 //! Members that come and go, lost disks, copies of states, hand-over: each trap set up by hand.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::sim::{Address, MS, Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, Incarnation, ReplicaId, SessionId, VectorClock};
 use multicast::{ChangeRefused, Entry, Event, ForceRefused, Level, MemberChange, MemberRole, Message, Record};
+
+use crate::harness::sim::{Address, MS, Options, Sim};
 
 const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);

@@ -1,7 +1,5 @@
 //! Random updates on one group and on several, against a naive model of POSIX.
-#![allow(clippy::unwrap_used, clippy::manual_is_multiple_of)]
-
-mod support;
+#![allow(clippy::manual_is_multiple_of)]
 
 use std::collections::BTreeMap;
 
@@ -12,9 +10,10 @@ use metadata::types::{FileKind, InodeId, NodeRef};
 use multicast::command::Command;
 use multicast::ids::{GroupId, SessionId};
 use proptest::prelude::*;
-use support::driver::{Dice, KINDS, Plan, Planner, SESSIONS, SHARE, agree, facts_hold};
-use support::model::{Expected, LOCK_POSITIONS, Model};
-use support::{Cluster, INLINE_BYTES_MAX, tree};
+
+use crate::support::driver::{Dice, KINDS, Plan, Planner, SESSIONS, SHARE, agree, facts_hold};
+use crate::support::model::{Expected, LOCK_POSITIONS, Model};
+use crate::support::{self, Cluster, INLINE_BYTES_MAX, tree};
 
 struct World {
     cluster: Cluster,

@@ -1,16 +1,13 @@
 //! Groups that are founded while others work, which have never heard of them.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::sim::{Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, VectorClock};
 use multicast::{Decline, Event, Message};
+
+use crate::harness::sim::{Options, Sim};
 
 const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);

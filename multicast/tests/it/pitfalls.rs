@@ -1,21 +1,18 @@
 //! Each known trap of the protocol, set up by hand.
 
-#![allow(clippy::unwrap_used)]
-
-mod harness;
-
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use harness::machine::ORDERED_ONLY;
-use harness::sim::{MS, Options, Sim};
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::core::{SessionChange, Wait};
 use multicast::ids::{CommandId, GroupId, LogIndex, SessionId, Timestamp, VectorClock};
 use multicast::record::{Contribution, Rejection};
 use multicast::{Context, Contributions, Decline, Machine, Message, OrderState, Record, Refusal};
+
+use crate::harness::machine::ORDERED_ONLY;
+use crate::harness::sim::{MS, Options, Sim};
 
 const A: GroupId = GroupId(0);
 const B: GroupId = GroupId(1);

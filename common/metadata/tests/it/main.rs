@@ -1,0 +1,12 @@
+//! The crate from outside: operations on several groups, a naive model beside them, and the encodings.
+#![allow(clippy::unwrap_used)]
+
+mod collect;
+mod copies;
+mod families;
+mod holders;
+mod journal;
+mod model;
+mod store;
+mod support;
+mod wire;
