@@ -34,11 +34,8 @@ pub mod error;
 pub mod counts;
 #[doc(hidden)]
 pub mod fs;
-mod journaling;
 mod origin;
 pub(crate) mod session;
-#[doc(hidden)]
-pub mod volume;
 pub(crate) mod waiting;
 
 #[cfg(any(test, feature = "testing"))]
@@ -46,7 +43,6 @@ pub(crate) mod waiting;
 pub mod testing;
 
 mod client;
-mod mirror;
 mod warmup;
 
 pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, OpenOptions, Placed, User};
@@ -59,7 +55,7 @@ pub use error::{Error, ErrorClass, Result};
 #[doc(hidden)]
 pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
 #[doc(hidden)]
-pub use mirror::OrphanHolder;
+pub use session::{mirror::OrphanHolder, volume};
 #[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};
 

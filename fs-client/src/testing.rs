@@ -30,7 +30,7 @@ use crate::config::{ClientConfig, Consistency, Creation, Durability, GroupInfo, 
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::Fs;
-use crate::volume::{BoxFuture, OrphanBox, Update, Volume};
+use crate::session::volume::{BoxFuture, OrphanBox, Update, Volume};
 
 /// The groups' states and the clients that listen.
 pub struct MemCluster {

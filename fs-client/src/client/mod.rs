@@ -18,9 +18,8 @@ use crate::config::{ClientConfig, SessionResume};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::Fs;
-use crate::mirror;
-use crate::session::Engine;
-use crate::volume::Volume;
+use crate::session::volume::Volume;
+use crate::session::{Engine, mirror};
 use config_file::Follower;
 use paths::root;
 

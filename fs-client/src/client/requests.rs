@@ -15,7 +15,7 @@ use multicast::ids::{GroupId, Level, ReplicaId};
 use super::Client;
 use crate::errno::Errno;
 use crate::error::Result;
-use crate::volume::Volume;
+use crate::session::volume::Volume;
 
 impl Client {
     /// A node's status document (JSON).

@@ -33,8 +33,8 @@ use crate::config::{ClientConfig, Consistency, Durability, Limits, Timeouts};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::table::Table;
-use crate::journaling::Journaling;
-use crate::volume::Volume;
+use crate::session::journaling::Journaling;
+use crate::session::volume::Volume;
 use blobs::Blobs;
 use names::facts::Facts;
 

@@ -15,11 +15,11 @@ use multicast::ids::{GroupId, ReplicaId, VectorClock};
 use super::keep_alive::now_ms;
 use super::link::Link;
 use super::reach::Purpose;
+use super::volume::BoxFuture;
 use super::{Engine, random};
 use crate::config::Consistency;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
-use crate::volume::BoxFuture;
 use crate::waiting;
 
 impl Engine {

@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 
 use super::keep_alive::now_ms;
 use super::link::Link;
+use super::volume::OrphanBox;
 use crate::counts::Counts;
-use crate::volume::OrphanBox;
 
 const REPLY_KINDS: [&str; 6] = ["update", "name", "attributes", "listing", "content", "other"];
 

@@ -11,7 +11,7 @@ use multicast::ids::{GroupId, LogIndex};
 use super::Engine;
 
 impl Engine {
-    /// See [`crate::volume::Volume::holding_positions`].
+    /// See [`super::volume::Volume::holding_positions`].
     pub(super) fn follow_registered_groups(&self) -> Vec<(GroupId, LogIndex)> {
         // Only reads start a stream, so an idle mount would have none after a node's restart.
         for (&id, group) in self.core().groups().iter() {
@@ -26,7 +26,7 @@ impl Engine {
         self.core().holding_positions()
     }
 
-    /// See [`crate::volume::Volume::report_holding`].
+    /// See [`super::volume::Volume::report_holding`].
     pub(super) fn send_holding(&self, through: Vec<(GroupId, LogIndex)>, open: Vec<InodeId>) {
         if open.len() > HOLDING_INODES_MAX {
             return;

@@ -5,11 +5,14 @@ mod calls;
 mod directory;
 mod dispatch;
 mod holding;
+pub(crate) mod journaling;
 mod keep_alive;
 mod link;
+pub(crate) mod mirror;
 mod probing;
 mod reach;
 mod regions;
+pub mod volume;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -37,11 +40,11 @@ use tokio::sync::Semaphore;
 use crate::activity::{MountReport, NodeReport};
 use crate::config::{ClientConfig, Consistency, Limits, NodeInfo, OnCut, SessionResume};
 use crate::error::{Error, Result};
-use crate::volume::{BoxFuture, OrphanBox, Volume};
 use directory::Links;
 use dispatch::Dispatcher;
 use link::Link;
 use reach::{Purpose, Reach};
+use volume::{BoxFuture, OrphanBox, Volume};
 
 /// One session with one cluster.
 pub struct Engine {

@@ -15,8 +15,8 @@ use multicast::ids::{GroupId, VectorClock};
 
 use super::Engine;
 use super::link::Link;
+use super::volume::Volume;
 use crate::error::{Error, Result};
-use crate::volume::Volume;
 use crate::waiting;
 
 const PAUSE: Duration = Duration::from_millis(20);

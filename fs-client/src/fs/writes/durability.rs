@@ -69,7 +69,7 @@ impl Writes<'_> {
         }
     }
 
-    /// See [`crate::journaling::Journaling::sync`].
+    /// See [`crate::session::journaling::Journaling::sync`].
     pub(super) async fn sync_journals(self, ino: Option<InodeId>) -> FsResult<()> {
         let Some(journaling) = &self.state.journaling else { return Ok(()) };
         journaling.sync(ino).await.map_err(|error| log_errno(&error))

@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::fs::Fs;
 use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL};
 use crate::fs::file::OpenFile;
-use crate::volume::Update;
+use crate::session::volume::Update;
 
 /// A larger file would hold up every `fsync` behind it.
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -36,7 +36,7 @@ use crate::fs::blobs::{Blobs, ROOM_POLL_INTERVAL, abandon, blob_range};
 use crate::fs::file::{ErrorRecipient, FileState, OpenFile};
 use crate::fs::names::facts::Facts;
 use crate::fs::{FsResult, Thread, known_asker, log_errno};
-use crate::volume::Update;
+use crate::session::volume::Update;
 use crate::waiting::note_progress;
 use crate::{blob_ids, origin};
 

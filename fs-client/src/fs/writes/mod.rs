@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use super::Fs;
 use crate::config::{ClientConfig, Creation};
-use crate::journaling::Journaling;
+use crate::session::journaling::Journaling;
 
 pub use accept::WriteOutcome;
 pub use causes::{Thread, asked_by, known_asker};

@@ -129,7 +129,10 @@ impl OrphanBox {
         let mut news = self.news.lock();
         let waiting = news.entry(group).or_default();
         if waiting.len() + inodes.len() > ORPHANS_MAX {
-            tracing::warn!(%group, dropped = inodes.len(), "too many orphans; remount to free their space");
+            tracing::warn!(
+                target: "fs_client::volume",
+                %group, dropped = inodes.len(), "too many orphans; remount to free their space"
+            );
             return;
         }
         waiting.extend_from_slice(inodes);

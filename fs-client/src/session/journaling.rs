@@ -22,10 +22,10 @@ use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::Notify;
 
+use super::volume::{BoxFuture, OrphanBox, Update, Volume};
 use crate::config::ClientConfig;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
-use crate::volume::{BoxFuture, OrphanBox, Update, Volume};
 use crate::{origin, waiting};
 
 /// So many of a journal's lost updates are logged one by one.
@@ -226,12 +226,17 @@ async fn send_batches(journaling: Weak<Journaling>, due: Arc<Notify>) {
 }
 
 fn log_loss(Loss { group, why, ops, .. }: &Loss) {
-    tracing::error!(%group, count = ops.len(), why, "acknowledged changes were lost; repeat the work that made them");
+    // Operators' filters and alerts name the target, so it does not follow the module's path.
+    const TARGET: &str = "fs_client::journaling";
+    tracing::error!(
+        target: TARGET,
+        %group, count = ops.len(), why, "acknowledged changes were lost; repeat the work that made them"
+    );
     for op in ops.iter().take(LOGGED_MAX) {
         let outline = op.outline();
         let names: Vec<_> = outline.names.iter().map(|name| name.name.escape_ascii().to_string()).collect();
         let inodes: Vec<_> = op.guarded_inodes().iter().map(|node| node.ino.0).collect();
-        tracing::warn!(%group, ?names, ?inodes, "lost a change");
+        tracing::warn!(target: TARGET, %group, ?names, ?inodes, "lost a change");
     }
 }
 

@@ -15,11 +15,11 @@ use metadata::validate::BATCH_MAX;
 use multicast::ids::GroupId;
 use tokio::time::{Instant, timeout};
 
+use super::Engine;
+use super::volume::Volume;
 use crate::config::ClientConfig;
 use crate::error::Result;
 use crate::fs::Fs;
-use crate::session::Engine;
-use crate::volume::Volume;
 
 /// A removed file is held for so many of the mounts' intervals in any case: by then each has reported it.
 const INTERVALS_HELD: u32 = 2;
