@@ -1,7 +1,7 @@
 //! A node's data directory: one process at a time, and only the node to which it belongs.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -238,12 +238,7 @@ impl DataFolder {
 
     /// Replaces the stamp durably, and syncs the directory's own name too.
     fn write_stamp(&self, path: &Path, stamp: &str) -> std::io::Result<()> {
-        let unfinished = self.path.join("stamp.new");
-        let mut file = File::create(&unfinished)?;
-        file.write_all(stamp.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&unfinished, path)?;
-        File::open(&self.path)?.sync_all()?;
+        net::replace_file(path, &self.path.join("stamp.new"), stamp.as_bytes(), None)?;
         match self.path.canonicalize()?.parent() {
             Some(parent) => File::open(parent)?.sync_all(),
             None => Ok(()),

@@ -1,8 +1,8 @@
 //! Small files that are replaced as a whole: JSON, then a line with its checksum. A crash leaves the old one or the new
 //! one.
 
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use serde::Serialize;
@@ -18,19 +18,7 @@ pub fn write(path: &Path, content: &impl Serialize) -> Result<()> {
     text.push('\n');
     let crc = crc32c::crc32c(text.as_bytes());
     text.push_str(&format!("{SEAL}{crc:08x}\n"));
-    replace(path, text.as_bytes()).map_err(Error::file(path))
-}
-
-fn replace(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let unfinished = path.with_extension("new");
-    let mut file = File::create(&unfinished)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&unfinished, path)?;
-    match path.parent() {
-        Some(folder) => File::open(folder)?.sync_all(),
-        None => Ok(()),
-    }
+    net::replace_file(path, &path.with_extension("new"), text.as_bytes(), None).map_err(Error::file(path))
 }
 
 /// Reads and verifies the file; `None` if it does not exist.

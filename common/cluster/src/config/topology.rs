@@ -2,8 +2,7 @@
 //! for finding the cluster, and machine-local settings.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::Write;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use datastore::BucketConfig;
@@ -180,12 +179,7 @@ impl Topology {
 
     /// Saves a node's copy atomically and durably.
     pub fn save(&self, data: &Path) -> std::io::Result<()> {
-        let unfinished = data.join("topology.new");
-        let mut file = File::create(&unfinished)?;
-        file.write_all(&serde_json::to_vec(self)?)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, data.join(FILE_NAME))?;
-        File::open(data)?.sync_all()
+        net::replace_file(&data.join(FILE_NAME), &data.join("topology.new"), &serde_json::to_vec(self)?, None)
     }
 
     /// Adds revoked certificates. Returns false if there is no room for all of them.

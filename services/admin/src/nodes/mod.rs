@@ -3,8 +3,7 @@
 mod drain;
 
 use std::fmt::Write as _;
-use std::fs::{self, File, OpenOptions};
-use std::io::Write as _;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -226,13 +225,8 @@ fn check(cluster: &Cluster, text: &str) -> Result<Cluster> {
 fn replace(file: &Path, text: &str) -> Result {
     let write = || {
         let file = fs::canonicalize(file)?;
-        let unfinished = file.with_extension("toml.new");
-        let mut new = OpenOptions::new().write(true).create(true).truncate(true).open(&unfinished)?;
-        new.write_all(text.as_bytes())?;
-        new.set_permissions(fs::metadata(&file)?.permissions())?;
-        new.sync_all()?;
-        fs::rename(&unfinished, &file)?;
-        file.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+        let permissions = fs::metadata(&file)?.permissions();
+        net::replace_file(&file, &file.with_extension("toml.new"), text.as_bytes(), Some(permissions))
     };
     write().or_kind_with(ErrorKind::Other, || file.display().to_string())
 }

@@ -107,16 +107,9 @@ pub fn mark(data: &Path, failure: &str) -> std::io::Result<()> {
 
 /// Durable on return; a crash leaves the old phase or the new one.
 fn save_phase(data: &Path, phase: &Phase) -> Result {
-    let (path, unfinished) = (data.join(NAME), data.join("anew.new"));
+    let path = data.join(NAME);
     let text = serde_json::to_vec(phase).context("encoding the phase of the reset")?;
-    let write = || {
-        let mut file = File::create(&unfinished)?;
-        file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, &path)?;
-        sync(data)
-    };
-    write().with_context(|| path.display().to_string())?;
+    net::replace_file(&path, &data.join("anew.new"), &text, None).with_context(|| path.display().to_string())?;
     Ok(())
 }
 
