@@ -45,12 +45,12 @@ pub fn play(point: &Point, costs: &Calibration, seed: u64) -> Result<Outcome> {
         let wait_ms = random.unit() * SKIP_MS;
         let merged_ms = wait_ms + decided_ms(region);
         let op = point.ops.first().copied().unwrap_or(Op::Write);
-        let (kind, latency_ms) = if random.bernoulli(point.multi_group) {
-            ((Op::Move, Scope::Cross), (one_way(region, 0) + decided_ms(region)).max(merged_ms))
+        let (op, scope, latency_ms) = if random.bernoulli(point.multi_group) {
+            (Op::Move, Scope::Cross, (one_way(region, 0) + decided_ms(region)).max(merged_ms))
         } else {
-            ((op, Scope::Local), local_ms(region).max(merged_ms))
+            (op, Scope::Local, local_ms(region).max(merged_ms))
         };
-        recorder.done(0, (region, region), kind, (latency_ms * MS) as u64);
+        recorder.done(0, (region, region), op, scope, (latency_ms * MS) as u64);
     }
     let mut outcome = recorder.outcome(point, 1_000_000_000, 0);
     // A closed loop: each application waits for its command.

@@ -295,7 +295,7 @@ impl Recorder {
     }
 
     /// Records a completed operation.
-    pub fn done(&mut self, now: u64, route: (usize, usize), (op, scope): (Op, Scope), latency_ns: u64) {
+    pub fn done(&mut self, now: u64, route: (usize, usize), op: Op, scope: Scope, latency_ns: u64) {
         let Some(since) = self.since else { return };
         let region = route.0;
         self.latencies.entry((op, scope)).or_default().record(latency_ns);

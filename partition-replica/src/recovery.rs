@@ -63,7 +63,8 @@ pub fn open_state(
     folder: &DataFolder,
     config: &NodeConfig,
     hosted: &BTreeMap<GroupId, Incarnation>,
-    (gone, wal): (impl Iterator<Item = GroupId>, &Wal),
+    gone: impl Iterator<Item = GroupId>,
+    wal: &Wal,
 ) -> Result<StateDb> {
     let groups: Vec<GroupId> = hosted.keys().copied().collect();
     let state = StateDb::open(&folder.state(), &groups, config.groups.len(), config.limits.state_memory_bytes)?;
@@ -78,7 +79,8 @@ pub fn open_state(
 /// Recovers one replica from its state and log. On the group's first start it writes the initial rows.
 pub fn open_replica(
     config: &NodeConfig,
-    (info, incarnation): (&GroupInfo, Incarnation),
+    info: &GroupInfo,
+    incarnation: Incarnation,
     db: &StateDb,
     wal: &Wal,
     clock: Clock,
@@ -94,7 +96,7 @@ pub fn open_replica(
     }
     let core = open_core(core_config(config, info.id, incarnation), &state, wal, clock.now())?;
     let mut header = StateHeader::of(core.order());
-    header.is_quarantined = !is_member(core.order(), info, (config.number, incarnation));
+    header.is_quarantined = !is_member(core.order(), info, config.number, incarnation);
     Ok(Replica { state, core, header })
 }
 
@@ -116,7 +118,7 @@ pub fn open_core(config: multicast::Config, state: &GroupState, wal: &Wal, now: 
 }
 
 /// True if the replica is a member of its group as of `order`. A non-member's state may be empty and is not served.
-pub fn is_member(order: &OrderState, info: &GroupInfo, (me, incarnation): (ReplicaId, Incarnation)) -> bool {
+pub fn is_member(order: &OrderState, info: &GroupInfo, me: ReplicaId, incarnation: Incarnation) -> bool {
     match order.membership() {
         Some(members) => members.has(me, incarnation),
         None => incarnation == Incarnation::GENESIS && info.voters.contains(&me),

@@ -137,7 +137,7 @@ impl NodeContext {
     /// Recovers a replica from disk without running it.
     pub(crate) fn open(&self, info: &GroupInfo, incarnation: Incarnation) -> Result<(Arc<ReplicaHandle>, Driver)> {
         let (config, limits) = (&self.present_config(), &self.config.limits);
-        let replica = recovery::open_replica(config, (info, incarnation), &self.state, &self.wal, self.clock)?;
+        let replica = recovery::open_replica(config, info, incarnation, &self.state, &self.wal, self.clock)?;
         let view = Arc::new(View::new(info.id, replica.state.clone(), replica.header, limits, self.clock));
         let mailbox = Arc::new(Mailbox::new(info.id, limits.group_submissions_max, limits.group_message_bytes_max));
         let core = ReplicaConfig {

@@ -434,7 +434,7 @@ impl MissingCopies {
             missing.copied += backlog.copied;
             missing.copied_bytes += backlog.copied_bytes;
             for queue in Queue::ALL {
-                let Some((_, first)) = copies::queued(store, direction, (queue, backlog.queue(queue)), 1)?.pop() else {
+                let Some((_, first)) = copies::queued(store, direction, queue, backlog.queue(queue), 1)?.pop() else {
                     continue;
                 };
                 missing.since_ns = Some(missing.since_ns.map_or(first.since.0, |since| since.min(first.since.0)));

@@ -112,7 +112,8 @@ impl Client {
         session: SessionId,
         rnd: Rnd,
         operations: u64,
-        (groups, bug): (&[GroupId], Option<Bug>),
+        groups: &[GroupId],
+        bug: Option<Bug>,
         application: impl Fn(TaskContext) -> Application,
     ) -> Client {
         let rnd = Rc::new(RefCell::new(rnd));

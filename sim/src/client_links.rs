@@ -24,15 +24,15 @@ impl World {
         self.clients[client].connections.insert(node, Connection { number: connection, up: false });
         let (from, to) = (End::Client(client), End::Node(node));
         if !self.network.is_cut(from, to) {
-            let delay = self.network.stream(&mut self.rnd, &self.options, (self.now, self.faulty), from, to);
+            let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
             self.after(delay, Event::Connect { client, node, connection });
         }
         ConnectionId { node, generation: connection }
     }
 
     pub(crate) fn subscribe(&mut self, number: usize, connection: ConnectionId, group: GroupId) {
-        let subscription = self.clients[number].session.subscription(group);
-        self.request(number, connection, None, subscription);
+        let (request, expect) = self.clients[number].session.subscription(group);
+        self.request(number, connection, None, request, expect);
     }
 
     /// Sends a request, and keeps its context for the reply.
@@ -41,7 +41,8 @@ impl World {
         number: usize,
         connection: ConnectionId,
         ask: Option<AskId>,
-        (mut body, expect): (Request, Expect),
+        mut body: Request,
+        expect: Expect,
     ) {
         let client = &mut self.clients[number];
         let request = client.next_request;
@@ -57,7 +58,7 @@ impl World {
             return self.break_connection(node, client, connection);
         }
         let bytes = codec::encode_to_node(message);
-        let delay = self.network.stream(&mut self.rnd, &self.options, (self.now, self.faulty), from, to);
+        let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
         self.after(delay, Event::ToNode { client, node, connection, bytes });
     }
 
@@ -150,7 +151,7 @@ impl World {
                 if renews {
                     // As in a mount, this may reopen an expired session without the calls in flight noticing.
                     let request = Request::OpenSession { group, session, label: String::new() };
-                    self.request(number, connection, None, (request, Expect::Registration(group)));
+                    self.request(number, connection, None, request, Expect::Registration(group));
                 }
             }
         }

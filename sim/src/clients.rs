@@ -187,7 +187,7 @@ impl World {
         if follow && self.clients[number].session.follow(group, connection) {
             self.subscribe(number, connection, group);
         }
-        self.request(number, connection, Some(id), (request, expect));
+        self.request(number, connection, Some(id), request, expect);
         let patience = self.rnd.range(800, 3_000) * MS;
         self.after(patience, Event::TimedOut { client: number, ask: id, attempt });
     }

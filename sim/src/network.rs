@@ -102,7 +102,8 @@ impl Network {
         &mut self,
         rnd: &mut Rnd,
         options: &Options,
-        (now, faulty): (u64, bool),
+        now: u64,
+        faulty: bool,
         from: End,
         to: End,
     ) -> Vec<u64> {
@@ -122,7 +123,7 @@ impl Network {
 
     /// When a message on an ordered, reliable connection arrives, from now. Lost packets are sent again by the
     /// transport.
-    pub fn stream(&mut self, rnd: &mut Rnd, options: &Options, (now, faulty): (u64, bool), from: End, to: End) -> u64 {
+    pub fn stream(&mut self, rnd: &mut Rnd, options: &Options, now: u64, faulty: bool, from: End, to: End) -> u64 {
         let mut delay = self.delay(rnd, options, faulty, from, to);
         if faulty && rnd.chance(options.faults.loss) {
             delay = delay * 3 + 30_000 * US;

@@ -332,7 +332,7 @@ impl World {
 
     pub(crate) fn send(&mut self, from: Address, to: Address, message: &Message) {
         let (a, b) = (End::Node(from.1), End::Node(to.1));
-        let arrivals = self.network.datagram(&mut self.rnd, &self.options, (self.now, self.faulty), a, b);
+        let arrivals = self.network.datagram(&mut self.rnd, &self.options, self.now, self.faulty, a, b);
         if arrivals.is_empty() || self.hides_force(from, to) {
             self.trace
                 .line(self.now, || format!("{}/{} -> {}/{} lost: {}", from.0, from.1, to.0, to.1, brief(message)));
@@ -354,7 +354,7 @@ impl World {
             return self.break_connection(node, client, connection);
         }
         let bytes = codec::encode_to_client(message);
-        let delay = self.network.stream(&mut self.rnd, &self.options, (self.now, self.faulty), from, to);
+        let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
         self.after(delay, Event::ToClient { client, node, connection, bytes });
     }
 
@@ -392,7 +392,7 @@ impl World {
         }
         let (from, to) = (End::Node(id), End::Client(client));
         if !self.network.is_cut(from, to) {
-            let delay = self.network.stream(&mut self.rnd, &self.options, (self.now, self.faulty), from, to);
+            let delay = self.network.stream(&mut self.rnd, &self.options, self.now, self.faulty, from, to);
             self.after(delay, Event::Connected { client, node: id, connection });
         }
     }

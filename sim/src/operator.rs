@@ -135,7 +135,7 @@ impl World {
         let incarnation = known.unwrap_or(Incarnation(self.rnd.next() | 1));
         // Removing a voter while another is lost would lose the quorum.
         let may_shrink = members.voters().count() > 2 && self.is_whole(group, &members);
-        let Some(change) = change_of(dice, &members, (id, incarnation), may_shrink) else { return };
+        let Some(change) = change_of(dice, &members, id, incarnation, may_shrink) else { return };
         self.host(group, id, incarnation);
         self.change_members(group, primary, change);
     }
@@ -167,7 +167,7 @@ impl World {
         }
         let (now, seed) = (self.now, self.rnd.next());
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        let mut replica = new_replica(&self.options, group, (id, incarnation), seed, self.bug);
+        let mut replica = new_replica(&self.options, group, id, incarnation, seed, self.bug);
         let (life, time) = (node.life, node.clock.time(now));
         let started = if node.up { replica.start(time, &node.disk) } else { Ok(()) };
         node.replicas.insert(group, replica);
@@ -340,7 +340,8 @@ impl World {
 fn change_of(
     dice: u64,
     members: &Membership,
-    (replica, incarnation): (ReplicaId, Incarnation),
+    replica: ReplicaId,
+    incarnation: Incarnation,
     may_shrink: bool,
 ) -> Option<MemberChange> {
     // Joining members count: beyond the limit of voters, one would wait until another leaves.
@@ -362,7 +363,8 @@ fn change_of(
 pub(crate) fn new_replica(
     options: &crate::options::Options,
     group: GroupId,
-    (id, incarnation): (ReplicaId, Incarnation),
+    id: ReplicaId,
+    incarnation: Incarnation,
     seed: u64,
     bug: Option<Bug>,
 ) -> Replica {

@@ -131,7 +131,7 @@ impl View {
                 return None;
             }
         };
-        let verdict = read.conclude(self.group, (&header, &header), |_| false, keys, result);
+        let verdict = read.conclude(self.group, &header, &header, |_| false, keys, result);
         let Verdict::Answer(body, noted) = verdict else { return Some(read) };
         let keys = noted.unwrap_or_default();
         self.subscriptions.note(read.session, &read.ticket.link, &keys, header.applied, &mut |link, event| {

@@ -374,7 +374,7 @@ fn nodes(rnd: &mut Rnd, options: &Options, bug: Option<Bug>) -> BTreeMap<Replica
     for &id in options.nodes.keys() {
         let mut replicas = BTreeMap::new();
         for (&group, _) in options.groups.iter().filter(|(_, voters)| voters.contains(&id)) {
-            replicas.insert(group, new_replica(options, group, (id, Incarnation::GENESIS), rnd.next(), bug));
+            replicas.insert(group, new_replica(options, group, id, Incarnation::GENESIS, rnd.next(), bug));
         }
         let drift = options.faults.drift_ppm as i64;
         let drift = rnd.range(0, 2 * options.faults.drift_ppm) as i64 - drift;
@@ -407,7 +407,7 @@ fn clients(seed: u64, options: &Options, bug: Option<Bug>) -> Vec<Client> {
     let client = |number: usize| {
         let mut rnd = Rnd::new(seed, 100 + number as u64);
         let operations = if number + 1 == count { 0 } else { options.operations };
-        new_client(options, number, (SessionId(rnd.next()), rnd), operations, bug)
+        new_client(options, number, SessionId(rnd.next()), rnd, operations, bug)
     };
     (0..count).map(client).collect()
 }
@@ -416,12 +416,13 @@ fn clients(seed: u64, options: &Options, bug: Option<Bug>) -> Vec<Client> {
 pub(crate) fn new_client(
     options: &Options,
     number: usize,
-    (session, rnd): (SessionId, Rnd),
+    session: SessionId,
+    rnd: Rnd,
     operations: u64,
     bug: Option<Bug>,
 ) -> Client {
     let all: Vec<GroupId> = options.groups.keys().copied().collect();
-    Client::new(number, session, rnd, operations, (&all, bug), |context| {
+    Client::new(number, session, rnd, operations, &all, bug, |context| {
         Application::new(context, options.mix.clone(), all.len() as u16, options.founding_level)
     })
 }

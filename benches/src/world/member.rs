@@ -477,7 +477,7 @@ impl Member {
         } else {
             let result = metadata::answer::read(&self.store, self.group, &read.op);
             let result = result.map_err(|error| Error::Broken(error.to_string()))?;
-            read.conclude(self.group, (&self.header, &self.header), |_| false, keys, result)
+            read.conclude(self.group, &self.header, &self.header, |_| false, keys, result)
         };
         let Verdict::Answer(body, noted) = verdict else {
             out.extend(self.parked.park(read, &self.header).map(addressed));

@@ -342,7 +342,7 @@ impl Client {
 
     /// Plans the operation in `wants`, or the creation of the file that it needs. `own` is the local directory, `dir`
     /// the target. During the warm-up, an unlink workload only creates files.
-    pub fn plan(&mut self, now: u64, size: usize, (own, dir): (NodeRef, NodeRef), warms_up: bool) -> Option<Operation> {
+    pub fn plan(&mut self, now: u64, size: usize, own: NodeRef, dir: NodeRef, warms_up: bool) -> Option<Operation> {
         let (op, scope, group) = self.wants?;
         let in_one_folder = self.in_one_folder;
         let operation = |op, steps: Vec<OpStep>, effect, prepares| {

@@ -55,7 +55,7 @@ impl World<'_> {
         };
         let (now, size, warms_up) = (self.now, self.point.size, self.recorder.since.is_none());
         let client = &mut self.clients[at];
-        client.operation = client.plan(now, size, (own, dir), warms_up).map(|operation| Operation {
+        client.operation = client.plan(now, size, own, dir, warms_up).map(|operation| Operation {
             scope: client.wants.map_or(Scope::Local, |(_, scope, _)| scope),
             ..operation
         });
@@ -458,7 +458,7 @@ impl World<'_> {
         if far {
             self.recorder.far_read(latency, at.is_multiple_of(2));
         } else {
-            self.recorder.done(self.now, (region, group.0.into()), (operation.op, operation.scope), latency);
+            self.recorder.done(self.now, (region, group.0.into()), operation.op, operation.scope, latency);
         }
         let pause = match self.point.think_ms {
             think_ms if think_ms > 0.0 && !far => (self.clients[at].random.exponential(think_ms) * MS as f64) as u64,

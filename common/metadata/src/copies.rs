@@ -290,7 +290,7 @@ pub(crate) fn first_pending<S: Store + ?Sized>(
     direction: Direction,
     queue: Queue,
 ) -> Result<Vec<PendingCopy>, Error> {
-    let listed = queued(store, direction, (queue, backlog(store, direction)?.queue(queue)), LISTED_MAX)?;
+    let listed = queued(store, direction, queue, backlog(store, direction)?.queue(queue), LISTED_MAX)?;
     Ok(listed.into_iter().map(|(_, copy)| copy).collect())
 }
 
@@ -298,7 +298,8 @@ pub(crate) fn first_pending<S: Store + ?Sized>(
 pub fn queued<S: Store + ?Sized>(
     store: &S,
     direction: Direction,
-    (queue, head): (Queue, QueueHead),
+    queue: Queue,
+    head: QueueHead,
     limit: usize,
 ) -> Result<Vec<(Slot, PendingCopy)>, Error> {
     let limit = limit.min(usize::try_from(head.count).unwrap_or(usize::MAX));

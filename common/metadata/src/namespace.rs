@@ -420,7 +420,7 @@ impl<S: StoreMut> Namespace<S> {
         let step = match op {
             FsOp::SetAttr { node, set } => self.set_attr(now, *node, set),
             FsOp::Write { .. } => self.write(now, op),
-            FsOp::WriteAndSet { node, at, changes, set } => self.write_and_set(now, *node, (*at, changes), set),
+            FsOp::WriteAndSet { node, at, changes, set } => self.write_and_set(now, *node, *at, changes, set),
             FsOp::SetXattr { node, name, value, condition } => self.set_xattr(now, *node, name, value, *condition),
             FsOp::RemoveXattr { node, name } => self.remove_xattr(now, *node, name),
             FsOp::Lock { .. } => self.lock(session, op),

@@ -55,14 +55,14 @@ pub fn survey<S: Store + ?Sized>(store: &S, asked: Survey, see: See<'_>) -> Resu
         }
         let has_pieces = attr.kind == FileKind::File && extents > 0;
         if has_pieces && (asked.blobs || is_changed) {
-            pieces(store, &attr, (asked.blobs, is_changed), see)
+            pieces(store, &attr, asked.blobs, is_changed, see)
         } else {
             Ok(())
         }
     })
 }
 
-fn pieces<S: Store + ?Sized>(store: &S, attr: &Attr, (blobs, all): (bool, bool), see: See<'_>) -> Result<(), Error> {
+fn pieces<S: Store + ?Sized>(store: &S, attr: &Attr, blobs: bool, all: bool, see: See<'_>) -> Result<(), Error> {
     let (ino, mut from) = (attr.ino, 0);
     while from < attr.size {
         let page = pieces_from(store, ino, from, PAGE)?;

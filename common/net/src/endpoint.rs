@@ -505,7 +505,7 @@ async fn accept_connections(
         } else if let Some(permit) = limiter.admit(incoming.remote_address()).filter(|_| rate.take()) {
             // Counted here: many may come before the first task runs.
             shared.handshakes.fetch_add(1, Ordering::Relaxed);
-            tokio::spawn(serve(shared.clone(), (incoming, permit), accepted.clone(), ended.clone()));
+            tokio::spawn(serve(shared.clone(), incoming, permit, accepted.clone(), ended.clone()));
         } else {
             tracing::debug!(
                 address = %incoming.remote_address(),
@@ -535,7 +535,8 @@ impl Drop for CountGuard<'_> {
 /// One accepted connection, from handshake to end.
 async fn serve(
     shared: Arc<EndpointInner>,
-    (incoming, permit): (quinn::Incoming, HandshakePermit),
+    incoming: quinn::Incoming,
+    permit: HandshakePermit,
     accepted: mpsc::Sender<Incoming>,
     mut ended: watch::Receiver<()>,
 ) {

@@ -194,7 +194,7 @@ impl Journals {
         if journal.bytes() > self.copy_bytes_max && journal.accepted() > 0 {
             journal.end();
         }
-        let step = journal.append(now, progress, op, (self.next, caller))?;
+        let step = journal.append(now, progress, op, self.next, caller)?;
         if matches!(step, UpdateStep::Answer(Ok(_))) {
             self.next.0 += 1;
             self.policy.note_entry(now, op);
@@ -361,7 +361,8 @@ impl Journals {
             Continuation::Runs => _ = self.running.insert(group, journal),
             Continuation::Ends(why) => {
                 self.outdated.append(&mut journal.take_lent(None));
-                return self.losses.record(group, why, journal.into_uncommitted());
+                let (entries, origins) = journal.into_uncommitted();
+                return self.losses.record(group, why, entries, origins);
             }
         }
         None
@@ -372,7 +373,10 @@ impl Journals {
         let why = "the mount ended before the updates were committed; some may still be committed";
         let running = std::mem::take(&mut self.running).into_iter();
         running
-            .filter_map(|(group, journal)| self.losses.record(group, why.into(), journal.into_uncommitted()))
+            .filter_map(|(group, journal)| {
+                let (entries, origins) = journal.into_uncommitted();
+                self.losses.record(group, why.into(), entries, origins)
+            })
             .collect()
     }
 }

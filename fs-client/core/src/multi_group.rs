@@ -67,13 +67,7 @@ impl MultiGroupUpdates {
     }
 
     /// Fills the cache from a group's report that it executed the update at `index`.
-    pub fn execute(
-        &mut self,
-        cache: &Cache,
-        (group, stream): (GroupId, StreamId),
-        executed: &Executed,
-        index: LogIndex,
-    ) {
+    pub fn execute(&mut self, cache: &Cache, group: GroupId, stream: StreamId, executed: &Executed, index: LogIndex) {
         let Executed { sequence, done } = executed;
         let Some(update) = self.answered.get_mut(sequence).or_else(|| self.open.get_mut(sequence)) else { return };
         let is_counted = update.counted.contains(&group);

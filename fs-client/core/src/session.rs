@@ -345,7 +345,7 @@ impl Session {
         }
         // Outcomes replace their entries before the invalidation, so that no lookup misses in between.
         for executed in &event.executed {
-            self.multi_group.lock().execute(&self.cache, (group, stream), executed, index);
+            self.multi_group.lock().execute(&self.cache, group, stream, executed, index);
         }
         self.cache.invalidate(group, stream, &event.invalidated, (index, settled));
         self.depend(&event.dependencies);

@@ -23,7 +23,9 @@ use crate::convert::{
     lock_kind, name as to_name, new_entry, new_node, permissions, rename_mode, set_time, xattr_condition,
 };
 use crate::counts::RequestKind;
+use crate::names::KernelName;
 use crate::opening::Caller;
+use crate::writing::FileOffset;
 use crate::{FuseFilesystem, configure, errno, timing};
 
 impl Filesystem for FuseFilesystem {
@@ -167,7 +169,13 @@ impl Filesystem for FuseFilesystem {
     ) {
         let _span = self.begin_at(RequestKind::Rename, req, parent, name);
         match rename_mode(flags, owner) {
-            Ok(mode) => self.rename_entry(req, (parent, name), (newparent, newname), mode, reply),
+            Ok(mode) => self.rename_entry(
+                req,
+                KernelName { parent, name },
+                KernelName { parent: newparent, name: newname },
+                mode,
+                reply,
+            ),
             Err(error) => reply.error(errno(error)),
         }
     }
@@ -197,7 +205,7 @@ impl Filesystem for FuseFilesystem {
         let _span = self.begin_at(RequestKind::Create, req, parent, name);
         let entry = new_entry(NewNode::File, mode, umask, owner);
         let caller = Caller::of(req).dropping(drops_privileges);
-        self.create_file(req, (parent, name), entry, flags, caller, reply);
+        self.create_file(req, KernelName { parent, name }, entry, flags, caller, reply);
     }
 
     fn tmpfile(
@@ -422,6 +430,12 @@ impl Filesystem for FuseFilesystem {
         reply: ReplyWrite,
     ) {
         let _span = self.begin(RequestKind::Other, req, ino_out);
-        self.copy_range(req, (ino_in, offset_in), (ino_out, offset_out), len, reply);
+        self.copy_range(
+            req,
+            FileOffset { ino: ino_in, offset: offset_in },
+            FileOffset { ino: ino_out, offset: offset_out },
+            len,
+            reply,
+        );
     }
 }

@@ -13,6 +13,13 @@ use crate::answers::reply_empty;
 use crate::convert::name as to_name;
 use crate::{FuseFilesystem, errno};
 
+/// A name in a directory, as the kernel gives it.
+#[derive(Clone, Copy)]
+pub(super) struct KernelName<'a> {
+    pub parent: INodeNo,
+    pub name: &'a OsStr,
+}
+
 impl FuseFilesystem {
     pub(super) fn look_up(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if matches!(name.as_bytes(), b"." | b"..") {
@@ -74,12 +81,14 @@ impl FuseFilesystem {
     pub(super) fn rename_entry(
         &self,
         req: &Request,
-        (parent, name): (INodeNo, &OsStr),
-        (newparent, newname): (INodeNo, &OsStr),
+        from: KernelName<'_>,
+        to: KernelName<'_>,
         mode: RenameMode,
         reply: ReplyEmpty,
     ) {
-        let (fs, aliases, name, newname) = (self.fs.clone(), self.aliases.clone(), to_name(name), to_name(newname));
+        let (parent, newparent) = (from.parent, to.parent);
+        let (fs, aliases, name, newname) =
+            (self.fs.clone(), self.aliases.clone(), to_name(from.name), to_name(to.name));
         let (old, new) = (self.entry_replier(req, parent, &name), self.entry_replier(req, newparent, &newname));
         let work = async move {
             let from = (fs.table().directory(aliases.inode(parent.0)), &name);
@@ -90,7 +99,7 @@ impl FuseFilesystem {
         };
         self.answer_to(req, work, move |renamed| {
             if renamed.is_ok() {
-                old.caches.name_renamed((old.place(), new.place()), mode == RenameMode::Exchange, old.asker);
+                old.caches.name_renamed(old.place(), new.place(), mode == RenameMode::Exchange, old.asker);
             }
             reply_empty(renamed, reply);
         });

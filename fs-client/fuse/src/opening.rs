@@ -1,6 +1,5 @@
 //! open(2) of files: permission checks, handle numbers, and how the kernel caches a handle's data.
 
-use std::ffi::OsStr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -14,6 +13,7 @@ use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
 use crate::answers::{GENERATION, NO_TTL};
 use crate::convert::{file_attr, name as to_name};
+use crate::names::KernelName;
 use crate::signals::user_of;
 use crate::{FuseFilesystem, errno};
 
@@ -65,7 +65,7 @@ impl FuseFilesystem {
     pub(super) fn create_file(
         &self,
         req: &Request,
-        (parent, name): (INodeNo, &OsStr),
+        KernelName { parent, name }: KernelName<'_>,
         entry: NewEntry,
         flags: i32,
         caller: Caller,

@@ -39,6 +39,13 @@ pub(super) struct WriteRequest {
     recipient: ErrorRecipient,
 }
 
+/// One end of a copy between files.
+#[derive(Clone, Copy)]
+pub(super) struct FileOffset {
+    pub ino: INodeNo,
+    pub offset: u64,
+}
+
 impl FuseFilesystem {
     /// Records that the file is being written, and decides how to handle the write.
     pub(super) fn begin_write(
@@ -111,22 +118,15 @@ impl FuseFilesystem {
         self.answer_anyway(req, work, move |allocated| reply_empty(allocated, reply));
     }
 
-    pub(super) fn copy_range(
-        &self,
-        req: &Request,
-        (ino_in, offset_in): (INodeNo, u64),
-        (ino_out, offset_out): (INodeNo, u64),
-        len: u64,
-        reply: ReplyWrite,
-    ) {
-        let target = match self.file(ino_out) {
+    pub(super) fn copy_range(&self, req: &Request, from: FileOffset, to: FileOffset, len: u64, reply: ReplyWrite) {
+        let target = match self.file(to.ino) {
             Ok(file) => file,
             Err(error) => return reply.error(errno(error)),
         };
         let (fs, kill) = (self.fs.clone(), Caller::of(req).is_unprivileged());
         let work = async move {
-            let source = fs.writes().settled_node(InodeId(ino_in.0)).await?;
-            fs.writes().copy_range((source, offset_in), (&target, offset_out), len, kill).await
+            let source = fs.writes().settled_node(InodeId(from.ino.0)).await?;
+            fs.writes().copy_range((source, from.offset), (&target, to.offset), len, kill).await
         };
         self.answer_anyway(req, work, move |copied| match copied {
             Ok(copied) => reply.written(u32::try_from(copied).unwrap_or(u32::MAX)),

@@ -575,7 +575,7 @@ impl<T: Ticket> ReplicaCore<T> {
                 _ => {}
             }
         }
-        let learned = waiting.cacheable_outcomes(&entries, &changed, (header, subscriptions));
+        let learned = waiting.cacheable_outcomes(&entries, &changed, header, subscriptions);
         let tell = &mut |client: &_, event| waiting.tell(client, event);
         subscriptions.publish(header, changed.all(), &orphans, learned, tell);
         for (session, keys) in announced {

@@ -79,7 +79,8 @@ impl<T> PendingRead<T> {
     pub fn conclude(
         &self,
         group: GroupId,
-        (before, now): (&StateHeader, &StateHeader),
+        before: &StateHeader,
+        now: &StateHeader,
         is_changed: impl Fn(Key) -> bool,
         mut keys: Vec<Key>,
         mut result: ReadResult,

@@ -109,7 +109,8 @@ impl<T: Ticket> PendingRequests<T> {
         &self,
         entries: &[(Applied, usize)],
         changed: &BatchKeys,
-        (header, subscriptions): (&StateHeader, &Subscriptions<T::Client>),
+        header: &StateHeader,
+        subscriptions: &Subscriptions<T::Client>,
     ) -> Vec<CacheableOutcome> {
         let learned = entries.iter().filter_map(|(applied, end)| {
             let (Change::Executed(command), Some(reply)) = (&applied.change, &applied.reply) else { return None };

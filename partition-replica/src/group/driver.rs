@@ -427,8 +427,9 @@ impl Driver {
         };
         self.members_seen = Some(members.version);
         router.learn_members(*group, *group, members);
+        let (replica, incarnation) = *me;
         // The state may lag behind a removal that peers have reported.
-        let is_outsider = !is_member(order, info, *me) || core.ordering().is_expelled();
+        let is_outsider = !is_member(order, info, replica, incarnation) || core.ordering().is_expelled();
         let stays_closed = core.quarantine().is_some() || core.halted().is_some();
         if is_outsider == std::mem::replace(&mut self.is_outsider, is_outsider) || stays_closed {
             return;

@@ -264,7 +264,7 @@ impl View {
         };
         let watch = watch.lock();
         let keys = read.op.keys();
-        let verdict = read.conclude(self.group(), (&before, &now), |key| watch.is_changed(key), keys, result);
+        let verdict = read.conclude(self.group(), &before, &now, |key| watch.is_changed(key), keys, result);
         if let Some(read) = self.settle(read, &now, verdict) {
             self.park_again(read, &now);
         }

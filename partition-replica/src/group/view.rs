@@ -164,7 +164,7 @@ impl View {
         let rows = RowLimitedStore::new(&self.state, self.rows_at_once);
         match metadata::answer::read(&rows, self.group, &read.op) {
             Ok(result) => {
-                let verdict = read.conclude(self.group, (header, header), |_| false, keys, result);
+                let verdict = read.conclude(self.group, header, header, |_| false, keys, result);
                 self.settle(read, header, verdict)
             }
             Err(_) if rows.is_exhausted() => {

@@ -20,7 +20,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(300);
 /// If the node fails or refuses, the connection breaks, or `see` returns an error.
 pub async fn ask(
     connection: &Connection,
-    (group, facts): (GroupId, bool),
+    group: GroupId,
+    facts: bool,
     see: &mut impl FnMut(ScanFact) -> Result<(), metadata::Error>,
     begin: impl FnOnce(&StatePosition),
 ) -> Result<StatePosition, Failed> {
@@ -35,7 +36,8 @@ pub async fn ask(
 /// As for [`ask`], and if the node's program knows no surveys.
 pub async fn survey(
     connection: &Connection,
-    (group, asked): (GroupId, Survey),
+    group: GroupId,
+    asked: Survey,
     see: &mut impl FnMut(ScanFact) -> Result<(), metadata::Error>,
     begin: impl FnOnce(&StatePosition),
 ) -> Result<StatePosition, Failed> {

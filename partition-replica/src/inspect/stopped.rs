@@ -82,7 +82,7 @@ impl StoppedNode {
             let Some(&incarnation) = hosted.get(&info.id).filter(|_| state.has(info.id)) else { continue };
             let group = state.group(info.id)?;
             if group.charter()?.is_some() {
-                replicas.extend(replica((&self.config, info), incarnation, group)?);
+                replicas.extend(replica(&self.config, info, incarnation, group)?);
             }
         }
         self.state = Some(state);
@@ -92,7 +92,8 @@ impl StoppedNode {
 
 /// Loads a replica; `None` if it is not a member of its group.
 fn replica(
-    (config, info): (&NodeConfig, &GroupInfo),
+    config: &NodeConfig,
+    info: &GroupInfo,
     incarnation: Incarnation,
     state: GroupState,
 ) -> Result<Option<StoppedReplica>> {
@@ -107,7 +108,7 @@ fn replica(
             state.damaged(format!("the order state is at index {}, but the rows are at {applied}", order.applied()))
         );
     }
-    if !is_member(&order, info, (config.number, incarnation)) {
+    if !is_member(&order, info, config.number, incarnation) {
         return Ok(None);
     }
     let standing = StatePosition {

@@ -129,7 +129,7 @@ impl Node {
         let hosting = Hosting::open(folder.hosting(), folder.incarnation())?;
         let mut hosted = hosting.groups(&config, folder.incarnation());
         hosted.retain(|id, _| config.groups.iter().any(|group| group.id == *id));
-        let state = recovery::open_state(&folder, &config, &hosted, (hosting.gone(), &wal))?;
+        let state = recovery::open_state(&folder, &config, &hosted, hosting.gone(), &wal)?;
         let members = Members::open(folder.directory(), &config.groups)?;
         let runtime = net::runtime("net").map_err(|source| Error::Thread { what: "the network thread", source })?;
         let handle = runtime.handle().clone();

@@ -124,7 +124,7 @@ pub async fn scan(operator: &Operator<'_>, client_options: &ClientOptions, locat
             }
             if matches!(seen, ScanFact::Name { .. }) { cross.add(group.id, seen) } else { Ok(()) }
         };
-        let looked = inspect::ask(&connection, (group.id, true), &mut see, |_| ()).await;
+        let looked = inspect::ask(&connection, group.id, true, &mut see, |_| ()).await;
         looked.map_err(|failed| unseen(&failed.why))?;
     }
     endpoint.close().await;

@@ -16,7 +16,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 pub async fn hold_orphans(
     node: Node,
     endpoint: Endpoint,
-    (cluster, hosted): (watch::Receiver<Cluster>, watch::Receiver<Vec<GroupId>>),
+    cluster: watch::Receiver<Cluster>,
+    hosted: watch::Receiver<Vec<GroupId>>,
     is_open: impl Fn(InodeId) -> bool,
 ) {
     let mut holder: Option<OrphanHolder> = None;

@@ -108,7 +108,8 @@ impl Replicator {
     async fn run(self: Arc<Self>, cluster: Cluster, key: (GroupId, Direction), worker: Arc<Worker>) {
         let worked = async {
             let (store, client) = (self.store(&cluster)?, self.client(&cluster)?);
-            let worked = self.work(&cluster, (&client, &store), key, &worker).await;
+            let (home, direction) = key;
+            let worked = self.work(&cluster, &client, &store, home, direction, &worker).await;
             if let Some(client) = Arc::into_inner(client)
                 && let Err(error) = client.close().await
             {
@@ -146,8 +147,10 @@ impl Replicator {
     async fn work(
         &self,
         cluster: &Cluster,
-        (client, store): (&Client, &BlobStore),
-        (home, direction): (GroupId, Direction),
+        client: &Client,
+        store: &BlobStore,
+        home: GroupId,
+        direction: Direction,
         worker: &Worker,
     ) -> Result {
         let claim = Claim {

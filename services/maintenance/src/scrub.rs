@@ -159,7 +159,8 @@ impl Scrub<'_> {
                 };
                 done = survey::ask(
                     &endpoint,
-                    (group, node),
+                    group,
+                    node,
                     Survey { blobs: true, ..Survey::default() },
                     &self.counter,
                     see,

@@ -16,7 +16,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Passes the facts of a node's replica to `see`. `counter` counts rows.
 pub async fn ask(
     endpoint: &Endpoint,
-    (group, node): (&Group, &Node),
+    group: &Group,
+    node: &Node,
     asked: Survey,
     counter: &Counter,
     mut see: impl FnMut(ScanFact) -> std::result::Result<(), metadata::Error>,
@@ -36,6 +37,6 @@ pub async fn ask(
         fact => see(fact),
     };
     let surveyed =
-        inspect::survey(&connection, (group.id, asked), &mut count, |state| counter.set_total(state.rows)).await;
+        inspect::survey(&connection, group.id, asked, &mut count, |state| counter.set_total(state.rows)).await;
     surveyed.map(drop).map_err(|failed| unread(&failed))
 }

@@ -14,6 +14,13 @@ use super::history::{History, footprint};
 use super::ledger::{Execution, Ledger, Observation, ReadSource};
 use super::truth::{Span, fits};
 
+/// A read of a group whose stream has reached `position`.
+struct StreamRead<'a> {
+    group: GroupId,
+    op: &'a ReadOp,
+    position: u64,
+}
+
 /// A set of commands.
 #[derive(Clone, Debug, Default)]
 struct Past(Vec<u64>);
@@ -121,7 +128,8 @@ pub fn check(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
                 let position = told_most.entry((*client, *group)).or_default();
                 *position = told.0.max(*position);
                 let position = *position;
-                let pending = || causes.announced(ledger, (*group, op, position), result, own, &past);
+                let pending =
+                    || causes.announced(ledger, StreamRead { group: *group, op, position }, result, own, &past);
                 let Some(shown) = shown.or_else(pending) else {
                     let why = match spans.last().and_then(misses) {
                         Some((_, missed)) => format!("{} at {:?}", history.ids[missed], history.index(missed, *group)),
@@ -254,7 +262,7 @@ impl<'a> Causes<'a> {
     fn announced(
         &self,
         ledger: &Ledger,
-        (group, op, position): (GroupId, &ReadOp, u64),
+        StreamRead { group, op, position }: StreamRead<'_>,
         result: &ReadResult,
         announced: &[AnnouncedAttr],
         past: &Past,

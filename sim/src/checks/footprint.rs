@@ -163,7 +163,7 @@ pub fn initial_value(register: &Register, known: &BTreeSet<u64>) -> Value {
 
 /// Translates an update; `None` if it touches no register. `outcome` is `None` if there was no reply.
 #[must_use]
-pub fn operation(op: &FsOp, outcome: Option<&Outcome>, (begun, ended): (usize, Option<usize>)) -> Option<Operation> {
+pub fn operation(op: &FsOp, outcome: Option<&Outcome>, begun: usize, ended: Option<usize>) -> Option<Operation> {
     let mut operation = Operation {
         begun,
         ended,
@@ -242,9 +242,9 @@ impl Operation {
                     Some(Done::Node { appended_at, .. }) => *appended_at,
                     _ => None,
                 };
-                self.write(*node, *at, (changes, *size_min), appended_at, told);
+                self.write(*node, *at, changes, *size_min, appended_at, told);
             }
-            FsOp::WriteAndSet { node, at, changes, .. } => self.write(*node, *at, (changes, 0), None, told),
+            FsOp::WriteAndSet { node, at, changes, .. } => self.write(*node, *at, changes, 0, None, told),
             FsOp::SetAttr { node, set } if node.kind == FileKind::File => {
                 if let Some(size) = set.size {
                     self.does(Register::Size(node.ino), Effect::Set(Value::Is(size)));
@@ -333,7 +333,8 @@ impl Operation {
         &mut self,
         node: NodeRef,
         at: WriteAt,
-        (changes, size_min): (&[Change], u64),
+        changes: &[Change],
+        size_min: u64,
         appended_at: Option<u64>,
         told: Option<&Attr>,
     ) {

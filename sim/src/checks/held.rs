@@ -51,11 +51,12 @@ impl Held {
     pub fn follow(
         &mut self,
         execution: Option<&Execution>,
-        (order, state): (&OrderState, &impl Store),
+        order: &OrderState,
+        state: &impl Store,
         handles: &Handles,
         has_contributed: impl Fn(CommandId) -> bool,
     ) -> Result<(), String> {
-        check_relied_on(self.orphans.keys().copied(), (order, state), has_contributed)?;
+        check_relied_on(self.orphans.keys().copied(), order, state, has_contributed)?;
         self.orphans.values_mut().for_each(|sessions| sessions.retain(|&session| order.knows_session(session)));
         self.locks.values_mut().for_each(|locks| locks.retain(|&(session, _), _| order.knows_session(session)));
         if let Some(execution) = execution {
@@ -175,7 +176,8 @@ fn check_release(execution: &Execution, state: &impl Store) -> Result<(), String
 /// No orphan goes between a command's contribution, which has found it, and that command's end.
 fn check_relied_on(
     orphans: impl Iterator<Item = InodeId>,
-    (order, state): (&OrderState, &impl Store),
+    order: &OrderState,
+    state: &impl Store,
     has_contributed: impl Fn(CommandId) -> bool,
 ) -> Result<(), String> {
     for ino in orphans.filter(|_| order.level() >= HOLDERS_LEVEL) {

@@ -229,7 +229,7 @@ impl Ledger {
         let execution = self.executed.get(&group).and_then(|all| all.last()).filter(|last| last.index == index);
         let has_contributed = |id| self.contributed.contains_key(&(group, id));
         if let Err(what) =
-            self.held.entry(group).or_default().follow(execution, (order, state), &self.handles, has_contributed)
+            self.held.entry(group).or_default().follow(execution, order, state, &self.handles, has_contributed)
         {
             self.violations.push(format!("{what}, at {index} of {group}"));
         }

@@ -74,7 +74,7 @@ fn operations(ledger: &Ledger) -> Vec<Operation> {
     for (update, (moment, op)) in begun {
         let end = ended.get(&update);
         let outcome = end.map(|(_, outcome)| *outcome);
-        operations.extend(operation(op, outcome, (moment, end.map(|(moment, _)| *moment))));
+        operations.extend(operation(op, outcome, moment, end.map(|(moment, _)| *moment)));
     }
     operations.sort_by_key(|operation| operation.begun);
     operations

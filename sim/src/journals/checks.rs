@@ -67,7 +67,7 @@ impl Checks {
         self.mounts[mount].entries.len()
     }
 
-    pub fn accept(&mut self, (mount, thread): (usize, usize), group: GroupId, op: &FsOp, done: &Done) {
+    pub fn accept(&mut self, mount: usize, thread: usize, group: GroupId, op: &FsOp, done: &Done) {
         let attr = match done {
             Done::Node { attr, .. } | Done::Removed { attr, .. } | Done::Renamed { attr, .. } => Some((**attr).clone()),
             _ => None,
@@ -92,7 +92,7 @@ impl Checks {
     }
 
     /// An update goes into the journal of `home`, or else out as a command. The first `after` entries precede it.
-    pub fn released(&self, (mount, thread): (usize, usize), after: usize, home: Option<GroupId>) -> Checked {
+    pub fn released(&self, mount: usize, thread: usize, after: usize, home: Option<GroupId>) -> Checked {
         let record = &self.mounts[mount];
         if record.to_stop.contains(&thread) {
             return Err(format!("thread {thread} of mount {mount} continues after its lost entry"));
@@ -168,7 +168,9 @@ impl Checks {
     ) -> Checked {
         let (op, (group, index)) = (decode_op(&command.payload).map_err(|error| error.to_string())?, at);
         match (&op, outcome) {
-            (FsOp::Batch(batch), Ok(Done::Batch(outcome))) => self.executed_batch(at, before, command, batch, outcome),
+            (FsOp::Batch(batch), Ok(Done::Batch(outcome))) => {
+                self.executed_batch(group, index, before, command, batch, outcome)
+            }
             (_, Err(_)) => Ok(()),
             (op, Ok(_)) => op.guarded_inodes().iter().filter(|node| node.home == group).try_for_each(|node| {
                 self.changes.entry((group, node.ino)).or_default().push((index, None));
@@ -182,7 +184,8 @@ impl Checks {
 
     fn executed_batch(
         &mut self,
-        (group, index): (GroupId, LogIndex),
+        group: GroupId,
+        index: LogIndex,
         before: &MemStore,
         command: &Command,
         batch: &Batch,

@@ -212,7 +212,7 @@ impl World {
         match event {
             Event::Step { mount, thread } => self.step(mount, thread),
             Event::Poll { mount } => self.poll(mount),
-            Event::Uploaded { mount, entry } => self.end_upload(mount, entry),
+            Event::Uploaded { mount, entry: (number, position) } => self.end_upload(mount, number, position),
             Event::Resend { id } => self.resend(id),
             Event::Arrive(command) => self.arrive(&command),
             Event::Commit { group, id } => self.commit(group, id),

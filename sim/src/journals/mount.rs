@@ -189,7 +189,7 @@ impl World {
         self.after(delay, Event::Uploaded { mount, entry });
     }
 
-    pub(super) fn end_upload(&mut self, mount: usize, (number, position): (usize, Position)) -> Checked {
+    pub(super) fn end_upload(&mut self, mount: usize, number: usize, position: Position) -> Checked {
         let fails = self.checks.has_faults && self.rnd.chance(10);
         self.checks.set_stored(mount, number, !fails);
         self.checks.coverage.failed_uploads += u64::from(fails);

@@ -138,7 +138,7 @@ impl World {
             ReadStep::Answer(result) => {
                 self.checks.answered_locally(mount, dir, own.progress.seen(dir.home))?;
                 self.checks.coverage.local_reads += 1;
-                self.choose(mount, thread, (dir, name), &result);
+                self.choose(mount, thread, dir, name, &result);
             }
             ReadStep::Send => {
                 let holder = own.journals.holder(dir.home);
@@ -166,7 +166,7 @@ impl World {
                 self.end(mount, thread);
             }
             UpdateStep::Send => {
-                self.checks.released((mount, thread), after.1, None)?;
+                self.checks.released(mount, thread, after.1, None)?;
                 self.submit(mount, Some(thread), op);
             }
             UpdateStep::Answer(outcome) => {
@@ -174,8 +174,8 @@ impl World {
                     self.checks.answered_locally(mount, node, own.progress.seen(node.home))?;
                 }
                 if let (Ok(done), Some(home)) = (&outcome, op.journal_home()) {
-                    self.checks.released((mount, thread), after.1, Some(home))?;
-                    self.checks.accept((mount, thread), home, op, done);
+                    self.checks.released(mount, thread, after.1, Some(home))?;
+                    self.checks.accept(mount, thread, home, op, done);
                     if uploads {
                         self.begin_upload(mount, entry);
                     }
@@ -203,7 +203,7 @@ impl World {
             return Err("a read result arrived without a pending read".into());
         };
         if own.journals.amend(&own.progress, dir.home, holder, &mut result) {
-            self.choose(mount, thread, (dir, name), &result);
+            self.choose(mount, thread, dir, name, &result);
         } else {
             self.after(0, Event::Step { mount, thread });
         }
@@ -211,7 +211,7 @@ impl World {
     }
 
     /// Begins the call that follows a lookup.
-    fn choose(&mut self, mount: usize, thread: usize, (dir, name): (NodeRef, Bytes), result: &ReadResult) {
+    fn choose(&mut self, mount: usize, thread: usize, dir: NodeRef, name: Bytes, result: &ReadResult) {
         let Ok(ReadAnswer::Lookup(found)) = result else { return self.end(mount, thread) };
         // One thread only reads: while a mount is cut off all writers wait, and nobody would ask its copies.
         if thread + 1 == self.mounts[mount].threads.len() {
@@ -221,13 +221,13 @@ impl World {
             (found, 0..6) => Stage::Sync(found.unwrap_or(dir).ino),
             (None, 6..20) => Stage::Update(create(dir, name, NewNode::Directory { placement: None }, dir.home)),
             (None, _) => Stage::Update(create(dir, name, NewNode::File, dir.home)),
-            (Some(node), _) => Stage::Update(self.change_of(mount, (dir, name), node)),
+            (Some(node), _) => Stage::Update(self.change_of(mount, dir, name, node)),
         };
         self.begin(mount, thread, stage);
         self.after(MS / 10, Event::Step { mount, thread });
     }
 
-    fn change_of(&mut self, mount: usize, (parent, name): (NodeRef, Bytes), node: NodeRef) -> FsOp {
+    fn change_of(&mut self, mount: usize, parent: NodeRef, name: Bytes, node: NodeRef) -> FsOp {
         let is_directory = node.kind == FileKind::Directory;
         if is_directory {
             self.mounts[mount].directories.push(node);

@@ -420,7 +420,7 @@ impl Application {
                 return;
             }
             let (source, target) = (hints.at_home(source), target.map(|target| hints.at_home(target)));
-            let Some(ancestors) = self.ancestors(&hints, (from, source), (to, target), mode).await else { return };
+            let Some(ancestors) = self.ancestors(&hints, from, source, to, target, mode).await else { return };
             let (from_parent, to_parent) = {
                 let memory = self.memory.borrow();
                 (memory.at_home(from), memory.at_home(to))
@@ -445,8 +445,10 @@ impl Application {
     async fn ancestors(
         &self,
         hints: &RetryHints,
-        (from, source): (NodeRef, NodeRef),
-        (to, target): (NodeRef, Option<NodeRef>),
+        from: NodeRef,
+        source: NodeRef,
+        to: NodeRef,
+        target: Option<NodeRef>,
         mode: RenameMode,
     ) -> Option<Vec<Ancestor>> {
         let mut ancestors = Vec::new();

@@ -47,7 +47,7 @@ impl<S: StoreMut> Namespace<S> {
             }
             outcome.is_recalled = true;
         } else if !batch.ends {
-            self.grant(now, (session, &mut journal), batch, around.locked, &mut outcome)?;
+            self.grant(now, session, &mut journal, batch, around.locked, &mut outcome)?;
         }
         if batch.ends || journal.blocks.is_empty() {
             self.end_journal(session, journal)?;

@@ -156,7 +156,13 @@ impl<S: StoreMut> Namespace<S> {
     fn request(&mut self, blob: StoredBlob, target: u16, queue: (Queue, u64), may_exist: bool) -> Result<(), Error> {
         let direction = Direction { target, origin: blob.id.origin };
         let task = CopyTask { number: copies::backlog(&self.store, direction)?.last_number + 1, blob, may_exist };
-        self.enqueue(direction, queue, &PendingCopy { task, since: self.now, failures: 0, reason: String::new() })
+        let (queue, pause_ms) = queue;
+        self.enqueue(
+            direction,
+            queue,
+            pause_ms,
+            &PendingCopy { task, since: self.now, failures: 0, reason: String::new() },
+        )
     }
 
     fn pin(&mut self, blob: BlobId, is_pinned: impl Fn(&RegionCopy) -> bool) -> Result<(), Error> {
@@ -204,7 +210,7 @@ impl<S: StoreMut> Namespace<S> {
         if let Some(reason) = report.failure.clone() {
             let pause_ms = (PAUSE_FIRST_MS << copy.failures.min(16)).min(PAUSE_MAX_MS);
             let copy = PendingCopy { failures: copy.failures.saturating_add(1), reason, ..copy };
-            return self.enqueue(direction, (Queue::Failed, pause_ms), &copy);
+            return self.enqueue(direction, Queue::Failed, pause_ms, &copy);
         }
         self.set_slot(report.blob, direction.target, None)?;
         self.change_backlog(direction, |backlog| {
@@ -222,20 +228,20 @@ impl<S: StoreMut> Namespace<S> {
             let head = copies::backlog(&self.store, direction)?.queue(queue);
             let limit = (TASKS_MAX / part as usize).min(TASKS_MAX - tasks.len());
             let bytes_max = claim.bytes_max.min((claim.bytes_max / part).saturating_add(bytes));
-            for (slot, copy) in copies::queued(&self.store, direction, (queue, head), limit)? {
+            for (slot, copy) in copies::queued(&self.store, direction, queue, head, limit)? {
                 let fits = bytes + u64::from(copy.task.blob.len) <= bytes_max || (part == 1 && tasks.is_empty());
                 if slot.due > self.now || !fits {
                     break;
                 }
                 self.dequeue(direction, slot)?;
-                self.enqueue(direction, (Queue::Claimed, claim.lasts_ms.into()), &copy)?;
+                self.enqueue(direction, Queue::Claimed, claim.lasts_ms.into(), &copy)?;
                 bytes += u64::from(copy.task.blob.len);
                 tasks.push(copy.task);
             }
         }
         let mut backlog = copies::backlog(&self.store, direction)?;
         for (queue, head) in Queue::ALL.into_iter().zip(&mut backlog.queues) {
-            if let Some((first, _)) = copies::queued(&self.store, direction, (queue, *head), 1)?.pop() {
+            if let Some((first, _)) = copies::queued(&self.store, direction, queue, *head, 1)?.pop() {
                 head.due = first.due;
             }
         }
@@ -246,12 +252,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(tasks)
     }
 
-    fn enqueue(
-        &mut self,
-        direction: Direction,
-        (queue, pause_ms): (Queue, u64),
-        copy: &PendingCopy,
-    ) -> Result<(), Error> {
+    fn enqueue(&mut self, direction: Direction, queue: Queue, pause_ms: u64, copy: &PendingCopy) -> Result<(), Error> {
         let due = TimeNs(self.now.0.max(0).saturating_add_unsigned(pause_ms * 1_000_000));
         let slot = Slot { queue, due, number: copy.task.number };
         self.put(keys::pending(direction, slot), rows::encode(copy))?;

@@ -23,7 +23,7 @@ impl<S: StoreMut> Namespace<S> {
     pub(crate) fn check_create(&self, op: &FsOp, part: &mut Contribution) -> Result<(), Error> {
         let FsOp::Create { parent, name, node, mode, home, .. } = op else { return Ok(()) };
         if parent.home == self.group {
-            let checked = self.check_new_entry(*parent, name, (node, *mode), *home);
+            let checked = self.check_new_entry(*parent, name, node, *mode, *home);
             if let Some((facts, inherited)) = note(&mut part.refusals, checked)? {
                 part.facts.parents.push(facts);
                 part.inherited = inherited;
@@ -45,7 +45,7 @@ impl<S: StoreMut> Namespace<S> {
         let FsOp::CreateWritten { parent, name, ino, mode, changes, .. } = op else {
             return Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed));
         };
-        let (dir, inherited) = self.check_new_entry(*parent, name, (&NewNode::File, *mode), parent.home)?;
+        let (dir, inherited) = self.check_new_entry(*parent, name, &NewNode::File, *mode, parent.home)?;
         self.use_number(session, *ino)?;
         let mut attr =
             new_attr(op, *ino, &dir, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
@@ -55,7 +55,7 @@ impl<S: StoreMut> Namespace<S> {
         self.account(1, 0)?;
         let mut row = self.put_xattrs(InodeRow::new(attr), xattrs)?;
         if !changes.is_empty() {
-            row = self.put_content(now, row, 0, (changes, 0))?;
+            row = self.put_content(now, row, 0, changes, 0)?;
         }
         self.put_new(keys::inode(*ino), rows::encode(&row))?;
         Ok(Done::node(row.attr))
@@ -109,7 +109,8 @@ impl<S: StoreMut> Namespace<S> {
         &self,
         parent: NodeRef,
         name: &[u8],
-        (node, asked): (&NewNode, u16),
+        node: &NewNode,
+        asked: u16,
         home: GroupId,
     ) -> OpResult<(ParentFacts, Inherited)> {
         let dir = self.directory(parent)?;

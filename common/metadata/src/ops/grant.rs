@@ -40,7 +40,8 @@ impl<S: StoreMut> Namespace<S> {
     pub(super) fn grant(
         &mut self,
         now: TimeNs,
-        (session, journal): (SessionId, &mut JournalRow),
+        session: SessionId,
+        journal: &mut JournalRow,
         batch: &Batch,
         locked: LockedKeys<'_>,
         outcome: &mut BatchOutcome,

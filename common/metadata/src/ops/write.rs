@@ -25,7 +25,7 @@ impl<S: StoreMut> Namespace<S> {
             WriteAt::Offsets => 0,
             WriteAt::End => row.attr.size,
         };
-        let mut row = self.put_content(now, row, base, (changes, *size_min))?;
+        let mut row = self.put_content(now, row, base, changes, *size_min)?;
         if let Some(mtime) = *mtime {
             row.attr.set_modified(mtime, false);
             row.modified = now;
@@ -44,7 +44,8 @@ impl<S: StoreMut> Namespace<S> {
         &mut self,
         now: TimeNs,
         node: NodeRef,
-        (at, changes): (WriteAt, &[Change]),
+        at: WriteAt,
+        changes: &[Change],
         set: &SetAttr,
     ) -> OpResult<Done> {
         let changes = changes.to_vec();
@@ -58,7 +59,8 @@ impl<S: StoreMut> Namespace<S> {
         now: TimeNs,
         row: InodeRow,
         base: u64,
-        (changes, size_min): (&[Change], u64),
+        changes: &[Change],
+        size_min: u64,
     ) -> OpResult<InodeRow> {
         let size_before = row.attr.size;
         let mut size = size_before.max(end_of(base, size_min)?);

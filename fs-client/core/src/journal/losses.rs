@@ -47,7 +47,8 @@ impl Losses {
         &mut self,
         group: GroupId,
         why: String,
-        (entries, mut origins): (VecDeque<Uncommitted>, BTreeSet<Origin>),
+        entries: VecDeque<Uncommitted>,
+        mut origins: BTreeSet<Origin>,
     ) -> Option<Loss> {
         if entries.is_empty() {
             return None;

@@ -238,7 +238,8 @@ impl Journal {
         now: Duration,
         progress: &Progress,
         op: &FsOp,
-        (position, caller): (Position, Caller),
+        position: Position,
+        caller: Caller,
     ) -> Option<UpdateStep> {
         let is_current = self.current(progress).is_some();
         let leases = self.leases.as_mut().filter(|leases| leases.copy.can_execute(op))?;

@@ -70,7 +70,7 @@ impl KernelCaches {
     }
 
     /// Before the reply to a successful rename. The kernel moves a lease along with its name.
-    pub fn name_renamed(&self, (from, to): (Place<'_>, Place<'_>), is_exchange: bool, thread: Thread) {
+    pub fn name_renamed(&self, from: Place<'_>, to: Place<'_>, is_exchange: bool, thread: Thread) {
         let Some(names) = self.names.get() else { return };
         let forth = names.removed(from, Some(to.number), thread);
         let back = names.removed(to, is_exchange.then_some(from.number), thread).filter(|_| is_exchange);

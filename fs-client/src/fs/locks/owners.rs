@@ -113,7 +113,7 @@ impl LockOwners {
     }
 
     /// The latest [`LockOwners::note_close`] among the other owners that hold some of the range.
-    pub fn last_close(&self, (ino, asker): (InodeId, u64), range: LockRange) -> Option<Instant> {
+    pub fn last_close(&self, ino: InodeId, asker: u64, range: LockRange) -> Option<Instant> {
         let owners = self.owners.lock();
         let others = owners.range(keys_of(ino)).filter(|((_, id), owner)| *id != asker && overlap(&owner.parts, range));
         others.filter_map(|(_, owner)| owner.closed_at).max()

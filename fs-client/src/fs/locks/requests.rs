@@ -242,7 +242,7 @@ impl Locks<'_> {
     /// Until when a lock of this mount in the request's range may turn out to be that of a closed file. Call this before
     /// asking whether releases are outdated, or a release that ends in between is missed.
     fn expected_release(self, ino: InodeId, request: LockRequest) -> Option<Instant> {
-        let until = self.state.owners.last_close((ino, request.owner), request.range)? + CLOSING_PATIENCE;
+        let until = self.state.owners.last_close(ino, request.owner, request.range)? + CLOSING_PATIENCE;
         (Instant::now() < until).then_some(until)
     }
 

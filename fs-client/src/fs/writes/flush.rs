@@ -403,7 +403,7 @@ impl Writes<'_> {
                 Some(draft) => draft.op(changes.clone()),
                 None => {
                     let node = facts.at_home(self.fs.node(file.ino));
-                    self.write_op((file, node), changes.clone(), delivery).await.map_err(Failure::Retry)?
+                    self.write_op(file, node, changes.clone(), delivery).await.map_err(Failure::Retry)?
                 }
             }));
             self.with_state(file, |state| state.mark_sent(delivery));

@@ -46,7 +46,8 @@ impl Writes<'_> {
     /// The update that commits these changes of a flush, together with the file's held attributes.
     pub(super) async fn write_op(
         self,
-        (file, node): (&OpenFile, NodeRef),
+        file: &OpenFile,
+        node: NodeRef,
         changes: Vec<Change>,
         &Delivery { at, kill_privileges, .. }: &Delivery,
     ) -> FsResult<FsOp> {

@@ -291,7 +291,7 @@ impl Check<'_> {
         let begin = |standing: &StatePosition| {
             counter.set_total(total.fetch_add(standing.rows, Ordering::Relaxed) + standing.rows)
         };
-        let standing = inspect::ask(&connection, (job.group, job.facts), &mut see, begin).await?;
+        let standing = inspect::ask(&connection, job.group, job.facts, &mut see, begin).await?;
         if job.facts {
             lock().finish_group(job.group, &job.node.name, standing);
         }

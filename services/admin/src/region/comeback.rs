@@ -236,8 +236,7 @@ async fn changed(
             }
             Ok(())
         };
-        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: false, changed_since }, &counter, see)
-            .await?;
+        survey::ask(&endpoint, group, node, Survey { names: true, blobs: false, changed_since }, &counter, see).await?;
     }
     endpoint.close().await;
     drop(counter);

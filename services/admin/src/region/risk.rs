@@ -184,7 +184,7 @@ async fn assess_with<'a>(
             }
             _ => Ok(()),
         };
-        survey::ask(&endpoint, (group, node), Survey { names: true, blobs: true, changed_since: None }, &counter, see)
+        survey::ask(&endpoint, group, node, Survey { names: true, blobs: true, changed_since: None }, &counter, see)
             .await?;
     }
     endpoint.close().await;

@@ -110,8 +110,8 @@ fn feed_watchdog() -> Task {
 /// Keeps deleted files alive while a mirror's mounts have them open.
 fn hold_orphans(setup: &Setup<'_>, node: &Node, endpoint: Endpoint) -> Task {
     let hosted = watch::Sender::new(node.groups());
-    let watched = (setup.present.subscribe(), hosted.subscribe());
-    setup.runtime.spawn(mirror::hold_orphans(setup.me.clone(), endpoint, watched, node.open_files()));
+    let (cluster, groups) = (setup.present.subscribe(), hosted.subscribe());
+    setup.runtime.spawn(mirror::hold_orphans(setup.me.clone(), endpoint, cluster, groups, node.open_files()));
     Box::new(move |node| {
         hosted.send_replace(node.groups());
         Ok(())
