@@ -165,7 +165,7 @@ impl Cpu {
     }
 
     /// Applies `change` to every time; the weights are left alone.
-    pub(crate) fn each_mut(&mut self, change: impl FnMut(&mut f64)) {
+    pub(crate) fn each_mut(&mut self, mut change: impl FnMut(&mut f64)) {
         let all = [
             &mut self.wake,
             &mut self.switch,
@@ -188,7 +188,9 @@ impl Cpu {
             &mut self.lent,
             &mut self.hold,
         ];
-        all.into_iter().chain(self.store_updates.values_mut()).for_each(change);
+        for cost in all.into_iter().chain(self.store_updates.values_mut()) {
+            change(cost);
+        }
     }
 }
 
@@ -286,7 +288,9 @@ impl Calibration {
             &mut network.path_us,
             &mut network.hold_late_us,
         ];
-        others.into_iter().for_each(|value| *value = rounded(*value));
+        for value in others {
+            *value = rounded(*value);
+        }
         cpu.each_mut(|value| *value = rounded(*value));
     }
 

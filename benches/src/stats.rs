@@ -93,7 +93,9 @@ impl RouteLatencies {
 
     /// Merges other latencies into these.
     pub fn add(&mut self, other: &RouteLatencies) {
-        other.0.iter().for_each(|(&route, latencies)| self.0.entry(route).or_default().add(latencies));
+        for (&route, latencies) in &other.0 {
+            self.0.entry(route).or_default().add(latencies);
+        }
     }
 
     /// The number of latencies on all routes.
@@ -390,7 +392,9 @@ impl Recorder {
             let mut wait = Latencies::default();
             for value in self.causal_reads.0.iter_recorded() {
                 let waited = value.value_iterated_to().saturating_sub(usual_ns);
-                (0..value.count_at_value()).for_each(|_| wait.record(waited));
+                for _ in 0..value.count_at_value() {
+                    wait.record(waited);
+                }
             }
             Lag { applied: self.lag.summary(), causal_wait: wait.summary(), reads_per_second: rate(self.far_reads) }
         });

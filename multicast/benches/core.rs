@@ -61,7 +61,9 @@ impl Cluster {
     fn pass(&mut self, ns: u64) {
         self.now += ns;
         let now = Time(self.now);
-        self.cores.values_mut().for_each(|core| core.handle_timeout(now));
+        for core in self.cores.values_mut() {
+            core.handle_timeout(now);
+        }
         self.settle();
     }
 
@@ -135,7 +137,9 @@ fn cost_us(destinations: u16, voters: u32, payload: usize) -> f64 {
     let mut rounds: Vec<f64> = (0..ROUNDS)
         .map(|_| {
             let began = cpu_us();
-            (0..BATCHES).for_each(|_| cluster.batch(destinations, payload));
+            for _ in 0..BATCHES {
+                cluster.batch(destinations, payload);
+            }
             (cpu_us() - began) / (BATCHES * BATCH) as f64
         })
         .collect();

@@ -104,7 +104,9 @@ impl Summary {
         self.runs += 1;
         self.events += outcome.events;
         self.executed += outcome.executed;
-        outcome.succeeded.iter().for_each(|(&kind, count)| *self.succeeded.entry(kind).or_default() += count);
+        for (&kind, count) in &outcome.succeeded {
+            *self.succeeded.entry(kind).or_default() += count;
+        }
         self.orphans_kept += outcome.orphans_kept;
         self.lock_conflicts += outcome.lock_conflicts;
         self.reads += outcome.reads;

@@ -63,7 +63,9 @@ impl ClientBugs {
                 // The session learns nothing from the outcome, and drops the changed keys of the answering group only.
                 (*outcome, *is_noted) = (Err(OpError::Errno(Errno::Busy)), false);
                 let mut altered = destinations.to_vec();
-                altered.iter_mut().filter(|other| other.group != *group).for_each(|other| other.footprint.clear());
+                for other in altered.iter_mut().filter(|other| other.group != *group) {
+                    other.footprint.clear();
+                }
                 *destinations = altered.into();
             }
             (

@@ -99,7 +99,9 @@ impl World {
         self.faulty = false;
         self.turn(*id, life, group);
         while self.nodes.get(id).is_some_and(|node| node.up && !node.disk.is_flushed()) {
-            self.nodes.get_mut(id).into_iter().for_each(|node| node.full_until = 0);
+            if let Some(node) = self.nodes.get_mut(id) {
+                node.full_until = 0;
+            }
             self.flushed(*id, life);
         }
         self.faulty = true;
@@ -126,7 +128,9 @@ impl World {
             // Replies to the old client may still arrive.
             client.next_request = self.clients[number].next_request;
             self.clients[number] = client;
-            self.options.groups.keys().for_each(|&group| self.refresh_members(number, group));
+            for &group in self.options.groups.keys() {
+                self.refresh_members(number, group);
+            }
             self.after(0, Event::Begin { client: number });
         }
     }

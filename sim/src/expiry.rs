@@ -45,7 +45,9 @@ impl World {
         for group in self.options.groups.keys().copied().collect::<Vec<_>>() {
             let sessions: Vec<SessionId> =
                 self.primary_of(group).into_iter().flat_map(|(_, core)| core.order().sessions()).collect();
-            sessions.into_iter().for_each(|session| self.expire(group, session));
+            for session in sessions {
+                self.expire(group, session);
+            }
         }
     }
 

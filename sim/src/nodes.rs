@@ -81,7 +81,9 @@ impl World {
         node.paused_until = 0;
         node.disk.crash(&mut self.rnd);
         node.directory.crash();
-        node.replicas.values_mut().for_each(crate::replica::Replica::crash);
+        for replica in node.replicas.values_mut() {
+            replica.crash();
+        }
         node.clock.set_back(now, self.rnd.below(back_ms + 1) * MS);
         let connections = std::mem::take(&mut node.connections);
         for (client, connection) in connections {
@@ -414,11 +416,15 @@ impl World {
         let time = node.clock.time(now);
         let group = match &request.body {
             Request::KeepAlive { session } => {
-                node.replicas.values_mut().for_each(|replica| replica.keep_alive(*session, time));
+                for replica in node.replicas.values_mut() {
+                    replica.keep_alive(*session, time);
+                }
                 return;
             }
             Request::Holding(holding) => {
-                node.replicas.values_mut().for_each(|replica| replica.note_holding(holding.clone(), time));
+                for replica in node.replicas.values_mut() {
+                    replica.note_holding(holding.clone(), time);
+                }
                 return;
             }
             Request::OpenSession { group, .. }

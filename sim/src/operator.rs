@@ -253,7 +253,9 @@ impl World {
             return self.after(LOOK_AGAIN_NS, Event::Stopping { node: id, life, until });
         }
         node.disk.flush_all();
-        node.replicas.values_mut().for_each(Replica::flush_store);
+        for replica in node.replicas.values_mut() {
+            replica.flush_store();
+        }
         self.crash_for_a_while(id, "clean shutdown");
     }
 
@@ -302,7 +304,9 @@ impl World {
             node.replicas.remove(&group);
             node.disk.forget(group);
             // The node redirects to these members from now on.
-            members.iter().for_each(|members| self.learn_members(id, group, members));
+            if let Some(members) = &members {
+                self.learn_members(id, group, members);
+            }
             self.operator.hosts.entry(group).or_default().retain(|host| *host != id);
             self.trace.line(self.now, || format!("the replica of {group} at {id} stops"));
         }

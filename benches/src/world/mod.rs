@@ -290,7 +290,9 @@ impl World<'_> {
             }
             Event::Sweep => self.sweep(),
             Event::Housekeep => {
-                self.members.iter_mut().for_each(Member::housekeep);
+                for member in &mut self.members {
+                    member.housekeep();
+                }
                 self.after(HOUSEKEEP_NS, Event::Housekeep);
             }
             Event::Fault => self.fault(),
@@ -406,7 +408,9 @@ impl World<'_> {
         match end {
             Endpoint::Node(node) => {
                 let members = std::mem::take(&mut self.nodes[node].burst);
-                members.into_iter().for_each(|member| self.schedule_wake(member));
+                for member in members {
+                    self.schedule_wake(member);
+                }
             }
             Endpoint::Mount(mount) => {
                 for (to, bytes, load) in std::mem::take(&mut self.mounts[mount].outbox) {
@@ -487,7 +491,9 @@ impl World<'_> {
             }
             Fault::RegionDies => {
                 self.stopped[last] = true;
-                self.nodes.iter_mut().filter(|node| node.region == last).for_each(|node| node.up = false);
+                for node in self.nodes.iter_mut().filter(|node| node.region == last) {
+                    node.up = false;
+                }
             }
         }
     }

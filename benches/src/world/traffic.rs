@@ -206,7 +206,9 @@ impl World<'_> {
         if let Some(OpStep::Make { dir, name }) = operation.steps.front().cloned() {
             operation.steps.pop_front();
             let made = self.mounts[mount].make(dir, name, size);
-            made.into_iter().rev().for_each(|step| operation.steps.push_front(step));
+            for step in made.into_iter().rev() {
+                operation.steps.push_front(step);
+            }
         }
         if let (Some(OpStep::Fill), Some(node)) = (operation.steps.front(), operation.inode) {
             operation.steps[0] = write(node, size);

@@ -67,7 +67,9 @@ impl LeasedCopy {
         }
         // The group has not seen the newest entries yet.
         self.numbers = outcome.numbers.clone();
-        self.last_born.into_iter().for_each(|ino| self.numbers.use_up_to(ino));
+        if let Some(ino) = self.last_born {
+            self.numbers.use_up_to(ino);
+        }
         Ok(())
     }
 

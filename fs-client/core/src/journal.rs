@@ -206,7 +206,9 @@ impl Journals {
     /// The blobs of the entry that was accepted at `position` are in the bucket, or never will be for the reason in
     /// `Err`. Then its journal commits the entries before it, and loses the others.
     pub fn handle_upload(&mut self, position: Position, result: &Result<(), String>) {
-        self.running.values_mut().for_each(|journal| journal.handle_upload(position, result));
+        for journal in self.running.values_mut() {
+            journal.handle_upload(position, result);
+        }
     }
 
     /// The bucket has no room for the blobs of the entry at `position`. Its journal waits, and asks to keep its leases
@@ -223,7 +225,9 @@ impl Journals {
 
     /// Nothing but the entry at `position` names these blobs. See [`Loss::unused_blobs`].
     pub fn attach_blobs(&mut self, position: Position, blobs: &[BlobId]) {
-        self.running.values_mut().for_each(|journal| journal.attach_blobs(position, blobs));
+        for journal in self.running.values_mut() {
+            journal.attach_blobs(position, blobs);
+        }
     }
 
     /// True if no entry before `position` waits to be committed, of those that change `ino` if one is given. Otherwise
@@ -255,7 +259,11 @@ impl Journals {
     pub fn read(&mut self, progress: &Progress, group: GroupId, op: &ReadOp, after: Position) -> ReadStep {
         let step = self.peek(progress, group, op);
         match (&step, op) {
-            (ReadStep::Wait, _) => self.running.get_mut(&group).into_iter().for_each(Journal::hurry),
+            (ReadStep::Wait, _) => {
+                if let Some(journal) = self.running.get_mut(&group) {
+                    journal.hurry();
+                }
+            }
             // The group must know the file before it can tell its locks.
             (ReadStep::Send, ReadOp::TestLock { ino, .. }) if !self.commit(after, Some(*ino)) => return ReadStep::Wait,
             _ => {}
@@ -321,7 +329,9 @@ impl Journals {
         match result {
             Ok(ReadAnswer::Lookup(Some((dirent, attr)))) => amend(dirent.ino, attr),
             Ok(ReadAnswer::Entries { entries, .. }) => {
-                entries.iter_mut().for_each(|entry| amend(entry.dirent.ino, &mut entry.attr));
+                for entry in entries.iter_mut() {
+                    amend(entry.dirent.ino, &mut entry.attr);
+                }
             }
             _ => {}
         }

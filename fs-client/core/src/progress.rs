@@ -159,7 +159,9 @@ impl Progress {
     /// The part of [`Progress::depend`] that must run before a reply becomes visible in the cache: a reader that finds
     /// it must not also find entries older than its dependencies. Results of this client's updates stay usable.
     pub fn see_causes(&self, dependencies: &VectorClock) {
-        dependencies.iter().for_each(|(id, index)| self.see(id, index));
+        for (id, index) in dependencies.iter() {
+            self.see(id, index);
+        }
         for (id, _) in dependencies.iter_effects() {
             self.forwarded.lock().merge_effects(dependencies, id);
             if let Some(group) = self.group(id) {
@@ -191,7 +193,9 @@ impl Progress {
         // Merge before raising the floor, so that every request sent afterwards carries these effects.
         if dependencies.iter_effects().next().is_some() {
             let mut forwarded = self.forwarded.lock();
-            dependencies.iter_effects().for_each(|(id, _)| forwarded.merge_effects(dependencies, id));
+            for (id, _) in dependencies.iter_effects() {
+                forwarded.merge_effects(dependencies, id);
+            }
         }
         for (id, index) in dependencies.iter_effects() {
             let Some(group) = self.group(id) else { continue };

@@ -276,7 +276,9 @@ impl Session {
     /// A connection has ended, and with it the streams on it.
     pub fn handle_lost(&self, connection: ConnectionId, now_ms: u64) {
         self.lost_ms.lock().insert(connection.node, now_ms);
-        self.groups.keys().for_each(|&group| self.end_stream(group, connection));
+        for &group in self.groups.keys() {
+            self.end_stream(group, connection);
+        }
     }
 
     /// Applies a reply to streams, cache and clock.
@@ -318,7 +320,9 @@ impl Session {
             }
             (Expect::Alive { sent_ms }, Reply::Alive) => {
                 let is_led = |group: &&Group| group.route().primary() == Some(connection.node);
-                self.groups.values().filter(is_led).for_each(|group| group.confirm(sent_ms));
+                for group in self.groups.values().filter(is_led) {
+                    group.confirm(sent_ms);
+                }
             }
             _ => {}
         }

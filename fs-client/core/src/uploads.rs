@@ -35,7 +35,9 @@ impl Uploads {
 
     /// The claim's update has had no effect, and never will.
     pub fn release(&mut self, claim: Claim) {
-        claim.0.into_iter().for_each(|blob| self.add(blob));
+        for blob in claim.0 {
+            self.add(blob);
+        }
     }
 
     /// Takes the blobs to delete: the unclaimed ones that are not among those `needed` by uncommitted data.

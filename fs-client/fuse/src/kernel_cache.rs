@@ -366,7 +366,9 @@ impl KernelCaches {
         let (files, others): (Vec<Lease>, Vec<Lease>) = revoked.into_iter().partition(|lease| lease.is_file);
         if !files.is_empty() {
             let mut queue = self.queue.lock();
-            files.iter().for_each(|lease| queue.put(lease.number, RETRY_PAUSE_MIN));
+            for lease in &files {
+                queue.put(lease.number, RETRY_PAUSE_MIN);
+            }
             self.queued_pending.fetch_add(files.len(), Ordering::AcqRel);
             drop(queue);
             self.queued.notify_one();
@@ -460,7 +462,9 @@ impl KernelCaches {
         let (due, later): (Vec<Retry>, Vec<Retry>) = queue.retries.drain(..).partition(|retry| retry.due <= now);
         queue.retries = later;
         self.queued_pending.fetch_add(due.len(), Ordering::AcqRel);
-        due.iter().for_each(|retry| queue.put(retry.number, retry.pause * 10));
+        for retry in &due {
+            queue.put(retry.number, retry.pause * 10);
+        }
         let item = queue.waiting.pop_front();
         if let Some(item) = item {
             queue.in_flight.insert(item.sequence, now);

@@ -90,7 +90,11 @@ pub fn note_bytes(bytes: usize) {
 }
 
 pub fn note_errno(errno: Errno) {
-    with(|timing| timing.access.iter_mut().for_each(|access| access.errno = errno.0));
+    with(|timing| {
+        if let Some(access) = &mut timing.access {
+            access.errno = errno.0;
+        }
+    });
 }
 
 /// The request is about this name in its directory.

@@ -223,7 +223,9 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
 /// Opens a region's bucket and checks that it works and belongs to that region.
 pub async fn open_bucket(cluster: &Cluster, region: &config::Region) -> Result<Bucket> {
     let (bucket, warnings) = own_bucket::open(cluster, region, false).await?;
-    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
     Ok(bucket)
 }
 
@@ -245,7 +247,9 @@ pub async fn store(
 /// As [`store`], but checks no bucket, and logs the warnings.
 pub fn store_unchecked(cluster: &Cluster, client_options: &ClientOptions, wan: Option<Arc<Wan>>) -> Result<BlobStore> {
     let (store, warnings) = store_with(cluster, client_options, wan, None)?;
-    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    for warning in &warnings {
+        tracing::warn!("{warning}");
+    }
     Ok(store)
 }
 
@@ -313,7 +317,9 @@ fn store_with(
     };
     let local = Region(cluster.region_number(&client_options.region));
     let store = BlobStore::with_outage((local, outage), buckets, cache, link, limits).or_kind(ErrorKind::Config)?;
-    unusable.into_iter().for_each(|region| store.note_unusable(region));
+    for region in unusable {
+        store.note_unusable(region);
+    }
     Ok((store, warnings))
 }
 

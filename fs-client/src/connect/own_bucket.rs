@@ -64,7 +64,9 @@ pub fn add_when_usable(cluster: &Cluster, region: &config::Region, store: &BlobS
         while !store.knows(Region(region.number)) {
             match open(&cluster, &region, true).await {
                 Ok((bucket, warnings)) => {
-                    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                    for warning in &warnings {
+                        tracing::warn!("{warning}");
+                    }
                     tracing::info!(region = region.name, bucket = bucket.url(), "the region's bucket works again");
                     store.add(Region(region.number), bucket);
                 }

@@ -102,7 +102,9 @@ impl Fs {
             let (on_loss, uploader) = (names.on_loss(), blobs.as_ref().map(|blobs| blobs.uploader.clone()));
             Journaling::start(volume.clone(), config, move |loss| {
                 on_loss();
-                uploader.iter().for_each(|uploader| blobs::abandon(uploader, &loss.unused_blobs));
+                if let Some(uploader) = &uploader {
+                    blobs::abandon(uploader, &loss.unused_blobs);
+                }
             })
         });
         let fs = Arc::new(Fs {

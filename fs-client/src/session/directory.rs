@@ -42,7 +42,9 @@ impl Links {
     /// To the nodes of the configuration. Must be called inside a tokio runtime.
     pub fn new(nodes: &[NodeInfo], endpoint: Endpoint, dispatcher: Arc<Dispatcher>) -> Links {
         let links = Links { endpoint, dispatcher, links: RwLock::default() };
-        nodes.iter().for_each(|node| links.add(node.clone()));
+        for node in nodes {
+            links.add(node.clone());
+        }
         links
     }
 

@@ -352,7 +352,9 @@ impl Volume for Journaling {
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
-        self.with(Journals::abandon).iter().for_each(|loss| self.report(loss));
+        for loss in self.with(Journals::abandon).iter() {
+            self.report(loss);
+        }
         self.inner.close()
     }
 }

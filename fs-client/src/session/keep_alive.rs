@@ -46,7 +46,9 @@ impl Engine {
         for (&id, group) in session.groups().iter().filter(|(_, group)| group.is_registered()) {
             // Any voter may become primary, and only keep-alives that reach the primary count.
             let voters = group.route().voters();
-            voters.iter().filter_map(|id| self.links.get(*id)).for_each(|link| link.want());
+            for link in voters.iter().filter_map(|id| self.links.get(*id)) {
+                link.want();
+            }
             if session.may_have_expired(id, now_ms) {
                 tokio::spawn(self.clone().register_again(id));
             }

@@ -58,7 +58,9 @@ impl OrphanHolder {
     pub async fn step(&mut self, groups: &[GroupId], is_open: impl Fn(InodeId) -> bool) {
         for (group, inodes) in self.engine.orphans().take_now() {
             let held = self.held.entry(group).or_default();
-            inodes.into_iter().for_each(|ino| _ = held.entry(ino).or_insert_with(Instant::now));
+            for ino in inodes {
+                held.entry(ino).or_insert_with(Instant::now);
+            }
         }
         let (engine, interval) = (&*self.engine, self.interval);
         let opening = groups.iter().filter(|group| !engine.is_session_open(**group));
@@ -72,7 +74,9 @@ impl OrphanHolder {
                 for inodes in due.chunks(BATCH_MAX) {
                     let release = Volume::update(engine, FsOp::ReleaseOrphans { home, inodes: inodes.to_vec() });
                     let Ok(Ok(_)) = timeout(interval, release).await else { return };
-                    inodes.iter().for_each(|ino| _ = held.remove(ino));
+                    for ino in inodes.iter() {
+                        held.remove(ino);
+                    }
                 }
             }
         });

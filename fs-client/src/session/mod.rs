@@ -144,7 +144,9 @@ impl Engine {
 
     /// Makes the nodes report the groups' levels before they answer the next request.
     pub fn ask_levels(&self) {
-        self.links.all().iter().for_each(|link| self.dispatcher.ping(link));
+        for link in self.links.all().iter() {
+            self.dispatcher.ping(link);
+        }
     }
 
     /// Makes updates fail with `EROFS`, or lets them through again.
@@ -154,7 +156,9 @@ impl Engine {
 
     /// These groups were deleted: calls to them fail from now on.
     pub fn forget_groups(&self, groups: &[GroupId]) {
-        groups.iter().filter_map(|id| self.core().groups().get(id)).for_each(Group::mark_deleted);
+        for group in groups.iter().filter_map(|id| self.core().groups().get(id)) {
+            group.mark_deleted();
+        }
     }
 
     fn group(&self, id: GroupId) -> Result<&Group> {

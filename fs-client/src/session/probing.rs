@@ -67,12 +67,16 @@ impl Engine {
         let result = match tokio::time::timeout(patience, &mut asking).await {
             Ok(result) => result,
             Err(_) => {
-                groups.iter().for_each(|group| self.reach.miss(*group, since));
+                for group in groups.iter() {
+                    self.reach.miss(*group, since);
+                }
                 asking.await
             }
         };
         if result.is_ok() {
-            groups.iter().for_each(|group| self.reach.answered(*group, purpose));
+            for group in groups.iter() {
+                self.reach.answered(*group, purpose);
+            }
         }
         result
     }

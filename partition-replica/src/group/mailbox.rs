@@ -365,7 +365,9 @@ impl Burst {
 
     /// Delivers the deferred wake-ups. Must be called before waiting for anything.
     pub fn wake(&mut self) {
-        self.0.drain(..).for_each(|mailbox| mailbox.wake());
+        for mailbox in self.0.drain(..) {
+            mailbox.wake();
+        }
     }
 }
 

@@ -302,7 +302,9 @@ impl View {
         let refused = parked.park(read, header);
         self.parked_count.store(parked.len(), Ordering::Release);
         drop(parked);
-        refused.into_iter().for_each(tell);
+        if let Some(read) = refused {
+            tell(read);
+        }
     }
 }
 

@@ -195,7 +195,9 @@ impl Scrub<'_> {
         for batch in suspects.chunks(TASKS_MAX) {
             self.repair(batch, &listed, findings).await?;
         }
-        expected.iter().for_each(|blob| _ = listed.remove(&blob.id));
+        for blob in expected.iter() {
+            listed.remove(&blob.id);
+        }
         for batch in listed.keys().copied().collect::<Vec<_>>().chunks(TASKS_MAX) {
             self.classify(batch, &listed, findings).await?;
         }
@@ -263,7 +265,9 @@ impl Scrub<'_> {
             unknown.retain(|blob| !used.contains(blob) && !garbage.contains(blob));
         }
         findings.unknown += unknown.len() as u64;
-        unknown.into_iter().for_each(|blob| findings.name(blob, "unknown"));
+        for blob in unknown {
+            findings.name(blob, "unknown");
+        }
         Ok(())
     }
 
@@ -307,7 +311,9 @@ impl Scrub<'_> {
         let mut known: BTreeMap<BlobId, BTreeMap<GroupId, Places>> = BTreeMap::new();
         for group in self.cluster.groups.iter().filter(|_| !blobs.is_empty()) {
             for (blob, places) in blobs.iter().zip(self.client.places(group.id, blobs).await.map_err(client_failure)?) {
-                places.into_iter().for_each(|places| _ = known.entry(*blob).or_default().insert(group.id, places));
+                if let Some(places) = places {
+                    known.entry(*blob).or_default().insert(group.id, places);
+                }
             }
         }
         Ok(known)

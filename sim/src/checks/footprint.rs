@@ -204,13 +204,17 @@ impl Operation {
                     self.needs(Register::Placement(parent.ino), Test::Is(Value::Is(u64::from(home.0))));
                 }
                 self.name_appears(*parent, name, told.map_or(Value::Something, |attr| Value::Is(attr.ino.0)));
-                told.into_iter().for_each(|attr| self.create(*parent, attr, u64::from(home.0)));
+                if let Some(attr) = told {
+                    self.create(*parent, attr, u64::from(home.0));
+                }
             }
             FsOp::CreateWritten { parent, name, ino, .. } => {
                 let home = u64::from(parent.home.0);
                 self.needs(Register::Placement(parent.ino), Test::Is(Value::Is(home)));
                 self.name_appears(*parent, name, Value::Is(ino.0));
-                told.into_iter().for_each(|attr| self.create(*parent, attr, home));
+                if let Some(attr) = told {
+                    self.create(*parent, attr, home);
+                }
             }
             FsOp::CreateNameless { parent, .. } => {
                 self.needs(Register::Entries(parent.ino), Test::AtLeast(0));
@@ -226,7 +230,9 @@ impl Operation {
                 self.before.push(either.map(|register| Condition { register, test: Test::AtLeast(1) }).into());
                 self.does(Register::Nameless(node.ino), Effect::Set(Value::Nothing));
                 self.does(Register::Links(node.ino), Effect::Add(1));
-                told.into_iter().for_each(|attr| self.leaves(Register::Links(node.ino), u64::from(attr.nlink)));
+                if let Some(attr) = told {
+                    self.leaves(Register::Links(node.ino), u64::from(attr.nlink));
+                }
             }
             FsOp::Unlink { parent, name, target, .. } | FsOp::Rmdir { parent, name, target, .. } => {
                 self.needs(Register::Name(parent.ino, name.clone()), is(target.ino));
@@ -234,7 +240,9 @@ impl Operation {
                 self.does(Register::Entries(parent.ino), Effect::Add(-1));
                 self.loses_name(target);
                 let told = told.filter(|_| !is_dir(target));
-                told.into_iter().for_each(|attr| self.leaves(Register::Links(target.ino), u64::from(attr.nlink)));
+                if let Some(attr) = told {
+                    self.leaves(Register::Links(target.ino), u64::from(attr.nlink));
+                }
             }
             FsOp::Rename { .. } => self.rename(op),
             FsOp::Write { node, at, changes, size_min, .. } => {
@@ -249,7 +257,9 @@ impl Operation {
                 if let Some(size) = set.size {
                     self.does(Register::Size(node.ino), Effect::Set(Value::Is(size)));
                 }
-                told.into_iter().for_each(|attr| self.leaves(Register::Size(node.ino), attr.size));
+                if let Some(attr) = told {
+                    self.leaves(Register::Size(node.ino), attr.size);
+                }
             }
             FsOp::SetPlacement { dir, placement } => {
                 self.needs(Register::Entries(dir.ino), Test::AtLeast(0));
@@ -345,12 +355,16 @@ impl Operation {
         });
         let end = ends.max().unwrap_or(0).max(size_min);
         if at == WriteAt::End {
-            appended_at.into_iter().for_each(|base| self.needs(size.clone(), Test::Is(Value::Is(base))));
+            if let Some(base) = appended_at {
+                self.needs(size.clone(), Test::Is(Value::Is(base)));
+            }
             self.does(size.clone(), Effect::Grow(end));
         } else {
             self.does(size.clone(), Effect::Reach(end));
         }
-        told.into_iter().for_each(|attr| self.leaves(size.clone(), attr.size));
+        if let Some(attr) = told {
+            self.leaves(size.clone(), attr.size);
+        }
     }
 
     fn refused(&mut self, op: &FsOp, error: &OpError) {
@@ -367,7 +381,11 @@ impl Operation {
                     self.needs(Register::Name(parent, name.clone()), is(dirent.ino));
                 }
             }
-            OpError::Stale(facts) => facts.iter().for_each(|fact| self.fact(fact)),
+            OpError::Stale(facts) => {
+                for fact in facts.iter() {
+                    self.fact(fact);
+                }
+            }
             OpError::Errno(Errno::NotEmpty) => {
                 let dirs: Vec<NodeRef> = match op {
                     FsOp::Rmdir { target, .. } => vec![*target],

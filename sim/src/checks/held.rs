@@ -57,8 +57,12 @@ impl Held {
         has_contributed: impl Fn(CommandId) -> bool,
     ) -> Result<(), String> {
         check_relied_on(self.orphans.keys().copied(), order, state, has_contributed)?;
-        self.orphans.values_mut().for_each(|sessions| sessions.retain(|&session| order.knows_session(session)));
-        self.locks.values_mut().for_each(|locks| locks.retain(|&(session, _), _| order.knows_session(session)));
+        for sessions in self.orphans.values_mut() {
+            sessions.retain(|&session| order.knows_session(session));
+        }
+        for locks in self.locks.values_mut() {
+            locks.retain(|&(session, _), _| order.knows_session(session));
+        }
         if let Some(execution) = execution {
             self.play_orphans(execution, order, state);
             self.play_lock(execution)?;
@@ -83,7 +87,10 @@ impl Held {
             }
             (FsOp::ReleaseOrphans { inodes, .. }, Ok(_)) => {
                 let released = self.orphans.iter_mut().filter(|(ino, _)| inodes.contains(ino));
-                return released.for_each(|(_, sessions)| _ = sessions.remove(&session));
+                for (_, sessions) in released {
+                    sessions.remove(&session);
+                }
+                return;
             }
             _ => return,
         };

@@ -133,12 +133,18 @@ impl<'a> History<'a> {
             let number = self.numbers[&execution.command.id];
             for (key, mode) in footprint(execution) {
                 let before = touched.entry(key).or_default();
-                before.written.iter().chain(&before.born).for_each(|&other| graph.add(other, number));
+                for &other in before.written.iter().chain(&before.born) {
+                    graph.add(other, number);
+                }
                 if mode != Mode::Read {
-                    before.read.iter().for_each(|&other| graph.add(other, number));
+                    for &other in &before.read {
+                        graph.add(other, number);
+                    }
                 }
                 if mode != Mode::Add {
-                    before.added.iter().for_each(|&other| graph.add(other, number));
+                    for &other in &before.added {
+                        graph.add(other, number);
+                    }
                 }
                 match mode {
                     Mode::Read => before.read.push(number),

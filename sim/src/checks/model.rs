@@ -242,7 +242,9 @@ impl Model {
             expect(!loops, "a directory was exchanged into itself")?;
             self.entries.insert(from, target);
             self.reparent(target, from_parent.ino);
-            told.into_iter().for_each(|attr| self.settle(attr));
+            if let Some(attr) = told {
+                self.settle(attr);
+            }
         } else {
             if let Some(target) = wanted {
                 expect(!is_dir(target) || self.is_empty(target), "a non-empty directory was replaced")?;

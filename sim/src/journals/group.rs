@@ -122,7 +122,9 @@ impl World {
             self.checks.executed((id, applied.index), &group.store, command, &outcome)?;
         }
         group.store.apply(writes);
-        revoked.iter().for_each(|session| self.checks.revoked(id, mount_of(*session)));
+        for session in revoked.iter() {
+            self.checks.revoked(id, mount_of(*session));
+        }
         for mount in 0..MOUNTS {
             self.tell(mount, id, revoked.contains(&session_of(mount)) && !self.has(JournalBug::HideRevocation));
         }

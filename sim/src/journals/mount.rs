@@ -65,7 +65,9 @@ struct Unanswered {
 impl Mount {
     pub fn new(number: usize, rnd: &mut Rnd) -> Mount {
         let progress = Progress::new(session_of(number), GROUPS);
-        GROUPS.iter().for_each(|group| _ = progress.begin_stream(*group, LogIndex::ZERO));
+        for group in GROUPS {
+            progress.begin_stream(group, LogIndex::ZERO);
+        }
         Mount {
             journals: Journals::new(session_of(number), *rnd.pick(&[20_000, 1 << 20])),
             has_journals: number + 1 < MOUNTS,
@@ -203,7 +205,9 @@ impl World {
         let (now, own) = (self.time(), &mut self.mounts[mount]);
         for mut batch in own.journals.poll(now, &own.progress) {
             if self.has(JournalBug::MachineTime) {
-                batch.entries.iter_mut().for_each(|entry| entry.time = TimeNs(self.now as i64));
+                for entry in &mut batch.entries {
+                    entry.time = TimeNs(self.now as i64);
+                }
             }
             self.submit(mount, None, &FsOp::Batch(batch));
         }

@@ -84,7 +84,9 @@ impl World {
         }
         for mount in 0..MOUNTS {
             self.mounts[mount].directories.clone_from(&shared);
-            (0..self.mounts[mount].threads.len()).for_each(|thread| self.after(0, Event::Step { mount, thread }));
+            for thread in 0..self.mounts[mount].threads.len() {
+                self.after(0, Event::Step { mount, thread });
+            }
         }
         self.busy_until = self.now + BUSY_NS;
         Ok(())

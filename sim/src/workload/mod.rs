@@ -232,7 +232,9 @@ impl Application {
             Ok(ReadAnswer::Attr(attr)) => self.memory.borrow_mut().note(&attr),
             Ok(ReadAnswer::Entries { entries, .. }) => {
                 let mut memory = self.memory.borrow_mut();
-                entries.iter().for_each(|entry| memory.remember(entry.dirent));
+                for entry in entries.iter() {
+                    memory.remember(entry.dirent);
+                }
             }
             Ok(_) => {}
             Err(_) => self.memory.borrow_mut().forget(ino),
@@ -248,7 +250,9 @@ impl Application {
             let op = ReadOp::ReadDir { dir: dir.ino, after, limit, plus };
             match self.context.read_numbered(home, op, false).await {
                 (ask, Ok(ReadAnswer::Entries { entries, end })) => {
-                    entries.iter().for_each(|entry| self.memory.borrow_mut().remember(entry.dirent));
+                    for entry in entries.iter() {
+                        self.memory.borrow_mut().remember(entry.dirent);
+                    }
                     after = entries.last().map_or(after, |entry| entry.cookie);
                     let is_end = end || entries.is_empty();
                     pieces.push((ask, entries));

@@ -170,7 +170,9 @@ impl<S: StoreMut> Namespace<S> {
         if known.regions.iter().all(|copy| copy.is_pinned == is_pinned(copy)) {
             return Ok(());
         }
-        known.regions.iter_mut().for_each(|copy| copy.is_pinned = is_pinned(copy));
+        for copy in &mut known.regions {
+            copy.is_pinned = is_pinned(copy);
+        }
         self.put_copies(blob, &known)
     }
 

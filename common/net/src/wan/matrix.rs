@@ -199,7 +199,9 @@ impl Matrix {
 
     /// Ends every cut.
     pub fn heal(&mut self) {
-        self.shapes.iter_mut().for_each(|shape| shape.cut = false);
+        for shape in &mut self.shapes {
+            shape.cut = false;
+        }
     }
 
     /// Ends the cuts between two regions.

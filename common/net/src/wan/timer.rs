@@ -151,7 +151,9 @@ fn run(queue: &Weak<DelayQueue>, timer: &OwnedFd) {
         }
         let Some(queue) = queue.upgrade() else { return };
         queue.take_due(timer, &mut due);
-        due.drain(..).for_each(|job| job.run());
+        for job in due.drain(..) {
+            job.run();
+        }
     }
 }
 

@@ -304,7 +304,9 @@ impl Journal {
 
     /// The first entries have left in a batch whose outcome is unknown.
     fn keep_blobs(&mut self, entries: usize) {
-        self.uncommitted.iter_mut().take(entries).for_each(|entry| entry.blobs.clear());
+        for entry in self.uncommitted.iter_mut().take(entries) {
+            entry.blobs.clear();
+        }
     }
 
     fn upload_of(&self, at: usize) -> Option<&Upload> {

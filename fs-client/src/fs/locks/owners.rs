@@ -156,7 +156,9 @@ impl Call<'_> {
     /// Records that this request's grant is reported to the owner.
     pub fn note_reported(&self, number: u64) {
         self.with(|parts| {
-            parts.iter_mut().filter(|part| part.number == number).for_each(|part| part.is_unreported = false);
+            for part in parts.iter_mut().filter(|part| part.number == number) {
+                part.is_unreported = false;
+            }
         });
     }
 

@@ -149,7 +149,9 @@ impl Locks<'_> {
             });
             let may_be_closed = match taking.await.unwrap_or(Err(LockError::Errno(Errno::EIO))) {
                 Ok(mut grant) => {
-                    grant.number.take().into_iter().for_each(|number| call.note_reported(number));
+                    if let Some(number) = grant.number.take() {
+                        call.note_reported(number);
+                    }
                     return Ok(());
                 }
                 Err(LockError::Conflict { may_be_closed }) => may_be_closed,

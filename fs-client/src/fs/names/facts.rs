@@ -58,7 +58,11 @@ impl Facts {
     /// Records a refusal's corrections and backs off. Fails if the refusal is final or the deadline has passed.
     pub async fn learn(&mut self, table: &Table, error: OpError) -> FsResult<()> {
         match error {
-            OpError::Stale(facts) => facts.into_iter().for_each(|fact| self.note(fact)),
+            OpError::Stale(facts) => {
+                for fact in facts {
+                    self.note(fact);
+                }
+            }
             OpError::Moved { ino, home } => {
                 table.moved(ino, home);
                 self.homes.insert(ino, home);

@@ -144,7 +144,9 @@ impl Writes<'_> {
             let submitted = blobs.uploader.submit_with(id, bytes, Some(self.fallback(file))).await;
             let unused = self.with_state(file, |state| {
                 let blob = submitted.as_ref().map(blob_range);
-                blob.iter().for_each(|blob| state.note_upload(blob.blob));
+                if let Ok(blob) = &blob {
+                    state.note_upload(blob.blob);
+                }
                 let is_wanted = match (blob, state.buffered_writes_mut()) {
                     (Ok(blob), Some(writes)) => writes.become_blob(chunk, blob),
                     (Err(_), Some(writes)) => {

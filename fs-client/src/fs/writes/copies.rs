@@ -238,6 +238,8 @@ impl Unsynced {
 
     fn settle(&mut self, updates: u64, blobs: &[StoredBlob]) {
         self.synced = self.synced.max(updates);
-        blobs.iter().for_each(|blob| _ = self.blobs.remove(blob));
+        for blob in blobs {
+            self.blobs.remove(blob);
+        }
     }
 }

@@ -164,7 +164,9 @@ impl Writes<'_> {
 
     /// Deletes blobs that the write state has found unused.
     pub(in crate::fs) fn abandon(self, unused: Vec<BlobId>) {
-        self.fs.blobs.iter().for_each(|blobs| abandon(&blobs.uploader, &unused));
+        if let Some(blobs) = &self.fs.blobs {
+            abandon(&blobs.uploader, &unused);
+        }
     }
 
     /// Completes the deletions that would otherwise end with the process.
@@ -494,7 +496,9 @@ impl Writes<'_> {
                 kill_privileges,
             };
             let done = self.fs.update(op.clone(), &mut facts).await?;
-            done.iter().for_each(|done| file.unsynced.lock().note(&op, done));
+            if let Some(done) = &done {
+                file.unsynced.lock().note(&op, done);
+            }
             if done.is_some() || facts.blob_gone.is_some() {
                 return Ok(facts);
             }

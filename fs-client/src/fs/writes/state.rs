@@ -506,7 +506,9 @@ impl<D> WriteState<D> {
         if self.is_dirty() {
             attr.size = self.size(attr.size);
             attr.mtime.0 = attr.mtime.0.saturating_add(self.direct_writes);
-            self.held.iter().for_each(|held| show_held(held, attr));
+            if let Some(held) = &self.held {
+                show_held(held, attr);
+            }
         }
     }
 

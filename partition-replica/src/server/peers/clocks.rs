@@ -53,7 +53,9 @@ impl Router {
         let before = self.clock_correction_ns();
         self.clocks.lock().learn(node, self.clock.now(), theirs);
         if self.clock_correction_ns() != before {
-            self.mailboxes.read().values().for_each(|mailbox| mailbox.push(Input::ClockCorrected));
+            for mailbox in self.mailboxes.read().values() {
+                mailbox.push(Input::ClockCorrected);
+            }
         }
     }
 
