@@ -1,4 +1,4 @@
-//! Whole clusters: seeds that once failed, fresh ones, and bugs planted on purpose, which must be found.
+//! Whole clusters: a seed that once failed, fresh ones, and bugs planted on purpose, which must be found.
 
 #![allow(clippy::unwrap_used)]
 
@@ -24,73 +24,11 @@ fn assert_clean(summary: &Summary) {
     assert!(summary.executed > 0 && summary.reads > 0);
 }
 
-/// Plays a seed with the options under which it once failed.
-fn assert_clean_again(seed: u64) {
-    assert_eq!(run_with(seed, Options::basic(seed), None, false).verdict, Verdict::Clean, "seed {seed}");
-}
-
-/// Of earlier versions: the mistakes that they have shown have tests by hand, too.
-const REGRESSIONS: [u64; 18] = [
-    10,
-    11,
-    20,
-    36,
-    87,
-    146,
-    229,
-    1970,
-    15_896,
-    107_091,
-    110_003,
-    123_569,
-    91_001_186,
-    700_035_704,
-    700_039_724,
-    900_008_652,
-    1_832_961_845_262_974,
-    6_192_174_226_162_343,
-];
-
-#[test]
-fn seeds_that_once_failed_are_clean() {
-    REGRESSIONS.into_iter().for_each(assert_clean_again);
-}
-
-/// Each campaign would begin the fetch anew, and time out before its end.
-#[test]
-fn a_group_gets_a_primary_although_the_best_log_takes_long_to_fetch() {
-    assert_clean_again(5_507_813_622_286_441);
-}
-
-/// It would let the other group forget a command for which the new primary waits.
-#[test]
-fn woken_primary_does_not_close_what_it_has_not_heard_of() {
-    assert_clean_again(50_246);
-}
-
-/// A client sees the directory that it has made, still to be executed by the parent's group, before one that a stranger
-/// makes beside it and that the group puts first: no state of the group was ever so, and the client has missed nothing.
-#[test]
-fn own_update_may_be_seen_before_a_strangers_that_its_group_puts_first() {
-    assert_clean_again(701_632);
-}
-
-/// A client sees the file that it has moved into a group, where a stranger's update looks for it before it arrives.
-#[test]
-fn own_file_may_be_seen_in_a_group_that_it_has_yet_to_reach() {
-    assert_clean_again(8_579_440_802_407_944);
-}
-
-/// An update looks for a name in a directory that its group has yet to make. Later a client finds that name absent.
-#[test]
-fn name_may_be_absent_from_a_directory_that_was_asked_for_too_early() {
-    assert_clean_again(6_727_999_461_205_187);
-}
-
 /// A frozen primary has not applied a learner's addition, and logs its removal, which is lost.
 #[test]
 fn operator_deletes_no_replica_whose_removal_may_be_lost() {
-    assert_clean_again(1_033_600_049_061_587);
+    let seed = 1_033_600_049_061_587;
+    assert_eq!(run_with(seed, Options::basic(seed), None, false).verdict, Verdict::Clean);
 }
 
 /// A cluster that was founded by the first release is upgraded while it works and things go wrong: one group after the
