@@ -546,6 +546,7 @@ fn second_prepare_after_a_force_causes_no_deadlock() {
     sim.run_for_ms(500);
     assert_eq!(sim.core(learner).unfinished().len(), 2, "{}", sim.describe());
     sim.heal();
+    sim.force(learner, |core, time| core.handle_housekeeping(time));
     sim.run_for_ms(30_000);
     for primary in [learner, other] {
         assert!(sim.core(primary).unfinished().is_empty(), "{}", sim.describe());
