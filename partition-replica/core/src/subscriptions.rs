@@ -110,9 +110,12 @@ const SUBSCRIPTIONS_MAX: usize = 16;
 /// every batch would cost more than the batch.
 pub const PROGRESS_PAUSE_MS: u64 = 20;
 
-/// After this many progress rounds without a request, a subscriber is left out of all but one in as many. Otherwise
-/// hundreds of idle mounts would take more packets than a busy one. Its next request brings it up to date.
+/// After this many progress rounds without a request, a subscriber is left out of most rounds. Otherwise hundreds of
+/// idle mounts would take more packets than a busy one. Its next request brings it up to date.
 const DORMANT_ROUNDS: u64 = 50;
+/// A dormant subscriber takes part in one of so many rounds. It answers with a holding, so this must stay well below
+/// [`crate::orphans::HOLDING_PATIENCE_MS`].
+const DORMANT_INTERVAL_ROUNDS: u64 = 150;
 
 impl<C: Connection> Subscriptions<C> {
     /// Creates an empty table for at most `keys_max` keys over all sessions.
@@ -302,7 +305,8 @@ impl<C: Connection> Subscriptions<C> {
             if subscriber.told == self.batches {
                 continue;
             }
-            if subscriber.idle_rounds < DORMANT_ROUNDS || subscriber.idle_rounds.is_multiple_of(DORMANT_ROUNDS) {
+            if subscriber.idle_rounds < DORMANT_ROUNDS || subscriber.idle_rounds.is_multiple_of(DORMANT_INTERVAL_ROUNDS)
+            {
                 let event = Event { settled: header.settled, ..Event::quiet(self.group, header.applied) };
                 subscriber.catch_up(self.batches, event, tell);
             } else {
@@ -425,7 +429,7 @@ mod tests {
             subscriptions.tell_progress(&header(index), &mut teller(&mut told));
         }
         while subscriptions.tell_progress(&header(1010), &mut teller(&mut told)) {}
-        assert_eq!(told.len() as u64, DORMANT_ROUNDS + 1000 / DORMANT_ROUNDS + 1);
+        assert_eq!(told.len() as u64, DORMANT_ROUNDS + 1000 / DORMANT_INTERVAL_ROUNDS + 1);
         assert_eq!(told.last(), Some(&(1, 1010, vec![], false)));
         assert_eq!(publish(&mut subscriptions, 1011, &[Key(7)]), [(1, 1011, vec![Key(7)], false)]);
     }
