@@ -13,8 +13,8 @@ use futures::stream::BoxStream;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
+    Attributes, CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 use parking_lot::Mutex;
 
@@ -69,6 +69,8 @@ pub enum Fault {
     Flip,
     /// Returns more than there is.
     Grow,
+    /// Stores or returns an object without its user metadata.
+    DropMetadata,
 }
 
 /// The faults of one bucket, to be changed while it is used.
@@ -235,8 +237,11 @@ fn spoil(data: &Bytes, fault: Option<Fault>) -> Bytes {
 
 #[async_trait]
 impl ObjectStore for FaultyStore {
-    async fn put_opts(&self, location: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+    async fn put_opts(&self, location: &Path, payload: PutPayload, mut options: PutOptions) -> Result<PutResult> {
         let fault = self.injector.before(Operation::Put).await?;
+        if fault == Some(Fault::DropMetadata) {
+            options.attributes = Attributes::new();
+        }
         let payload = match fault {
             Some(Fault::Truncate | Fault::Flip | Fault::Grow) => spoil(&payload.into(), fault).into(),
             _ => payload,
@@ -263,6 +268,7 @@ impl ObjectStore for FaultyStore {
         }
         let mut found = self.inner.get_opts(location, options).await?;
         let (mut meta, attributes, range) = (found.meta.clone(), found.attributes.clone(), found.range.clone());
+        let attributes = if fault == Some(Fault::DropMetadata) { Attributes::new() } else { attributes };
         let extensions = std::mem::take(&mut found.extensions);
         let data = spoil(&found.bytes().await?, fault);
         if fault == Some(Fault::Truncate) {

@@ -4,12 +4,13 @@
 //! and into the local [`Cache`]; its [`BlobRef`] (name, length, checksum) goes into the metadata. A reader hands that
 //! reference to [`BlobStore::get`], which tries the caches, its own region's bucket and then the other regions', the
 //! nearest with a copy first, and believes no bucket: only bytes of the right length and checksum ever leave this
-//! crate.
+//! crate. [`BlobStore::get_scattered`] does the same for some blocks of a blob.
 //!
 //! Nothing here starts a runtime. Every `async` function must be polled inside a tokio runtime with time (and I/O, for
 //! buckets over the network) enabled.
 
 mod backoff;
+mod block;
 mod bucket;
 mod cache;
 mod error;
@@ -22,12 +23,13 @@ mod store;
 mod testing;
 mod write;
 
+pub use block::{BlockTable, Part};
 pub use bucket::config::{BucketConfig, Credentials};
 pub use bucket::connect::install_tls_provider;
 pub use bucket::link::{Direct, Link, Unreachable};
 pub use bucket::stamp::Owner;
 pub use bucket::{Bucket, ListedObject};
-pub use cache::shared::{SharedCache, Warm};
+pub use cache::shared::{SharedCache, SharedData, Warm};
 pub use cache::{Cache, CacheConfig, CacheStatus};
 pub use error::{BucketAttempt, Error, ErrorClass, Result};
 pub use id::{BlobId, BlobRef, InvalidBlobName, Region};

@@ -17,6 +17,7 @@ use crate::bucket::backend::{Backend, Backends};
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::cache::memory::MemoryCache;
 use crate::read::fetch::Flights;
+use crate::read::scattered::History;
 use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Bucket, Cache, Error, ErrorClass, Link, Region, Result, SharedCache};
 
 /// Attempts per bucket when data are corrupt: they may have been damaged in transit.
@@ -74,6 +75,12 @@ impl Default for StoreLimits {
     }
 }
 
+impl StoreLimits {
+    pub(crate) fn cache_bytes(&self, cache: Option<&Cache>) -> u64 {
+        cache.map_or(self.memory_bytes_max as u64, Cache::bytes_max)
+    }
+}
+
 /// The health of one bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketStatus {
@@ -126,6 +133,7 @@ pub(crate) struct StoreInner {
     pub(crate) flights: Flights,
     pub(crate) fetch_budget: Semaphore,
     pub(crate) memory: Mutex<MemoryCache>,
+    pub(crate) history: History,
 }
 
 impl StoreInner {
@@ -170,6 +178,7 @@ impl BlobStore {
                 backends,
                 unusable: Mutex::new(outage.iter().map(|_| local).collect()),
                 outage,
+                history: History::new(limits.cache_bytes(cache.as_ref())),
                 cache,
                 shared_cache: OnceLock::new(),
                 link,
@@ -254,7 +263,7 @@ impl BlobStore {
                 return;
             }
             if blob.len_bytes < shared.limits.disk_write_bytes_min {
-                return shared.memory.lock().insert(*blob, data.clone(), shared.limits.memory_bytes_max, false);
+                return shared.memory.lock().insert(blob.into(), data.clone(), shared.limits.memory_bytes_max, false);
             }
             shared.cache_blob(blob, &data, false).await;
         };
@@ -262,7 +271,7 @@ impl BlobStore {
         put
     }
 
-    /// A range of a blob. Returns data only if the whole blob has the length and checksum of `blob`.
+    /// A verified range of a blob. Unless that is cached, fetches the whole blob.
     pub async fn get(&self, blob: &BlobRef, range: Range<u32>) -> Result<Bytes> {
         self.check_range(blob, &range)?;
         if range.is_empty() {
@@ -296,24 +305,6 @@ impl BlobStore {
         match &self.shared.cache {
             Some(cache) => cache.try_read_into(blob, offset, buffer),
             None => false,
-        }
-    }
-
-    /// How many blobs to prefetch for a sequential reader that is at `blob`: `least`, or more where that helps. Zero if
-    /// `least` is zero.
-    #[must_use]
-    pub fn ahead(&self, blob: &BlobRef, least: usize) -> usize {
-        let backend = self.shared.backends.get(blob.id.origin).filter(|_| least > 0);
-        backend.map_or(least, |backend| backend.ahead.blobs(least))
-    }
-
-    /// Starts fetching a blob that will be needed soon, unless it is cached or in flight, the fetch budget is used up,
-    /// or it would evict an unread blob.
-    pub fn prefetch(&self, blob: &BlobRef) {
-        let fits =
-            self.shared.fetch_budget.available_permits() >= blob.len_bytes as usize && self.shared.has_room(blob);
-        if fits && self.check_range(blob, &(0..blob.len_bytes)).is_ok() && !self.shared.is_cached(blob) {
-            drop(self.shared.fetch(blob));
         }
     }
 

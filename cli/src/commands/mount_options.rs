@@ -111,7 +111,7 @@ impl From<KernelCache> for fs_fuse::KernelCache {
     }
 }
 
-/// Whether metadata are prefetched.
+/// Whether the mount reads ahead across the entries of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Prefetch {
     /// Read ahead of programs that walk through directories
@@ -162,7 +162,7 @@ pub struct Settings {
     /// What the kernel may cache [default: on]
     #[arg(long, value_enum)]
     pub kernel_cache: Option<KernelCache>,
-    /// Whether to prefetch metadata for programs that walk through directories [default: on]
+    /// Whether to prefetch metadata and files for programs that walk through directories [default: on]
     #[arg(long, value_enum, env = "GLOBALFS_PREFETCH", hide_env_values = true)]
     pub prefetch: Option<Prefetch>,
     /// Also copy file contents into this region's bucket, at up to SIZE bytes per second; see `globalfs data`

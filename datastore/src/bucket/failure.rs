@@ -169,7 +169,7 @@ impl From<object_store::Error> for Failure {
         use object_store::Error as E;
         let text = error.to_string();
         let code = code(&text).unwrap_or_default();
-        let status: u16 = between(&text, "status code: ", " ").and_then(|status| status.parse().ok()).unwrap_or(0);
+        let status = status(&text);
         let kind = match &error {
             _ if MISCONFIGURED_CODES.contains(&code) || ARCHIVED_CODES.contains(&code) => FailureKind::Misconfigured,
             // A redirect to nowhere: the bucket is in another region.
@@ -210,6 +210,23 @@ pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
     use object_store::Error as E;
     let told = |text: &str| text.contains("<Code>NotImplemented</Code>") || text.contains("501 Not Implemented");
     matches!(error, E::NotImplemented { .. } | E::NotSupported { .. }) || told(&error.to_string())
+}
+
+/// Whether the server has answered a ranged get without a range.
+pub(crate) fn is_range_ignored(error: &object_store::Error) -> bool {
+    let text = error.to_string();
+    text.contains("non-partial response") || text.contains("Content-Range header not present")
+}
+
+/// Whether the error may be a server's answer to a body that does not match the request's checksum. Servers call that
+/// a bad request, a wrong signature or an internal error.
+pub(crate) fn may_be_checksum_mismatch(error: &object_store::Error) -> bool {
+    [400, 403, 500].contains(&status(&error.to_string()))
+}
+
+/// The HTTP status in an error's text, or zero.
+fn status(text: &str) -> u16 {
+    between(text, "status code: ", " ").and_then(|status| status.parse().ok()).unwrap_or(0)
 }
 
 /// Classifies the I/O error in the source chain, as a folder produces it. `Transient` if there is none.

@@ -270,6 +270,10 @@ impl HttpConnector for ReusingConnector {
     }
 }
 
+/// Marks a request whose body is replaced after it was signed, to see whether the server notices.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DamageInTransit;
+
 #[derive(Debug)]
 struct RegionHintClient {
     inner: HttpClient,
@@ -278,7 +282,10 @@ struct RegionHintClient {
 
 #[async_trait]
 impl HttpService for RegionHintClient {
-    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+    async fn call(&self, mut request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
+        if request.extensions().get::<DamageInTransit>().is_some() {
+            *request.body_mut() = vec![b'?'; request.body().content_length()].into();
+        }
         let response = self.inner.execute(request).await?;
         let region = response.headers().get(REGION_HEADER).and_then(|region| region.to_str().ok());
         if let Some(region) = region.filter(|_| !response.status().is_success()) {

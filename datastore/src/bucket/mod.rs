@@ -9,30 +9,31 @@ mod credentials;
 pub(crate) mod failure;
 mod folder;
 mod following;
+mod hedge;
 pub(crate) mod limiter;
 pub(crate) mod link;
 mod listing;
+mod objects;
 #[cfg(test)]
 mod s3_tests;
 pub(crate) mod stamp;
 
 use std::fmt;
 use std::path::Path as FilePath;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use object_store::path::Path;
-use object_store::{
-    GetResult, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutResult,
-};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::time::timeout;
 
 use crate::backoff::Backoff;
-use crate::bucket::failure::{Failure, FailureKind, ignore_missing, is_not_implemented};
+use crate::bucket::failure::{Failure, FailureKind, ignore_missing};
+use crate::bucket::hedge::Hedges;
 use crate::bucket::stamp::{STAMP, STAMP_LEN_MAX, Stamp};
 use crate::{BlobId, BucketConfig, Error, Owner, Region, Result};
 
@@ -44,8 +45,6 @@ const CHECK_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECK_ATTEMPTS_MAX: u32 = 3;
 /// Blobs listed to infer the owner of a bucket without a stamp.
 const OWNER_SAMPLE_LEN: usize = 200;
-/// A get without a response after this time is hedged with a second one: usually the request is slow, not the bucket.
-const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// Concurrent deletions where the store has no bulk delete.
 const DELETIONS_AT_ONCE: usize = 32;
 /// Concurrent puts into a folder, whose disk has other work too.
@@ -81,6 +80,11 @@ struct Ownership {
 struct Capabilities {
     /// The server has rejected put-if-absent. Remembered so that no further blob is uploaded just to be rejected.
     lacks_conditional_put: AtomicBool,
+    /// The server refuses a body that does not match its request's checksum, so a put needs no second request.
+    checks_uploads: OnceLock<bool>,
+    /// The server has answered a ranged get with the whole object.
+    ignores_ranges: AtomicBool,
+    hedges: Hedges,
     /// The server has no bulk delete.
     deletes_singly: AtomicBool,
     /// The bucket retains overwritten and deleted objects.
@@ -211,6 +215,7 @@ impl Bucket {
             .await;
         let deleted = self.check_step("delete from it", async || self.delete_one(&path).await).await;
         read.and(deleted)?;
+        self.test_upload_checksums(&path, &content).await;
         self.note_put();
         self.note_read();
         self.measure_room().await;
@@ -362,7 +367,7 @@ impl Bucket {
 
     /// An object beside the blobs' folder, if it exists.
     pub(crate) async fn read_small(&self, name: &str) -> Result<Option<Bytes>, Failure> {
-        let found = match self.answer(&Path::from(name)).await {
+        let found = match self.answer(&Path::from(name), None).await.map_err(Failure::from) {
             Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
             found => found?,
         };
@@ -469,108 +474,6 @@ impl Bucket {
     /// Whether a read by this process has ever succeeded.
     pub(crate) fn has_read(&self) -> bool {
         self.capabilities.has_read.load(Ordering::Relaxed)
-    }
-
-    /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
-    pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
-        if !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed) {
-            let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
-            match self.store.put_opts(path, data.clone().into(), options).await {
-                Err(error) if is_not_implemented(&error) => {
-                    self.capabilities.lacks_conditional_put.store(true, Ordering::Relaxed)
-                }
-                Err(error) => return Err(Failure::of_put(error)),
-                Ok(put) => {
-                    self.note_version(&put);
-                    return Ok(());
-                }
-            }
-        }
-        // Two writers never share a name, so checking and then putting is not a race.
-        match self.store.head(path).await {
-            Ok(_) => Err(Failure::new(FailureKind::Exists, "the object already exists")),
-            Err(object_store::Error::NotFound { .. }) => self.put_over(path, data).await,
-            Err(error) => Err(Failure::from(error)),
-        }
-    }
-
-    /// Puts an object over whatever is there.
-    pub(crate) async fn put_over(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
-        let put = self.store.put(path, data.into()).await.map_err(Failure::of_put)?;
-        self.note_version(&put);
-        Ok(())
-    }
-
-    /// Google numbers every object, whether it keeps old ones or not; S3 calls the only version of an object `null`.
-    fn note_version(&self, put: &PutResult) {
-        if put.version.as_ref().is_some_and(|version| version != "null") && !self.url.starts_with("gs:") {
-            self.capabilities.keeps_versions.store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Whether the length of the object just put is right, where that is worth a request.
-    pub(crate) async fn verify_put(&self, path: &Path, len_bytes: u64) -> Result<(), Failure> {
-        if !self.verify_length {
-            return Ok(());
-        }
-        let stored = self.store.head(path).await.map_err(Failure::of_put)?.size;
-        if stored == len_bytes {
-            return Ok(());
-        }
-        Err(Failure::corrupt(format!("the bucket stored {stored} of {len_bytes} bytes")))
-    }
-
-    /// Starts a get and waits for the response to begin. Hedges after [`HEDGE_DELAY`], except in a folder.
-    async fn answer(&self, path: &Path) -> Result<GetResult, Failure> {
-        let first = self.store.get(path);
-        tokio::pin!(first);
-        if self.folder.is_some() {
-            return Ok(first.await?);
-        }
-        if let Ok(answer) = timeout(HEDGE_DELAY, &mut first).await {
-            return Ok(answer?);
-        }
-        tokio::select! {
-            answer = first => Ok(answer?),
-            answer = self.store.get(path) => Ok(answer?),
-        }
-    }
-
-    /// The whole object, which must be `len_bytes` long. Never holds more than that; fails when nothing arrives for
-    /// `stall_timeout`.
-    pub(crate) async fn read(&self, path: &Path, len_bytes: u64, stall_timeout: Duration) -> Result<Bytes, Failure> {
-        let stalled = |_| Failure::slow(stall_timeout);
-        let found = timeout(stall_timeout, self.answer(path)).await.map_err(stalled)??;
-        if found.meta.size != len_bytes {
-            return Err(Failure::corrupt(format!("the object has {} bytes instead of {len_bytes}", found.meta.size)));
-        }
-        if let GetResultPayload::File(..) = found.payload {
-            // Read the file in one call: as a stream it comes in small pieces, each through another thread.
-            let whole = found.bytes().await?;
-            return match whole.len() as u64 {
-                len if len == len_bytes => Ok(whole),
-                len => Err(Failure::corrupt(format!("the bucket returned {len} of {len_bytes} bytes"))),
-            };
-        }
-        let mut stream = found.into_stream();
-        let mut whole = BytesMut::new();
-        while let Some(piece) = timeout(stall_timeout, stream.next()).await.map_err(stalled)? {
-            let piece = piece?;
-            if whole.len() as u64 + piece.len() as u64 > len_bytes {
-                return Err(Failure::corrupt(format!("the bucket returned more than {len_bytes} bytes")));
-            }
-            if piece.len() as u64 == len_bytes {
-                return Ok(piece);
-            }
-            if whole.capacity() == 0 {
-                whole.reserve(usize::try_from(len_bytes).unwrap_or(0));
-            }
-            whole.extend_from_slice(&piece);
-        }
-        if whole.len() as u64 != len_bytes {
-            return Err(Failure::corrupt(format!("the bucket returned {} of {len_bytes} bytes", whole.len())));
-        }
-        Ok(whole.freeze())
     }
 
     /// Deletes one object; one that is not there is fine.

@@ -350,7 +350,8 @@ async fn s3_behind_a_bad_line_never_gives_wrong_data() {
 #[tokio::test]
 async fn s3_with_a_faulty_store_in_front_falls_back() {
     let server = Server::start().await;
-    let (own, faults) = with_faults(&server.bucket("data-eu").await);
+    // Not checked, so it counts as a server that may store less than it was sent.
+    let (own, faults) = with_faults(&Bucket::configure(&server.config("data-eu")).unwrap());
     let us = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
     let eu = store(Region(1), [server.bucket("data-us").await, own], None);
     for (sequence, fault) in (0..).zip([
@@ -498,5 +499,45 @@ async fn s3_bucket_that_keeps_versions_is_noticed() {
         assert!(!bucket.keeps_versions());
         bucket.put_new(&object_store::path::Path::from("x"), Bytes::new()).await.unwrap();
         assert_eq!(bucket.keeps_versions(), keeps);
+    }
+}
+
+#[tokio::test]
+async fn s3_serves_verified_blocks_or_else_whole_blobs() {
+    let (blob, data) = blob(0, 1, 1 << 20);
+    for (ignores_ranges, requests, bytes) in [(false, 2, 2 << 16), (true, 3, 2 << 20)] {
+        let whole = data.clone();
+        let server = Server::with_rule(move |request| {
+            let is_ignored = ignores_ranges && request.headers().contains_key("range");
+            is_ignored.then(|| Response::new(s3s::Body::from(whole.clone())))
+        })
+        .await;
+        let open = async || store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
+        open().await.put(blob.id, data.clone()).await.unwrap();
+        let reader = open().await;
+        for at in [70_000, 900_000] {
+            assert_eq!(reader.get_scattered(&blob, at..at + 10).await.unwrap(), data[at as usize..][..10]);
+        }
+        let traffic = reader.status()[0].traffic;
+        assert_eq!((traffic.requests, traffic.read_bytes), (requests, bytes), "ignores ranges: {ignores_ranges}");
+    }
+}
+
+#[tokio::test]
+async fn s3_put_needs_no_head_if_the_server_checks_bodies() {
+    for checks_bodies in [true, false] {
+        let heads = Arc::new(std::sync::atomic::AtomicU32::new(0));
+        let (counter, names) = (Arc::clone(&heads), Mutex::new(std::collections::BTreeSet::new()));
+        let server = Server::with_rule(move |request| {
+            counter.fetch_add((request.method() == Method::HEAD).into(), std::sync::atomic::Ordering::Relaxed);
+            // Only the damaged put repeats a name.
+            let is_damaged = request.method() == Method::PUT && !names.lock().insert(request.uri().to_string());
+            (is_damaged && !checks_bodies).then(|| answer(StatusCode::OK, &[("etag", "\"1\"")], ""))?
+        })
+        .await;
+        let store = store(Region(0), [server.bucket("data-us").await, server.bucket("data-eu").await], None);
+        let (blob, data) = blob(0, 1, 1000);
+        store.put(blob.id, data).await.unwrap();
+        assert_eq!(heads.load(std::sync::atomic::Ordering::Relaxed), u32::from(!checks_bodies));
     }
 }

@@ -1,5 +1,5 @@
-//! The cache's files: one per blob, `xx/<blob>-<crc32c>-<length>`. Anything here may be removed or replaced at any
-//! time, so a write repairs what it needs.
+//! The cache's files: `xx/<blob>-<crc32c>-<length>` for a blob, and that with `.<number>` for a block. Anything here
+//! may be removed or replaced at any time, so a write repairs what it needs.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
-use crate::BlobRef;
+use crate::{BlobRef, Part};
 
 /// Held locked while the cache is open.
 const LOCK: &str = "lock";
@@ -68,16 +68,18 @@ impl Directory {
     }
 
     /// Returns the blobs whose files have the length in their names, oldest first. Removes and counts other files with
-    /// a blob's name. What cannot be listed is skipped.
+    /// a blob's name, and removes blocks. What cannot be listed is skipped.
     pub(super) fn scan(&self) -> (Vec<BlobRef>, u64) {
         let mut found: Vec<(SystemTime, BlobRef)> = Vec::new();
         let mut torn = 0;
         for shard in 0..=u8::MAX {
             for entry in fs::read_dir(self.shard(shard)).into_iter().flatten().map_while(Result::ok) {
                 // Files with other names do not belong to the cache.
-                let Some(blob) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
+                let Some(part) = entry.file_name().to_str().and_then(parse_file_name) else { continue };
+                let blob = part.blob;
                 match entry.metadata() {
-                    Ok(metadata) if blob.id.shard() == shard && fits(&metadata, &blob) => {
+                    _ if part.block.is_some() => _ = fs::remove_file(entry.path()),
+                    Ok(metadata) if blob.id.shard() == shard && fits(&metadata, &part) => {
                         found.push((metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), blob));
                     }
                     _ => {
@@ -91,26 +93,26 @@ impl Directory {
         (found.into_iter().map(|(_, blob)| blob).collect(), torn)
     }
 
-    /// Whether the blob has a file of its length.
-    pub(super) fn holds(&self, blob: &BlobRef) -> bool {
-        fs::metadata(self.path(blob)).is_ok_and(|metadata| fits(&metadata, blob))
+    /// Whether the part has a file of its length.
+    pub(super) fn holds(&self, part: &Part) -> bool {
+        fs::metadata(self.path(*part)).is_ok_and(|metadata| fits(&metadata, part))
     }
 
-    pub(super) fn open(&self, blob: &BlobRef) -> io::Result<File> {
+    pub(super) fn open(&self, part: &Part) -> io::Result<File> {
         // A pipe in the file's place would block the open for ever.
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        Ok(rustix::fs::open(self.path(blob), flags, Mode::empty())?.into())
+        Ok(rustix::fs::open(self.path(*part), flags, Mode::empty())?.into())
     }
 
-    /// Writes a blob's file, and returns it open for reading.
-    pub(super) fn write(&self, blob: &BlobRef, data: &[u8]) -> io::Result<File> {
+    /// Writes a part's file, and returns it open for reading.
+    pub(super) fn write(&self, part: &Part, data: &[u8]) -> io::Result<File> {
         let folder = self.0.join(TEMPORARY);
-        let (temporary, path) = (folder.join(format!("{:032x}", rand::random::<u128>())), self.path(blob));
+        let (temporary, path) = (folder.join(format!("{:032x}", rand::random::<u128>())), self.path(*part));
         let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&temporary);
         let mut file = create().or_else(|_| repair_directory(&folder).and_then(|()| create()))?;
         let written = file.write_all(data).and_then(|()| {
             fs::rename(&temporary, &path).or_else(|_| {
-                repair_directory(&self.shard(blob.id.shard()))?;
+                repair_directory(&self.shard(part.blob.id.shard()))?;
                 move_aside_unless(&path, fs::Metadata::is_file)?;
                 fs::rename(&temporary, &path)
             })
@@ -121,14 +123,15 @@ impl Directory {
         written.map(|()| file)
     }
 
-    pub(super) fn unlink(&self, blobs: &[BlobRef]) {
-        for blob in blobs {
-            let _ = fs::remove_file(self.path(blob));
+    pub(super) fn unlink(&self, parts: &[Part]) {
+        for part in parts {
+            let _ = fs::remove_file(self.path(*part));
         }
     }
 
-    pub(super) fn path(&self, blob: &BlobRef) -> PathBuf {
-        self.shard(blob.id.shard()).join(file_name(blob))
+    pub(super) fn path(&self, part: impl Into<Part>) -> PathBuf {
+        let part = part.into();
+        self.shard(part.blob.id.shard()).join(file_name(&part))
     }
 
     fn shard(&self, shard: u8) -> PathBuf {
@@ -136,8 +139,8 @@ impl Directory {
     }
 }
 
-fn fits(metadata: &fs::Metadata, blob: &BlobRef) -> bool {
-    metadata.is_file() && metadata.len() == u64::from(blob.len_bytes)
+fn fits(metadata: &fs::Metadata, part: &Part) -> bool {
+    metadata.is_file() && metadata.len() == u64::from(part.len_bytes())
 }
 
 /// Makes `path` a directory that this process can write to.
@@ -161,17 +164,22 @@ fn move_aside_unless(path: &Path, is_expected: fn(&fs::Metadata) -> bool) -> io:
     Ok(())
 }
 
-fn file_name(blob: &BlobRef) -> String {
-    format!("{}-{:08x}-{:08x}", blob.id, blob.crc32c, blob.len_bytes)
+fn file_name(Part { blob, block }: &Part) -> String {
+    let suffix = block.map(|block| format!(".{block}")).unwrap_or_default();
+    format!("{}-{:08x}-{:08x}{suffix}", blob.id, blob.crc32c, blob.len_bytes)
 }
 
-fn parse_file_name(name: &str) -> Option<BlobRef> {
-    let (rest, len_bytes) = name.rsplit_once('-')?;
+fn parse_file_name(name: &str) -> Option<Part> {
+    let (rest, block) = match name.split_once('.') {
+        Some((rest, block)) => (rest, Some(block.parse().ok()?)),
+        None => (name, None),
+    };
+    let (rest, len_bytes) = rest.rsplit_once('-')?;
     let (id, crc32c) = rest.rsplit_once('-')?;
     let blob = BlobRef {
         id: id.parse().ok()?,
         len_bytes: u32::from_str_radix(len_bytes, 16).ok()?,
         crc32c: u32::from_str_radix(crc32c, 16).ok()?,
     };
-    (file_name(&blob) == name).then_some(blob)
+    Some(Part { blob, block }).filter(|part| file_name(part) == name)
 }

@@ -1,4 +1,4 @@
-//! Whole blobs in memory, for their readers.
+//! Blobs and single blocks in memory, for their readers.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::lru::Lru;
-use crate::BlobRef;
+use crate::Part;
 
 /// A blob that was fetched and not read to its end is kept for its reader for so long after its last use.
 const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,9 +16,9 @@ const UNREAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// however recent: prefetched blobs arrive in any order and would otherwise evict those being read.
 pub(crate) struct MemoryCache {
     /// Blobs not yet read to their end, with the time of their last use.
-    blobs: Lru<BlobRef, (Instant, Bytes)>,
+    blobs: Lru<Part, (Instant, Bytes)>,
     /// Blobs that were read to their end, written by this process, or unused for [`UNREAD_TIMEOUT`].
-    read: Lru<BlobRef, Bytes>,
+    read: Lru<Part, Bytes>,
     bytes: usize,
     read_bytes: usize,
 }
@@ -29,44 +29,44 @@ impl MemoryCache {
     }
 
     /// A range of a blob.
-    pub(crate) fn get(&mut self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
-        let part = |data: &Bytes| data.slice(range.start as usize..range.end as usize);
-        if let Some(data) = self.read.get(blob) {
-            return Some(part(data));
+    pub(crate) fn get(&mut self, part: &Part, range: Range<u32>) -> Option<Bytes> {
+        let slice = |data: &Bytes| data.slice(range.start as usize..range.end as usize);
+        if let Some(data) = self.read.get(part) {
+            return Some(slice(data));
         }
-        let (used, data) = self.blobs.get(blob)?;
+        let (used, data) = self.blobs.get(part)?;
         *used = Instant::now();
-        let found = part(data);
-        if range.end == blob.len_bytes {
-            self.mark_read(blob);
+        let found = slice(data);
+        if range.end == part.len_bytes() {
+            self.mark_read(part);
         }
         Some(found)
     }
 
-    pub(crate) fn contains(&self, blob: &BlobRef) -> bool {
-        self.blobs.peek(blob).is_some() || self.read.peek(blob).is_some()
+    pub(crate) fn contains(&self, part: &Part) -> bool {
+        self.blobs.peek(part).is_some() || self.read.peek(part).is_some()
     }
 
     /// Bytes of blobs that are still to be read. Expires those unused for [`UNREAD_TIMEOUT`] first.
     pub(crate) fn unread_bytes(&mut self) -> usize {
-        while let Some((blob, (used, _))) = self.blobs.oldest()
+        while let Some((part, (used, _))) = self.blobs.oldest()
             && used.elapsed() > UNREAD_TIMEOUT
         {
-            let blob = *blob;
-            self.mark_read(&blob);
+            let part = *part;
+            self.mark_read(&part);
         }
         self.bytes - self.read_bytes
     }
 
     /// Caches a blob. `is_wanted`: a reader needs it now or soon.
-    pub(crate) fn insert(&mut self, blob: BlobRef, data: Bytes, bytes_max: usize, is_wanted: bool) {
-        if self.contains(&blob) {
+    pub(crate) fn insert(&mut self, part: Part, data: Bytes, bytes_max: usize, is_wanted: bool) {
+        if self.contains(&part) {
             return;
         }
         self.bytes += data.len();
-        self.blobs.insert(blob, (Instant::now(), data));
+        self.blobs.insert(part, (Instant::now(), data));
         if !is_wanted {
-            self.mark_read(&blob);
+            self.mark_read(&part);
         }
         while self.bytes > bytes_max
             && let Some((_, data)) = self.read.pop_oldest()
@@ -81,10 +81,10 @@ impl MemoryCache {
         }
     }
 
-    fn mark_read(&mut self, blob: &BlobRef) {
-        if let Some((_, data)) = self.blobs.remove(blob) {
+    fn mark_read(&mut self, part: &Part) {
+        if let Some((_, data)) = self.blobs.remove(part) {
             self.read_bytes += data.len();
-            self.read.insert(*blob, data);
+            self.read.insert(*part, data);
         }
     }
 }

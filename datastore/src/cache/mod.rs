@@ -1,14 +1,15 @@
-//! Whole blobs on the local disk, which is not trusted: every byte is verified when it is read (`blocks.rs`).
+//! Blobs and single blocks on the local disk, which is not trusted: every read is verified (`checksums.rs`).
 //!
 //! The index is rebuilt from the files' names (`directory.rs`), so none is stored, and nothing is flushed. A file that
 //! this process has not written is verified as a whole at its first use. One that fails a check is dropped.
+//! Nothing could verify a block from an earlier process, so those are removed at the start.
 //!
 //! All functions but [`Cache::try_read`], [`Cache::try_read_into`] and those that only consult the index may block on
 //! the disk.
 
-mod blocks;
+mod checksums;
 mod directory;
-mod lru;
+pub(crate) mod lru;
 pub(crate) mod memory;
 pub(crate) mod shared;
 
@@ -23,10 +24,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use self::blocks::{Checksums, Source};
+use self::checksums::{Checksums, Source};
 use self::directory::{Directory, LockFile};
+use crate::block::{BLOCK_BYTES, PartId, has_blocks};
 use crate::cache::lru::Lru;
-use crate::{BLOB_LEN_BYTES_MAX, BlobId, BlobRef, Error, Result};
+use crate::{BLOB_LEN_BYTES_MAX, BlobId, Error, Part, Result};
 
 /// When the disk is full, the capacity divided by this is evicted.
 const FULL_DISK_SHARE: u64 = 16;
@@ -42,7 +44,7 @@ pub struct CacheConfig {
     pub folder: PathBuf,
     /// Bytes of blobs kept. Default 10 GiB.
     pub bytes_max: u64,
-    /// Blobs kept, whatever their size. Each costs about 200 bytes of memory. Default 200,000 (40 MiB).
+    /// Blobs and blocks kept, whatever their size. Each costs about 200 bytes of memory. Default 200,000 (40 MiB).
     pub blobs_max: usize,
     /// Files kept open. Default 256.
     pub open_files_max: usize,
@@ -59,7 +61,7 @@ impl CacheConfig {
 /// A cache's size and counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheStatus {
-    /// Number of cached blobs.
+    /// Number of cached blobs and blocks.
     pub blobs: usize,
     /// Bytes cached, including blobs being written.
     pub bytes: u64,
@@ -75,7 +77,7 @@ pub struct CacheStatus {
     pub torn: u64,
 }
 
-/// An LRU cache of whole blobs on the local disk. Cheap to clone.
+/// An LRU cache of blobs and blocks on the local disk. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Cache {
     shared: Arc<CacheInner>,
@@ -85,7 +87,7 @@ pub struct Cache {
 struct CacheInner {
     config: CacheConfig,
     directory: Directory,
-    block_bytes: usize,
+    chunk_bytes: usize,
     index: Mutex<Index>,
     lock: Mutex<LockFile>,
     /// The latest insert has failed.
@@ -94,14 +96,14 @@ struct CacheInner {
 
 #[derive(Debug)]
 struct Index {
-    blobs: Lru<BlobId, Entry>,
-    open: Lru<BlobId, Arc<File>>,
+    blobs: Lru<PartId, Entry>,
+    open: Lru<PartId, Arc<File>>,
     status: CacheStatus,
 }
 
 #[derive(Debug)]
 struct Entry {
-    blob: BlobRef,
+    part: Part,
     /// `None` until this process has verified the whole blob.
     checksums: Option<Checksums>,
 }
@@ -118,7 +120,7 @@ impl Cache {
             shared: Arc::new(CacheInner {
                 config,
                 directory,
-                block_bytes: blocks::block_bytes(capacity),
+                chunk_bytes: checksums::chunk_bytes(capacity),
                 index: Mutex::new(Index { blobs: Lru::new(), open: Lru::new(), status: CacheStatus::default() }),
                 lock: Mutex::new(lock),
                 is_failing: AtomicBool::new(false),
@@ -133,12 +135,12 @@ impl Cache {
         self.with_index(|index, victims| {
             index.open = Lru::new();
             while let Some((_, entry)) = index.blobs.pop_oldest() {
-                index.status.bytes -= u64::from(entry.blob.len_bytes);
+                index.status.bytes -= u64::from(entry.part.len_bytes());
             }
             index.status.torn += torn;
-            for blob in found {
-                index.status.bytes += u64::from(blob.len_bytes);
-                index.add(Entry { blob, checksums: None }, &self.shared.config, victims);
+            for part in found.iter().map(Part::from) {
+                index.status.bytes += u64::from(part.len_bytes());
+                index.add(Entry { part, checksums: None }, &self.shared.config, victims);
             }
         });
     }
@@ -165,15 +167,16 @@ impl Cache {
         Ok(())
     }
 
-    /// Keeps a blob. `data` must be the blob (its checksum was compared, or computed from it).
-    pub fn insert(&self, blob: &BlobRef, data: &[u8]) -> Result<()> {
-        debug_assert_eq!(data.len() as u64, u64::from(blob.len_bytes));
+    /// Keeps a blob or block. `data` must be right: its checksum was compared, or computed from it.
+    pub fn insert(&self, part: impl Into<Part>, data: &[u8]) -> Result<()> {
+        let part = &part.into();
+        debug_assert_eq!(data.len() as u64, u64::from(part.len_bytes()));
         let config = &self.shared.config;
-        let inserted = self.follow_directory().and_then(|()| match self.insert_once(blob, data) {
+        let inserted = self.follow_directory().and_then(|()| match self.insert_once(part, data) {
             Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
-                let bytes = (config.bytes_max / FULL_DISK_SHARE).max(blob.len_bytes.into());
+                let bytes = (config.bytes_max / FULL_DISK_SHARE).max(part.len_bytes().into());
                 self.with_index(|index, victims| index.give_back(bytes, victims));
-                self.insert_once(blob, data)
+                self.insert_once(part, data)
             }
             inserted => inserted,
         });
@@ -186,13 +189,16 @@ impl Cache {
         inserted
     }
 
-    fn insert_once(&self, blob: &BlobRef, data: &[u8]) -> io::Result<()> {
-        let (config, len) = (&self.shared.config, u64::from(blob.len_bytes));
+    fn insert_once(&self, part: &Part, data: &[u8]) -> io::Result<()> {
+        let (config, len) = (&self.shared.config, u64::from(part.len_bytes()));
         let is_wanted = self.with_index(|index, victims| {
-            if index.entry(blob).is_some_and(|entry| entry.checksums.is_some()) {
+            if index.entry(part).is_some_and(|entry| entry.checksums.is_some()) {
                 return false;
             }
-            index.forget(&blob.id, victims);
+            index.forget(&part.id(), victims);
+            if part.block.is_none() && has_blocks(data.len()) {
+                index.forget_blocks(part.blob.id, victims);
+            }
             let fits = len <= config.bytes_max;
             if fits {
                 index.make_room(config, len, victims);
@@ -203,13 +209,13 @@ impl Cache {
         if !is_wanted {
             return Ok(());
         }
-        let file = self.shared.directory.write(blob, data);
+        let file = self.shared.directory.write(part, data);
         let file = file.inspect_err(|_| self.shared.index.lock().status.bytes -= len)?;
-        let checksums = Some(Checksums::of(data, self.shared.block_bytes));
+        let checksums = Some(Checksums::of(data, self.shared.chunk_bytes));
         self.with_index(|index, victims| {
-            index.open.remove(&blob.id);
-            index.keep_open(blob.id, Arc::new(file), config);
-            index.add(Entry { blob: *blob, checksums }, config, victims);
+            index.open.remove(&part.id());
+            index.keep_open(part.id(), Arc::new(file), config);
+            index.add(Entry { part: *part, checksums }, config, victims);
         });
         Ok(())
     }
@@ -222,18 +228,20 @@ impl Cache {
 
     /// Reads a range of a blob without disk I/O. `None` unless the blob is verified, open and in the page cache.
     #[must_use]
-    pub fn try_read(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
-        let (mut data, start) = buffer_for(blob, &range)?;
-        self.try_read_into(blob, range.start, &mut data[start..]).then(|| Bytes::from(data).slice(start..))
+    pub fn try_read(&self, part: impl Into<Part>, range: Range<u32>) -> Option<Bytes> {
+        let part = &part.into();
+        let (mut data, start) = buffer_for(part, &range)?;
+        self.try_read_into(*part, range.start, &mut data[start..]).then(|| Bytes::from(data).slice(start..))
     }
 
     /// As [`Cache::try_read`], into a buffer that is filled whole or not at all (its content is then undefined). A
     /// buffer that begins on a multiple of 64 bytes is filled several times faster than one as allocators give it.
     #[must_use]
-    pub fn try_read_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
-        let Some((Some(file), Some(checksums))) = self.find(blob) else { return false };
+    pub fn try_read_into(&self, part: impl Into<Part>, offset: u32, buffer: &mut [u8]) -> bool {
+        let part = &part.into();
+        let Some((Some(file), Some(checksums))) = self.find(part) else { return false };
         // Damage is left to the blocking read that follows, which may remove files.
-        if !inside(blob, offset, buffer.len())
+        if !inside(part, offset, buffer.len())
             || checksums.read(&file, offset as usize, buffer, Source::PageCache).is_err()
         {
             return false;
@@ -244,17 +252,19 @@ impl Cache {
 
     /// A range of a blob. `None` if the blob is not kept, or turns out to be damaged.
     #[must_use]
-    pub fn read(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
-        let (mut data, start) = buffer_for(blob, &range)?;
-        self.read_into(blob, range.start, &mut data[start..]).then(|| Bytes::from(data).slice(start..))
+    pub fn read(&self, part: impl Into<Part>, range: Range<u32>) -> Option<Bytes> {
+        let part = &part.into();
+        let (mut data, start) = buffer_for(part, &range)?;
+        self.read_into(*part, range.start, &mut data[start..]).then(|| Bytes::from(data).slice(start..))
     }
 
     /// As [`Cache::read`], into a buffer that is filled whole or not at all (its content is then undefined).
     #[must_use]
-    pub fn read_into(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> bool {
-        let hit = inside(blob, offset, buffer.len())
-            && self.read_verified(blob, offset, buffer).unwrap_or_else(|error| {
-                self.drop_unreadable(blob, &error);
+    pub fn read_into(&self, part: impl Into<Part>, offset: u32, buffer: &mut [u8]) -> bool {
+        let part = &part.into();
+        let hit = inside(part, offset, buffer.len())
+            && self.read_verified(part, offset, buffer).unwrap_or_else(|error| {
+                self.drop_unreadable(part, &error);
                 false
             });
         let mut index = self.shared.index.lock();
@@ -268,22 +278,32 @@ impl Cache {
 
     /// Whether the index has the blob. Its file may be gone or damaged.
     #[must_use]
-    pub fn contains(&self, blob: &BlobRef) -> bool {
-        self.shared.index.lock().blobs.peek(&blob.id).is_some_and(|entry| entry.blob == *blob)
+    pub fn contains(&self, part: impl Into<Part>) -> bool {
+        let part = &part.into();
+        self.shared.index.lock().blobs.peek(&part.id()).is_some_and(|entry| entry.part == *part)
     }
 
     /// As [`Cache::contains`], but forgets the blob if its file is gone or truncated.
     #[must_use]
-    pub fn is_on_disk(&self, blob: &BlobRef) -> bool {
-        if self.contains(blob) && !self.shared.directory.holds(blob) {
-            self.drop_unreadable(blob, &ErrorKind::NotFound.into());
+    pub fn is_on_disk(&self, part: impl Into<Part>) -> bool {
+        let part = &part.into();
+        if self.contains(*part) && !self.shared.directory.holds(part) {
+            self.drop_unreadable(part, &ErrorKind::NotFound.into());
         }
-        self.contains(blob)
+        self.contains(*part)
     }
 
-    /// Forgets a blob.
+    /// Forgets a blob and its blocks.
     pub fn remove(&self, id: BlobId) {
-        self.with_index(|index, victims| index.forget(&id, victims));
+        self.with_index(|index, victims| {
+            index.forget(&(id, None), victims);
+            index.forget_blocks(id, victims);
+        });
+    }
+
+    /// The most bytes that it keeps.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.shared.config.bytes_max
     }
 
     /// The current size and counters.
@@ -294,7 +314,7 @@ impl Cache {
     }
 
     /// Changes the index, and then removes the files of the blobs that `change` has listed.
-    fn with_index<T>(&self, change: impl FnOnce(&mut Index, &mut Vec<BlobRef>) -> T) -> T {
+    fn with_index<T>(&self, change: impl FnOnce(&mut Index, &mut Vec<Part>) -> T) -> T {
         let mut victims = Vec::new();
         let result = change(&mut self.shared.index.lock(), &mut victims);
         self.shared.directory.unlink(&victims);
@@ -302,48 +322,48 @@ impl Cache {
     }
 
     /// A kept blob's file, if it is open, and its checksums, if they are known.
-    fn find(&self, blob: &BlobRef) -> Option<(Option<Arc<File>>, Option<Checksums>)> {
+    fn find(&self, part: &Part) -> Option<(Option<Arc<File>>, Option<Checksums>)> {
         let mut index = self.shared.index.lock();
-        let checksums = index.entry(blob)?.checksums.clone();
-        Some((index.open.get(&blob.id).cloned(), checksums))
+        let checksums = index.entry(part)?.checksums.clone();
+        Some((index.open.get(&part.id()).cloned(), checksums))
     }
 
     /// False if the blob is not kept.
-    fn read_verified(&self, blob: &BlobRef, offset: u32, buffer: &mut [u8]) -> io::Result<bool> {
-        let Some((file, checksums)) = self.find(blob) else { return Ok(false) };
-        let file = file.map_or_else(|| self.shared.directory.open(blob).map(Arc::new), Ok)?;
-        let checksums = checksums.map_or_else(|| self.verify_whole(&file, blob), Ok)?;
+    fn read_verified(&self, part: &Part, offset: u32, buffer: &mut [u8]) -> io::Result<bool> {
+        let Some((file, checksums)) = self.find(part) else { return Ok(false) };
+        let file = file.map_or_else(|| self.shared.directory.open(part).map(Arc::new), Ok)?;
+        let checksums = checksums.map_or_else(|| self.verify_whole(&file, part), Ok)?;
         checksums.read(&file, offset as usize, buffer, Source::Disk)?;
         let mut index = self.shared.index.lock();
         // The blob may have been removed during the read.
-        if let Some(entry) = index.entry(blob) {
+        if let Some(entry) = index.entry(part) {
             entry.checksums = Some(checksums);
-            index.keep_open(blob.id, file, &self.shared.config);
+            index.keep_open(part.id(), file, &self.shared.config);
         }
         Ok(true)
     }
 
-    fn verify_whole(&self, file: &File, blob: &BlobRef) -> io::Result<Checksums> {
-        let mut whole = vec![0; blob.len_bytes as usize];
+    fn verify_whole(&self, file: &File, part: &Part) -> io::Result<Checksums> {
+        let mut whole = vec![0; part.len_bytes() as usize];
         file.read_exact_at(&mut whole, 0)?;
-        if !blob.matches(&whole) {
+        if !part.blob.matches(&whole) {
             return Err(io::Error::new(ErrorKind::InvalidData, "the cached blob has a wrong checksum"));
         }
-        Ok(Checksums::of(&whole, self.shared.block_bytes))
+        Ok(Checksums::of(&whole, self.shared.chunk_bytes))
     }
 
-    fn drop_unreadable(&self, blob: &BlobRef, reason: &io::Error) {
+    fn drop_unreadable(&self, part: &Part, reason: &io::Error) {
         self.with_index(|index, victims| {
             // A blob that was evicted between lookup and read is not damaged.
-            if index.entry(blob).is_none() {
+            if index.entry(part).is_none() {
                 return;
             }
             index.status.torn += 1;
-            index.forget(&blob.id, victims);
+            index.forget(&part.id(), victims);
             // Deleting a cache's files is no fault, and would cause a warning for each of them.
             if reason.kind() != ErrorKind::NotFound {
                 tracing::warn!(
-                    %blob,
+                    blob = %part.blob,
                     %reason,
                     "dropped an unreadable blob from the disk cache; if this recurs, check the cache's disk"
                 );
@@ -353,23 +373,23 @@ impl Cache {
 }
 
 impl Index {
-    fn entry(&mut self, blob: &BlobRef) -> Option<&mut Entry> {
-        self.blobs.get(&blob.id).filter(|entry| entry.blob == *blob)
+    fn entry(&mut self, part: &Part) -> Option<&mut Entry> {
+        self.blobs.get(&part.id()).filter(|entry| entry.part == *part)
     }
 
     /// Adds an entry whose bytes are counted already.
-    fn add(&mut self, entry: Entry, config: &CacheConfig, victims: &mut Vec<BlobRef>) {
-        let blob = entry.blob;
+    fn add(&mut self, entry: Entry, config: &CacheConfig, victims: &mut Vec<Part>) {
+        let part = entry.part;
         // Another thread may have inserted the blob meanwhile: count its file once.
-        if let Some(twin) = self.blobs.insert(blob.id, entry) {
-            self.status.bytes -= u64::from(twin.blob.len_bytes);
-            victims.extend(Some(twin.blob).filter(|twin| *twin != blob));
+        if let Some(twin) = self.blobs.insert(part.id(), entry) {
+            self.status.bytes -= u64::from(twin.part.len_bytes());
+            victims.extend(Some(twin.part).filter(|twin| *twin != part));
         }
         self.make_room(config, 0, victims);
     }
 
     /// Evicts the least recently used blobs until `len` more bytes fit. The caller removes the victims' files.
-    fn make_room(&mut self, config: &CacheConfig, len: u64, victims: &mut Vec<BlobRef>) {
+    fn make_room(&mut self, config: &CacheConfig, len: u64, victims: &mut Vec<Part>) {
         while self.blobs.len() > config.blobs_max || self.status.bytes + len > config.bytes_max {
             if !self.evict_oldest(victims) {
                 return;
@@ -377,29 +397,35 @@ impl Index {
         }
     }
 
-    fn give_back(&mut self, bytes: u64, victims: &mut Vec<BlobRef>) {
+    fn give_back(&mut self, bytes: u64, victims: &mut Vec<Part>) {
         let target = self.status.bytes.saturating_sub(bytes);
         while self.status.bytes > target && self.evict_oldest(victims) {}
     }
 
-    fn evict_oldest(&mut self, victims: &mut Vec<BlobRef>) -> bool {
+    fn evict_oldest(&mut self, victims: &mut Vec<Part>) -> bool {
         let Some((id, entry)) = self.blobs.pop_oldest() else { return false };
         self.open.remove(&id);
-        self.status.bytes -= u64::from(entry.blob.len_bytes);
+        self.status.bytes -= u64::from(entry.part.len_bytes());
         self.status.evicted += 1;
-        victims.push(entry.blob);
+        victims.push(entry.part);
         true
     }
 
-    fn forget(&mut self, id: &BlobId, victims: &mut Vec<BlobRef>) {
+    fn forget(&mut self, id: &PartId, victims: &mut Vec<Part>) {
         self.open.remove(id);
         if let Some(entry) = self.blobs.remove(id) {
-            self.status.bytes -= u64::from(entry.blob.len_bytes);
-            victims.push(entry.blob);
+            self.status.bytes -= u64::from(entry.part.len_bytes());
+            victims.push(entry.part);
         }
     }
 
-    fn keep_open(&mut self, id: BlobId, file: Arc<File>, config: &CacheConfig) {
+    fn forget_blocks(&mut self, id: BlobId, victims: &mut Vec<Part>) {
+        for block in 0..(BLOB_LEN_BYTES_MAX / BLOCK_BYTES) as u8 {
+            self.forget(&(id, Some(block)), victims);
+        }
+    }
+
+    fn keep_open(&mut self, id: PartId, file: Arc<File>, config: &CacheConfig) {
         if self.open.get(&id).is_none() {
             self.open.insert(id, file);
         }
@@ -413,13 +439,13 @@ fn cannot(config: &CacheConfig, step: &'static str) -> impl FnOnce(io::Error) ->
     move |source| Error::Cache { folder: config.folder.display().to_string(), step, source: Arc::new(source) }
 }
 
-fn inside(blob: &BlobRef, offset: u32, len: usize) -> bool {
-    u64::from(offset) + len as u64 <= u64::from(blob.len_bytes)
+fn inside(part: &Part, offset: u32, len: usize) -> bool {
+    u64::from(offset) + len as u64 <= u64::from(part.len_bytes())
 }
 
 /// A buffer for a range of a blob, and the aligned offset in it at which the data start.
-fn buffer_for(blob: &BlobRef, range: &Range<u32>) -> Option<(Vec<u8>, usize)> {
-    if !inside(blob, range.start, range.len()) {
+fn buffer_for(part: &Part, range: &Range<u32>) -> Option<(Vec<u8>, usize)> {
+    if !inside(part, range.start, range.len()) {
         return None;
     }
     let mut data = vec![0; range.len() + ALIGNMENT];

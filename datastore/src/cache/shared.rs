@@ -1,12 +1,14 @@
 //! A cache that several machines share, and warming it or the local one up.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::{BlobRef, BlobStore};
+use crate::store::StoreInner;
+use crate::{BlobRef, BlobStore, BlockTable};
 
 /// What to do about a blob in a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,17 +21,55 @@ pub enum Warm {
     Evict,
 }
 
+/// The reply of a [`SharedCache`].
+#[derive(Clone, Debug)]
+pub enum SharedData {
+    /// The whole blob. A cache node of an older release sends nothing less.
+    Whole(Bytes),
+    /// The blocks that were asked for.
+    Blocks(BlockTable, Bytes),
+}
+
+impl SharedData {
+    pub(crate) fn into_bytes(self) -> Bytes {
+        let (SharedData::Whole(data) | SharedData::Blocks(_, data)) = self;
+        data
+    }
+}
+
 /// Asked after the local cache and before the buckets. It is not trusted: its bytes are verified.
 #[async_trait]
 pub trait SharedCache: Send + Sync + 'static {
-    /// The whole blob; `None` if the buckets are to be asked.
-    async fn get(&self, blob: &BlobRef) -> Option<Bytes>;
+    /// The blocks in a range of bytes, or else the whole blob; `None` if the buckets are to be asked.
+    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData>;
 
     /// As [`BlobStore::warm`]; `None` while the cache has no members.
     async fn warm(&self, blob: &BlobRef, action: Warm) -> Option<Result<bool, String>>;
 
     /// True if this process is one of the cache's nodes.
     fn has_this_process(&self) -> bool;
+}
+
+impl StoreInner {
+    /// The shared cache's reply, if it is right. It gets half of the deadline, so that the buckets have the rest.
+    pub(crate) async fn fetch_shared(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
+        let asking = self.shared_cache.get()?.get(blob, blocks.clone());
+        let reply = tokio::time::timeout(self.limits.deadline / 2, asking).await.ok()??;
+        let is_right = match &reply {
+            SharedData::Whole(data) => blob.matches(data),
+            SharedData::Blocks(table, data) => {
+                table.describes(blob) && blocks.is_some_and(|blocks| table.matches(&blocks, data))
+            }
+        };
+        if !is_right {
+            tracing::warn!(blob = %blob.id, "a cache node returned wrong bytes; check its disk and memory");
+        }
+        is_right.then_some(reply)
+    }
+
+    pub(crate) fn is_cache_node(&self) -> bool {
+        self.shared_cache.get().is_some_and(|cache| cache.has_this_process())
+    }
 }
 
 impl BlobStore {
@@ -89,8 +129,8 @@ mod tests {
 
     #[async_trait]
     impl SharedCache for OneBlob {
-        async fn get(&self, _: &BlobRef) -> Option<Bytes> {
-            Some(self.data.clone())
+        async fn get(&self, _: &BlobRef, _: Option<Range<u32>>) -> Option<SharedData> {
+            Some(SharedData::Whole(self.data.clone()))
         }
 
         async fn warm(&self, _: &BlobRef, _: Warm) -> Option<Result<bool, String>> {

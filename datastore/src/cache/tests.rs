@@ -9,6 +9,7 @@ use proptest::prelude::*;
 
 use super::directory::TEMPORARY;
 use super::*;
+use crate::BlobRef;
 use crate::testing::blob;
 
 fn config(folder: &Path) -> CacheConfig {
@@ -118,7 +119,7 @@ fn cache_read_verifies_the_blocks_that_it_touches_and_no_others() {
 
 #[test]
 fn cache_blocks_grow_only_to_bound_checksum_memory() {
-    assert_eq!([0, 16 << 30, 100 << 30, u64::MAX].map(blocks::block_bytes), [4096, 4096, 32 << 10, 4 << 20]);
+    assert_eq!([0, 16 << 30, 100 << 30, u64::MAX].map(checksums::chunk_bytes), [4096, 4096, 32 << 10, 4 << 20]);
 }
 
 #[test]

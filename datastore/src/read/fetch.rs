@@ -1,7 +1,6 @@
-//! The read path: the caches first, then one fetch per blob that all its readers share (singleflight).
+//! Fetches of whole blobs. All readers of a blob share one (singleflight).
 
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,14 +10,14 @@ use futures::future::{BoxFuture, Shared as SharedFuture};
 use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::backoff::Backoff;
 use crate::bucket::backend::Backend;
 use crate::bucket::breaker::Admission;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::{CORRUPT_ATTEMPTS_MAX, StoreInner};
-use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result};
+use crate::{BlobRef, BucketAttempt, Error, ErrorClass, Region, Result, SharedData};
 
 /// How long a read waits for this process to learn of a new region.
 const NEW_REGION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,29 +29,6 @@ pub(crate) type Flight = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
 pub(crate) type Flights = Mutex<HashMap<BlobRef, Flight>>;
 
 impl StoreInner {
-    /// A range of a blob from the cache or from memory; may read the disk.
-    pub(crate) async fn read_cached(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
-        if let Some(data) = self.try_read_cached(blob, range.clone()) {
-            return Some(data);
-        }
-        let cache = self.cache.as_ref().filter(|cache| cache.contains(blob))?.clone();
-        let blob = *blob;
-        // A runtime that shuts down has no threads for it any more; the fetch will say so.
-        tokio::task::spawn_blocking(move || cache.read(&blob, range)).await.ok().flatten()
-    }
-
-    /// As [`StoreInner::read_cached`], without waiting for the disk.
-    pub(crate) fn try_read_cached(&self, blob: &BlobRef, range: Range<u32>) -> Option<Bytes> {
-        if let Some(data) = self.cache.as_ref().and_then(|cache| cache.try_read(blob, range.clone())) {
-            return Some(data);
-        }
-        self.memory.lock().get(blob, range)
-    }
-
-    pub(crate) fn is_cached(&self, blob: &BlobRef) -> bool {
-        self.cache.as_ref().is_some_and(|cache| cache.contains(blob)) || self.memory.lock().contains(blob)
-    }
-
     /// True if the blob is being fetched.
     pub(crate) fn is_fetching(&self, blob: &BlobRef) -> bool {
         self.flights.lock().contains_key(blob)
@@ -63,21 +39,13 @@ impl StoreInner {
         if self.cache.as_ref().is_some_and(|cache| !cache.is_failing()) {
             return true;
         }
-        let flying: usize = self.flights.lock().keys().map(|blob| blob.len_bytes as usize).sum();
         let unread = self.memory.lock().unread_bytes();
-        unread + flying + blob.len_bytes as usize <= self.limits.memory_bytes_max
+        unread + self.bytes_in_flight() + blob.len_bytes as usize <= self.limits.memory_bytes_max
     }
 
-    /// Caches a verified blob on disk, or failing that in memory. `is_wanted`: the blob was fetched for a reader.
-    pub(crate) async fn cache_blob(&self, blob: &BlobRef, data: &Bytes, is_wanted: bool) {
-        if let Some(cache) = self.cache.clone() {
-            let (blob, data) = (*blob, data.clone());
-            let insert = move || cache.insert(&blob, &data).is_ok() && cache.contains(&blob);
-            if tokio::task::spawn_blocking(insert).await.unwrap_or(false) {
-                return;
-            }
-        }
-        self.memory.lock().insert(*blob, data.clone(), self.limits.memory_bytes_max, is_wanted);
+    /// The length of the blobs that are being fetched or wait for their turn.
+    pub(crate) fn bytes_in_flight(&self) -> usize {
+        self.flights.lock().keys().map(|blob| blob.len_bytes as usize).sum()
     }
 
     /// Fetches the whole blob from the buckets. Concurrent callers share one fetch. It runs as a task of its own, so
@@ -116,9 +84,9 @@ impl StoreInner {
             return Err(Error::Get { id: blob.id, tried, class: ErrorClass::Retry });
         };
         let started = Instant::now();
-        let shared = self.fetch_shared(blob).await;
+        let shared = self.fetch_shared(blob, None).await.map(SharedData::into_bytes);
         // A second copy among the cache nodes would push out another blob's only one.
-        let is_kept_by_peer = shared.is_some() && self.shared_cache.get().is_some_and(|cache| cache.has_this_process());
+        let is_kept_by_peer = shared.is_some() && self.is_cache_node();
         let data = match shared {
             Some(data) => data,
             None => self.fetch_from_buckets(blob, deadline).await?,
@@ -130,16 +98,6 @@ impl StoreInner {
             self.cache_blob(blob, &data, true).await;
         }
         Ok(data)
-    }
-
-    /// The shared cache gets half of the deadline, so that the buckets have the rest.
-    async fn fetch_shared(&self, blob: &BlobRef) -> Option<Bytes> {
-        let data = timeout(self.limits.deadline / 2, self.shared_cache.get()?.get(blob)).await.ok()??;
-        let is_right = blob.matches(&data);
-        if !is_right {
-            tracing::warn!(blob = %blob.id, "a cache node returned wrong bytes; check its disk and memory");
-        }
-        is_right.then_some(data)
     }
 
     async fn fetch_from_buckets(&self, blob: &BlobRef, deadline: Instant) -> Result<Bytes> {

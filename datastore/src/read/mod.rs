@@ -1,5 +1,8 @@
 //! The way of a blob from the buckets to a reader.
 
 pub(crate) mod ahead;
+mod cached;
 pub(crate) mod fetch;
 pub(crate) mod nearest;
+mod prefetch;
+pub(crate) mod scattered;

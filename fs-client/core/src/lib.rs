@@ -5,7 +5,8 @@
 //! * [`call`]: one request over all its attempts, with [`backoff`] between them. [`pending`] and [`window`] keep the
 //!   ids under which updates execute once.
 //! * [`cache`]: the answers that need no request, with [`content`] and [`listings`]. [`fill`] derives its entries from
-//!   replies, and [`multi_group`] does so for updates of several groups. [`walk`] decides what to prefetch.
+//!   replies, and [`multi_group`] does so for updates of several groups.
+//! * What to prefetch: [`streams`] within a file, [`scan`] across the files of a directory, [`walk`] of metadata.
 //! * [`journal`]: updates that are answered before they are committed, under leases.
 //! * [`uploads`]: which of its own blobs a client may delete.
 
@@ -22,7 +23,9 @@ pub mod multi_group;
 pub mod pending;
 pub mod progress;
 pub mod route;
+pub mod scan;
 pub mod session;
+pub mod streams;
 pub mod uploads;
 pub mod walk;
 pub mod window;

@@ -4,20 +4,20 @@
 //! its rank, so its restart moves nothing. A node asks those ranked above it before a bucket, and keeps nothing that
 //! they have, so the region fetches and stores a blob once. The blobs of one file spread over all nodes.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use cluster::config::Cluster;
 use cluster::config::topology::CacheEntry;
-use datastore::{BlobId, BlobRef, SharedCache, Warm};
+use datastore::{BlobId, BlobRef, SharedCache, SharedData, Warm};
 use net::{Connection, Endpoint, codec};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cache_protocol::{CACHE_CHANNEL, REPLY_BYTES_MAX, Reply, Request, VERSION};
+use super::cache_protocol::{CACHE_CHANNEL, DIALECT_OF_BLOCKS, REPLY_BYTES_MAX, Reply, Request, VERSION};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node that is down is dialled again so often, in the background.
@@ -99,13 +99,16 @@ async fn ask_first(members: &[Arc<Member>], request: Request) -> Result<Reply, S
 
 #[async_trait]
 impl SharedCache for Ring {
-    async fn get(&self, blob: &BlobRef) -> Option<Bytes> {
+    async fn get(&self, blob: &BlobRef, blocks: Option<Range<u32>>) -> Option<SharedData> {
         let mut members = self.ranked(blob.id);
         if let Asker::Node(own) = &self.asker {
             members.truncate(members.iter().position(|member| member.entry.name == *own)?);
         }
-        match ask_first(&members, Request::Get(*blob)).await {
-            Ok(Reply::Blob(data)) => Some(data),
+        let blob = *blob;
+        let request = blocks.map_or(Request::Get(blob), |Range { start, end }| Request::GetBlocks { blob, start, end });
+        match ask_first(&members, request).await {
+            Ok(Reply::Blob(data)) => Some(SharedData::Whole(data)),
+            Ok(Reply::Blocks(table, data)) => Some(SharedData::Blocks(table, data)),
             _ => None,
         }
     }
@@ -115,7 +118,9 @@ impl SharedCache for Ring {
         let outcome = |reply| match reply? {
             Reply::Warmed(is_cached) => Ok(is_cached),
             Reply::Failed(why) => Err(why),
-            Reply::Blob(_) | Reply::Status(_) => Err("a cache node sent an unexpected reply".to_owned()),
+            Reply::Blob(_) | Reply::Blocks(..) | Reply::Status(_) => {
+                Err("a cache node sent an unexpected reply".to_owned())
+            }
         };
         if members.is_empty() {
             return None;
@@ -161,7 +166,12 @@ impl Member {
 
     async fn exchange(&self, request: Request) -> Result<Reply, String> {
         let exchange = async {
-            let (sender, mut receiver) = self.connect().await?.open(CACHE_CHANNEL).await?;
+            let connection = self.connect().await?;
+            let request = match request {
+                Request::GetBlocks { blob, .. } if connection.dialect() < DIALECT_OF_BLOCKS => Request::Get(blob),
+                request => request,
+            };
+            let (sender, mut receiver) = connection.open(CACHE_CHANNEL).await?;
             receiver.limit_frames(REPLY_BYTES_MAX);
             sender.send(codec::encode(VERSION, &request)?).await?;
             let frame =
@@ -193,12 +203,9 @@ impl Member {
             }
             let failed = |source| net::Error::Resolve { address: self.entry.address.clone(), source };
             let mut addresses = tokio::net::lookup_host(&self.entry.address).await.map_err(failed)?;
-            let address = addresses.next().ok_or_else(|| {
-                failed(std::io::Error::other(
-                    "the host name resolves to no \
-             address",
-                ))
-            })?;
+            let address = addresses
+                .next()
+                .ok_or_else(|| failed(std::io::Error::other("the host name resolves to no address")))?;
             Ok(kept.insert(self.endpoint.connect(address, &self.entry.name).await?).clone())
         };
         tokio::time::timeout(CONNECT_TIMEOUT, dial).await.map_err(|_| net::Error::Lost("no answer".into()))?

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use client_core::streams::Streams;
 use metadata::types::{Attr, InodeId};
 use parking_lot::Mutex;
 
@@ -22,8 +23,8 @@ pub struct OpenFile {
     pub ino: InodeId,
     /// Held during an upload or a flush, so that one runs at a time.
     pub work: tokio::sync::Mutex<()>,
-    /// The offset at which a sequential reader would continue.
-    pub read_next: AtomicU64,
+    /// The file's sequential readers.
+    pub(super) streams: Mutex<Streams>,
     /// The file was created by this open and has not been flushed yet: most such files are written next.
     pub is_new: AtomicBool,
     /// The pages and size that the kernel may have cached.
@@ -55,7 +56,7 @@ impl OpenFile {
         OpenFile {
             ino,
             work: tokio::sync::Mutex::new(()),
-            read_next: AtomicU64::new(0),
+            streams: Mutex::default(),
             is_new: AtomicBool::new(false),
             kernel_view: KernelView::default(),
             unsynced: Mutex::default(),

@@ -119,7 +119,7 @@ impl Fs {
             unregistered: Arc::default(),
             names,
             attrs: attrs::State::new(config),
-            reads: reads::State::default(),
+            reads: reads::State::new(config),
             writes: writes::State::new(config, journaling),
             locks: locks::State::default(),
             _alive: alive,

@@ -80,7 +80,7 @@ struct Entry {
     size: u64,
     /// The kernel has no pages older than this data version, and the file has not been written here since.
     pages_of: Option<u64>,
-    /// The directory and name by which the kernel last found it; only for people.
+    /// The directory and name by which the kernel last found it. It may be outdated.
     name: Option<(InodeId, Box<[u8]>)>,
 }
 
@@ -238,6 +238,11 @@ impl Table {
         {
             entry.name = Some((dir, name.into()));
         }
+    }
+
+    /// The directory in which the kernel has last found an inode.
+    pub(super) fn parent(&self, ino: InodeId) -> Option<InodeId> {
+        self.shard(ino).entries.get(&ino.0)?.name.as_ref().map(|(dir, _)| *dir)
     }
 
     /// An inode's path by those names. It begins with an inode's number if they do not lead to the root.

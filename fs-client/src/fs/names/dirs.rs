@@ -18,7 +18,7 @@ use crate::fs::FsResult;
 use crate::fs::attrs::inode::FLUSH_PATIENCE;
 
 /// Entries asked for at once.
-pub(super) const PAGE_ENTRIES: u32 = 1024;
+pub(in crate::fs) const PAGE_ENTRIES: u32 = 1024;
 /// No more entries with attributes fit into one reply, unless the kernel's buffer is unusually large.
 const PLUS_ENTRIES_MAX: usize = 256;
 /// Offsets of `.` and `..`; entries' cookies are larger.

@@ -20,6 +20,7 @@ use crate::config::ClientConfig;
 use orphans::UnlinkedInodes;
 
 pub use dirs::Directory;
+pub(super) use dirs::PAGE_ENTRIES;
 pub use entries::{CreateOutcome, NewEntry};
 
 /// Lookups, listings and changes of names.

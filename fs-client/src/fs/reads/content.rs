@@ -1,14 +1,16 @@
 //! Reading: the metadata's map of the file, blobs, and over both what this mount has written.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client_core::content::{FileMap, Piece, Source};
 use client_core::walk::Demand;
 use datastore::BlobRef;
+use futures::future::Either;
+use futures::{StreamExt, TryStreamExt};
 use metadata::copies::StoredBlob;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
@@ -27,14 +29,23 @@ use crate::{blob_ids, waiting};
 
 /// Content is asked for in stretches of this length at least, so that a sequential reader seldom asks.
 pub(in crate::fs) const STRETCH_BYTES: u64 = 1 << 30;
-/// A read that starts within this distance of the previous one's end counts as sequential.
-const NEAR_BYTES: u64 = 2 << 20;
+/// Pieces of one read that are fetched at once.
+const PIECES_AT_ONCE: usize = 64;
 /// Attempts at one read, each with a fresh map, while the file keeps changing.
 const MAPS_MAX: u32 = 4;
 /// Extra time for the blob store, which gives up at the deadline itself, with a more precise error.
 const DEADLINE_GRACE: Duration = Duration::from_millis(500);
 /// After a slow fetch has failed, reads of that blob fail at once for this long.
 const MISSED_FOR: Duration = Duration::from_secs(1);
+
+/// How much of a blob is fetched for a read.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Access {
+    /// The whole blob.
+    Sequential,
+    /// Only the blocks that the read touches, where the store can do that.
+    Scattered,
+}
 
 impl Reads<'_> {
     /// Reads from the caches, if they have everything. Never waits.
@@ -55,7 +66,7 @@ impl Reads<'_> {
         }
         let bytes = self.assemble_cached(&map, &overlay, offset, end)?;
         if let Some(file) = &file {
-            self.read_ahead(file, &map, offset, end);
+            self.read_ahead(file, &map, offset..end);
         }
         Some(bytes)
     }
@@ -90,10 +101,8 @@ impl Reads<'_> {
             // The map may cover less than was asked for.
             let end = if map.covers(offset, end) { end } else { end.min(map.known_to()) };
             overlay.parts = overlay.parts.into_iter().filter_map(|part| part.before(end)).collect();
-            if let Some(file) = &file {
-                self.read_ahead(file, &map, offset, end);
-            }
-            match self.assemble(&map, &overlay, offset, end).await {
+            let access = file.as_ref().map_or(Access::Sequential, |file| self.read_ahead(file, &map, offset..end));
+            match self.assemble(&map, &overlay, offset..end, access).await {
                 Ok(bytes) if end < to && end < map.attr.size => return self.read_on(node, bytes, end, to).await,
                 Ok(bytes) => return Ok(bytes),
                 // The store gives up before the deadline if another try would not end in time.
@@ -165,21 +174,17 @@ impl Reads<'_> {
         }
     }
 
-    async fn assemble(self, map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> FsResult<Bytes> {
+    async fn assemble(self, map: &FileMap, overlay: &ReadOverlay, read: Range<u64>, access: Access) -> FsResult<Bytes> {
+        let Range { start: from, end: to } = read;
         if let Some(whole) = only_piece(map, overlay, from, to) {
-            return match whole.source {
-                Source::Inline(bytes) => Ok(bytes),
-                Source::Blob(range) => self.blob(&range, whole.len).await,
-                Source::Zeros => Ok(vec![0; (to - from) as usize].into()),
-            };
+            return self.piece(whole, access).await;
         }
         let mut buffer = vec![0; (to - from) as usize];
-        for piece in map.pieces(from, to.min(map.attr.size)) {
-            match &piece.source {
-                Source::Inline(bytes) => put(&mut buffer, from, piece.offset, bytes),
-                Source::Blob(range) => put(&mut buffer, from, piece.offset, &self.blob(range, piece.len).await?),
-                Source::Zeros => {}
-            }
+        let pieces: Vec<Piece> = map.pieces(from, to.min(map.attr.size)).collect();
+        let fetch = |piece: Piece| async move { Ok::<_, Errno>((piece.offset, self.piece(piece, access).await?)) };
+        let mut fetched = futures::stream::iter(pieces).map(fetch).buffer_unordered(PIECES_AT_ONCE);
+        while let Some((offset, bytes)) = fetched.try_next().await? {
+            put(&mut buffer, from, offset, &bytes);
         }
         for part in &overlay.parts {
             match part {
@@ -188,6 +193,14 @@ impl Reads<'_> {
             }
         }
         Ok(buffer.into())
+    }
+
+    async fn piece(self, piece: Piece, access: Access) -> FsResult<Bytes> {
+        match piece.source {
+            Source::Inline(bytes) => Ok(bytes),
+            Source::Blob(range) => self.fetch(&range, piece.len, access).await.map_err(|error| log_errno(&error)),
+            Source::Zeros => Ok(vec![0; piece.len as usize].into()),
+        }
     }
 
     fn assemble_cached(self, map: &FileMap, overlay: &ReadOverlay, from: u64, to: u64) -> Option<Bytes> {
@@ -228,6 +241,10 @@ impl Reads<'_> {
 
     /// As [`Reads::blob`], with the detailed error.
     pub(in crate::fs) async fn blob_bytes(self, range: &BlobRange, len: u64) -> Result<Bytes, Error> {
+        self.fetch(range, len, Access::Sequential).await
+    }
+
+    async fn fetch(self, range: &BlobRange, len: u64, access: Access) -> Result<Bytes, Error> {
         if let Some(bytes) = self.blob_pending(range, len) {
             return Ok(bytes);
         }
@@ -239,7 +256,12 @@ impl Reads<'_> {
         let blob = BlobRef { id: blobs.uploader.stored_as(blob_ids::object_id(range.blob)), ..blob_ref(range) };
         let since = waiting::since();
         // Pieces lie within their blobs.
-        let getting = blobs.store.get(&blob, range.start..range.start + len as u32);
+        let wanted = range.start..range.start + len as u32;
+        let getting = match access {
+            Access::Sequential => Either::Left(blobs.store.get(&blob, wanted)),
+            // Boxed, because it is large and most reads do not need it.
+            Access::Scattered => Either::Right(Box::pin(blobs.store.get_scattered(&blob, wanted))),
+        };
         let until = since + self.fs.timeouts.deadline.saturating_add(DEADLINE_GRACE);
         let error = match tokio::time::timeout_at(until.into(), getting).await {
             Ok(Ok(bytes)) => {
@@ -282,24 +304,6 @@ impl Reads<'_> {
         let bytes = self.fs.blobs.as_ref()?.uploader.pending(blob_ids::object_id(range.blob))?;
         let start = range.start as usize;
         (start + len as usize <= bytes.len()).then(|| bytes.slice(start..start + len as usize))
-    }
-
-    /// Fetches the next blobs when a sequential reader enters one.
-    fn read_ahead(self, file: &OpenFile, map: &FileMap, from: u64, to: u64) {
-        // The kernel's own read-ahead requests may overtake each other.
-        let sequential = file.read_next.swap(to, Ordering::Relaxed).abs_diff(from) <= NEAR_BYTES;
-        let Some(blobs) = &self.fs.blobs else { return };
-        let enters = map.pieces_behind(from).next().is_some_and(|piece| piece.offset < to);
-        if !sequential || !enters {
-            return;
-        }
-        let mut next = map.pieces_behind(to).filter_map(|piece| match &piece.source {
-            Source::Blob(range) => Some(blob_ref(range)),
-            Source::Inline(_) | Source::Zeros => None,
-        });
-        let Some(first) = next.next() else { return };
-        let count = blobs.store.ahead(&first, self.fs.limits.read_ahead_blobs as usize);
-        std::iter::once(first).chain(next).take(count).for_each(|blob| blobs.store.prefetch(&blob));
     }
 }
 

@@ -1,11 +1,13 @@
 //! Reads of file contents.
 
+mod ahead;
 pub(super) mod content;
 mod warmup;
 
 use std::sync::Arc;
 
 use super::Fs;
+use crate::config::ClientConfig;
 
 /// Reads of file contents.
 #[derive(Clone, Copy)]
@@ -15,9 +17,16 @@ pub struct Reads<'a> {
 }
 
 /// The state of [`Reads`], which no other part can reach.
-#[derive(Default)]
 pub(super) struct State {
     missed: content::FailedFetches,
+    /// `None` if the mount does not prefetch for directories.
+    scans: Option<ahead::Scans>,
+}
+
+impl State {
+    pub(super) fn new(config: &ClientConfig) -> State {
+        State { missed: content::FailedFetches::default(), scans: config.prefetch.then(ahead::Scans::new) }
+    }
 }
 
 impl Fs {

@@ -161,15 +161,25 @@ impl Server {
         }
     }
 
+    fn count(&self, is_hit: bool, served_bytes: usize) {
+        let mut usage = self.usage.lock();
+        *(if is_hit { &mut usage.hits } else { &mut usage.misses }) += 1;
+        usage.served_bytes += served_bytes as u64;
+    }
+
     async fn answer(&self, request: Request) -> Reply {
         match request {
             Request::Get(blob) => {
                 let is_hit = self.store.cache().is_some_and(|cache| cache.contains(&blob));
                 let data = self.store.get(&blob, 0..blob.len_bytes).await;
-                let mut usage = self.usage.lock();
-                *(if is_hit { &mut usage.hits } else { &mut usage.misses }) += 1;
-                usage.served_bytes += data.as_ref().map_or(0, |data| data.len() as u64);
+                self.count(is_hit, data.as_ref().map_or(0, |data| data.len()));
                 data.map_or_else(|error| Reply::Failed(error.to_string()), Reply::Blob)
+            }
+            Request::GetBlocks { blob, start, end } => {
+                let is_hit = self.store.has_cached(&blob, start..end);
+                let found = self.store.get_blocks(&blob, start..end).await;
+                self.count(is_hit, found.as_ref().map_or(0, |(_, data)| data.len()));
+                found.map_or_else(|error| Reply::Failed(error.to_string()), |(table, data)| Reply::Blocks(table, data))
             }
             Request::Warm(blob, action) => {
                 self.store.warm_here(&blob, action).await.map_or_else(Reply::Failed, Reply::Warmed)

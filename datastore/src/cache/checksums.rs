@@ -1,4 +1,4 @@
-//! Verified reads of parts of a blob. The metadata have one checksum per blob; the cache adds one per block, so that a
+//! Verified reads of parts of a blob. The metadata have one checksum per blob; the cache adds one per chunk, so that a
 //! small read need not read the whole blob. They are kept in memory, where nothing that happens to the disk reaches.
 
 use std::fs::File;
@@ -8,52 +8,52 @@ use std::sync::Arc;
 use rustix::io::{Errno, ReadWriteFlags, preadv, preadv2};
 
 /// The kernel reads whole pages anyway.
-const BLOCK_BYTES_MIN: u64 = 4096;
-/// Blocks of a full cache, at four bytes of memory each. A larger cache has larger blocks.
-const BLOCKS_MAX: u64 = 4 << 20;
+const CHUNK_BYTES_MIN: u64 = 4096;
+/// Chunks of a full cache, at four bytes of memory each. A larger cache has larger chunks.
+const CHUNKS_MAX: u64 = 4 << 20;
 
-/// The block size for a cache of this capacity.
-pub(super) fn block_bytes(capacity: u64) -> usize {
-    (capacity / BLOCKS_MAX).next_power_of_two().clamp(BLOCK_BYTES_MIN, crate::BLOB_LEN_BYTES_MAX.into()) as usize
+/// The chunk size for a cache of this capacity.
+pub(super) fn chunk_bytes(capacity: u64) -> usize {
+    (capacity / CHUNKS_MAX).next_power_of_two().clamp(CHUNK_BYTES_MIN, crate::BLOB_LEN_BYTES_MAX.into()) as usize
 }
 
-/// Whether a read may block on the disk.
+/// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
     Disk,
     PageCache,
 }
 
-/// The CRC32C of each block of one blob. Cheap to clone.
+/// The CRC32C of each chunk of one blob. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Checksums {
     sums: Arc<[u32]>,
-    block_bytes: usize,
+    chunk_bytes: usize,
     blob_bytes: usize,
 }
 
 impl Checksums {
     /// `blob` must have been verified as a whole.
-    pub(super) fn of(blob: &[u8], block_bytes: usize) -> Checksums {
-        Checksums { sums: blob.chunks(block_bytes).map(crc32c::crc32c).collect(), block_bytes, blob_bytes: blob.len() }
+    pub(super) fn of(blob: &[u8], chunk_bytes: usize) -> Checksums {
+        Checksums { sums: blob.chunks(chunk_bytes).map(crc32c::crc32c).collect(), chunk_bytes, blob_bytes: blob.len() }
     }
 
-    /// Fills `buffer` with the bytes at `offset`, which lie within the blob, and verifies every block that they touch.
+    /// Fills `buffer` with the bytes at `offset`, which lie within the blob, and verifies every chunk that they touch.
     pub(super) fn read(&self, file: &File, offset: usize, buffer: &mut [u8], source: Source) -> io::Result<()> {
         let end = offset + buffer.len();
-        let mut head = vec![0; offset % self.block_bytes];
-        let mut tail = vec![0; end.next_multiple_of(self.block_bytes).min(self.blob_bytes) - end];
+        let mut head = vec![0; offset % self.chunk_bytes];
+        let mut tail = vec![0; end.next_multiple_of(self.chunk_bytes).min(self.blob_bytes) - end];
         let start = offset - head.len();
         fill(file, start, &mut [&mut head[..], buffer, &mut tail[..]].map(IoSliceMut::new), source)?;
         let (mut position, mut sum) = (start, 0);
         for mut part in [&head[..], buffer, &tail[..]] {
             while !part.is_empty() {
-                let block = position / self.block_bytes;
-                let block_end = ((block + 1) * self.block_bytes).min(self.blob_bytes);
-                let (piece, rest) = part.split_at(part.len().min(block_end - position));
+                let chunk = position / self.chunk_bytes;
+                let chunk_end = ((chunk + 1) * self.chunk_bytes).min(self.blob_bytes);
+                let (piece, rest) = part.split_at(part.len().min(chunk_end - position));
                 (part, position, sum) = (rest, position + piece.len(), crc32c::crc32c_append(sum, piece));
-                if position == block_end && std::mem::take(&mut sum) != self.sums[block] {
-                    return Err(io::Error::new(ErrorKind::InvalidData, format!("block {block} has a wrong checksum")));
+                if position == chunk_end && std::mem::take(&mut sum) != self.sums[chunk] {
+                    return Err(io::Error::new(ErrorKind::InvalidData, format!("chunk {chunk} has a wrong checksum")));
                 }
             }
         }

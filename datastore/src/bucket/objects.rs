@@ -1,0 +1,191 @@
+//! Puts and gets of single objects.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
+use object_store::path::Path;
+use object_store::{
+    Attribute, Attributes, GetOptions, GetRange, GetResult, GetResultPayload, ObjectStoreExt, PutMode, PutOptions,
+    PutResult,
+};
+use tokio::time::timeout;
+
+use super::failure::{Failure, FailureKind, is_not_implemented, is_range_ignored, may_be_checksum_mismatch};
+use super::following::DamageInTransit;
+use super::{Bucket, CHECK_STEP_TIMEOUT};
+use crate::block::{TABLE_ATTRIBUTE, has_blocks};
+use crate::{BlobRef, BlockTable};
+
+/// A get without a response after this time is always repeated: usually the request is slow, not the bucket.
+const HEDGE_DELAY_MAX: Duration = Duration::from_secs(2);
+/// Damaged puts that a server must refuse in a row. One refusal could be chance.
+const REFUSALS_MIN: u32 = 2;
+
+impl Bucket {
+    /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
+    pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
+        if !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed) {
+            let options = self.put_options(PutMode::Create, &data);
+            let put = || self.store.put_opts(path, data.clone().into(), options.clone());
+            let put = match self.folder {
+                Some(_) => put().await,
+                None => self.capabilities.hedges.of_puts(data.len()).run(None, put).await,
+            };
+            match put {
+                Err(error) if is_not_implemented(&error) => {
+                    self.capabilities.lacks_conditional_put.store(true, Ordering::Relaxed)
+                }
+                Err(error) => return Err(Failure::of_put(error)),
+                Ok(put) => {
+                    self.note_version(&put);
+                    return Ok(());
+                }
+            }
+        }
+        // Two writers never share a name, so checking and then putting is not a race.
+        match self.store.head(path).await {
+            Ok(_) => Err(Failure::new(FailureKind::Exists, "the object already exists")),
+            Err(object_store::Error::NotFound { .. }) => self.put_over(path, data).await,
+            Err(error) => Err(Failure::from(error)),
+        }
+    }
+
+    /// Puts an object over whatever is there.
+    pub(crate) async fn put_over(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
+        let options = self.put_options(PutMode::Overwrite, &data);
+        let put = self.store.put_opts(path, data.into(), options).await.map_err(Failure::of_put)?;
+        self.note_version(&put);
+        Ok(())
+    }
+
+    fn put_options(&self, mode: PutMode, data: &[u8]) -> PutOptions {
+        let mut attributes = Attributes::new();
+        if self.folder.is_none() && has_blocks(data.len()) {
+            attributes.insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), BlockTable::of(data).encode().into());
+        }
+        PutOptions { mode, attributes, ..PutOptions::default() }
+    }
+
+    /// Finds out whether an S3 server compares bodies with their signed checksums: repeats a put that has just
+    /// succeeded, with a damaged body. Its object was deleted meanwhile.
+    pub(super) async fn test_upload_checksums(&self, path: &Path, content: &Bytes) {
+        if !self.verify_length || !self.url.starts_with("s3:") || self.capabilities.checks_uploads.get().is_some() {
+            return;
+        }
+        let is_conditional = !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed);
+        let mut options = PutOptions::from(if is_conditional { PutMode::Create } else { PutMode::Overwrite });
+        options.extensions.insert(DamageInTransit);
+        for _ in 0..REFUSALS_MIN {
+            let put = self.store.put_opts(path, content.clone().into(), options.clone());
+            let put = timeout(CHECK_STEP_TIMEOUT, put).await;
+            if !matches!(&put, Ok(Err(error)) if may_be_checksum_mismatch(error)) {
+                let _ = self.capabilities.checks_uploads.set(false);
+                let _ = timeout(CHECK_STEP_TIMEOUT, self.delete_one(path)).await;
+                return;
+            }
+        }
+        let _ = self.capabilities.checks_uploads.set(true);
+    }
+
+    /// Google numbers every object, whether it keeps old ones or not; S3 calls the only version of an object `null`.
+    fn note_version(&self, put: &PutResult) {
+        if put.version.as_ref().is_some_and(|version| version != "null") && !self.url.starts_with("gs:") {
+            self.capabilities.keeps_versions.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether the length of the object just put is right, where that is worth a request.
+    pub(crate) async fn verify_put(&self, path: &Path, len_bytes: u64) -> Result<(), Failure> {
+        if !self.verify_length || self.capabilities.checks_uploads.get() == Some(&true) {
+            return Ok(());
+        }
+        let stored = self.store.head(path).await.map_err(Failure::of_put)?.size;
+        if stored == len_bytes {
+            return Ok(());
+        }
+        Err(Failure::corrupt(format!("the bucket stored {stored} of {len_bytes} bytes")))
+    }
+
+    /// Starts a get and waits for the response to begin.
+    pub(super) async fn answer(&self, path: &Path, range: Option<GetRange>) -> object_store::Result<GetResult> {
+        let get = || self.store.get_opts(path, GetOptions { range: range.clone(), ..GetOptions::default() });
+        match self.folder {
+            Some(_) => get().await,
+            None => self.capabilities.hedges.of_gets().run(Some(HEDGE_DELAY_MAX), get).await,
+        }
+    }
+
+    /// The whole object, which must be `len_bytes` long. Never holds more than that; fails when nothing arrives for
+    /// `stall_timeout`.
+    pub(crate) async fn read(&self, path: &Path, len_bytes: u64, stall_timeout: Duration) -> Result<Bytes, Failure> {
+        let found =
+            timeout(stall_timeout, self.answer(path, None)).await.map_err(|_| Failure::slow(stall_timeout))??;
+        if found.meta.size != len_bytes {
+            return Err(Failure::corrupt(format!("the object has {} bytes instead of {len_bytes}", found.meta.size)));
+        }
+        receive(found, len_bytes, stall_timeout).await
+    }
+
+    /// False for a folder, whose files have no tables, and for a server that has ignored a range.
+    pub(crate) fn serves_blocks(&self) -> bool {
+        self.folder.is_none() && !self.capabilities.ignores_ranges.load(Ordering::Relaxed)
+    }
+
+    /// A range of a blob, not verified yet, with the blob's table. `None` if the bucket cannot give both.
+    pub(crate) async fn read_blocks(
+        &self,
+        path: &Path,
+        blob: &BlobRef,
+        range: &Range<u32>,
+        stall_timeout: Duration,
+    ) -> Result<Option<(BlockTable, Bytes)>, Failure> {
+        let answer = self.answer(path, Some(GetRange::Bounded(range.start.into()..range.end.into())));
+        let found = match timeout(stall_timeout, answer).await.map_err(|_| Failure::slow(stall_timeout))? {
+            Err(error) if is_range_ignored(&error) => {
+                if !self.capabilities.ignores_ranges.swap(true, Ordering::Relaxed) {
+                    let bucket = self.url();
+                    tracing::warn!(
+                        bucket,
+                        "the server ignores `Range`, so small reads fetch whole blobs; check its proxy"
+                    );
+                }
+                return Ok(None);
+            }
+            found => found?,
+        };
+        let table = found.attributes.get(&Attribute::Metadata(TABLE_ATTRIBUTE.into()));
+        let Some(table) = table.and_then(|text| BlockTable::decode(text)).filter(|table| table.describes(blob)) else {
+            return Ok(None);
+        };
+        Ok(Some((table, receive(found, range.len() as u64, stall_timeout).await?)))
+    }
+}
+
+/// The body of a response, which must be `len_bytes` long.
+async fn receive(found: GetResult, len_bytes: u64, stall_timeout: Duration) -> Result<Bytes, Failure> {
+    let short = |len: usize| Failure::corrupt(format!("the bucket returned {len} of {len_bytes} bytes"));
+    if let GetResultPayload::File(..) = found.payload {
+        // Read the file in one call: as a stream it comes in small pieces, each through another thread.
+        let whole = found.bytes().await?;
+        return if whole.len() as u64 == len_bytes { Ok(whole) } else { Err(short(whole.len())) };
+    }
+    let mut stream = found.into_stream();
+    let mut whole = BytesMut::new();
+    while let Some(piece) = timeout(stall_timeout, stream.next()).await.map_err(|_| Failure::slow(stall_timeout))? {
+        let piece = piece?;
+        if whole.len() as u64 + piece.len() as u64 > len_bytes {
+            return Err(Failure::corrupt(format!("the bucket returned more than {len_bytes} bytes")));
+        }
+        if piece.len() as u64 == len_bytes {
+            return Ok(piece);
+        }
+        if whole.capacity() == 0 {
+            whole.reserve(usize::try_from(len_bytes).unwrap_or(0));
+        }
+        whole.extend_from_slice(&piece);
+    }
+    if whole.len() as u64 == len_bytes { Ok(whole.freeze()) } else { Err(short(whole.len())) }
+}

@@ -1,0 +1,143 @@
+//! Fetches blobs ahead of their readers: further on in a file, and in the next files of a directory.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use client_core::content::{FileMap, Piece, Source};
+use client_core::scan::{ENTRIES_MAX, Room, ScanDetector, Sibling};
+use datastore::{BlobRef, BlobStore};
+use futures::StreamExt;
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::{InodeId, NodeRef};
+use parking_lot::Mutex;
+
+use super::Reads;
+use super::content::Access;
+use crate::fs::blobs::blob_ref;
+use crate::fs::file::OpenFile;
+use crate::fs::names::PAGE_ENTRIES;
+
+/// Files of one plan that are fetched at once, and blobs of one such file. Readers need some of a bucket's requests.
+const FILES_AT_ONCE: u64 = 32;
+const BLOBS_PER_FILE_MAX: usize = 32;
+/// Metadata that take longer are of no use to a prefetch.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The scans of directories on one mount.
+pub(super) struct Scans {
+    detector: Mutex<ScanDetector>,
+    began: Instant,
+}
+
+impl Scans {
+    pub(super) fn new() -> Scans {
+        Scans { detector: Mutex::default(), began: Instant::now() }
+    }
+}
+
+impl Reads<'_> {
+    /// Records a read, and starts the fetches that it calls for. Returns how to fetch its own bytes.
+    pub(super) fn read_ahead(self, file: &OpenFile, map: &FileMap, read: Range<u64>) -> Access {
+        let first = map.pieces(read.start, read.end).find_map(|piece| blob_of(&piece));
+        let (Some(blobs), Some(first)) = (&self.fs.blobs, first) else { return Access::Sequential };
+        let (store, size) = (&blobs.store, map.attr.size);
+        let window = store.window_bytes(&first, self.fs.limits.read_ahead_blobs as usize);
+        let is_expected_whole = read.start == 0 && self.begin_file(store, map, &first, window);
+        let mut streams = file.streams.lock();
+        let step = streams.read(read.clone(), size, window, is_expected_whole);
+        for piece in map.pieces_behind(step.ahead.start).take_while(|piece| piece.offset < step.ahead.end) {
+            let blob = blob_of(piece).filter(|blob| blobs.uploader.pending(blob.id).is_none());
+            if blob.is_some_and(|blob| store.is_busy() || !store.prefetch(&blob)) {
+                break;
+            }
+            streams.prefetched(piece.end());
+        }
+        drop(streams);
+        if let Some(dir) = step.finishes_file.then(|| self.fs.table.parent(map.attr.ino)).flatten() {
+            self.detect(|detector, now| detector.finished(dir, size, now));
+        }
+        if step.is_sequential { Access::Sequential } else { Access::Scattered }
+    }
+
+    fn detect<T>(self, with: impl FnOnce(&mut ScanDetector, Duration) -> T) -> Option<T> {
+        self.state.scans.as_ref().map(|scans| with(&mut scans.detector.lock(), scans.began.elapsed()))
+    }
+
+    /// A program starts to read a file. True if it will probably read all of it.
+    fn begin_file(self, store: &BlobStore, map: &FileMap, first: &BlobRef, window: u64) -> bool {
+        let attr = &map.attr;
+        let Some(dir) = self.fs.table.parent(attr.ino) else { return false };
+        let file = Sibling { node: NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }, size: attr.size };
+        let room = Room { window, cache: store.cache_bytes() };
+        let Some(plan) = self.detect(|detector, now| detector.began(dir, file, room, now)) else { return false };
+        if !plan.siblings.is_empty() {
+            let fs = self.fs.clone();
+            tokio::spawn(async move { fs.reads().load_siblings(dir, plan.siblings, window).await });
+        }
+        // A scan of cached files needs no listing.
+        if !store.has_cached(first, 0..first.len_bytes) {
+            self.list_for_scan(self.fs.table.directory(dir));
+        }
+        plan.is_expected_whole
+    }
+
+    fn list_for_scan(self, dir: NodeRef) {
+        // A directory's size is the number of its entries.
+        let entries = self.fs.volume.cache().attr_hint(dir.home, dir.ino).map_or(0, |attr| attr.size);
+        if self.detect(|detector, now| detector.wants_listing(dir.ino, entries, now)) != Some(true) {
+            return;
+        }
+        let fs = self.fs.clone();
+        tokio::spawn(async move {
+            let (mut all, mut after) = (Vec::new(), 0);
+            while (all.len() as u64) < ENTRIES_MAX {
+                let op = ReadOp::ReadDir { dir: dir.ino, after, limit: PAGE_ENTRIES, plus: true };
+                let page = tokio::time::timeout(METADATA_TIMEOUT, fs.volume.read(dir.home, op)).await;
+                let Ok(Ok(Ok(ReadAnswer::Entries { entries, end }))) = page else { return };
+                let Some(last) = entries.last() else { break };
+                after = last.cookie;
+                all.extend(entries);
+                if end {
+                    break;
+                }
+            }
+            all.truncate(ENTRIES_MAX as usize);
+            let inline_bytes_max = fs.limits.inline_bytes_max.into();
+            fs.reads().detect(|detector, now| detector.listed(dir.ino, &all, inline_bytes_max, now));
+        });
+    }
+
+    /// Fetches the first `window` bytes of each file, with about that many bytes in flight.
+    async fn load_siblings(self, dir: InodeId, siblings: Vec<Sibling>, window: u64) {
+        let bytes: u64 = siblings.iter().map(|sibling| sibling.size.min(window)).sum();
+        let at_once = (window.saturating_mul(siblings.len() as u64) / bytes.max(1)).clamp(1, FILES_AT_ONCE);
+        let is_running = |_: &Sibling| self.detect(|detector, now| detector.is_running(dir, now)) == Some(true);
+        let siblings = futures::stream::iter(siblings.into_iter().take_while(is_running));
+        siblings.for_each_concurrent(at_once as usize, |sibling| self.load_start(sibling.node, window)).await;
+    }
+
+    async fn load_start(self, node: NodeRef, bytes: u64) {
+        let Some(blobs) = &self.fs.blobs else { return };
+        let map = match self.fs.volume.cache().map(node.home, node.ino).filter(|map| map.covers(0, 1)) {
+            Some(map) => map,
+            None => match tokio::time::timeout(METADATA_TIMEOUT, self.fetch_map(node, 0, bytes)).await {
+                Ok(Ok(map)) => map,
+                Ok(Err(_)) | Err(_) => return,
+            },
+        };
+        let wanted = map.pieces(0, bytes).filter_map(|piece| blob_of(&piece)).take(BLOBS_PER_FILE_MAX);
+        let wanted: BTreeSet<BlobRef> = wanted.filter(|blob| blobs.uploader.pending(blob.id).is_none()).collect();
+        futures::future::join_all(wanted.iter().map(|blob| blobs.store.load(blob))).await;
+    }
+}
+
+fn blob_of(piece: &Piece) -> Option<BlobRef> {
+    match &piece.source {
+        Source::Blob(range) => Some(blob_ref(range)),
+        Source::Inline(_) | Source::Zeros => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;
