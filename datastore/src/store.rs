@@ -258,16 +258,8 @@ impl BlobStore {
         let shared = &self.shared;
         let outage = || shared.outage.clone().unwrap_or(Error::NoBucket { region: shared.local });
         let backend = shared.backends.get(shared.local).ok_or_else(outage)?;
-        let cached = async {
-            if !shared.limits.cache_writes {
-                return;
-            }
-            if blob.len_bytes < shared.limits.disk_write_bytes_min {
-                return shared.memory.lock().insert(blob.into(), data.clone(), shared.limits.memory_bytes_max, false);
-            }
-            shared.cache_blob(blob, &data, false).await;
-        };
-        let (put, ()) = tokio::join!(shared.put(&backend, blob, data.clone(), false), cached);
+        let (put, ()) =
+            tokio::join!(shared.put(&backend, blob, data.clone(), false), shared.cache_written(blob, &data));
         put
     }
 

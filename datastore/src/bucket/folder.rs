@@ -4,6 +4,8 @@
 //! writers that need the same new sub-folder the second does not wait until its creation is on disk. Reading, listing
 //! and deleting are the library's.
 //!
+//! A blob's [table of checksums](crate::block) is an extended attribute, where the file system has those.
+//!
 //! A put writes `.globalfs-unfinished/<unique>`, flushes it, renames it into place (never over another object, unless
 //! asked), and flushes the folder. A writer holds a lock on its temporary file, so the next process to open the bucket
 //! can recognise and remove the files of crashed writers.
@@ -22,15 +24,21 @@ use futures::stream::BoxStream;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{
-    CopyOptions, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta, ObjectStore, PutMode,
-    PutMultipartOptions, PutOptions, PutPayload, PutResult,
+    Attribute, CopyOptions, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload, ObjectMeta,
+    ObjectStore, PutMode, PutMultipartOptions, PutOptions, PutPayload, PutResult,
 };
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, flock, linkat, renameat_with};
+use rustix::fs::{
+    AtFlags, CWD, FlockOperation, RenameFlags, XattrFlags, fgetxattr, flock, fsetxattr, linkat, renameat_with,
+};
 
 use super::stamp::{STAMP, STAMP_LEN_MAX};
+use crate::block::TABLE_ATTRIBUTE;
 
 const STORE: &str = "folder";
+/// The extended attribute for a blob's table, and room for the longest one.
+const TABLE_XATTR: &str = "user.blockcrc32c";
+const TABLE_BYTES_MAX: usize = 512;
 /// Sub-folder for files being written. The name is distinctive because the bucket's folder may hold unrelated files.
 pub(crate) const TEMPORARY: &str = ".globalfs-unfinished";
 /// Attempts of a put whose sub-folders are removed concurrently.
@@ -78,12 +86,12 @@ impl FolderStore {
 }
 
 impl Folder {
-    fn put(&self, target: &FilePath, payload: &PutPayload, overwrite: bool) -> io::Result<()> {
+    fn put(&self, target: &FilePath, object: &Object, overwrite: bool) -> io::Result<()> {
         let parent = target.parent().unwrap_or(&self.root);
         let mut attempts = 1;
         loop {
             self.ensure_present()?;
-            match self.put_once(parent, target, payload, overwrite) {
+            match self.put_once(parent, target, object, overwrite) {
                 // Another process has removed a sub-folder.
                 Err(error) if error.kind() == ErrorKind::NotFound && attempts < PUT_ATTEMPTS_MAX => {
                     self.durable.lock().clear();
@@ -94,11 +102,15 @@ impl Folder {
         }
     }
 
-    fn put_once(&self, parent: &FilePath, target: &FilePath, payload: &PutPayload, overwrite: bool) -> io::Result<()> {
+    fn put_once(&self, parent: &FilePath, target: &FilePath, object: &Object, overwrite: bool) -> io::Result<()> {
         self.make_durable_folder(parent)?;
         let temporary = Temporary::create(&self.root.join(TEMPORARY))?;
-        for piece in payload.iter() {
+        for piece in object.payload.iter() {
             (&temporary.file).write_all(piece)?;
+        }
+        if let Some(table) = &object.table {
+            // Without it the blob is read whole.
+            let _ = fsetxattr(&temporary.file, TABLE_XATTR, table.as_bytes(), XattrFlags::empty());
         }
         temporary.file.sync_data()?;
         let renamed = if overwrite { std::fs::rename(&temporary.path, target) } else { temporary.rename_new(target) };
@@ -162,6 +174,24 @@ impl Folder {
             }
         }
     }
+}
+
+/// What a put stores.
+struct Object {
+    payload: PutPayload,
+    table: Option<String>,
+}
+
+/// Adds the table of a file that is open to the answer about it.
+fn with_table(mut found: GetResult) -> GetResult {
+    let mut table = [0; TABLE_BYTES_MAX];
+    if let GetResultPayload::File(file, _) = &found.payload
+        && let Ok(len) = fgetxattr(file, TABLE_XATTR, &mut table[..])
+    {
+        let table = String::from_utf8_lossy(&table[..len]).into_owned();
+        found.attributes.insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), table.into());
+    }
+    found
 }
 
 /// A file without its final name; removed when dropped, unless it was renamed.
@@ -271,7 +301,8 @@ impl ObjectStore for FolderStore {
         // Also refuses names that would leave the folder.
         let path = self.local.path_to_filesystem(location)?;
         let folder = Arc::clone(&self.folder);
-        let put = tokio::task::spawn_blocking(move || folder.put(&path, &payload, overwrite)).await?;
+        let table = options.attributes.get(&Attribute::Metadata(TABLE_ATTRIBUTE.into())).map(|table| table.to_string());
+        let put = tokio::task::spawn_blocking(move || folder.put(&path, &Object { payload, table }, overwrite)).await?;
         match put {
             Ok(()) => Ok(PutResult { e_tag: None, version: None, extensions: Default::default() }),
             Err(source) if source.kind() == ErrorKind::AlreadyExists => {
@@ -296,7 +327,9 @@ impl ObjectStore for FolderStore {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> object_store::Result<GetResult> {
+        let is_ranged = options.range.is_some();
         match self.local.get_opts(location, options).await {
+            Ok(found) if is_ranged => Ok(tokio::task::spawn_blocking(move || with_table(found)).await?),
             // A disk that is not mounted any more is an outage and says nothing about the blob.
             Err(error @ object_store::Error::NotFound { .. }) => match self.folder.ensure_present() {
                 Ok(()) => Err(error),

@@ -28,7 +28,7 @@ impl Bucket {
     /// Puts an object that must not exist yet ([`FailureKind::Exists`]); it is durable when this returns.
     pub(crate) async fn put_new(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
         if !self.capabilities.lacks_conditional_put.load(Ordering::Relaxed) {
-            let options = self.put_options(PutMode::Create, &data);
+            let options = put_options(PutMode::Create, &data);
             let put = || self.store.put_opts(path, data.clone().into(), options.clone());
             let put = match self.folder {
                 Some(_) => put().await,
@@ -55,18 +55,10 @@ impl Bucket {
 
     /// Puts an object over whatever is there.
     pub(crate) async fn put_over(&self, path: &Path, data: Bytes) -> Result<(), Failure> {
-        let options = self.put_options(PutMode::Overwrite, &data);
+        let options = put_options(PutMode::Overwrite, &data);
         let put = self.store.put_opts(path, data.into(), options).await.map_err(Failure::of_put)?;
         self.note_version(&put);
         Ok(())
-    }
-
-    fn put_options(&self, mode: PutMode, data: &[u8]) -> PutOptions {
-        let mut attributes = Attributes::new();
-        if self.folder.is_none() && has_blocks(data.len()) {
-            attributes.insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), BlockTable::of(data).encode().into());
-        }
-        PutOptions { mode, attributes, ..PutOptions::default() }
     }
 
     /// Finds out whether an S3 server compares bodies with their signed checksums: repeats a put that has just
@@ -129,9 +121,9 @@ impl Bucket {
         receive(found, len_bytes, stall_timeout).await
     }
 
-    /// False for a folder, whose files have no tables, and for a server that has ignored a range.
+    /// False for a server that has ignored a range.
     pub(crate) fn serves_blocks(&self) -> bool {
-        self.folder.is_none() && !self.capabilities.ignores_ranges.load(Ordering::Relaxed)
+        !self.capabilities.ignores_ranges.load(Ordering::Relaxed)
     }
 
     /// A range of a blob, not verified yet, with the blob's table. `None` if the bucket cannot give both.
@@ -162,6 +154,14 @@ impl Bucket {
         };
         Ok(Some((table, receive(found, range.len() as u64, stall_timeout).await?)))
     }
+}
+
+fn put_options(mode: PutMode, data: &[u8]) -> PutOptions {
+    let mut attributes = Attributes::new();
+    if has_blocks(data.len()) {
+        attributes.insert(Attribute::Metadata(TABLE_ATTRIBUTE.into()), BlockTable::of(data).encode().into());
+    }
+    PutOptions { mode, attributes, ..PutOptions::default() }
 }
 
 /// The body of a response, which must be `len_bytes` long.

@@ -68,6 +68,17 @@ impl StoreInner {
         self.cache_parts(vec![(blob.into(), data.clone())], is_wanted).await;
     }
 
+    /// Caches a blob that this process has written, if its limits say so.
+    pub(crate) async fn cache_written(&self, blob: &BlobRef, data: &Bytes) {
+        if !self.limits.cache_writes {
+            return;
+        }
+        if blob.len_bytes < self.limits.disk_write_bytes_min {
+            return self.memory.lock().insert(blob.into(), data.clone(), self.limits.memory_bytes_max, false);
+        }
+        self.cache_blob(blob, data, false).await;
+    }
+
     /// Caches verified parts on disk, or failing that in memory.
     pub(crate) async fn cache_parts(&self, mut parts: Vec<(Part, Bytes)>, is_wanted: bool) {
         if let Some(cache) = self.cache.clone() {

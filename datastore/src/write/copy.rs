@@ -1,6 +1,7 @@
 //! Copies a blob into another region's bucket. A copy counts only if its bucket is provably that region's, and no
 //! object is taken for the blob without a look at its bytes.
 
+use bytes::Bytes;
 use object_store::path::Path;
 use tokio::time::Instant;
 
@@ -36,6 +37,22 @@ impl BlobStore {
             let failure = Failure::corrupt(format!("the bucket accepted blob {}, but does not return it", blob.id));
             return Err(bucket_error(backend, "copy", failure));
         }
+        Ok(())
+    }
+
+    /// Puts a new blob into the buckets of all these regions. After a failure, some of them may have it.
+    pub async fn put_everywhere(&self, blob: &BlobRef, data: Bytes, regions: &[Region]) -> Result<()> {
+        let shared = &self.shared;
+        let put = |&region: &Region| {
+            let data = data.clone();
+            async move {
+                let backend = shared.backends.get(region).ok_or(Error::NoBucket { region })?;
+                shared.confirm(&backend).await?;
+                shared.put(&backend, blob, data, false).await
+            }
+        };
+        futures::future::join_all(regions.iter().map(put)).await.into_iter().collect::<Result<()>>()?;
+        shared.cache_written(blob, &data).await;
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use super::*;
 use crate::block::BLOCK_BYTES;
 use crate::faulty::{Fault, Faults, Operation, memory_bucket};
 use crate::testing::blob;
-use crate::{Bucket, Cache, CacheConfig, Direct, ErrorClass, Region, SharedCache, StoreLimits, Warm};
+use crate::{Bucket, BucketConfig, Cache, CacheConfig, Direct, ErrorClass, Region, SharedCache, StoreLimits, Warm};
 
 const LEN: u32 = (4 << 20) - 1000;
 
@@ -91,6 +91,23 @@ async fn object_without_a_table_is_fetched_whole() {
     assert_eq!(traffic(&store), (2, LEN));
     stored.read(&store, 0..10).await;
     assert_eq!(traffic(&store), (3, 2 * LEN), "it is not asked for a range again");
+}
+
+#[tokio::test]
+async fn directory_serves_blocks_until_a_tool_drops_the_table() {
+    let (folder, (blob, data)) = (tempfile::tempdir().unwrap(), blob(0, 1, LEN as usize));
+    let bucket = Bucket::open(&BucketConfig::new(folder.path().to_str().unwrap())).await.unwrap();
+    let stored = Stored { bucket, faults: Faults::default(), blob, data };
+    stored.store(None).put(blob.id, stored.data.clone()).await.unwrap();
+    let path = folder.path().join(blob.id.object_path());
+    // Not every file system has extended attributes.
+    let has_xattrs = rustix::fs::setxattr(folder.path(), "user.test", b"", rustix::fs::XattrFlags::empty()).is_ok();
+    for bytes in [if has_xattrs { BLOCK_BYTES } else { LEN }, LEN] {
+        let store = stored.store(None);
+        stored.read(&store, 70_000..80_000).await;
+        assert_eq!(traffic(&store).1, bytes);
+        std::fs::remove_file(&path).and_then(|()| std::fs::write(&path, &stored.data)).unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]

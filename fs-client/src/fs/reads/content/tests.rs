@@ -32,6 +32,8 @@ async fn far_store(folder: &Path, memory_bytes_max: usize) -> (BlobStore, Faults
 async fn read_through(fs: &Arc<Fs>, node: NodeRef, blobs: u64) {
     let mut offsets: Vec<u64> = (0..blobs * BLOB_BYTES / PIECE_BYTES).map(|piece| piece * PIECE_BYTES).collect();
     offsets.chunks_mut(3).for_each(|several| several.reverse());
+    // The first request comes alone.
+    fs.reads().read(node, 0, PIECE_BYTES as u32).await.unwrap();
     for several in offsets.chunks(6) {
         let mut reading = JoinSet::new();
         for &offset in several {
