@@ -66,6 +66,8 @@ pub enum Command {
     Cache(commands::cache::CacheArgs),
     /// Load files into the cache before they are read
     Warmup(commands::warmup::WarmupArgs),
+    /// Rewrite files that are fragmented or waste space in the buckets
+    Compact(commands::compact::CompactArgs),
     /// Show, add or remove regions; create mirrors; fail over from a lost region
     Region(commands::region::RegionArgs),
     /// Create or delete replica groups, show or change their members
@@ -123,6 +125,7 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Replicate(args) => commands::replicate::run(globals, &args),
         Command::Cache(args) => commands::cache::run(globals, &args),
         Command::Warmup(args) => commands::warmup::run(&args),
+        Command::Compact(args) => commands::compact::run(globals, &args),
         Command::Region(args) => commands::region::run(globals, &args),
         Command::Group(args) => commands::group::run(globals, &args),
         Command::Upgrade(args) => commands::upgrade::run(globals, &args),

@@ -35,7 +35,7 @@ pub use disk_inventory::DiskInventory;
 pub use error::{Error, ErrorClass, NodeFailure, Result};
 pub use group::ROUNDS_MAX;
 pub use group::mailbox::{BATCH_DELAY, WAITING_MAX};
-pub use node::Node;
+pub use node::{LedGroup, Node};
 pub use recovery::SPARE_NEAR_MS;
 pub use replica::garbage::{CollectorTimes, Deleted};
 pub use replicas::APPLY_BATCH_MAX;

@@ -542,6 +542,7 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
         | Done::Staged { .. }
         | Done::Reserved { .. }
         | Done::Claimed(_)
+        | Done::Rewritten { .. }
         | Done::Batch(_) => None,
     }
 }

@@ -43,7 +43,8 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
     let options = ClientOptions::read_only(cluster, target.region.as_deref(), args.deadline.0)?;
     process::runtime()?.block_on(tool::with_client(cluster, &options, async |client| {
         target.await_seen(client).await;
-        let Info { attr, kind, group, voters, learners, policy, pieces } = info::of(client, cluster, path).await?;
+        let Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes } =
+            info::of(client, cluster, path).await?;
         if args.json {
             say!(
                 "{}",
@@ -51,6 +52,7 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
                     "schema": 1, "path": path, "inode": attr.ino.0.to_string(), "kind": kind, "bytes": attr.size,
                     "links": attr.nlink,
                     "group": group, "voters": voters, "learners": learners, "own_policy": policy, "pieces": pieces,
+                    "used_bytes": used_bytes, "stored_bytes": stored_bytes,
                 })
             );
             return Ok(Exit::Done);
@@ -60,6 +62,9 @@ pub fn run(globals: &Globals, args: &InfoArgs) -> Result<Exit> {
         say!("metadata: group {group}; voters: {}; learners: {learners}", voters.join(", "));
         if !policy.is_empty() {
             say!("own policy: contents are kept in {}", policy.join(", "));
+        }
+        if stored_bytes > 0 {
+            say!("contents: {} pieces; {used_bytes} bytes used of {stored_bytes} stored in blobs", pieces.len());
         }
         if !pieces.is_empty() {
             say_all(&format!("\n{}", table(pieces).render()));

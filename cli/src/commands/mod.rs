@@ -4,6 +4,7 @@ pub mod bench;
 pub mod bench_geo;
 pub mod bench_multicast;
 pub mod cache;
+pub mod compact;
 pub mod completion;
 pub mod csi;
 pub mod data;

@@ -11,7 +11,7 @@ use crate::common::files::Random;
 const BLOB: usize = 200_000;
 
 /// The blobs in all buckets.
-fn blobs(cluster: &Cluster) -> Vec<PathBuf> {
+pub fn blobs(cluster: &Cluster) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders: Vec<PathBuf> =
         REGIONS.iter().map(|region| cluster.data().join("buckets").join(region).join("blobs")).collect();

@@ -4,9 +4,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::cluster::{Cluster, Options, is_reference, run};
+use crate::common::files::StopAtEnd;
 
 /// Test cases of pjdfstest that fail on GlobalFS, each with its reason. There are none; keep it so.
 const EXPECTED_FAILURES: &[(&str, &str)] = &[];
@@ -172,6 +174,29 @@ fn fsx_finds_no_difference() {
     // In another region's group, and in the root's.
     fsx(&cluster, "eu", "us", 7, 1500, (262_144, 65_536));
     fsx(&cluster, "ap", "", 8, 1500, (262_144, 65_536));
+}
+
+#[test]
+fn fsx_finds_no_difference_beside_a_compactor_that_never_rests() {
+    let (cluster, stop) = (short_cluster("c", Options::default().limit(400)), AtomicBool::new(false));
+    let compact = || {
+        let mut blobs = 0;
+        while !stop.load(Ordering::Relaxed) {
+            // A file that is being truncated gives another exit code.
+            let output = cluster.globalfs(&["compact", "/us", "--json"]);
+            let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+            blobs += report["blobs"].as_u64().unwrap();
+        }
+        blobs
+    };
+    std::thread::scope(|scope| {
+        let (compactor, stop_at_end) = (scope.spawn(compact), StopAtEnd(&stop));
+        fsx(&cluster, "us", "us", 9, 4000, (262_144, 6000));
+        fsx(&cluster, "eu", "us", 10, 1500, (2 << 20, 65_536));
+        drop(stop_at_end);
+        assert!(compactor.join().unwrap() >= 5, "the compactor found too little to do");
+    });
+    cluster.globalfs_ok(&["fsck", "--online"]);
 }
 
 #[test]

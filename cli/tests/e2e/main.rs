@@ -6,6 +6,7 @@ mod chaos;
 mod collect;
 mod commands;
 mod common;
+mod compaction;
 mod conformance;
 mod copies;
 mod crash;

@@ -6,7 +6,7 @@ use multicast::ids::{GroupId, SessionId};
 
 use crate::error::Error;
 use crate::op::LockRange;
-use crate::ops::{Piece, conflict, moves, open_locks, pieces_of};
+use crate::ops::{Piece, conflict, layout, moves, open_locks, pieces_of};
 use crate::outcome::{Errno, OpError};
 use crate::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use crate::rows::{self, BlobRow, Counters, DirentRow, InodeRow, ListingRow, LockRow, Source, Topology};
@@ -48,6 +48,7 @@ pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result
         ReadOp::BlobsInUse { blobs } => reader.blobs_in_use(blobs),
         ReadOp::Topology { known } => reader.topology(*known),
         ReadOp::Places { blobs } => reader.places(blobs),
+        ReadOp::Layout { ino, offset } => reader.layout(*ino, *offset),
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
         ReadOp::PendingCopies { direction, queue } => {
             Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))
@@ -203,6 +204,10 @@ impl<S: Store + ?Sized> Reader<'_, S> {
             None => self.pieces(&row, offset, offset.saturating_add(len).min(row.attr.size))?,
         };
         Ok(ReadAnswer::Content { attr: Box::new(row.attr), content })
+    }
+
+    fn layout(&self, ino: InodeId, offset: u64) -> OpResult<ReadAnswer> {
+        Ok(ReadAnswer::Layout(layout(self.store, &self.inode(ino)?, offset)?))
     }
 
     /// The whole content of a small file that is entirely inline.

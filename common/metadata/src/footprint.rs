@@ -18,6 +18,7 @@ use multicast::ids::GroupId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::birth::{Birth, BirthShard};
+use crate::compaction::Rewrite;
 use crate::journal::Batch;
 use crate::op::{FsOp, RenameMode};
 use crate::read::ReadOp;
@@ -164,6 +165,7 @@ impl FsOp {
             | FsOp::SetXattr { node, .. }
             | FsOp::RemoveXattr { node, .. }
             | FsOp::SetInodeData { node, .. }
+            | FsOp::Rewrite(Rewrite { node, .. })
             | FsOp::SetPlacement { dir: node, .. } => {
                 footprint.touch(node.home, key_inode(node.ino), Mode::Write);
             }
@@ -209,6 +211,7 @@ impl FsOp {
             | FsOp::SetData { home, .. }
             | FsOp::Replicate { home, .. }
             | FsOp::Missing { home, .. }
+            | FsOp::Compacted { home, .. }
             | FsOp::ReserveNumbers { home }
             | FsOp::Batch(Batch { home, .. }) => {
                 footprint.0.entry(*home).or_default();
@@ -248,6 +251,7 @@ impl ReadOp {
             | ReadOp::ReadDir { dir: ino, .. }
             | ReadOp::ReadLink { ino }
             | ReadOp::Content { ino, .. }
+            | ReadOp::Layout { ino, .. }
             | ReadOp::GetXattr { ino, .. }
             | ReadOp::ListXattr { ino } => vec![key_inode(*ino)],
             ReadOp::Ancestors { dir } => vec![key_parent(*dir), key_home(*dir)],

@@ -139,7 +139,8 @@ impl Numbers {
 
 impl FsOp {
     /// The existing inodes whose leases this update must respect; a name counts as its directory. Locks, access times
-    /// and the release of orphans need no lease: the mount's copy executes nothing that depends on them.
+    /// and the release of orphans need no lease: the mount's copy executes nothing that depends on them. A rewrite
+    /// leaves a leased file alone instead of recalling it.
     #[must_use]
     pub fn guarded_inodes(&self) -> SmallVec<[NodeRef; 4]> {
         match self {
@@ -172,6 +173,8 @@ impl FsOp {
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
+            | FsOp::Rewrite(_)
+            | FsOp::Compacted { .. }
             | FsOp::Batch(_) => SmallVec::new(),
         }
     }
@@ -181,6 +184,8 @@ impl FsOp {
     #[must_use]
     pub fn journal_home(&self) -> Option<GroupId> {
         let home = match self {
+            // Whether it fits depends on the other files of the group.
+            _ if self.has_tail() => return None,
             FsOp::Create { home, .. } => *home,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. } => return None,
             FsOp::Rename { from_parent, to_parent, .. } => {
@@ -210,6 +215,7 @@ impl ReadOp {
             | ReadOp::ReadDir { dir: ino, .. }
             | ReadOp::ReadLink { ino }
             | ReadOp::Content { ino, .. }
+            | ReadOp::Layout { ino, .. }
             | ReadOp::GetXattr { ino, .. }
             | ReadOp::ListXattr { ino }
             | ReadOp::Ancestors { dir: ino }

@@ -39,6 +39,8 @@
 //! | 22 | pending copy | target, origin, queue, due, number | [`PendingCopy`](crate::copies::PendingCopy) |
 //! | 23 | backlog | target, origin | [`Backlog`](crate::copies::Backlog) |
 //! | 24 | undecided orphan | ino | [`Undecided`](crate::rows::Undecided) |
+//! | 25 | candidate for compaction | ino | [`Candidate`](crate::compaction::Candidate) |
+//! | 26 | tail bytes | | the sum of the files' inline bytes beyond the volume's limit; absent if zero |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -85,6 +87,7 @@ pub(crate) const COPIES: u8 = 0x21;
 pub(crate) const PENDING: u8 = 0x22;
 pub(crate) const BACKLOG: u8 = 0x23;
 pub(crate) const UNDECIDED: u8 = 0x24;
+pub(crate) const CANDIDATE: u8 = 0x25;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -238,6 +241,10 @@ pub(crate) fn contested() -> Vec<u8> {
 
 pub(crate) fn policy() -> Vec<u8> {
     vec![0x20]
+}
+
+pub(crate) fn tail_bytes() -> Vec<u8> {
+    vec![0x26]
 }
 
 pub(crate) fn backlog(direction: Direction) -> Vec<u8> {

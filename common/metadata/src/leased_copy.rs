@@ -116,7 +116,9 @@ impl LeasedCopy {
     #[must_use]
     pub fn can_answer(&self, op: &ReadOp) -> bool {
         match (op, op.subject().and_then(|ino| self.inodes.get(&ino))) {
-            (_, None) | (ReadOp::TestLock { .. }, _) | (ReadOp::Content { .. }, Some(Held::WithoutContent)) => false,
+            (_, None)
+            | (ReadOp::TestLock { .. } | ReadOp::Layout { .. }, _)
+            | (ReadOp::Content { .. }, Some(Held::WithoutContent)) => false,
             (_, Some(_)) => true,
         }
     }

@@ -8,6 +8,7 @@ pub mod answer;
 pub mod birth;
 pub mod check;
 pub mod codec;
+pub mod compaction;
 pub mod copies;
 pub mod error;
 pub mod footprint;

@@ -435,6 +435,8 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
             FsOp::SetData { regions, .. } => self.set_data(regions),
             FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),
+            FsOp::Rewrite(rewrite) => self.rewrite(rewrite),
+            FsOp::Compacted { files, .. } => self.compacted(files),
             FsOp::Missing { region, blobs, .. } => self.note_missing(*region, blobs),
             FsOp::Replicate { direction, reports, claim, .. } => self.replicate(*direction, reports, *claim),
             FsOp::Create { .. }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 use serde::{Deserialize, Serialize};
 
+use crate::compaction::{COMPACTION_LEVEL, Rewrite, Wear};
 use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
 use crate::journal::{Batch, JOURNAL_LEVEL};
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
@@ -116,6 +117,14 @@ pub enum Change {
         offset: u64,
         /// The length in bytes.
         len: u64,
+    },
+    /// These bytes, held in the metadata as a [tail](crate::compaction), whatever the file's size. Beyond the bounds of
+    /// tails the outcome is as for [`Change::Inline`].
+    Tail {
+        /// The offset in the file, in bytes.
+        offset: u64,
+        /// The bytes; at least one.
+        bytes: Bytes,
     },
 }
 
@@ -475,6 +484,15 @@ pub enum FsOp {
         /// The lost or damaged blobs.
         blobs: Vec<StoredBlob>,
     },
+    /// Replaces the storage of ranges of a file, and leaves its content and attributes.
+    Rewrite(Rewrite),
+    /// A compactor has looked at these files.
+    Compacted {
+        /// The group.
+        home: GroupId,
+        /// Each file with the wear that it had before.
+        files: Vec<(InodeId, Wear)>,
+    },
 }
 
 impl FsOp {
@@ -483,6 +501,8 @@ impl FsOp {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
+            _ if self.has_tail() => COMPACTION_LEVEL,
+            FsOp::Rewrite(_) | FsOp::Compacted { .. } => COMPACTION_LEVEL,
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
                 COPIES_LEVEL
             }
@@ -514,6 +534,17 @@ impl FsOp {
             | FsOp::CreateWritten { .. } => Level::FIRST,
         }
     }
+
+    /// True for a write with a [`Change::Tail`].
+    #[must_use]
+    pub fn has_tail(&self) -> bool {
+        match self {
+            FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } | FsOp::CreateWritten { changes, .. } => {
+                changes.iter().any(Change::is_tail)
+            }
+            _ => false,
+        }
+    }
 }
 
 /// The change that an update makes to a directory entry.
@@ -539,11 +570,15 @@ pub enum XattrCondition {
 }
 
 impl Change {
+    pub(crate) fn is_tail(&self) -> bool {
+        matches!(self, Change::Tail { .. })
+    }
+
     /// The affected range of the file, as offset and length.
     #[must_use]
     pub fn range(&self) -> (u64, u64) {
         match self {
-            Change::Inline { offset, bytes } => (*offset, bytes.len() as u64),
+            Change::Inline { offset, bytes } | Change::Tail { offset, bytes } => (*offset, bytes.len() as u64),
             Change::Blob { offset, len, .. }
             | Change::Hole { offset, len }
             | Change::Zero { offset, len }

@@ -167,6 +167,11 @@ pub enum Done {
     Batch(Box<BatchOutcome>),
     /// A replicator's next tasks.
     Claimed(Vec<CopyTask>),
+    /// A rewrite was considered.
+    Rewritten {
+        /// The bytes that have moved. If none have, the new blob is garbage.
+        bytes: u64,
+    },
 }
 
 impl Done {
@@ -177,7 +182,12 @@ impl Done {
     #[must_use]
     pub fn directories(&self) -> &[Attr] {
         match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => &[],
+            Done::Nothing
+            | Done::Staged { .. }
+            | Done::Reserved { .. }
+            | Done::Claimed(_)
+            | Done::Rewritten { .. }
+            | Done::Batch(_) => &[],
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 directories
             }
@@ -187,9 +197,12 @@ impl Done {
     /// The attributes of the update's subject and target.
     pub fn inodes(&self) -> impl Iterator<Item = &Attr> {
         let (attr, target) = match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {
-                (None, None)
-            }
+            Done::Nothing
+            | Done::Staged { .. }
+            | Done::Reserved { .. }
+            | Done::Claimed(_)
+            | Done::Rewritten { .. }
+            | Done::Batch(_) => (None, None),
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
             Done::Renamed { attr, target, .. } => (Some(attr), target.as_ref()),
         };
@@ -199,9 +212,12 @@ impl Done {
     /// As [`Done::inodes`].
     pub(crate) fn inodes_mut(&mut self) -> impl Iterator<Item = &mut Attr> {
         let (attr, target) = match self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {
-                (None, None)
-            }
+            Done::Nothing
+            | Done::Staged { .. }
+            | Done::Reserved { .. }
+            | Done::Claimed(_)
+            | Done::Rewritten { .. }
+            | Done::Batch(_) => (None, None),
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
             Done::Renamed { attr, target, .. } => (Some(attr), target.as_mut()),
         };
@@ -210,7 +226,12 @@ impl Done {
 
     pub(crate) fn with_directories(mut self, exact: Vec<Attr>) -> Self {
         match &mut self {
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {}
+            Done::Nothing
+            | Done::Staged { .. }
+            | Done::Reserved { .. }
+            | Done::Claimed(_)
+            | Done::Rewritten { .. }
+            | Done::Batch(_) => {}
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 *directories = exact;
             }

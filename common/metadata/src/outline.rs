@@ -4,6 +4,7 @@
 use multicast::ids::GroupId;
 use smallvec::{SmallVec, smallvec};
 
+use crate::compaction::Rewrite;
 use crate::op::{EntryChange, FsOp, NewNode, RenameMode};
 use crate::types::{FileKind, NodeRef};
 
@@ -79,6 +80,7 @@ impl FsOp {
             | FsOp::RemoveXattr { node, .. }
             | FsOp::Lock { node, .. }
             | FsOp::SetInodeData { node, .. }
+            | FsOp::Rewrite(Rewrite { node, .. })
             | FsOp::SetPlacement { dir: node, .. }
             | FsOp::CreateNameless { parent: node, .. } => Outline { nodes: smallvec![*node], ..alone },
             FsOp::ReleaseOrphans { .. }
@@ -87,6 +89,7 @@ impl FsOp {
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
+            | FsOp::Compacted { .. }
             | FsOp::CancelMove { .. }
             | FsOp::ReserveNumbers { .. }
             | FsOp::Batch(_)

@@ -5,6 +5,7 @@ use multicast::command::Key;
 use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
+use crate::compaction::Layout;
 use crate::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
 use crate::footprint::key_inode;
 use crate::op::{LockKind, LockRange};
@@ -114,6 +115,13 @@ pub enum ReadOp {
         /// At most [`BATCH_MAX`](crate::validate::BATCH_MAX).
         blobs: Vec<crate::types::BlobId>,
     },
+    /// For a compactor: a file's pieces as they are stored. Requires level 5.
+    Layout {
+        /// The file.
+        ino: InodeId,
+        /// Pieces that end at or before this offset are left out.
+        offset: u64,
+    },
 }
 
 /// One entry of a directory listing.
@@ -187,6 +195,8 @@ pub enum ReadAnswer {
     PendingCopies(Vec<PendingCopy>),
     /// To `Places`, in its order; `None` for a blob that the group does not refer to.
     Places(Vec<Option<Places>>),
+    /// To `Layout`.
+    Layout(Layout),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -216,6 +226,7 @@ impl ReadAnswer {
             | ReadAnswer::BlobsInUse { .. }
             | ReadAnswer::Copies(_)
             | ReadAnswer::Places(_)
+            | ReadAnswer::Layout(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => Vec::new(),
         }
@@ -248,6 +259,7 @@ impl ReadAnswer {
             | ReadAnswer::BlobsInUse { .. }
             | ReadAnswer::Copies(_)
             | ReadAnswer::Places(_)
+            | ReadAnswer::Layout(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => {}
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::birth::Birth;
+use crate::compaction::{MovedRange, RANGES_MAX, Rewrite};
 use crate::copies::{REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
 use crate::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
@@ -77,6 +78,8 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         }
         FsOp::ReleaseOrphans { inodes, .. } => batch(inodes.len()),
         FsOp::Accessed { files, .. } => batch(files.len()),
+        FsOp::Compacted { files, .. } => batch(files.len()),
+        FsOp::Rewrite(moved) => rewrite(moved),
         FsOp::CreateNameless { parent, .. } => directory(*parent),
         FsOp::Collected { blobs, .. } => batch(blobs.len()),
         FsOp::SetTopology { document, .. } if document.len() > TOPOLOGY_BYTES_MAX => Err(Errno::TooBig),
@@ -209,6 +212,20 @@ fn policy_regions(regions: &[u16]) -> Result<(), Errno> {
     if regions.len() <= REGIONS_MAX && regions.is_sorted_by(|a, b| a < b) { Ok(()) } else { Err(Errno::Malformed) }
 }
 
+fn rewrite(Rewrite { blob, places, ranges, .. }: &Rewrite) -> Result<(), Errno> {
+    let end = |range: &MovedRange| range.offset.saturating_add(range.len.into());
+    let bytes: u64 = ranges.iter().map(|range| u64::from(range.len)).sum();
+    let is_valid = ranges.len() <= RANGES_MAX
+        && ranges.iter().all(|range| range.len > 0 && end(range) <= FILE_BYTES_MAX)
+        && ranges.is_sorted_by(|one, next| end(one) <= next.offset)
+        && (ranges.is_empty() || bytes == u64::from(blob.len))
+        && blob.len <= BLOB_BYTES_MAX
+        // Two policies and the origin.
+        && places.len() <= 2 * REGIONS_MAX + 1
+        && places.is_sorted_by(|one, next| one < next);
+    if is_valid { Ok(()) } else { Err(Errno::Malformed) }
+}
+
 fn batch(len: usize) -> Result<(), Errno> {
     if len > BATCH_MAX { Err(Errno::Malformed) } else { Ok(()) }
 }
@@ -226,7 +243,8 @@ fn change(change: &Change) -> Result<(), Errno> {
         return Err(Errno::FileTooBig);
     }
     match change {
-        Change::Inline { .. } => Ok(()),
+        Change::Tail { .. } if len == 0 => Err(Errno::Malformed),
+        Change::Inline { .. } | Change::Tail { .. } => Ok(()),
         Change::Blob { source, .. } => {
             let end = u64::from(source.start).checked_add(len);
             let inside = end.is_some_and(|end| end <= u64::from(source.blob_len));

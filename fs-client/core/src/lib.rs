@@ -8,12 +8,13 @@
 //!   replies, and [`multi_group`] does so for updates of several groups.
 //! * What to prefetch: [`streams`] within a file, [`scan`] across the files of a directory, [`walk`] of metadata.
 //! * [`journal`]: updates that are answered before they are committed, under leases.
-//! * [`uploads`]: which of its own blobs a client may delete.
+//! * [`uploads`]: which of its own blobs a client may delete. [`compaction`]: which pieces of a file to rewrite.
 
 pub mod append_only_map;
 pub mod backoff;
 pub mod cache;
 pub mod call;
+pub mod compaction;
 pub mod content;
 pub mod fill;
 pub mod group;

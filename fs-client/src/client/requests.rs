@@ -1,6 +1,7 @@
 //! Requests to single nodes and groups, for tools that administer a cluster.
 
 use bytes::Bytes;
+use metadata::compaction::COMPACTION_LEVEL;
 use metadata::copies::{COPIES_LEVEL, CopyStatus, Places};
 use metadata::op::{FsOp, TOPOLOGY_LEVEL};
 use metadata::operate::{Directory, Operation};
@@ -8,13 +9,14 @@ use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::rows::Topology;
-use metadata::types::{BlobId, InodeId};
+use metadata::types::{BlobId, InodeId, NodeRef};
 use metadata::validate::BATCH_MAX;
 use multicast::ids::{GroupId, Level, ReplicaId};
 
 use super::Client;
 use crate::errno::Errno;
 use crate::error::Result;
+use crate::fs::{Compacted, Compaction};
 use crate::session::volume::Volume;
 
 impl Client {
@@ -109,6 +111,13 @@ impl Client {
             all.append(&mut self.fs.writes().places(group, part.to_vec()).await?);
         }
         Ok(all)
+    }
+
+    /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below the level of compaction.
+    #[doc(hidden)]
+    pub async fn compact(&self, file: NodeRef, how: &Compaction<'_>) -> Result<Compacted> {
+        self.has_reached(file.home, COMPACTION_LEVEL).await?;
+        self.fs.writes().compact(file, how).await
     }
 
     /// As [`Client::level`], but opens no session.

@@ -169,7 +169,7 @@ pub async fn with_client<T>(
 }
 
 /// Closes a client whose work has ended with `done`.
-async fn finish<T>(client: &Client, done: Result<T>) -> Result<T> {
+pub async fn finish<T>(client: &Client, done: Result<T>) -> Result<T> {
     let done = done.map_err(|failure| diagnose_silence(client, failure));
     if let Err(error) = client.close().await {
         tracing::debug!(%error, "cannot close the client's sessions");

@@ -12,6 +12,7 @@ use super::kernel_view::KernelView;
 use super::writes::copies::Unsynced;
 use super::writes::drafts::Draft;
 use super::writes::state::{ReadOverlay, Version, WriteState};
+use super::writes::tails::Tails;
 
 /// The write state of an [`OpenFile`].
 pub type FileState = WriteState<Arc<Draft>>;
@@ -31,6 +32,7 @@ pub struct OpenFile {
     pub kernel_view: KernelView,
     /// What other regions must still get before `close` or `fsync` returns.
     pub unsynced: Mutex<Unsynced>,
+    pub(super) tails: Tails,
     state: Mutex<FileState>,
 }
 
@@ -60,6 +62,7 @@ impl OpenFile {
             is_new: AtomicBool::new(false),
             kernel_view: KernelView::default(),
             unsynced: Mutex::default(),
+            tails: Tails::default(),
             state: Mutex::default(),
         }
     }

@@ -39,16 +39,22 @@ use blobs::Blobs;
 use names::facts::Facts;
 
 pub use attrs::Attrs;
+pub use client_core::compaction::{Scope, is_due};
 pub use locks::{LockRequest, Locks};
 pub use names::{CreateOutcome, Directory, Names, NewEntry};
 pub use reads::Reads;
-pub use writes::{Cause, Thread, UNMOUNT_WINDOW, Uncommitted, Write, WriteOutcome, Writes, asked_by, known_asker};
+pub use writes::{
+    Cause, Compacted, Compaction, Thread, UNMOUNT_WINDOW, Uncommitted, Write, WriteOutcome, Writes, asked_by,
+    known_asker,
+};
 
 /// Result of an operation, for an application.
 pub type FsResult<T> = std::result::Result<T, Errno>;
 
 /// How often an inode that keeps moving is followed.
 const MOVES_MAX: u32 = 16;
+/// How long closing waits for tails that are being folded. Nothing is lost without them.
+const FOLD_TIMEOUT: Duration = Duration::from_secs(1);
 /// While a read is pending, the cache is checked again at intervals that grow from the first bound to the second.
 const LOOK_PAUSE_MIN: Duration = Duration::from_millis(1);
 const LOOK_PAUSE_MAX: Duration = Duration::from_millis(20);
@@ -283,6 +289,7 @@ impl Fs {
     /// Flushes and ends the session; ends within the configured time.
     pub async fn close(self: &Arc<Self>) -> Result<()> {
         let flushed = self.writes().flush_bounded().await;
+        let _ = tokio::time::timeout(FOLD_TIMEOUT, self.writes().finish_folds()).await;
         let ended = async { tokio::join!(self.volume.close(), self.writes().delete_unused_blobs()) };
         let _ = tokio::time::timeout(self.timeouts.close, ended).await;
         flushed

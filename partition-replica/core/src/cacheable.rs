@@ -17,7 +17,12 @@ pub fn keys(group: GroupId, op: &FsOp, done: &Done) -> Vec<Key> {
     let mut keys = names(group, op);
     let is_kept = |attr: &Attr| attr.home == group && attr.nlink > 0;
     let kept = match done {
-        Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => None,
+        Done::Nothing
+        | Done::Staged { .. }
+        | Done::Reserved { .. }
+        | Done::Claimed(_)
+        | Done::Rewritten { .. }
+        | Done::Batch(_) => None,
         // Includes unlinked inodes: this client and others may still read and write them through open files.
         Done::Node { attr, .. } => Some(attr).filter(|attr| attr.home == group),
         Done::Removed { attr, .. } => Some(attr).filter(|attr| is_kept(attr)),
@@ -46,7 +51,12 @@ fn names(group: GroupId, op: &FsOp) -> Vec<Key> {
 /// Removes the directory attributes from an outcome.
 pub fn forget_directories(done: &mut Done) {
     match done {
-        Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {}
+        Done::Nothing
+        | Done::Staged { .. }
+        | Done::Reserved { .. }
+        | Done::Claimed(_)
+        | Done::Rewritten { .. }
+        | Done::Batch(_) => {}
         Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
             directories.clear();
         }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use metadata::Store;
 use metadata::answer::{garbage_last, numbered_garbage};
 use metadata::copies::{self, CopyStatus};
 use metadata::protocol::{Event, Reply, ToClient};
@@ -258,6 +259,12 @@ impl View {
     pub fn copies(&self) -> Option<CopyStatus> {
         let _header = self.header.read();
         self.state.record_damage(copies::status(&self.state).map_err(|error| Error::of_store(&error))).ok()
+    }
+
+    /// Runs a bounded read of the state; nothing if that cannot be read.
+    pub fn with_state<T>(&self, read: impl FnOnce(&dyn Store) -> Result<T, metadata::Error>) -> Option<T> {
+        let _header = self.header.read();
+        self.state.record_damage(read(&self.state).map_err(|error| Error::of_store(&error))).ok()
     }
 
     /// Retries parked reads and returns their next deadline, if any. Called on the network runtime when `progress` is

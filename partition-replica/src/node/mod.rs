@@ -2,6 +2,7 @@
 
 pub(crate) mod dialing;
 mod housekeeping;
+mod led;
 mod report;
 mod stop_signal;
 
@@ -21,6 +22,7 @@ use replica::Leases;
 use tokio::runtime::Runtime;
 
 use self::dialing::endpoint_config;
+pub use self::led::LedGroup;
 use self::stop_signal::StopSignal;
 use crate::CollectorTimes;
 use crate::clock::Clock;
@@ -272,6 +274,22 @@ impl Node {
         let own = Some(self.shared.config.number);
         let groups = self.shared.replicas.all().into_iter();
         groups.filter_map(|group| Some((group.id, group.view.copies()?, group.view.primary() == own))).collect()
+    }
+
+    /// The states of the groups of which this node is the primary.
+    #[must_use]
+    pub fn led_groups(&self) -> Vec<LedGroup> {
+        let own = Some(self.shared.config.number);
+        let led = |group: Arc<ReplicaHandle>| {
+            let header = group.view.header();
+            let view = Arc::downgrade(&group.view);
+            (header.primary == own && !header.is_quarantined).then_some(LedGroup {
+                id: group.id,
+                level: header.level,
+                view,
+            })
+        };
+        self.shared.replicas.all().into_iter().filter_map(led).collect()
     }
 
     /// Stops the node gracefully, within about two seconds. Acknowledged updates are durable either way.

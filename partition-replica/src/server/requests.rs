@@ -110,7 +110,7 @@ fn reply_bytes(request: &Request) -> usize {
             let entries = usize::try_from(*limit).unwrap_or(usize::MAX).min(metadata::answer::ENTRIES_MAX);
             entries * if *plus { ENTRY_BYTES + ATTR_BYTES } else { ENTRY_BYTES }
         }
-        Request::Read { op: ReadOp::Content { .. }, .. } => CONTENT_BYTES,
+        Request::Read { op: ReadOp::Content { .. } | ReadOp::Layout { .. }, .. } => CONTENT_BYTES,
         Request::Read { .. }
         | Request::OpenSession { .. }
         | Request::CloseSession { .. }

@@ -1,9 +1,12 @@
 //! Finds where a path's metadata and blobs are.
 
+use std::collections::BTreeSet;
+
 use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use fs_client::connect::members::Members;
 use fs_client::{Client, blob_ids, connect};
+use metadata::copies::StoredBlob;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{Attr, BlobId, Content, FileKind};
 use serde::Serialize;
@@ -26,7 +29,7 @@ pub struct Piece {
     /// The regions that wait for a copy.
     pub pending_in: Vec<String>,
     #[serde(skip)]
-    blob: Option<BlobId>,
+    blob: Option<StoredBlob>,
 }
 
 /// An inode, its replicas and its contents.
@@ -45,6 +48,10 @@ pub struct Info<'a> {
     pub policy: Vec<String>,
     /// The contents, by offset. Ranges that no piece covers are holes.
     pub pieces: Vec<Piece>,
+    /// The bytes of those pieces that are in blobs.
+    pub used_bytes: u64,
+    /// The whole length of these blobs, in each bucket that has them. Other files may use them, too.
+    pub stored_bytes: u64,
 }
 
 /// Looks up a path in the volume.
@@ -57,7 +64,10 @@ pub async fn of<'a>(client: &Client, cluster: &'a Cluster, path: &str) -> Result
     let all = members.readable(attr.home);
     let learners: Vec<&str> = all.iter().map(|node| node.name.as_str()).filter(|name| !voters.contains(name)).collect();
     let (group, kind) = (cluster.group_name(attr.home), format!("{:?}", attr.kind).to_lowercase());
-    Ok(Info { attr, kind, group, voters, learners, policy, pieces })
+    let used_bytes = pieces.iter().filter(|piece| piece.blob.is_some()).map(|piece| piece.bytes).sum();
+    let blobs: BTreeSet<StoredBlob> = pieces.iter().filter_map(|piece| piece.blob).collect();
+    let stored_bytes = blobs.iter().map(|blob| u64::from(blob.len)).sum();
+    Ok(Info { attr, kind, group, voters, learners, policy, pieces, used_bytes, stored_bytes })
 }
 
 async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<Piece>> {
@@ -84,10 +94,10 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
             ..Piece::default()
         }));
         all.extend(extents.iter().map(|extent| {
-            let blob = extent.source.map(|range| range.blob);
+            let blob = extent.source.map(StoredBlob::from);
             let (kind, object) = (
                 if blob.is_some() { "blob" } else { "zeros" },
-                blob.map(|blob| blob_ids::object_id(blob).object_path()),
+                blob.map(|blob| blob_ids::object_id(blob.id).object_path()),
             );
             Piece { offset: extent.offset, bytes: extent.len, kind, object, blob, ..Piece::default() }
         }));
@@ -95,7 +105,7 @@ async fn pieces(client: &Client, cluster: &Cluster, attr: &Attr) -> Result<Vec<P
         next = end.filter(|end| more && (offset + 1..attr.size).contains(end));
     }
     all.sort_by_key(|piece| piece.offset);
-    let blobs: Vec<BlobId> = all.iter().filter_map(|piece| piece.blob).collect();
+    let blobs: Vec<BlobId> = all.iter().filter_map(|piece| Some(piece.blob?.id)).collect();
     let places = client.places(attr.home, &blobs).await.map_err(connect::client_failure)?;
     for (piece, places) in all.iter_mut().filter(|piece| piece.blob.is_some()).zip(places) {
         let places = places.unwrap_or_default();

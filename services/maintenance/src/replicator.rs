@@ -22,7 +22,9 @@ use metadata::types::{BLOB_BYTES_MAX, TimeNs};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
+
+use crate::pace::Pace;
 
 /// Copies under way per worker, and their bytes per direction.
 const BLOBS_AT_ONCE: usize = 64;
@@ -43,10 +45,7 @@ const OVERDUE: Duration = Duration::from_secs(3);
 /// The workers of one process.
 pub struct Replicator {
     client_options: ClientOptions,
-    /// Bytes per second.
-    rate: u64,
-    /// The time until which the rate is used up.
-    paced_until: Mutex<Instant>,
+    pace: Pace,
     workers: Mutex<BTreeMap<(GroupId, Direction), Arc<Worker>>>,
     /// The memory for each direction's blobs, so that a bucket that hangs, at either end, holds up no other.
     budgets: Mutex<BTreeMap<Direction, Arc<Semaphore>>>,
@@ -75,8 +74,7 @@ impl Replicator {
     /// A replicator for the region of `client_options` that copies up to `rate` per second.
     pub fn new(client_options: ClientOptions, rate: ByteSize) -> Arc<Replicator> {
         let (workers, budgets, client, store) = Default::default();
-        let (rate, paced_until) = (rate.0.max(1), Mutex::new(Instant::now()));
-        Arc::new(Replicator { client_options, rate, paced_until, workers, budgets, client, store })
+        Arc::new(Replicator { client_options, pace: Pace::new(rate), workers, budgets, client, store })
     }
 
     /// Starts or wakes the workers that a group has tasks for. With `stands_in`, also for other regions that have no
@@ -154,7 +152,7 @@ impl Replicator {
         worker: &Worker,
     ) -> Result {
         let claim = Claim {
-            bytes_max: self.rate.saturating_mul(CLAIM_SECONDS).min(CLAIM_BYTES_MAX),
+            bytes_max: self.pace.bytes_per_second().saturating_mul(CLAIM_SECONDS).min(CLAIM_BYTES_MAX),
             // A copy that arrives after its blob was collected would stay as a stray.
             lasts_ms: CLAIM_LASTS_MAX.min(cluster.timeouts.collect / 4).as_millis().max(1) as u32,
             is_in_target: store.local().0 == direction.target,
@@ -197,21 +195,13 @@ impl Replicator {
             budgets.entry(direction).or_insert_with(|| Arc::new(Semaphore::new(BYTES_AT_ONCE))).clone()
         };
         let _room = budget.acquire_many(task.blob.len.min(BLOB_BYTES_MAX)).await;
-        sleep_until(self.reserve(task.blob.len)).await;
+        sleep(self.pace.reserve(task.blob.len.into())).await;
         let copied = store.copy(&blob_ids::blob_ref(task.blob), Region(direction.target), task.may_exist).await;
         CopyReport {
             blob: task.blob.id,
             number: task.number,
             failure: copied.err().map(|error| shortened(error.to_string())),
         }
-    }
-
-    /// The time at which the rate allows so many more bytes.
-    fn reserve(&self, bytes: u32) -> Instant {
-        let mut paced_until = self.paced_until.lock();
-        let start = Instant::now().max(*paced_until);
-        *paced_until = start + Duration::from_secs_f64(f64::from(bytes) / self.rate as f64);
-        start
     }
 }
 

@@ -1,8 +1,9 @@
 //! The promises about copies.
 
 use metadata::MemStore;
+use metadata::compaction::{self, Wear};
 use metadata::copies::Places;
-use metadata::types::BlobId;
+use metadata::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 
 use super::groups::held;
@@ -73,6 +74,11 @@ impl World {
                 if let Some(region) = places.wanted().find(|region| !self.objects.contains(&(*region, blob.id))) {
                     return Err(format!("region {region} never gets {} of group {group}", blob.id));
                 }
+            }
+            let marked =
+                compaction::candidates(self.groups.store(group), InodeId(0)).map_err(|error| error.to_string())?;
+            if let Some(file) = marked.files.iter().find(|file| file.candidate.wear != Wear::default()) {
+                return Err(format!("file {} of group {group} stays marked for compaction", file.ino));
             }
             if let Some(blob) = garbage.iter().find(|blob| usage.iter().all(|(used, _)| !used.contains(blob))) {
                 return Err(format!("{blob} of group {group} is never collected"));

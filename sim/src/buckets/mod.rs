@@ -1,5 +1,5 @@
-//! Copies of blobs in virtual time: the shipped namespaces and collector, with a bucket per region, under changing
-//! policies, moves, replicators that die or come late, buckets that are unreachable or lose objects, a mirror that
+//! Copies of blobs in virtual time: the shipped namespaces, collector and compactor, with a bucket per region, under
+//! changing policies, moves, replicators that die or come late, buckets that are unreachable or lose objects, a mirror that
 //! lags, and failovers to it.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
@@ -7,15 +7,17 @@
 
 mod checks;
 mod collector;
+mod compactor;
 mod failover;
 mod groups;
 mod services;
 mod workload;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum;
 use metadata::MemStore;
+use metadata::compaction::Rewrite;
 use metadata::copies::{CopyTask, Direction, StoredBlob};
 use metadata::types::{BlobId, NodeRef};
 use multicast::ids::GroupId;
@@ -61,6 +63,10 @@ pub enum BucketBug {
     ReadOneEpoch,
     /// The collector does not pause while a region is lost.
     CollectWhileLost,
+    /// A compactor names regions to which its upload has failed.
+    RewriteBeforeCopies,
+    /// A compactor claims to have read the bytes that a range has when its update is sent.
+    RewriteNewerBytes,
 }
 
 /// What runs have covered.
@@ -82,6 +88,10 @@ pub struct Coverage {
     pub failovers: u64,
     /// Deletions that an epoch has prevented.
     pub fenced: u64,
+    /// Rewrites that have moved bytes.
+    pub rewrites: u64,
+    /// Rewrites that have only made garbage.
+    pub discarded: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -94,6 +104,8 @@ impl std::ops::AddAssign for Coverage {
         self.moves += other.moves;
         self.failovers += other.failovers;
         self.fenced += other.fenced;
+        self.rewrites += other.rewrites;
+        self.discarded += other.discarded;
     }
 }
 
@@ -107,10 +119,11 @@ type Work = (GroupId, Direction, CopyTask);
 enum Event {
     Update,
     Fault,
-    /// Groups tick, replicators claim, the mirror follows, and the collector looks.
+    /// Groups tick, replicators claim, the mirror follows, and compactor and collector look.
     Round,
     Copy(Work),
     Report(Work, bool),
+    Rewrite(Rewrite),
     Scrub(u16),
     Missing(GroupId, u16, Vec<StoredBlob>),
     Failover(Step),
@@ -142,6 +155,8 @@ struct World {
     groups: Groups,
     files: Vec<File>,
     blobs_written: u64,
+    /// The contents of the blobs that compactors have written.
+    rewritten: BTreeMap<BlobId, Vec<compactor::Byte>>,
     /// Each region with the blobs in its bucket.
     objects: BTreeSet<(u16, BlobId)>,
     away_until: [u64; REGIONS.len()],
@@ -166,6 +181,7 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
         groups,
         files: Vec::new(),
         blobs_written: 0,
+        rewritten: BTreeMap::new(),
         objects: BTreeSet::new(),
         away_until: Default::default(),
         unnoticed: BTreeSet::new(),
@@ -220,6 +236,7 @@ impl World {
             Event::Round => self.round()?,
             Event::Copy(work) => self.copy(work)?,
             Event::Report(work, is_copied) => self.report(work, is_copied)?,
+            Event::Rewrite(rewrite) => self.rewrite(rewrite)?,
             Event::Scrub(region) => self.scrub(region)?,
             Event::Missing(group, region, blobs) => self.report_missing(group, region, blobs)?,
             Event::Failover(step) => self.fail_over(step)?,

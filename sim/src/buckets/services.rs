@@ -23,6 +23,7 @@ impl World {
         for home in GROUPS {
             self.groups.on(home, |namespace| namespace.tick())?;
             self.claim(home)?;
+            self.compact(home)?;
             self.collect(home, lag, &self.collector_view())?;
         }
         Ok(())
@@ -49,7 +50,7 @@ impl World {
     }
 
     /// A replicator may hang for longer than its claim lasts.
-    fn soon_or_late(&mut self, event: Event) {
+    pub(super) fn soon_or_late(&mut self, event: Event) {
         let most = if self.is_busy() && self.rnd.chance(200) { 40 * SECOND } else { 500 * MS };
         self.within(most, event);
     }

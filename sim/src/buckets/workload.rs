@@ -39,16 +39,20 @@ impl World {
         };
         let whole = |blob| BlobRange { blob, blob_len: BLOB_BYTES, crc32c: 1, start: 0 };
         let op = match self.rnd.below(20) {
-            0..9 => {
+            0..7 => {
                 self.blobs_written += 1;
                 let blob = BlobId { origin: *self.rnd.pick(&REGIONS), writer: 1, sequence: self.blobs_written };
                 self.objects.insert((blob.origin, blob));
                 write(Change::Blob { offset, len, source: whole(blob), fresh: true })
             }
+            7..9 => {
+                write(Change::Tail { offset, bytes: vec![self.rnd.below(256) as u8; 1 + len as usize / 11].into() })
+            }
             9..12 => {
                 let known = held(self.groups.store(node.home))?;
                 let Some((_, blob, _)) = known.get(self.rnd.index(known.len().max(1))) else { return Ok(()) };
-                write(Change::Blob { offset, len, source: whole(blob.id), fresh: false })
+                let source = BlobRange { blob_len: blob.len, ..whole(blob.id) };
+                write(Change::Blob { offset, len: len.min(blob.len.into()), source, fresh: false })
             }
             12 => write(Change::Hole { offset, len }),
             13 => FsOp::SetAttr { node, set: SetAttr { size: Some(offset), ..SetAttr::default() } },

@@ -225,7 +225,12 @@ fn is_told(executed: &Outcome, told: &Outcome) -> bool {
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
                 directories.clear();
             }
-            Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_) => {}
+            Done::Nothing
+            | Done::Staged { .. }
+            | Done::Reserved { .. }
+            | Done::Claimed(_)
+            | Done::Rewritten { .. }
+            | Done::Batch(_) => {}
         }
     }
     executed == *told

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metadata::Store;
 use metadata::codec;
+use metadata::compaction::Rewrite;
 use metadata::journal::Batch;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, Outcome};
@@ -390,6 +391,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Write { node, .. }
         | FsOp::WriteAndSet { node, .. }
         | FsOp::SetInodeData { node, .. }
+        | FsOp::Rewrite(Rewrite { node, .. })
         | FsOp::SetXattr { node, .. }
         | FsOp::RemoveXattr { node, .. }
         | FsOp::SetPlacement { dir: node, .. } => inodes.push(node.ino),
@@ -405,7 +407,8 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Batch(_)
         | FsOp::SetData { .. }
         | FsOp::Replicate { .. }
-        | FsOp::Missing { .. } => {}
+        | FsOp::Missing { .. }
+        | FsOp::Compacted { .. } => {}
     }
     if let Ok(Done::Node { attr, .. }) = outcome {
         inodes.push(attr.ino);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use metadata::compaction::Rewrite;
 use metadata::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
@@ -280,7 +281,7 @@ impl Model {
         expect(appended_at == (at == WriteAt::End).then_some(base), "an append did not write at the end of the file")?;
         for change in changes {
             let (offset, len) = change.range();
-            if matches!(change, Change::Inline { .. } | Change::Blob { .. }) {
+            if matches!(change, Change::Inline { .. } | Change::Tail { .. } | Change::Blob { .. }) {
                 file.size = file.size.max(base + offset + len);
             }
         }
@@ -294,6 +295,8 @@ impl Model {
         let is_wrong = |node: &&NodeRef| self.nodes.get(&node.ino).is_none_or(|known| known.home != node.home);
         let holds = match error {
             OpError::Exists(dirent) => free.iter().any(|(dir, name)| self.name(*dir, name) == Some(dirent.ino)),
+            // Too many inline bytes are refused with the file's attributes, even if the update would have created it.
+            OpError::Stale(facts) if op.has_tail() && is_about_new_file(op, facts) => true,
             OpError::Stale(facts) => facts.iter().all(|fact| self.is_true(fact)),
             OpError::Moved { ino, .. } => refs().any(|node| node.ino == *ino && is_wrong(&node)),
             OpError::LockHeld { .. } => true,
@@ -332,6 +335,10 @@ impl Model {
             Fact::BlobGone(_) => true,
         }
     }
+}
+
+fn is_about_new_file(op: &FsOp, facts: &[Fact]) -> bool {
+    matches!((op, facts), (FsOp::CreateWritten { ino, .. }, [Fact::Attr(attr)]) if attr.ino == *ino)
 }
 
 fn same_size(node: &Node, attr: &Attr) -> bool {
@@ -389,6 +396,7 @@ impl Operands {
             | FsOp::Lock { node, .. }
             | FsOp::WriteAndSet { node, .. }
             | FsOp::SetInodeData { node, .. }
+            | FsOp::Rewrite(Rewrite { node, .. })
             | FsOp::CreateNameless { parent: node, .. }
             | FsOp::StageMove { dir: node, .. }
             | FsOp::SetPlacement { dir: node, .. } => named.nodes.push(*node),
@@ -401,7 +409,8 @@ impl Operands {
             | FsOp::Batch(_)
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
-            | FsOp::Missing { .. } => {}
+            | FsOp::Missing { .. }
+            | FsOp::Compacted { .. } => {}
         }
         named
     }

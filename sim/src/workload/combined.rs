@@ -13,11 +13,12 @@ impl Application {
     /// One change of any kind.
     async fn some_change(&self) -> Change {
         let (offset, len) = (self.below(40), 1 + self.below(20));
-        match self.below(7) {
+        match self.below(8) {
             0 => Change::Hole { offset, len },
             1 => Change::Zero { offset, len },
             2 => Change::Allocate { offset, len },
             3 => Change::Inline { offset, bytes: Bytes::from(vec![b'i'; len as usize]) },
+            4 => Change::Tail { offset: 3 * offset, bytes: Bytes::from(vec![b't'; 3 * len as usize]) },
             _ => super::blob_change(self.context.upload().await, offset, len),
         }
     }

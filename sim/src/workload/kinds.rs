@@ -38,6 +38,8 @@ pub enum OpKind {
     Replicate,
     SetInodeData,
     Missing,
+    Rewrite,
+    Compacted,
 }
 
 impl OpKind {
@@ -78,6 +80,8 @@ impl OpKind {
             FsOp::Replicate { .. } => OpKind::Replicate,
             FsOp::SetInodeData { .. } => OpKind::SetInodeData,
             FsOp::Missing { .. } => OpKind::Missing,
+            FsOp::Rewrite(_) => OpKind::Rewrite,
+            FsOp::Compacted { .. } => OpKind::Compacted,
         }
     }
 }
@@ -110,6 +114,7 @@ impl Application {
             OpKind::Replicate => self.replicate().await,
             OpKind::SetInodeData => self.set_inode_policy().await,
             OpKind::Missing => self.report_missing().await,
+            OpKind::Rewrite | OpKind::Compacted => self.compact().await,
         }
     }
 }

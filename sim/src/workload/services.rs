@@ -1,7 +1,9 @@
 //! The updates of operators' tools and of background services.
 
 use bytes::Bytes;
-use metadata::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy};
+use client_core::compaction::{Regions, Scope, plan};
+use metadata::compaction::{Rewrite, Wear};
+use metadata::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, StoredBlob};
 use metadata::op::FsOp;
 use metadata::outcome::Done;
 use metadata::read::{ReadAnswer, ReadOp};
@@ -95,6 +97,22 @@ impl Application {
         if !reports.is_empty() {
             self.submit(FsOp::Replicate { home, direction, reports, claim: None }).await;
         }
+    }
+
+    /// Moves a file's pieces into a new blob, as a compactor does.
+    pub(super) async fn compact(&self) {
+        let Some(node) = self.some_node(true) else { return };
+        let Ok(ReadAnswer::Layout(layout)) = self.read(node, ReadOp::Layout { ino: node.ino, offset: 0 }).await else {
+            return;
+        };
+        let regions = Regions { local: REGIONS[0], is_in_use: &|_| true };
+        for batch in plan(&layout, Scope::All, regions) {
+            let blob = StoredBlob { id: self.context.upload().await, len: batch.bytes() as u32, crc32c: 0 };
+            let places = if self.chance(900) { REGIONS.into() } else { Vec::new() };
+            self.submit(FsOp::Rewrite(Rewrite { places, ..batch.rewrite(self.at_home(node), blob) })).await;
+        }
+        let seen = Wear { short_pieces: self.below(4), wasted_bytes: self.below(100) };
+        self.submit(FsOp::Compacted { home: self.at_home(node).home, files: vec![(node.ino, seen)] }).await;
     }
 
     /// Reports that a region has lost the blobs of a file, as a scrub does.

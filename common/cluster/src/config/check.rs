@@ -304,6 +304,10 @@ fn limits(source: &Source<'_>, raw: file::Limits) -> Checked<Limits> {
             Some(off) if off.get_ref().0 == 0 => ByteSize(0),
             rate => within("replicate", rate, default.replicate, REPLICATE)?,
         },
+        compact: match raw.compact {
+            Some(off) if off.get_ref().0 == 0 => ByteSize(0),
+            rate => within("compact", rate, default.compact, REPLICATE)?,
+        },
     })
 }
 

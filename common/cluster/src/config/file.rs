@@ -96,6 +96,7 @@ pub(super) struct Limits {
     pub collect_rate: Option<Spanned<u32>>,
     pub sweep_rate: Option<Spanned<u32>>,
     pub replicate: Option<Spanned<ByteSize>>,
+    pub compact: Option<Spanned<ByteSize>>,
 }
 
 #[derive(Default, Deserialize)]

@@ -195,6 +195,8 @@ pub struct Limits {
     pub sweep_rate: u32,
     /// Bytes per second that a node copies between buckets; 0 leaves that to others.
     pub replicate: ByteSize,
+    /// Bytes per second that a node rewrites to compact files; 0 leaves that to `globalfs compact`.
+    pub compact: ByteSize,
 }
 
 /// Timeouts and grace periods.
@@ -233,6 +235,7 @@ impl Default for Limits {
             collect_rate: 100,
             sweep_rate: 100,
             replicate: ByteSize(64 << 20),
+            compact: ByteSize(32 << 20),
         }
     }
 }

@@ -289,6 +289,9 @@ fn rest(out: &mut String, plan: &Plan) {
     put!(out, "sweep_rate = {}", limits.sweep_rate);
     put!(out, "# Bytes per second that a node copies between buckets (see `globalfs data set`); 0 turns it off.");
     put!(out, "replicate = \"{}\"", limits.replicate);
+    // As a comment, because older releases refuse a file with this key.
+    put!(out, "# Bytes per second that a node rewrites to compact files (see `globalfs compact`); 0 turns it off.");
+    put!(out, "# compact = \"{}\"", limits.compact);
     put!(out, "");
     put!(out, "[timeouts]");
     put!(out, "# How long a call on a mount waits for nodes or buckets before it fails with ETIMEDOUT or EIO.");

@@ -6,6 +6,7 @@ use multicast::ids::{GroupId, SessionId};
 
 use super::window::{self, Cursor, Tally, next_window};
 use super::{ScanFact, Subject};
+use crate::compaction::Candidate;
 use crate::error::Error;
 use crate::rows::{
     self, BlobRow, COOKIE_RESERVED_MAX, Counters, DeferredDelete, Departing, DirentRow, ExtentRow, InodeRow,
@@ -27,6 +28,8 @@ struct GroupRows {
     leases: BTreeSet<(SessionId, u64)>,
     unfinished: u64,
     counters: Counters,
+    inline_bytes_max: u32,
+    tail_bytes: u64,
 }
 
 /// Sums over all inodes.
@@ -35,6 +38,7 @@ struct Sums {
     inodes: u64,
     bytes: u64,
     deferred: u64,
+    tail_bytes: u64,
     locked: BTreeSet<(SessionId, InodeId, bool)>,
 }
 
@@ -102,7 +106,10 @@ pub(super) fn check<S: Store + ?Sized>(
     if leases != common.leases {
         see(wrong("the leases do not match those that the journals list".to_owned()))?;
     }
-    let Sums { inodes, bytes, deferred, .. } = sums;
+    let Sums { inodes, bytes, deferred, tail_bytes, .. } = sums;
+    if common.tail_bytes != tail_bytes {
+        see(wrong(format!("the count of tail bytes is {}, but the files have {tail_bytes}", common.tail_bytes)))?;
+    }
     if (common.counters.inodes, common.counters.bytes) != (inodes, bytes) {
         see(wrong(format!(
             "the counters are {:?}, but the rows contain {inodes} inodes and {bytes} bytes",
@@ -203,7 +210,11 @@ impl GroupRows {
             _ if key == keys::moves() => drop(rows::decode::<rows::Moves>(key, value)?),
             _ if key == keys::topology() => drop(rows::decode::<rows::Topology>(key, value)?),
             _ if key == keys::counters() => self.counters = rows::decode(key, value)?,
-            _ if key == keys::volume() => drop(rows::decode::<rows::Volume>(key, value)?),
+            _ if key == keys::volume() => {
+                self.inline_bytes_max = rows::decode::<rows::Volume>(key, value)?.inline_bytes_max
+            }
+            _ if key == keys::tail_bytes() => self.tail_bytes = rows::decode(key, value)?,
+            keys::CANDIDATE => drop(rows::decode::<Candidate>(key, value)?),
             _ => return Err(corrupt()),
         }
         Ok(None)
@@ -518,12 +529,14 @@ impl<'c> Window<'c> {
     }
 
     fn add_to(&self, sums: &mut Sums) {
-        let deleted = self.deferred.values().map(|deferred| match deferred {
-            DeferredDelete::Inode(row) => row.attr.allocated,
-            DeferredDelete::Content { .. } | DeferredDelete::Entries | DeferredDelete::StaleCopies => 0,
+        let deleted = self.deferred.values().filter_map(|deferred| match deferred {
+            DeferredDelete::Inode(row) => Some(&**row),
+            DeferredDelete::Content { .. } | DeferredDelete::Entries | DeferredDelete::StaleCopies => None,
         });
-        let allocated = self.inodes.values().map(|row| row.attr.allocated).chain(deleted);
-        sums.bytes = allocated.fold(sums.bytes, u64::wrapping_add);
+        for row in self.inodes.values().chain(deleted) {
+            sums.bytes = sums.bytes.wrapping_add(row.attr.allocated);
+            sums.tail_bytes += u64::from(row.inline_bytes.saturating_sub(self.common.inline_bytes_max));
+        }
         sums.inodes += self.inodes.len() as u64;
         sums.deferred += self.deferred.len() as u64;
     }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use multicast::ids::{GroupId, Level};
 
 use super::copies::Reference;
+use crate::compaction::TAIL_ROWS_MAX;
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::outcome::Errno;
@@ -57,7 +58,9 @@ impl<S: StoreMut> Namespace<S> {
         let bounded = if attr.kind == FileKind::Directory {
             attr.nlink > 0
         } else {
-            row.extents <= MOVE_EXTENTS_MAX && attr.nlink == 1 && self.deferred(attr.ino)?.is_none()
+            // A tail may also have cut a piece in two.
+            let extents_max = MOVE_EXTENTS_MAX + 2 * u64::from(self.tails(attr.ino)?.min(TAIL_ROWS_MAX));
+            row.extents <= extents_max && attr.nlink == 1 && self.deferred(attr.ino)?.is_none()
         };
         // Sessions that hold locks need not be known where the inode would go.
         let mut locked = false;
@@ -97,6 +100,7 @@ impl<S: StoreMut> Namespace<S> {
         if row.attr.kind == FileKind::Directory {
             self.drop_entries(ino, row.attr.size)?;
         }
+        self.note_departed_pieces(&row)?;
         self.remove(&keys::inode(ino))?;
         self.put(keys::of_inode(keys::FORWARD, ino), rows::encode(&to))?;
         self.account(-1, -i64::try_from(row.attr.allocated).unwrap_or(i64::MAX))
@@ -143,7 +147,9 @@ impl<S: StoreMut> Namespace<S> {
             self.unload_entries(bundle)?;
         }
         self.remove(&keys::of_inode(keys::FORWARD, ino))?;
-        self.put_inode(&InodeRow { attr, ..bundle.row.clone() })?;
+        let row = InodeRow { attr, ..bundle.row.clone() };
+        self.note_arrived_pieces(&row, &bundle.extents)?;
+        self.put_inode(&row)?;
         self.account(1, allocated)
     }
 

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::{Bytes, BytesMut};
 
+use super::compaction::PieceChanges;
 use super::copies::Reference;
+use crate::compaction::{SHORT_BYTES, Wear};
 use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::rows::{BlobRow, ExtentRow, InodeRow, Source};
@@ -24,7 +26,7 @@ pub(crate) struct Piece {
 
 impl Piece {
     /// The part of this piece inside a range, which must overlap it.
-    fn cut(&self, start: u64, end: u64) -> Piece {
+    pub(super) fn cut(&self, start: u64, end: u64) -> Piece {
         let start = start.max(self.start);
         let end = end.min(self.end);
         let skipped = start - self.start;
@@ -91,18 +93,34 @@ pub(crate) struct FileEdit<'n, S> {
     namespace: &'n mut Namespace<S>,
     row: InodeRow,
     allocated_before: u64,
+    inline_bytes_before: u32,
     /// Nothing has happened to the file since it was made: it has no piece yet, nor any that is still to be removed.
     is_untouched: bool,
     references: BTreeMap<BlobId, i64>,
     /// The blobs of new pieces. Even a mere remainder counts: it may now lie behind the scan for copies.
     added: BTreeMap<BlobId, BlobRange>,
+    /// The bytes of each blob that the file has lost, less those that it has gained.
+    lost_bytes: BTreeMap<BlobId, i64>,
+    changes: PieceChanges,
 }
 
 impl<'n, S: StoreMut> FileEdit<'n, S> {
     pub(crate) fn new(namespace: &'n mut Namespace<S>, row: InodeRow) -> Self {
         let allocated_before = row.attr.allocated;
         let is_untouched = row.extents == 0 && row.attr.ctime == row.attr.btime;
-        FileEdit { namespace, row, allocated_before, is_untouched, references: BTreeMap::new(), added: BTreeMap::new() }
+        let inline_bytes_before = row.inline_bytes;
+        let (references, added, lost_bytes, changes) = Default::default();
+        FileEdit {
+            namespace,
+            row,
+            allocated_before,
+            inline_bytes_before,
+            is_untouched,
+            references,
+            added,
+            lost_bytes,
+            changes,
+        }
     }
 
     /// Makes a range a hole.
@@ -143,8 +161,17 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
 
     /// Replaces a range with one piece.
     pub(crate) fn replace(&mut self, start: u64, len: u64, source: Source) -> Result<(), Error> {
+        // A small file that is written at once is as good as it can be.
+        let is_short = matches!(source, Source::Blob(_)) && len < SHORT_BYTES && self.allocated_before > 0;
+        self.changes.wear.short_pieces += u64::from(is_short);
         self.clear(start, start + len)?;
         self.add(Piece { start, end: start + len, source })
+    }
+
+    /// Writes inline bytes as a row of their own, so that an append does not rewrite the earlier ones.
+    pub(crate) fn write_tail(&mut self, start: u64, bytes: &Bytes) -> Result<(), Error> {
+        self.changes.adds_tail = true;
+        self.replace(start, bytes.len() as u64, Source::Inline(bytes.clone()))
     }
 
     /// Makes the holes in a range zeros that hold space.
@@ -224,8 +251,17 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         }
     }
 
-    /// Updates the blobs' reference counts and the group's totals.
-    pub(crate) fn finish(self) -> Result<InodeRow, Error> {
+    /// As [`FileEdit::finish`], for a compactor's edit. That is no reason for another look, unless it has turned tails
+    /// into a short piece.
+    pub(crate) fn finish_rewrite(mut self) -> Result<InodeRow, Error> {
+        self.lost_bytes.clear();
+        let short_pieces = self.changes.wear.short_pieces.min((self.changes.inline_rows < 0).into());
+        self.changes.wear = Wear { short_pieces, wasted_bytes: 0 };
+        self.finish()
+    }
+
+    /// Updates the blobs' reference counts, the file's candidate row and the group's totals.
+    pub(crate) fn finish(mut self) -> Result<InodeRow, Error> {
         let policy =
             if self.added.is_empty() { Default::default() } else { self.namespace.inode_policy(&self.row.attr)? };
         for (blob, change) in &self.references {
@@ -233,7 +269,12 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
             if let Some(range) = self.added.get(blob).filter(|_| is_referenced) {
                 self.namespace.want_copies((*range).into(), &policy, Reference::Written)?;
             }
+            if let Some(lost) = self.lost_bytes.get(blob).filter(|_| is_referenced) {
+                self.changes.wear.wasted_bytes += u64::try_from(*lost).unwrap_or(0);
+            }
         }
+        self.namespace.count_tail_bytes(self.inline_bytes_before, self.row.inline_bytes)?;
+        self.namespace.note_pieces(&self.row, self.changes)?;
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         self.namespace.account(0, signed(self.row.attr.allocated) - signed(self.allocated_before))?;
         Ok(self.row)
@@ -248,8 +289,13 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
             Source::Blob(range) => {
                 *self.references.entry(range.blob).or_default() += 1;
                 self.added.insert(range.blob, *range);
+                // A piece is no longer than its blob, so the cast is exact.
+                self.lost_bytes.entry(range.blob).and_modify(|lost| *lost -= len as i64);
             }
-            Source::Inline(bytes) => self.row.inline_bytes = self.row.inline_bytes.saturating_add(bytes.len() as u32),
+            Source::Inline(bytes) => {
+                self.row.inline_bytes = self.row.inline_bytes.saturating_add(bytes.len() as u32);
+                self.changes.inline_rows += 1;
+            }
         }
         let row = ExtentRow { len, source: piece.source };
         let (key, row) = (keys::extent(self.row.attr.ino, piece.end), rows::encode(&row));
@@ -261,9 +307,16 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         self.row.attr.allocated = self.row.attr.allocated.saturating_sub(piece.end - piece.start);
         match &piece.source {
             Source::Zero => {}
-            Source::Blob(range) => *self.references.entry(range.blob).or_default() -= 1,
-            Source::Inline(bytes) => self.row.inline_bytes = self.row.inline_bytes.saturating_sub(bytes.len() as u32),
+            Source::Blob(range) => {
+                *self.references.entry(range.blob).or_default() -= 1;
+                *self.lost_bytes.entry(range.blob).or_default() += (piece.end - piece.start) as i64;
+            }
+            Source::Inline(bytes) => {
+                self.row.inline_bytes = self.row.inline_bytes.saturating_sub(bytes.len() as u32);
+                self.changes.inline_rows -= 1;
+            }
         }
+        self.changes.removes_any = true;
         self.namespace.remove(&keys::extent(self.row.attr.ino, piece.end))
     }
 }

@@ -291,7 +291,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(self.read(&keys::copies(blob))?.unwrap_or_default())
     }
 
-    fn set_slot(&mut self, blob: BlobId, target: u16, slot: Option<Slot>) -> Result<(), Error> {
+    pub(super) fn set_slot(&mut self, blob: BlobId, target: u16, slot: Option<Slot>) -> Result<(), Error> {
         let mut known = self.copies_of(blob)?;
         match known.regions.binary_search_by_key(&target, |copy| copy.region) {
             Ok(at) if slot.is_none() && target == blob.origin => _ = known.regions.remove(at),

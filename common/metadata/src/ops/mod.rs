@@ -4,6 +4,7 @@
 mod batch;
 mod bundle;
 mod collect;
+mod compaction;
 mod content;
 mod copies;
 mod create;
@@ -24,6 +25,7 @@ mod write;
 mod xattr;
 
 pub(crate) use collect::moves;
+pub(crate) use compaction::layout;
 pub(crate) use content::{Piece, pieces_from, pieces_of};
 pub(crate) use deferred::can_drain;
 pub(crate) use lock::{conflict, open_locks};

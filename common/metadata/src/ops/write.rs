@@ -80,7 +80,11 @@ impl<S: StoreMut> Namespace<S> {
             apply_change(&mut edit, base, change)?;
         }
         let mut row = edit.finish()?;
-        if row.inline_bytes > self.volume.inline_bytes_max {
+        // Tails may have taken the file beyond the volume's limit, so that applies only to changes that it is for.
+        let is_merged = changes.iter().any(|change| matches!(change, Change::Inline { .. }));
+        if (is_merged && row.inline_bytes > self.volume.inline_bytes_max)
+            || (changes.iter().any(Change::is_tail) && !self.has_room_for_tails(&row)?)
+        {
             // Truncated bytes count until their deferred delete is done.
             if self.deferred(row.attr.ino)?.is_some() {
                 return Err(EarlyExit::again());
@@ -113,7 +117,7 @@ impl<S: StoreMut> Namespace<S> {
             let (offset, len) = change.range();
             let (start, end) = (base + offset, base + offset + len);
             match change {
-                Change::Inline { .. } => continue,
+                Change::Inline { .. } | Change::Tail { .. } => continue,
                 Change::Blob { .. } | Change::Hole { .. } | Change::Zero { .. } if !has_inline => {}
                 _ => {
                     let pieces = pieces_from(&self.store, row.attr.ino, start, limit)?;
@@ -140,7 +144,7 @@ impl<S: StoreMut> Namespace<S> {
         let (offset, len) = change.range();
         let end = end_of(base, offset.saturating_add(len))?;
         match change {
-            Change::Inline { bytes, .. } => Ok(if bytes.is_empty() { 0 } else { end }),
+            Change::Inline { bytes, .. } | Change::Tail { bytes, .. } => Ok(if bytes.is_empty() { 0 } else { end }),
             Change::Blob { source, fresh, .. } => {
                 self.check_reference(source.blob, *fresh)?;
                 Ok(end)
@@ -160,7 +164,7 @@ impl<S: StoreMut> Namespace<S> {
 }
 
 fn is_inline(change: &Change) -> bool {
-    matches!(change, Change::Inline { .. })
+    matches!(change, Change::Inline { .. } | Change::Tail { .. })
 }
 
 fn end_of(base: u64, end: u64) -> OpResult<u64> {
@@ -175,6 +179,7 @@ fn apply_change<S: StoreMut>(edit: &mut FileEdit<'_, S>, base: u64, change: &Cha
     let start = base + offset;
     match change {
         Change::Inline { bytes, .. } => edit.write_inline(start, bytes)?,
+        Change::Tail { bytes, .. } => edit.write_tail(start, bytes)?,
         Change::Blob { source, .. } => edit.replace(start, len, Source::Blob(*source))?,
         Change::Hole { .. } => edit.clear(start, start + len)?,
         Change::Zero { .. } => edit.replace(start, len, Source::Zero)?,

@@ -406,6 +406,8 @@ mod lists {
             FsOp::SetData { home: GroupId(0), regions: vec![1] },
             FsOp::SetInodeData { node: file, policy: metadata::copies::InodePolicy::default(), from: 0 },
             FsOp::Missing { home: GroupId(0), region: 1, blobs: Vec::new() },
+            FsOp::Compacted { home: GroupId(0), files: Vec::new() },
+            write_op(file, vec![Change::Tail { offset: 0, bytes: name("x") }]),
             with_mode(rename((ROOT, "f", file), (ROOT, "h", None), vec![]), RenameMode::Whiteout { uid: 0, gid: 0 }),
         ] {
             assert_eq!(submit(&unknown), errno(Errno::Malformed), "{unknown:?}");

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod collect;
+mod compaction;
 mod copies;
 mod families;
 mod holders;

@@ -7,6 +7,7 @@ use metadata::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
     encode_to_node,
 };
+use metadata::compaction::{Found, Layout, MovedRange, Rewrite, StoredPiece, Wear};
 use metadata::copies::{
     Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, PendingCopy, Places, Policy, Queue,
     QueueHead, StoredBlob,
@@ -20,6 +21,7 @@ use metadata::operate::{Directory, GroupMembers, NodeAddress, Operated, Operatio
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::protocol::{Event, Executed, Position, Reply, Request, ToClient, ToNode};
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::rows::Source;
 use metadata::store::stored_digest;
 use metadata::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::command::{Command, Destination, Key, Mode};
@@ -179,6 +181,17 @@ fn ops() -> Vec<FsOp> {
         },
         FsOp::SetInodeData { node: node(3), policy: InodePolicy { regions: vec![1, 300], sync: 1 }, from: 400 },
         FsOp::Missing { home: GroupId(1), region: 2, blobs: vec![source().into()] },
+        support::write_op(node(3), vec![Change::Tail { offset: 300, bytes: name("xyz") }]),
+        FsOp::Rewrite(Rewrite {
+            node: node(3),
+            blob: source().into(),
+            places: vec![1, 300],
+            ranges: vec![
+                MovedRange { offset: 400, len: 5, from: Found::Blob { id: source().blob, start: 6 } },
+                MovedRange { offset: 500, len: 3, from: Found::of(&Source::Inline(name("xyz"))).unwrap() },
+            ],
+        }),
+        FsOp::Compacted { home: GroupId(1), files: vec![(InodeId(300), Wear { short_pieces: 1, wasted_bytes: 400 })] },
     ]
 }
 
@@ -219,6 +232,7 @@ fn outcomes() -> Vec<Outcome> {
             ..BatchOutcome::default()
         }))),
         Ok(Done::Claimed(vec![task()])),
+        Ok(Done::Rewritten { bytes: 300 }),
     ]
 }
 
@@ -242,6 +256,7 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::Copies,
         ReadOp::PendingCopies { direction: DIRECTION, queue: Queue::Failed },
         ReadOp::Places { blobs: vec![source().blob] },
+        ReadOp::Layout { ino, offset: 300 },
     ]
 }
 
@@ -292,6 +307,13 @@ fn answers() -> Vec<ReadAnswer> {
             reason: "full".into(),
         }]),
         ReadAnswer::Places(vec![None, Some(Places { stored: vec![1], pending: vec![(2, 300)] })]),
+        ReadAnswer::Layout(Layout {
+            pieces: vec![StoredPiece { offset: 300, len: 5, source: Source::Blob(source()), references: 2 }],
+            more: true,
+            regions: vec![1, 300],
+            has_tails: false,
+            is_busy: true,
+        }),
     ]
 }
 

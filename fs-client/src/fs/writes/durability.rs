@@ -1,6 +1,7 @@
 //! fsync(2): commits what was answered before it was committed, which is buffered data, drafts and journal entries.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use metadata::types::InodeId;
 
@@ -48,6 +49,7 @@ impl Writes<'_> {
 
     /// Commits a file's data and attributes. In a journal that includes its name and all earlier changes in its group.
     pub async fn sync_file(self, file: &Arc<OpenFile>, recipient: ErrorRecipient) -> FsResult<()> {
+        file.tails.is_synced.store(true, Ordering::Relaxed);
         let flushed = self.write_back_for(file, known_asker()).await;
         let committed = self.sync_journals(Some(file.ino)).await;
         if committed == Err(Errno::EIO) {

@@ -11,10 +11,6 @@
 //! overwrites other clients' data as if it had come later), and appends count as lost.
 //!
 //! Blobs that no update has named, or only refused ones, are deleted when the file no longer needs them.
-//!
-//! Small appends that end up in blobs are not merged with the file's tail. An update that replaced the tail would have
-//! to name its offset, another append may move the tail meanwhile, and updates cannot be made conditional on it.
-//! Instead, all buffered appends go into one blob per flush.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -256,13 +252,22 @@ impl Writes<'_> {
     async fn deliver(self, file: &OpenFile, delivery: &mut Delivery) -> Result<(), Failure> {
         let mut facts = Facts::new(self.fs.timeouts.deadline);
         if self.may_be_inline(file, delivery)
-            && let Some(changes) = inline_changes(&delivery.segments)
+            && let Some(changes) = inline_changes(&delivery.segments, |offset, bytes| Change::Inline { offset, bytes })
         {
             delivery.sent = delivery.segments.len();
             if let CommitOutcome::Done = self.commit(file, changes, delivery, &mut facts).await? {
                 return Ok(());
             }
-            // Other bytes of the file are inline already: these become a blob.
+        }
+        if self.may_be_tail(file, delivery)
+            && let Some(changes) = inline_changes(&delivery.segments, |offset, bytes| Change::Tail { offset, bytes })
+        {
+            delivery.sent = delivery.segments.len();
+            let has_fitted = matches!(self.commit(file, changes, delivery, &mut facts).await?, CommitOutcome::Done);
+            self.note_tails(file, delivery, has_fitted);
+            if has_fitted {
+                return Ok(());
+            }
         }
         match &self.fs.blobs {
             Some(blobs) if self.may_close_early(blobs, file, delivery) => {
@@ -408,6 +413,12 @@ impl Writes<'_> {
                     self.write_op(file, node, changes.clone(), delivery).await.map_err(Failure::Retry)?
                 }
             }));
+            // The file may have moved to a group that an upgrade has not reached.
+            if update.op.has_tail()
+                && update.destinations.iter().any(|to| self.fs.volume.level(to.group) < update.op.level())
+            {
+                return Ok(CommitOutcome::NotInline);
+            }
             self.with_state(file, |state| state.mark_sent(delivery));
             let settled = self.settle_write(&update, delivery).await;
             if has_no_effect(&settled, &update) {
@@ -427,7 +438,7 @@ impl Writes<'_> {
                         None => facts.learn(&self.fs.table, error).await.map_err(Failure::Retry)?,
                     }
                     if std::mem::take(&mut facts.attr_refused)
-                        && changes.iter().any(|change| matches!(change, Change::Inline { .. }))
+                        && changes.iter().any(|change| matches!(change, Change::Inline { .. } | Change::Tail { .. }))
                     {
                         return Ok(CommitOutcome::NotInline);
                     }
@@ -554,11 +565,11 @@ async fn submit_pack<F: Future<Output = datastore::Result<BlobRef>>>(
 }
 
 /// The segments as inline changes, if all of them are in memory.
-fn inline_changes(segments: &[Segment]) -> Option<Vec<Change>> {
+fn inline_changes(segments: &[Segment], change: impl Fn(u64, Bytes) -> Change) -> Option<Vec<Change>> {
     segments
         .iter()
         .map(|segment| match &segment.data {
-            Data::Frozen { bytes, .. } => Some(Change::Inline { offset: segment.offset, bytes: bytes.clone() }),
+            Data::Frozen { bytes, .. } => Some(change(segment.offset, bytes.clone())),
             Data::Memory(_) | Data::Blob(_) => None,
         })
         .collect()

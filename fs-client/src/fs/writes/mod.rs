@@ -3,6 +3,7 @@
 mod accept;
 pub(super) mod buffer;
 pub(super) mod causes;
+mod compaction;
 pub(super) mod copies;
 pub(super) mod drafts;
 mod durability;
@@ -12,12 +13,13 @@ mod flusher;
 mod held_attrs;
 mod ranges;
 pub(super) mod state;
+pub(super) mod tails;
 mod unmounting;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize};
 
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 
 use super::Fs;
 use crate::config::{ClientConfig, Creation};
@@ -25,6 +27,7 @@ use crate::session::journaling::Journaling;
 
 pub use accept::WriteOutcome;
 pub use causes::{Thread, asked_by, known_asker};
+pub use compaction::{Compacted, Compaction};
 pub use state::Write;
 pub use unmounting::{Cause, UNMOUNT_WINDOW, Uncommitted};
 
@@ -44,6 +47,8 @@ pub(super) struct State {
     /// The errno of the latest upload; zero if it succeeded.
     bucket_errno: AtomicI32,
     drafts: Arc<drafts::Drafts>,
+    /// Shared by the tasks that fold tails.
+    folds: RwLock<()>,
 }
 
 impl State {
@@ -51,7 +56,13 @@ impl State {
         // A journal answers every create at once, so drafts would add nothing.
         let creation = if journaling.is_some() { Creation::Immediate } else { config.creation };
         let drafts = Arc::new(drafts::Drafts::new(creation));
-        State { journaling, dirty_bytes: AtomicUsize::new(0), bucket_errno: AtomicI32::new(0), drafts }
+        State {
+            journaling,
+            dirty_bytes: AtomicUsize::new(0),
+            bucket_errno: AtomicI32::new(0),
+            drafts,
+            folds: RwLock::new(()),
+        }
     }
 }
 

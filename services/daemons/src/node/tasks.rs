@@ -13,6 +13,7 @@ use cluster::progress::Progress;
 use fs_client::Client;
 use fs_client::connect::renewal::{self, CertificateWatcher};
 use fs_client::connect::{self, ClientOptions, topology};
+use maintenance::compactor::Compactor;
 use maintenance::replicator::Replicator;
 use maintenance::scrub_schedule::Schedule;
 use maintenance::{bucket_watch, mirror};
@@ -64,6 +65,7 @@ pub fn start(
         Some(hold_orphans(setup, node, endpoint.clone())),
         Some(scrub(setup)?),
         (setup.cluster.limits.replicate.0 > 0).then(|| replicate(setup)),
+        (setup.cluster.limits.compact.0 > 0).then(|| compact(setup)).transpose()?,
         Some(probe_bucket(setup)?),
         Some(renew_certificate(setup, endpoint)),
         rejoin.map(|rejoin| rejoin_groups(setup, rejoin, progress.clone())),
@@ -142,6 +144,19 @@ fn replicate(setup: &Setup<'_>) -> Task {
         }
         Ok(())
     })
+}
+
+/// Compacts the files of the groups that the node leads, on a thread.
+fn compact(setup: &Setup<'_>) -> Result<Task> {
+    let (led, groups) = watch::channel(Vec::new());
+    let compactor = Compactor::new(setup.me, setup.data, setup.present.subscribe(), groups);
+    let handle = setup.runtime.handle().clone();
+    let run = move || handle.block_on(compactor.run());
+    std::thread::Builder::new().name("compactor".into()).spawn(run).context("starting the compactor")?;
+    Ok(Box::new(move |node| {
+        led.send_replace(node.led_groups());
+        Ok(())
+    }))
 }
 
 /// Puts the state of the region's bucket into the node's status.

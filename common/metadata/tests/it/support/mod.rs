@@ -302,7 +302,14 @@ pub fn take_directories(outcome: &mut Outcome) -> Vec<Attr> {
         Ok(Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. }) => {
             std::mem::take(directories)
         }
-        Ok(Done::Nothing | Done::Staged { .. } | Done::Reserved { .. } | Done::Claimed(_) | Done::Batch(_))
+        Ok(
+            Done::Nothing
+            | Done::Staged { .. }
+            | Done::Reserved { .. }
+            | Done::Claimed(_)
+            | Done::Rewritten { .. }
+            | Done::Batch(_),
+        )
         | Err(_) => Vec::new(),
     }
 }

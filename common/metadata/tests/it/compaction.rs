@@ -1,0 +1,208 @@
+//! Tails, candidates and rewrites.
+
+use bytes::Bytes;
+use metadata::compaction::{self, Candidate, Found, Layout, MovedRange, Rewrite, TAIL_ROWS_MAX, Wear};
+use metadata::copies::StoredBlob;
+use metadata::journal::{Batch, LeaseRequest};
+use metadata::op::{Change, FsOp, SetAttr};
+use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::{BlobId, BlobRange, InodeId, NodeRef, TimeNs};
+use multicast::ids::{GroupId, Level, SessionId};
+
+use crate::support::{Cluster, INLINE_BYTES_MAX, ROOT, name, write_op};
+
+const S: SessionId = SessionId(7);
+
+fn with_file() -> (Cluster, NodeRef) {
+    let mut cluster = Cluster::new(2);
+    cluster.open_session(S);
+    let file = cluster.mkfile(S, ROOT, "f");
+    (cluster, file)
+}
+
+fn id(sequence: u64) -> BlobId {
+    BlobId { origin: 0, writer: 1, sequence }
+}
+
+fn blob(offset: u64, len: u32, sequence: u64) -> Change {
+    let source = BlobRange { blob: id(sequence), blob_len: len, crc32c: 1, start: 0 };
+    Change::Blob { offset, len: len.into(), source, fresh: true }
+}
+
+fn tail(offset: u64, len: usize) -> Change {
+    Change::Tail { offset, bytes: vec![offset as u8; len].into() }
+}
+
+fn is_too_much(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(OpError::Stale(facts)) if matches!(facts[..], [Fact::Attr(_)]))
+}
+
+fn layout(cluster: &Cluster, file: NodeRef) -> Layout {
+    let Ok(ReadAnswer::Layout(layout)) = cluster.read(file.home, &ReadOp::Layout { ino: file.ino, offset: 0 }) else {
+        panic!()
+    };
+    layout
+}
+
+fn candidate(cluster: &Cluster, home: GroupId) -> Option<Candidate> {
+    compaction::candidates(&cluster.stores[&home], InodeId(0)).unwrap().files.pop().map(|file| file.candidate)
+}
+
+/// A rewrite of all pieces that the file has now.
+fn rewrite_all(cluster: &Cluster, node: NodeRef, sequence: u64) -> Rewrite {
+    let ranges: Vec<_> = layout(cluster, node)
+        .pieces
+        .iter()
+        .map(|piece| MovedRange {
+            offset: piece.offset,
+            len: piece.len as u32,
+            from: Found::of(&piece.source).unwrap(),
+        })
+        .collect();
+    let blob = StoredBlob { id: id(sequence), len: ranges.iter().map(|range| range.len).sum(), crc32c: 2 };
+    Rewrite { node, blob, places: vec![0], ranges }
+}
+
+fn moved(cluster: &mut Cluster, rewrite: Rewrite) -> u64 {
+    let Ok(Done::Rewritten { bytes }) = cluster.submit(S, &FsOp::Rewrite(rewrite)) else { panic!() };
+    cluster.check();
+    bytes
+}
+
+#[test]
+fn tails_are_bounded_and_leave_room_for_other_writes() {
+    for len in [1, INLINE_BYTES_MAX] {
+        let fitting = TAIL_ROWS_MAX;
+        let (mut cluster, file) = with_file();
+        for at in 0..fitting {
+            cluster.write(S, file, vec![tail(1000 + u64::from(at * len), len as usize)]).unwrap();
+        }
+        assert!(is_too_much(&cluster.write(S, file, vec![tail(0, 1)])));
+        // The writes of a released mount.
+        assert!(is_too_much(&cluster.write(S, file, vec![Change::Inline { offset: 0, bytes: Bytes::from("x") }])));
+        cluster.write(S, file, vec![blob(0, 10, 1)]).unwrap();
+        cluster.check();
+        let rewrite = rewrite_all(&cluster, file, 2);
+        assert_eq!(moved(&mut cluster, rewrite), u64::from(10 + fitting * len));
+        assert_eq!((layout(&cluster, file).pieces.len(), candidate(&cluster, file.home).unwrap().tails), (2, 0));
+        cluster.write(S, file, vec![tail(0, 1)]).unwrap();
+    }
+}
+
+#[test]
+fn group_below_level_five_takes_no_tails_and_marks_no_files() {
+    let (mut cluster, file) = with_file();
+    for (change, is_taken) in [(blob(0, 100, 1), true), (blob(50, 100, 2), true), (tail(500, 1), false)] {
+        let command = cluster.command(S, &write_op(file, vec![change]));
+        let outcome = cluster.on(file.home, |namespace| {
+            namespace.set_level(Level(4));
+            namespace.execute(TimeNs(9000), &command, &multicast::Contributions::new())
+        });
+        assert_eq!(metadata::codec::decode_outcome(&outcome).unwrap().is_ok(), is_taken);
+    }
+    assert_eq!(candidate(&cluster, file.home), None);
+}
+
+#[test]
+fn tails_move_with_their_file_and_end_with_it() {
+    let (mut cluster, file) = with_file();
+    cluster.write(S, file, (0..1000).map(|at| blob(at * 100, 100, at + 1)).collect()).unwrap();
+    for at in 0..100 {
+        cluster.write(S, file, vec![tail(at * 100 + 10, 50)]).unwrap();
+    }
+    cluster.submit(S, &FsOp::MoveInode { parent: ROOT, name: name("f"), node: file, to: GroupId(1) }).unwrap();
+    cluster.check();
+    assert_eq!((candidate(&cluster, GroupId(0)), candidate(&cluster, GroupId(1)).unwrap().tails), (None, 100));
+    let target = NodeRef { home: GroupId(1), ..file };
+    cluster.step_rows = 100;
+    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target, keep_open: false }).unwrap();
+    cluster.check();
+    cluster.drain();
+    cluster.check();
+    assert_eq!(candidate(&cluster, GroupId(1)), None);
+}
+
+#[test]
+fn only_wear_marks_a_file_and_later_wear_outlasts_a_look() {
+    let (mut cluster, file) = with_file();
+    cluster.write(S, file, vec![blob(0, 1000, 1)]).unwrap();
+    cluster.write(S, file, vec![blob(0, 4 << 20, 2), blob(4 << 20, 4 << 20, 3)]).unwrap();
+    assert_eq!(candidate(&cluster, file.home), None);
+    let look = |cluster: &mut Cluster, seen| {
+        cluster.submit(S, &FsOp::Compacted { home: file.home, files: vec![(file.ino, seen)] }).unwrap();
+        candidate(cluster, file.home).map(|candidate| candidate.wear)
+    };
+    cluster.write(S, file, vec![blob(500, 70, 4)]).unwrap();
+    let seen = candidate(&cluster, file.home).unwrap().wear;
+    assert_eq!(seen, Wear { short_pieces: 1, wasted_bytes: 70 });
+    let set = SetAttr { size: Some((8 << 20) - 9), ..SetAttr::default() };
+    cluster.submit(S, &FsOp::SetAttr { node: file, set }).unwrap();
+    let later = Wear { short_pieces: 0, wasted_bytes: 9 };
+    assert_eq!((look(&mut cluster, seen), look(&mut cluster, later)), (Some(later), None));
+}
+
+#[test]
+fn rewrite_leaves_newer_bytes_and_all_attributes() {
+    let (mut cluster, file) = with_file();
+    cluster.write(S, file, vec![blob(0, 100, 1), tail(100, 10), tail(110, 10)]).unwrap();
+    let rewrite = rewrite_all(&cluster, file, 9);
+    // The same blob at another offset, and other bytes in the same row.
+    let shifted = BlobRange { blob: id(1), blob_len: 100, crc32c: 1, start: 1 };
+    let changes = vec![
+        Change::Blob { offset: 20, len: 30, source: shifted, fresh: false },
+        Change::Tail { offset: 100, bytes: vec![0; 10].into() },
+    ];
+    cluster.write(S, file, changes).unwrap();
+    let attr = cluster.attr(file);
+    assert_eq!((moved(&mut cluster, rewrite.clone()), moved(&mut cluster, rewrite)), (80, 0));
+    let blobs: Vec<_> =
+        layout(&cluster, file).pieces.iter().map(|piece| (piece.offset, Found::of(&piece.source).unwrap())).collect();
+    let at = |sequence, start| Found::Blob { id: id(sequence), start };
+    assert_eq!(
+        [blobs[0], blobs[1], blobs[2], blobs[4]],
+        [(0, at(9, 0)), (20, at(1, 1)), (50, at(9, 50)), (110, at(9, 110))]
+    );
+    assert_eq!(cluster.attr(file), attr);
+}
+
+#[test]
+fn rewrite_that_must_not_happen_only_makes_garbage() {
+    let lease = |file: NodeRef| {
+        let requests = vec![LeaseRequest { inodes: vec![file.ino], below: None }];
+        FsOp::Batch(Batch { home: file.home, journal: 1, begins: true, entries: Vec::new(), requests, ends: false })
+    };
+    let obstacles: [&dyn Fn(NodeRef) -> FsOp; 5] = [
+        &lease,
+        &|file| FsOp::SetData { home: file.home, regions: vec![1] },
+        &|file| FsOp::Collected { home: file.home, blobs: vec![id(10)] },
+        &|node| FsOp::MoveInode { parent: ROOT, name: name("f"), node, to: GroupId(1) },
+        &|node| FsOp::SetAttr { node, set: SetAttr { size: Some(10), ..SetAttr::default() } },
+    ];
+    for obstacle in obstacles {
+        let (mut cluster, file) = with_file();
+        cluster.write(S, file, (0..50).map(|at| tail(at * 10, 1)).collect()).unwrap();
+        let rewrite = rewrite_all(&cluster, file, 9);
+        cluster.step_rows = 4;
+        cluster.submit(S, &obstacle(file)).unwrap();
+        assert_eq!(moved(&mut cluster, rewrite), 0, "{:?}", obstacle(file));
+        assert_eq!(cluster.read(file.home, &ReadOp::Garbage { limit: 9 }), Ok(ReadAnswer::Garbage(vec![id(9)])));
+    }
+}
+
+#[test]
+fn rewrite_with_inconsistent_ranges_is_malformed() {
+    let (mut cluster, file) = with_file();
+    cluster.write(S, file, vec![blob(0, 100, 1), blob(100, 100, 2)]).unwrap();
+    let spoilers: [fn(&mut Rewrite); 4] = [
+        |rewrite| rewrite.ranges.reverse(),
+        |rewrite| rewrite.ranges[1].offset -= 1,
+        |rewrite| rewrite.ranges[1].offset = u64::MAX,
+        |rewrite| rewrite.blob.len -= 1,
+    ];
+    for spoil in spoilers {
+        let mut rewrite = rewrite_all(&cluster, file, 9);
+        spoil(&mut rewrite);
+        assert_eq!(cluster.submit(S, &FsOp::Rewrite(rewrite)), Err(OpError::Errno(Errno::Malformed)));
+    }
+}

@@ -1,0 +1,171 @@
+//! Rewrites a file's storage as [`client_core::compaction`] plans it: reads the pieces, uploads them as one blob to
+//! every region that must have it, and sends the update. A compactor that dies leaves at most strays for the sweep.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client_core::compaction::{self, Batch, PIECES_MAX, Regions, Scope};
+use datastore::{BlobStore, Region};
+use futures::{StreamExt, TryStreamExt};
+use metadata::compaction::{COMPACTION_LEVEL, Layout, Rewrite};
+use metadata::copies::StoredBlob;
+use metadata::op::FsOp;
+use metadata::outcome::{Done, OpError};
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::rows::Source;
+use metadata::types::NodeRef;
+
+use super::Writes;
+use crate::blob_ids;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::fs::MOVES_MAX;
+
+/// New blobs of one file that are under way, and requests for the pieces of each.
+const BATCHES_AT_ONCE: usize = 2;
+const READS_AT_ONCE: usize = 16;
+
+/// How to compact.
+pub struct Compaction<'a> {
+    /// Which pieces may be moved.
+    pub scope: Scope,
+    /// Only count what would be rewritten.
+    pub is_dry_run: bool,
+    /// False for a region that was removed or given up.
+    pub is_in_use: &'a (dyn Fn(u16) -> bool + Sync),
+    /// Gets the length of each new blob before its pieces are read, and returns how long to wait.
+    pub pace: &'a (dyn Fn(u64) -> Duration + Sync),
+}
+
+/// The result of compacting one file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Compacted {
+    /// The bytes that are in new blobs now, or would be.
+    pub bytes: u64,
+    /// The pieces that they were in.
+    pub pieces: u64,
+    /// The number of new blobs.
+    pub blobs: u64,
+    /// A journal holds the file, or it is being truncated, so work may be left.
+    pub is_busy: bool,
+}
+
+impl Writes<'_> {
+    /// Compacts a file. Fails with `ESTALE` if it is deleted, and with `EOPNOTSUPP` below level 5.
+    pub async fn compact(self, mut node: NodeRef, how: &Compaction<'_>) -> Result<Compacted> {
+        let store = &self.fs.blobs.as_ref().ok_or(Errno::EIO)?.store;
+        let (mut done, mut next) = (Compacted::default(), Some(0));
+        while let Some(offset) = next {
+            let layout = self.layout(&mut node, offset).await?;
+            if layout.is_busy {
+                return Ok(Compacted { is_busy: true, ..done });
+            }
+            next = layout.pieces.last().filter(|_| layout.more).map(|last| last.offset + last.len);
+            let regions = Regions { local: store.local().0, is_in_use: how.is_in_use };
+            let batches = compaction::plan(&layout, how.scope, regions);
+            let rewrite = |batch: Batch| async move {
+                tokio::time::sleep((how.pace)(batch.bytes())).await;
+                let bytes = if how.is_dry_run { batch.bytes() } else { self.rewrite(node, &batch).await? };
+                Ok::<_, Error>((bytes, batch.pieces.len() as u64))
+            };
+            // After a failure the others still end, so that their blobs become referenced or garbage.
+            for several in batches.chunks(BATCHES_AT_ONCE) {
+                for rewritten in futures::future::join_all(several.iter().cloned().map(rewrite)).await {
+                    if let (bytes @ 1.., pieces) = rewritten? {
+                        (done.bytes, done.pieces, done.blobs) =
+                            (done.bytes + bytes, done.pieces + pieces, done.blobs + 1);
+                    }
+                }
+            }
+        }
+        Ok(done)
+    }
+
+    /// Up to [`PIECES_MAX`] pieces from an offset on. Follows the file if it has moved.
+    async fn layout(self, node: &mut NodeRef, mut offset: u64) -> Result<Layout> {
+        let (mut pieces, mut moves) = (Vec::new(), 0);
+        loop {
+            // Not `Fs::ask`: an older node would close the connection on a question that it does not know.
+            if self.fs.volume.level(node.home) < COMPACTION_LEVEL {
+                return Err(Errno::EOPNOTSUPP.into());
+            }
+            let page = match self.fs.volume.read(node.home, ReadOp::Layout { ino: node.ino, offset }).await? {
+                Ok(ReadAnswer::Layout(page)) => page,
+                Err(OpError::Moved { home, .. }) if moves < MOVES_MAX => {
+                    (node.home, moves) = (home, moves + 1);
+                    continue;
+                }
+                Ok(_) => return Err(Errno::EIO.into()),
+                Err(error) => return Err(Errno::from(&error).into()),
+            };
+            // The file may have changed between two pages.
+            let end = page.pieces.last().map_or(offset, |last| last.offset + last.len);
+            pieces.extend(page.pieces.into_iter().filter(|piece| piece.offset >= offset));
+            offset = end;
+            if !page.more || pieces.len() >= PIECES_MAX {
+                return Ok(Layout { pieces, ..page });
+            }
+        }
+    }
+
+    /// Returns the bytes that have moved.
+    async fn rewrite(self, node: NodeRef, batch: &Batch) -> Result<u64> {
+        let blobs = self.fs.blobs.as_ref().ok_or(Errno::EIO)?;
+        let data = gather(&blobs.store, batch).await?;
+        let id = datastore::BlobId { origin: Region(batch.origin), ..blobs.new_id(self.fs.volume.session().0) };
+        let blob = blobs.store.describe(id, &data)?;
+        let places: Vec<Region> = batch.places.iter().copied().map(Region).collect();
+        let uploaded = blobs.store.put_everywhere(&blob, data, &places).await;
+        let mut rewrite =
+            batch.rewrite(node, StoredBlob { id: blob_ids::blob_id(id), len: blob.len_bytes, crc32c: blob.crc32c });
+        if uploaded.is_err() {
+            // The collector then deletes it from the buckets that have it.
+            rewrite = Rewrite { places: Vec::new(), ranges: Vec::new(), ..rewrite };
+        }
+        let outcome = self.fs.volume.update(FsOp::Rewrite(rewrite)).await;
+        uploaded?;
+        match outcome? {
+            Ok(Done::Rewritten { bytes }) => Ok(bytes),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+}
+
+/// The verified bytes of a batch's pieces, back to back. Each blob costs one request.
+async fn gather(store: &BlobStore, batch: &Batch) -> Result<Bytes> {
+    let mut data = vec![0; batch.bytes() as usize];
+    // For each blob: where its pieces are in it, and where they go.
+    let mut wanted: BTreeMap<StoredBlob, Vec<(Range<u32>, usize)>> = BTreeMap::new();
+    let mut at = 0;
+    for piece in &batch.pieces {
+        match &piece.source {
+            Source::Blob(range) => {
+                let in_blob = range.start..range.start.saturating_add(piece.len as u32);
+                wanted.entry((*range).into()).or_default().push((in_blob, at));
+            }
+            Source::Inline(bytes) if bytes.len() as u64 == piece.len => {
+                data[at..][..bytes.len()].copy_from_slice(bytes)
+            }
+            Source::Inline(_) | Source::Zero => return Err(Errno::EIO.into()),
+        }
+        at += piece.len as usize;
+    }
+    let read = |(blob, pieces): (StoredBlob, Vec<(Range<u32>, usize)>)| async move {
+        let start = pieces.iter().map(|(range, _)| range.start).min().unwrap_or(0);
+        let end = pieces.iter().map(|(range, _)| range.end).max().unwrap_or(0);
+        let span = store.get_scattered(&blob_ids::blob_ref(blob), start..end).await?;
+        Ok::<_, Error>((span, start, pieces))
+    };
+    let mut spans = futures::stream::iter(wanted).map(read).buffer_unordered(READS_AT_ONCE);
+    while let Some((span, start, pieces)) = spans.try_next().await? {
+        for (range, at) in pieces {
+            data[at..][..range.len()].copy_from_slice(&span[(range.start - start) as usize..][..range.len()]);
+        }
+    }
+    Ok(data.into())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,197 @@
+//! A group's primary compacts the files that writes have marked, and once those that are older than such marks.
+//!
+//! `client_core::compaction` decides what to rewrite and `fs-client` does it. A compactor keeps nothing that matters, so
+//! it may be killed at any point, and two may work on one file.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use cluster::config::{Cluster, Node};
+use cluster::error::Result;
+use cluster::units::ByteSize;
+use datastore::BlobStore;
+use fs_client::connect::{self, ClientOptions};
+use fs_client::fs::{Compaction, Scope, is_due};
+use fs_client::{Client, Errno, Error};
+use metadata::compaction::{self, COMPACTION_LEVEL, Listed};
+use metadata::op::FsOp;
+use metadata::types::{FileKind, InodeId, NodeRef, TimeNs};
+use multicast::ids::GroupId;
+use partition_replica::LedGroup;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::pace::Pace;
+
+/// The pause between two looks at a page of each group's candidates.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// Pages of older files that are looked at each time.
+const OLD_PAGES: usize = 8;
+/// The pause before a file that could not be compacted is tried again.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+/// An idle compactor keeps its session for so long.
+const LINGER: Duration = Duration::from_secs(10);
+/// The memory of the compactor's client, which bounds the blobs in flight.
+const MEMORY: ByteSize = ByteSize(64 << 20);
+
+/// The compactor of one node.
+pub struct Compactor {
+    client_options: ClientOptions,
+    cluster: watch::Receiver<Cluster>,
+    groups: watch::Receiver<Vec<LedGroup>>,
+    /// The node's data directory.
+    data: PathBuf,
+    pace: Pace,
+    /// Where the next page of each group's candidates begins.
+    positions: BTreeMap<GroupId, InodeId>,
+    /// The same for the pass over all files; `None` once that has ended.
+    old_positions: BTreeMap<GroupId, Option<InodeId>>,
+    /// Files that are left alone until then.
+    postponed: BTreeMap<InodeId, Instant>,
+    /// With the time of its last use.
+    client: Option<(Client, BlobStore, Instant)>,
+}
+
+/// False for a region that was removed or given up.
+pub fn is_in_use(cluster: &Cluster, number: u16) -> bool {
+    cluster.regions.iter().any(|region| region.number == number && region.is_in_use())
+}
+
+/// A client that can compact files, with its store. Must be called inside a runtime.
+pub fn connect(cluster: &Cluster, client_options: &ClientOptions) -> Result<(Client, BlobStore)> {
+    let client_options = &ClientOptions { memory: MEMORY, ..client_options.clone() };
+    let (endpoint, wan) = connect::endpoint(cluster, client_options)?;
+    let store = connect::store_unchecked(cluster, client_options, wan)?;
+    let client = Client::connect(connect::client_config(cluster, client_options), endpoint, Some(store.clone()));
+    Ok((client.map_err(connect::client_failure)?, store))
+}
+
+fn now() -> TimeNs {
+    TimeNs(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().try_into().unwrap_or(i64::MAX))
+}
+
+impl Compactor {
+    /// A compactor for the groups that `groups` lists at any time.
+    pub fn new(
+        node: &Node,
+        data: &Path,
+        cluster: watch::Receiver<Cluster>,
+        groups: watch::Receiver<Vec<LedGroup>>,
+    ) -> Compactor {
+        let (deadline, rate) = {
+            let cluster = cluster.borrow();
+            (cluster.timeouts.deadline, cluster.limits.compact)
+        };
+        Compactor {
+            client_options: ClientOptions::of_node(node, "compactor", deadline),
+            cluster,
+            groups,
+            data: data.into(),
+            pace: Pace::new(rate),
+            positions: BTreeMap::new(),
+            old_positions: BTreeMap::new(),
+            postponed: BTreeMap::new(),
+            client: None,
+        }
+    }
+
+    /// Compacts until the process ends.
+    pub async fn run(mut self) {
+        loop {
+            sleep(INTERVAL).await;
+            self.postponed.retain(|_, until| *until > Instant::now());
+            let groups = self.groups.borrow().clone();
+            for group in groups.iter().filter(|group| group.level >= COMPACTION_LEVEL) {
+                self.compact_marked(group).await;
+                self.compact_old(group).await;
+            }
+            if let Some((client, ..)) = self.client.take_if(|(_, _, used)| used.elapsed() >= LINGER)
+                && let Err(error) = client.close().await
+            {
+                tracing::debug!(%error, "cannot close the compactor's sessions");
+            }
+        }
+    }
+
+    async fn compact_marked(&mut self, group: &LedGroup) {
+        let from = self.positions.remove(&group.id).unwrap_or(InodeId(0));
+        let Some(page) = group.read(|store| compaction::candidates(store, from)) else { return };
+        self.positions.extend(page.next.map(|next| (group.id, next)));
+        let mut files = Vec::new();
+        for file in page.files.iter().filter(|file| is_due(file, now())) {
+            if self.compact(group.id, file).await {
+                files.push((file.ino, file.candidate.wear));
+            }
+        }
+        if let Some((client, ..)) = self.client.as_ref().filter(|_| !files.is_empty())
+            && let Err(error) = client.update(FsOp::Compacted { home: group.id, files }).await
+        {
+            tracing::debug!(%error, "the compacted files stay marked, and will be looked at again");
+        }
+    }
+
+    /// Continues the pass over all files. Its position is saved, but not flushed: a repetition only costs reads.
+    async fn compact_old(&mut self, group: &LedGroup) {
+        let path = self.data.join(format!("compact-{}", group.id.0));
+        let saved = || fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        let before = *self.old_positions.entry(group.id).or_insert_with(|| saved().unwrap_or(Some(InodeId(0))));
+        let mut position = before;
+        for _ in 0..OLD_PAGES {
+            let Some(page) = position.and_then(|from| group.read(|store| compaction::fragmented(store, from))) else {
+                break;
+            };
+            for file in &page.files {
+                self.compact(group.id, file).await;
+            }
+            position = page.next;
+        }
+        self.old_positions.insert(group.id, position);
+        if position != before
+            && let Err(error) =
+                serde_json::to_vec(&position).map_err(Into::into).and_then(|text| fs::write(&path, text))
+        {
+            tracing::warn!(%error, path = %path.display(), "cannot save the compactor's position; check the disk");
+        }
+    }
+
+    /// True if the file needs nothing more.
+    async fn compact(&mut self, home: GroupId, file: &Listed) -> bool {
+        if self.postponed.contains_key(&file.ino) {
+            return false;
+        }
+        let cluster = self.cluster.borrow().clone();
+        let compacted = self.try_compact(&cluster, NodeRef { ino: file.ino, kind: FileKind::File, home }).await;
+        if let Some((_, _, used)) = &mut self.client {
+            *used = Instant::now();
+        }
+        compacted.unwrap_or_else(|failure| {
+            tracing::warn!(
+                group = cluster.group_name(home),
+                inode = file.ino.0,
+                problem = failure.message(),
+                "cannot compact a file; it stays as it is. Check `globalfs status` and `globalfs fsck`"
+            );
+            self.postponed.insert(file.ino, Instant::now() + RETRY_PAUSE);
+            false
+        })
+    }
+
+    async fn try_compact(&mut self, cluster: &Cluster, node: NodeRef) -> Result<bool> {
+        let (client, store, _) = match &mut self.client {
+            Some(connected) => connected,
+            none => {
+                let (client, store) = connect(cluster, &self.client_options)?;
+                none.insert((client, store, Instant::now()))
+            }
+        };
+        connect::learn_regions(cluster, store);
+        let (is_in_use, pace) = (&|region| is_in_use(cluster, region), &|bytes| self.pace.reserve(bytes));
+        match client.compact(node, &Compaction { scope: Scope::All, is_dry_run: false, is_in_use, pace }).await {
+            Ok(compacted) => Ok(!compacted.is_busy),
+            Err(Error::Posix(Errno::ESTALE)) => Ok(true),
+            Err(error) => Err(connect::client_failure(error)),
+        }
+    }
+}
