@@ -53,6 +53,12 @@ pub struct NodeStatus {
     /// The buckets that this node scrubs.
     #[serde(default)]
     pub scrubs: Vec<ScrubStatus>,
+    /// The buckets that this node has swept completely.
+    #[serde(default)]
+    pub swept: Vec<SweptBucket>,
+    /// Compaction of the files of the groups whose primary is here.
+    #[serde(default)]
+    pub compactor: CompactorStatus,
     /// Client requests since the node started, by kind.
     #[serde(default)]
     pub requests: BTreeMap<String, net::latency::Reading>,
@@ -98,6 +104,28 @@ pub struct ScrubStatus {
     /// The unreferenced objects that the last scrub found.
     pub unknown: u64,
     /// Why the current scrub makes no progress.
+    pub problem: Option<String>,
+}
+
+/// What the latest pass of the sweep has found in a bucket, whether files use it or not.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SweptBucket {
+    /// The bucket's region.
+    pub region: String,
+    /// The number of blobs.
+    pub blobs: u64,
+    /// Their bytes.
+    pub stored_bytes: u64,
+}
+
+/// The work of a node's compactor.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactorStatus {
+    /// Bytes rewritten since the start.
+    pub rewritten_bytes: u64,
+    /// Files that could not be compacted, and will be tried again.
+    pub postponed: u64,
+    /// The reason for the latest of them.
     pub problem: Option<String>,
 }
 
@@ -262,6 +290,9 @@ pub struct GroupStatus {
     /// Deleted inodes and closed sessions whose rows are still being removed in steps.
     #[serde(default)]
     pub removals_left: u64,
+    /// The bytes of the group's files without their holes, as `df` counts them. Older versions omit it.
+    #[serde(default)]
+    pub used_bytes: Option<u64>,
     /// Why the replica serves nothing: its state has diverged from its group's, or it is halted.
     #[serde(default)]
     pub quarantine: Option<String>,

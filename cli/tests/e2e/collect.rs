@@ -151,6 +151,13 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
         .map(|(region, at)| stray(&cluster, region, at, Duration::from_secs(7200)));
     eventually(Duration::from_secs(150), "the sweeps", || old.iter().all(|path| !path.exists()).then_some(()));
     assert!(young.exists());
+    let stored = BLOB as u64 + fs::metadata(&young).unwrap().len();
+    let wanted =
+        [format!("bucket_stored_bytes{{region=\"us\"}} {stored}\n"), format!("used_bytes{{group=\"us\"}} {BLOB}\n")];
+    eventually(Duration::from_secs(60), "the metrics of used and stored bytes", || {
+        let metrics = cluster.globalfs(&["status", "--metrics", "--timeout", "1s"]).stdout;
+        wanted.iter().all(|line| String::from_utf8_lossy(&metrics).contains(line)).then_some(())
+    });
     assert!(fs::read(cluster.seen("ap", &used)).unwrap() == content);
 }
 

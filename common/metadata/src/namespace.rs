@@ -475,6 +475,11 @@ pub fn left_for_later(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
     Ok(rows::read(store, &keys::unfinished())?.map_or(0, |unfinished: rows::Unfinished| unfinished.count))
 }
 
+/// The bytes of all files, without their holes.
+pub fn used_bytes(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
+    Ok(rows::read(store, &keys::counters())?.map_or(0, |counters: rows::Counters| counters.bytes))
+}
+
 /// True while a tick has work to do. The deferred deletes of inodes that `is_locked` are none: they may have to wait for
 /// as long as a region is cut off.
 pub fn needs_ticks(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {

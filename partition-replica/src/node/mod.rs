@@ -41,7 +41,7 @@ use crate::server::accept;
 use crate::server::client::Clients;
 use crate::server::peers::Router;
 use crate::server::session_labels::SessionLabels;
-use crate::status::{BucketStatus, CollectorStatus, NodeStatus, ScrubStatus};
+use crate::status::{BucketStatus, CollectorStatus, CompactorStatus, NodeStatus, ScrubStatus, SweptBucket};
 use crate::storage::folder::DataFolder;
 use crate::storage::hosting::Hosting;
 use crate::storage::state::StateDb;
@@ -105,6 +105,8 @@ pub(crate) struct NodeContext {
     pub collector: Mutex<Option<CollectorStatus>>,
     bucket: Mutex<Option<BucketStatus>>,
     scrubs: Mutex<Vec<ScrubStatus>>,
+    swept: Mutex<Vec<SweptBucket>>,
+    compactor: Mutex<CompactorStatus>,
     pub mirrors: Arc<Mirrors>,
     /// Held as long as the node works on its data.
     pub folder: DataFolder,
@@ -177,6 +179,8 @@ impl Node {
             collector: Mutex::default(),
             bucket: Mutex::default(),
             scrubs: Mutex::default(),
+            swept: Mutex::default(),
+            compactor: Mutex::default(),
             mirrors: Arc::default(),
             folder,
         });
@@ -226,6 +230,16 @@ impl Node {
     /// Records the scrubs that this node runs, for its status.
     pub fn note_scrubs(&self, scrubs: Vec<ScrubStatus>) {
         *self.shared.scrubs.lock() = scrubs;
+    }
+
+    /// Records what this node's sweep has found, for its status.
+    pub fn note_swept(&self, buckets: Vec<SweptBucket>) {
+        *self.shared.swept.lock() = buckets;
+    }
+
+    /// Records the work of this node's compactor, for its status.
+    pub fn note_compactor(&self, status: CompactorStatus) {
+        *self.shared.compactor.lock() = status;
     }
 
     /// Names the certificates of read-only mirrors, each with its region's number.

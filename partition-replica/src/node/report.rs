@@ -54,6 +54,8 @@ impl NodeContext {
             collector: self.collector.lock().clone(),
             bucket: self.bucket.lock().clone(),
             scrubs: self.scrubs.lock().clone(),
+            swept: self.swept.lock().clone(),
+            compactor: self.compactor.lock().clone(),
             requests: self.clients.readings(),
             sessions: self.labels.list(),
             clock: ClockStatus {

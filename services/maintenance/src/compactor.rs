@@ -20,6 +20,7 @@ use metadata::op::FsOp;
 use metadata::types::{FileKind, InodeId, NodeRef, TimeNs};
 use multicast::ids::GroupId;
 use partition_replica::LedGroup;
+use partition_replica::status::CompactorStatus;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -52,6 +53,7 @@ pub struct Compactor {
     postponed: BTreeMap<InodeId, Instant>,
     /// With the time of its last use.
     client: Option<(Client, BlobStore, Instant)>,
+    status: watch::Sender<CompactorStatus>,
 }
 
 /// False for a region that was removed or given up.
@@ -94,7 +96,13 @@ impl Compactor {
             old_positions: BTreeMap::new(),
             postponed: BTreeMap::new(),
             client: None,
+            status: watch::Sender::default(),
         }
+    }
+
+    /// What it has done, and why it waits.
+    pub fn status(&self) -> watch::Receiver<CompactorStatus> {
+        self.status.subscribe()
     }
 
     /// Compacts until the process ends.
@@ -107,6 +115,10 @@ impl Compactor {
                 self.compact_marked(group).await;
                 self.compact_old(group).await;
             }
+            self.status.send_modify(|status| {
+                status.postponed = self.postponed.len() as u64;
+                status.problem.take_if(|_| self.postponed.is_empty());
+            });
             if let Some((client, ..)) = self.client.take_if(|(_, _, used)| used.elapsed() >= LINGER)
                 && let Err(error) = client.close().await
             {
@@ -173,6 +185,7 @@ impl Compactor {
                 problem = failure.message(),
                 "cannot compact a file; it stays as it is. Check `globalfs status` and `globalfs fsck`"
             );
+            self.status.send_modify(|status| status.problem = Some(failure.message().to_owned()));
             self.postponed.insert(file.ino, Instant::now() + RETRY_PAUSE);
             false
         })
@@ -189,7 +202,10 @@ impl Compactor {
         connect::learn_regions(cluster, store);
         let (is_in_use, pace) = (&|region| is_in_use(cluster, region), &|bytes| self.pace.reserve(bytes));
         match client.compact(node, &Compaction { scope: Scope::All, is_dry_run: false, is_in_use, pace }).await {
-            Ok(compacted) => Ok(!compacted.is_busy),
+            Ok(compacted) => {
+                self.status.send_modify(|status| status.rewritten_bytes += compacted.bytes);
+                Ok(!compacted.is_busy)
+            }
             Err(Error::Posix(Errno::ESTALE)) => Ok(true),
             Err(error) => Err(connect::client_failure(error)),
         }

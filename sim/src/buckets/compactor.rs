@@ -21,7 +21,8 @@ impl World {
         let page = compaction::candidates(self.groups.store(home), InodeId(0)).map_err(|error| error.to_string())?;
         for file in page.files {
             // Operators compact at any time.
-            if !is_due(&file, TimeNs(self.groups.now as i64)) && !(self.is_busy() && self.rnd.chance(100)) {
+            let is_wanted = is_due(&file, TimeNs(self.groups.now as i64)) || (self.is_busy() && self.rnd.chance(100));
+            if !is_wanted {
                 continue;
             }
             let node = NodeRef { ino: file.ino, kind: FileKind::File, home };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use admin::names::{node_name, region_name};
 use admin::status::alarms::Alarm;
 use admin::status::lag::Lag;
-use admin::status::{GroupView, NodeReport, broken_buckets, copies, following, links, quarantined, voters};
+use admin::status::{GroupView, NodeReport, broken_buckets, copies, following, links, quarantined, space, voters};
 use cluster::config::{Cluster, Region};
 use cluster::units::{ByteSize, TimeSpan};
 use indicatif::HumanBytes;
@@ -96,6 +96,10 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
         if let Some(problem) = &status.storage.log_problem {
             text.push_str(&format!("\n{}: {}\n", node.name, yellow(problem)));
         }
+        if let Some(problem) = &status.compactor.problem {
+            let postponed = status.compactor.postponed;
+            text.push_str(&yellow(&format!("\n{}: the compaction of {postponed} files waits: {problem}\n", node.name)));
+        }
         let Some(collector) = &status.collector else { continue };
         if collector.waiting > 0 || collector.problem.is_some() {
             let (waiting, collected) = (collector.waiting, collector.collected);
@@ -106,6 +110,17 @@ pub fn of_nodes(nodes: &[NodeReport<'_>]) -> String {
         }
     }
     text
+}
+
+/// What files use and what buckets store, once a sweep has measured that.
+pub fn used_and_stored(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
+    let bucket = |(region, bytes)| format!("{} in {region}", HumanBytes(bytes));
+    let stored: Vec<String> = space::stored(nodes).into_iter().map(bucket).collect();
+    if stored.is_empty() {
+        return String::new();
+    }
+    let used = space::used(groups).fold(0_u64, |all, (_, bytes)| all.saturating_add(bytes));
+    format!("\nfiles use {}; at their latest sweep the buckets stored {}\n", HumanBytes(used), stored.join(", "))
 }
 
 /// One line for each region that lacks copies of a group, and for each scrub that has something to say.

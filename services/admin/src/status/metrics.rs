@@ -6,7 +6,7 @@ use cluster::config::Cluster;
 use multicast::ids::GroupId;
 use partition_replica::status::{GroupStatus, MissingCopies, NodeStatus, ReplicaRole, ScrubStatus};
 
-use super::{GroupView, NodeReport, clocks, copies, entries_behind, halts, lag};
+use super::{GroupView, NodeReport, clocks, copies, entries_behind, halts, lag, space};
 use crate::metrics::{Sample, labels, put, put_histogram};
 use crate::names::region_name;
 
@@ -47,6 +47,12 @@ pub(super) fn of_node(status: &NodeStatus) -> String {
         ("node_resident_bytes", "Resident memory of the node's process", storage.resident_bytes),
         ("node_log_bytes", "Size of the node's log on disk", storage.log_bytes),
         ("node_log_flushes_total", "Flushes of the log", storage.log_flushes),
+        (
+            "node_compacted_bytes_total",
+            "Bytes that the node has rewritten to compact files",
+            status.compactor.rewritten_bytes,
+        ),
+        ("node_compaction_postponed_files", "Files that the node could not compact", status.compactor.postponed),
         ("node_state_bytes", "Size of the node's state store on disk", storage.state_bytes),
         ("node_state_cache_bytes", "Size of the state store's block cache", storage.state_cache_bytes),
         (
@@ -84,6 +90,7 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
     });
     put(&mut text, "group_lag_entries", "Log entries by which a member is behind its primary; absent if none", lags);
     waiting(&mut text, cluster, groups);
+    space::put_metrics(&mut text, nodes, groups);
     connectivity(&mut text, nodes);
     halts::put_metrics(&mut text, nodes);
     clocks::put_metrics(&mut text, nodes, groups);

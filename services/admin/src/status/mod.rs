@@ -8,6 +8,7 @@ pub mod halts;
 pub mod lag;
 pub mod links;
 pub mod metrics;
+pub mod space;
 pub mod voters;
 
 use std::collections::BTreeMap;

@@ -78,7 +78,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     node.set_read_only(cluster.read_only_certificates());
     // Install handlers only now: a start can take long, and a signal may safely abort it.
     let mut signals = runtime.block_on(async { process::signals() })?;
-    collect(&cluster, me, &mut node, &runtime, &data)?;
+    let report_sweep = collect(&cluster, me, &mut node, &runtime, &data)?;
     let present = watch::Sender::new(cluster.clone());
     let mut details = json!({ "node": name, "listen": listen, "pid": std::process::id() });
     if let Some(server) = metrics {
@@ -95,6 +95,7 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     tracing::info!(node = name, %listen, "ready");
     let setup = Setup { cluster: &cluster, me, data: &data, present: &present, runtime: &runtime };
     let mut tasks = tasks::start(&setup, &node, live, rejoin, &program.progress)?;
+    tasks.extend(report_sweep);
     let failure = loop {
         let next_signal = async { tokio::time::timeout(WATCH_INTERVAL, signals.recv()).await };
         if let Ok(Some(signal)) = runtime.block_on(next_signal) {
@@ -148,15 +149,24 @@ fn configuration(file: Cluster, plan: &Plan) -> Result<LiveConfig> {
     }
 }
 
-fn collect(cluster: &Cluster, me: &config::Node, node: &mut Node, runtime: &Runtime, data: &Path) -> Result {
+/// Starts the collector and the sweep. The task puts the sweep's findings into the node's status.
+fn collect(
+    cluster: &Cluster,
+    me: &config::Node,
+    node: &mut Node,
+    runtime: &Runtime,
+    data: &Path,
+) -> Result<Option<tasks::Task>> {
     let deleter = Deleter::new(cluster, me, data, runtime.handle().clone());
     node.collect(deleter.clone(), collect::times(cluster)).map_err(rebuild::start_failure)?;
-    if let Some(sweep) = Sweep::of(cluster, me, &deleter, data) {
-        let handle = runtime.handle().clone();
-        let run = move || handle.block_on(sweep.run());
-        std::thread::Builder::new().name("sweep".into()).spawn(run).context("starting the sweep")?;
-    }
-    Ok(())
+    let Some(sweep) = Sweep::of(cluster, me, &deleter, data) else { return Ok(None) };
+    let (swept, handle) = (sweep.reporter(), runtime.handle().clone());
+    let run = move || handle.block_on(sweep.run());
+    std::thread::Builder::new().name("sweep".into()).spawn(run).context("starting the sweep")?;
+    Ok(Some(Box::new(move |node| {
+        node.note_swept(swept());
+        Ok(())
+    })))
 }
 
 fn node_config(cluster: &Cluster, plan: &Plan) -> Result<NodeConfig> {

@@ -150,11 +150,12 @@ fn replicate(setup: &Setup<'_>) -> Task {
 fn compact(setup: &Setup<'_>) -> Result<Task> {
     let (led, groups) = watch::channel(Vec::new());
     let compactor = Compactor::new(setup.me, setup.data, setup.present.subscribe(), groups);
-    let handle = setup.runtime.handle().clone();
+    let (status, handle) = (compactor.status(), setup.runtime.handle().clone());
     let run = move || handle.block_on(compactor.run());
     std::thread::Builder::new().name("compactor".into()).spawn(run).context("starting the compactor")?;
     Ok(Box::new(move |node| {
         led.send_replace(node.led_groups());
+        node.note_compactor(status.borrow().clone());
         Ok(())
     }))
 }

@@ -1,5 +1,6 @@
 //! The sweep: finds and deletes strays, the blobs that a mount has uploaded and that no update has named.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,6 +16,8 @@ use futures::StreamExt;
 use futures::future::join_all;
 use metadata::types::BlobId;
 use partition_replica::Deleted;
+use partition_replica::status::SweptBucket;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{Deleter, STATUS_TIMEOUT};
@@ -34,13 +37,37 @@ pub struct Sweep {
     age: Duration,
     /// The node's data folder.
     data: PathBuf,
+    census: watch::Sender<Census>,
+}
+
+/// The blobs and their bytes in each shard of each bucket, when the sweep last listed it.
+#[derive(Default)]
+struct Census(BTreeMap<String, BTreeMap<u8, (u64, u64)>>);
+
+impl Census {
+    fn complete_buckets(&self) -> Vec<SweptBucket> {
+        let complete = self.0.iter().filter(|(_, shards)| shards.len() > u8::MAX.into());
+        let total = |(region, shards): (&String, &BTreeMap<u8, (u64, u64)>)| SweptBucket {
+            region: region.clone(),
+            blobs: shards.values().map(|(blobs, _)| blobs).sum(),
+            stored_bytes: shards.values().map(|(_, bytes)| bytes).sum(),
+        };
+        complete.map(total).collect()
+    }
 }
 
 impl Sweep {
     /// `None` if sweeping is off.
     pub fn of(cluster: &Cluster, node: &Node, deleter: &Arc<Deleter>, data: &Path) -> Option<Sweep> {
         let (rate, age) = (cluster.limits.sweep_rate, cluster.timeouts.stray);
-        (rate > 0).then(|| Sweep { deleter: deleter.clone(), node: node.clone(), rate, age, data: data.into() })
+        let census = watch::Sender::default();
+        (rate > 0).then(|| Sweep { deleter: deleter.clone(), node: node.clone(), rate, age, data: data.into(), census })
+    }
+
+    /// Reports the contents of the buckets that are this node's to sweep, once it has listed all of one.
+    pub fn reporter(&self) -> impl Fn() -> Vec<SweptBucket> + use<> {
+        let census = self.census.subscribe();
+        move || census.borrow().complete_buckets()
     }
 
     /// Sweeps until the runtime stops.
@@ -50,6 +77,7 @@ impl Sweep {
         sleep(pause.min(TURN_INTERVAL)).await;
         loop {
             let cluster = &self.deleter.present();
+            self.census.send_modify(|census| census.0.retain(|region, _| cluster.region(region).is_ok()));
             let has_own_bucket =
                 |region: &&config::Region| cluster.sharing_bucket(region).first() == Some(&region.number);
             let pass = async |region: &config::Region| {
@@ -74,12 +102,14 @@ impl Sweep {
         for shard in first..=u8::MAX {
             if checked.is_none_or(|checked| checked.elapsed() >= TURN_INTERVAL) {
                 if !self.has_turn(cluster, region).await? {
+                    self.census.send_modify(|census| _ = census.0.remove(&region.name));
                     return Ok(());
                 }
                 checked = Some(Instant::now());
             }
             let store = self.deleter.store(cluster, cluster.watch_wan()?)?;
-            self.sweep_shard(&store, Region(region.number), shard).await?;
+            let found = self.sweep_shard(&store, Region(region.number), shard).await?;
+            self.census.send_modify(|census| _ = census.0.entry(region.name.clone()).or_default().insert(shard, found));
             if let Err(error) = fs::write(&position, shard.wrapping_add(1).to_string()) {
                 tracing::warn!(%error, path = %position.display(), "cannot save the sweep's position; check the disk");
             }
@@ -103,14 +133,17 @@ impl Sweep {
         Ok(has_turn)
     }
 
-    async fn sweep_shard(&self, store: &BlobStore, region: Region, shard: u8) -> Result {
+    /// Returns the blobs that it has listed, and their bytes.
+    async fn sweep_shard(&self, store: &BlobStore, region: Region, shard: u8) -> Result<(u64, u64)> {
         let mut listing = store.list(region, Some(shard));
-        let (mut old, mut looked_at) = (Vec::new(), 0_u32);
+        let (mut old, mut looked_at, mut blobs, mut bytes) = (Vec::new(), 0_u32, 0, 0);
         while let Some(listed) = listing.next().await {
             looked_at += 1;
             match listed.or_kind(ErrorKind::Other)? {
-                ListedObject::Blob { id, modified, .. } if self.is_old(modified) => old.push(blob_id(id)),
-                ListedObject::Blob { .. } => {}
+                ListedObject::Blob { id, modified, len_bytes } => {
+                    (blobs, bytes) = (blobs + 1, bytes + len_bytes);
+                    old.extend(self.is_old(modified).then(|| blob_id(id)));
+                }
                 ListedObject::Foreign { path } => tracing::debug!(path, "the sweep skips an object that is not a blob"),
             }
             if old.len() == BATCH as usize {
@@ -123,7 +156,7 @@ impl Sweep {
         self.delete(store, region, old).await?;
         // Even an empty shard costs one request.
         sleep(Duration::from_secs(1) * (looked_at % BATCH).max(1) / self.rate).await;
-        Ok(())
+        Ok((blobs, bytes))
     }
 
     fn is_old(&self, modified: SystemTime) -> bool {
