@@ -6,7 +6,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 /// The kernel also reads this much around each page fault in a mapping, so a larger window slows scattered accesses.
-const READ_AHEAD_KIB: u32 = 512;
+const READ_AHEAD_KIB: u32 = 256;
 
 /// Raises the window of a mount whose handshake is done. Only root can, and only where sysfs is writable; any other
 /// mount keeps the kernel's default.

@@ -125,6 +125,6 @@ fn sequential_reader_gets_large_requests_where_sysfs_is_writable() {
     let requests = fixture.asked(0, RequestKind::Read);
     // The kernel's default window takes eight requests per MiB.
     let is_raised = rustix::fs::access("/sys/class/bdi", rustix::fs::Access::WRITE_OK).is_ok();
-    assert_eq!(requests < 3 * MIB, is_raised, "{requests} requests for {MIB} MiB");
+    assert_eq!(requests < 6 * MIB, is_raised, "{requests} requests for {MIB} MiB");
     fixture.unmount_all();
 }
