@@ -5,6 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
+use datastore::{BlobId, Region};
+
 use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually};
 use crate::common::files::Random;
 
@@ -120,7 +122,10 @@ fn a_blob_that_has_moved_stays_for_the_grace_period_of_its_last_group() {
 
 /// As a client leaves it that dies between upload and update.
 fn stray(cluster: &Cluster, region: &str, sequence: u64, age: Duration) -> PathBuf {
-    let id = datastore::BlobId::new(datastore::Region(0), 0xdead, sequence);
+    put_blob(cluster, region, BlobId::new(Region(0), 0xdead, sequence), age)
+}
+
+fn put_blob(cluster: &Cluster, region: &str, id: BlobId, age: Duration) -> PathBuf {
     let path = cluster.data().join("buckets").join(region).join(id.object_path());
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, b"never referred to").unwrap();
@@ -147,10 +152,13 @@ fn sweep_deletes_old_strays_in_every_bucket_by_default_and_neither_young_ones_no
         fs::File::options().write(true).open(&blob).unwrap().set_modified(ago).unwrap();
     }
     let young = stray(&cluster, "us", 9, Duration::ZERO);
+    // A blob from an unknown region may not be deleted, and must not keep the sweep from the later shards.
+    let in_first_shard = (0..).map(|at| BlobId::new(Region(99), 0xdead, at)).find(|id| id.shard() == 0).unwrap();
+    let foreign = put_blob(&cluster, "bare", in_first_shard, Duration::from_secs(7200));
     let old = [("us", 5), ("bare", 6), ("dark", 7)]
         .map(|(region, at)| stray(&cluster, region, at, Duration::from_secs(7200)));
     eventually(Duration::from_secs(150), "the sweeps", || old.iter().all(|path| !path.exists()).then_some(()));
-    assert!(young.exists());
+    assert!(young.exists() && foreign.exists());
     let stored = BLOB as u64 + fs::metadata(&young).unwrap().len();
     let wanted =
         [format!("bucket_stored_bytes{{region=\"us\"}} {stored}\n"), format!("used_bytes{{group=\"us\"}} {BLOB}\n")];

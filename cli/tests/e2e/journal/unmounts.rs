@@ -9,6 +9,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::*;
 use crate::common::cluster::binary;
+use crate::common::files::as_user;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -83,6 +84,9 @@ fn an_unmount_that_is_cut_off_refuses_or_reports_and_keeps_what_it_can() {
     let blocking = |name| Foreground::start(&cluster, name, "on_cut=block,deadline=3s");
     let [mut refused, mut forced, mut stopped, mut plain] = ["refused", "forced", "stopped", "plain"].map(blocking);
     let mut lost = Foreground::start(&cluster, "lost", "deadline=3s");
+    // A loss is reported only once, so a user who cannot unmount must not get the report.
+    let (is_answered, told) = as_user(65534, "getfattr -n system.globalfs.commit.0 $1", &lost.point);
+    assert!(!is_answered && told.contains("not permitted"), "{told}");
     let all = [&refused, &forced, &stopped, &plain, &lost];
     let programs = all.map(Foreground::work);
     eventually(LIMIT, "the programs' work", || all.iter().all(|mount| mount.made().len() > 10).then_some(()));
