@@ -9,7 +9,7 @@ binary=$CARGO_TARGET_DIR/release/globalfs
 export PATH=$PWD/.cargo/unity:$PATH
 
 # Pinned: a conformance figure means nothing without the version of the suite.
-nextest_version=0.9.143
+nextest_version=0.9.132
 pjdfstest_version=0.2.2
 fsx_version=0.3.2
 csi_sanity_version=5.4.0
@@ -29,6 +29,7 @@ usage() {
 ./x conformance      only the POSIX suites (pjdfstest, fsx) on a mount
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
+./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
 ./x package          build a Debian package in dist/
 ./x setup [tests]    only install what building (or testing) needs
@@ -159,7 +160,9 @@ lint_scripts() {
     "$tools/python/bin/pip" install --quiet ruff mypy
   fi
   "$tools/python/bin/ruff" check --no-cache "${python[@]}"
-  [ ${#sources[@]} -eq 0 ] || "$tools/python/bin/mypy" --strict --cache-dir "$CARGO_TARGET_DIR/mypy" "${sources[@]}"
+  # They import unlinted scripts.
+  [ ${#sources[@]} -eq 0 ] ||
+    "$tools/python/bin/mypy" --strict --follow-imports silent --allow-untyped-calls --cache-dir "$CARGO_TARGET_DIR/mypy" "${sources[@]}"
 }
 
 lint() {
@@ -192,8 +195,21 @@ soak() {
   exec "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$minutes" --keep-going --traces "$CARGO_TARGET_DIR/soak"
 }
 
+peers_contents() {
+  case " $* " in
+    *" -h "* | *" --help "*) ;;
+    *)
+      setup_build
+      packages iproute2 redis-server
+      cargo build --release --locked --workspace --bin globalfs --example delayed_s3
+      ;;
+  esac
+  exec python3 -B benches/peers/contents.py --globalfs "$binary" --server "${binary%/*}/examples/delayed_s3" "$@"
+}
+
 peers() {
   packages python3
+  if [ "${1:-}" = contents ]; then peers_contents "${@:2}"; fi
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)

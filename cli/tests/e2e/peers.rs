@@ -50,3 +50,19 @@ fn a_blob_crosses_to_a_mirror_once_and_its_readers_notice_no_cut() {
     let counts = ["reads of the source's bucket per blob", "reads of the source's bucket by", "failed reads"];
     assert_eq!(counts.map(figure), [1.0, 0.0, 0.0], "{report}");
 }
+
+#[test]
+fn readers_of_columns_fetch_a_small_part_of_what_was_uploaded_once() {
+    let folder = tempfile::tempdir().unwrap();
+    let server = std::path::Path::new(env!("CARGO_BIN_EXE_globalfs")).with_file_name("examples/delayed_s3");
+    let options = format!("--server {} --only shards --scale 0.1 --json", server.display());
+    let output = measure("contents", folder.path(), &options);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let mib = |row: &str| report["rows"][row]["GlobalFS"]["mib"].as_f64().unwrap();
+    // A slow request may be repeated.
+    for row in ["write 3 files of 18 MiB", "read each whole"] {
+        assert!((54.0..70.0).contains(&mib(row)), "{row}: {report}");
+    }
+    assert!((1.0..4.0).contains(&mib("read the footer and one column of each")), "{report}");
+}

@@ -1,0 +1,147 @@
+"""GlobalFS and JuiceFS, each with an S3 server of its own, and what a piece of work costs there."""
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import shutil
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from processes import run, start, wait_for
+
+MIB = 1 << 20
+ACCESS_KEY, SECRET_KEY = "benchmark", "benchmark-secret"
+# Prefetches that are still in flight after the work count among its requests.
+PREFETCH_SECONDS = 1
+
+
+@dataclass
+class Cost:
+    """The time of a row, with its requests and bytes at the S3 server. Some rows have only a size."""
+
+    mib: float
+    seconds: float | None = None
+    requests: int | None = None
+
+    def __str__(self) -> str:
+        size = f"{self.mib:,.0f}" if self.mib >= 10 else f"{self.mib:.1f}"
+        return size if self.seconds is None else f"{self.seconds:.2f}, {self.requests:,}, {size}"
+
+
+class System(ABC):
+    """A file system on the bucket `data` of an S3 server at `port`."""
+
+    name: str
+    port: int
+
+    def __init__(self, parent: Path, binary: Path, server: Path) -> None:
+        self.directory, self.binary = parent / self.name, binary
+        self.bucket, self.endpoint = self.directory / "s3/data", f"http://127.0.0.1:{self.port}"
+        self.mount_point = self.directory / "mount"
+        self.bucket.mkdir(parents=True)
+        self.mount_point.mkdir()
+        for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
+            del os.environ[name]
+        os.environ.update(AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY)
+        start(self.directory / "s3.log", server, self.bucket.parent, f"127.0.0.1:{self.port}")
+        wait_for("the S3 server", lambda: run("ss", "--no-header", "--listening", "--tcp", f"sport = {self.port}"))
+        self.create()
+
+    @abstractmethod
+    def create(self) -> None:
+        """Starts the servers of the metadata, with an empty file system."""
+
+    @abstractmethod
+    def mount(self, cache: Path, options: str) -> tuple[Path, int]:
+        """Returns the directory to work in and the mount's process id. `options` are those of GlobalFS."""
+
+    def totals(self) -> dict[str, int]:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port)) as connection:
+            connection.request("GET", "/_totals")
+            return dict(json.load(connection.getresponse()))
+
+    def stored_mib(self) -> float:
+        sizes = run("find", self.bucket, "-ignore_readdir_race", "-type", "f", "-printf", "%s\\n")
+        return sum(map(int, sizes.split())) / MIB
+
+    @contextlib.contextmanager
+    def mounted(self, options: str = "") -> Iterator[tuple[Path, int]]:
+        cache = Path(tempfile.mkdtemp(prefix="cache-", dir=self.directory))
+        yield self.mount(cache, options)
+        run(self.binary, "umount", self.mount_point)
+        shutil.rmtree(cache, ignore_errors=True)
+
+    def measure(self, work: Callable[[Path], None], options: str = "") -> Cost:
+        with self.mounted(options) as (root, _):
+            # Otherwise the row pays for the writeback of the one before it.
+            os.sync()
+            before, began = self.totals(), time.monotonic()
+            work(root)
+            seconds = time.monotonic() - began
+            time.sleep(PREFETCH_SECONDS)
+            after = self.totals()
+        return Cost((after["bytes"] - before["bytes"]) / MIB, seconds, after["requests"] - before["requests"])
+
+    def start_mount(self, *arguments: object) -> int:
+        process = start(self.directory / "mount.log", self.binary, *arguments, self.mount_point)
+        wait_for(f"the mount of {self.name}", self.mount_point.is_mount)
+        return int(process.pid)
+
+
+class GlobalFS(System):
+    """One node, whose collector deletes unused blobs after 10 s."""
+
+    name, port = "GlobalFS", 9001
+
+    def create(self) -> None:
+        self.config = self.directory / "cluster/cluster.toml"
+        bucket = f'{{ url = "s3://data", endpoint = "{self.endpoint}", allow_http = true, region = "us-east-1" }}'
+        run(self.binary, "init", self.config.parent, "--regions", "near", "--bucket", bucket)
+        self.config.write_text(re.sub(r"(?m)^collect = .*", 'collect = "10s"', self.config.read_text()))
+        self.serve("node", "--name", "near-1", "--found")
+        wait_for("the node", lambda: self.command("place", "apply") is not None)
+
+    def command(self, *arguments: object) -> str:
+        return str(run(self.binary, "--config", self.config, *arguments))
+
+    def serve(self, *arguments: object) -> int:
+        return int(start(self.directory / f"{arguments[0]}.log", self.binary, "--config", self.config, *arguments).pid)
+
+    def mount(self, cache: Path, options: str) -> tuple[Path, int]:
+        options = f"cache_dir={cache},{options}".rstrip(",")
+        pid = self.start_mount("--config", self.config, "mount", "--foreground", "--region", "near", "-o", options)
+        return self.mount_point / "near", pid
+
+    @contextlib.contextmanager
+    def cache_node(self) -> Iterator[int]:
+        """Runs a cache node, and yields its process id."""
+        self.command("cache", "add", "cache-1", "--region", "near", "--address", "127.0.0.1:9003")
+        pid = self.serve("cache", "--name", "cache-1", "--dir", self.directory / "cache-1", "--size", "20GiB")
+        wait_for("the cache node", lambda: "cache-1" in (self.directory / "cache.log").read_text())
+        yield pid
+        self.command("cache", "remove", "cache-1")
+
+
+class JuiceFS(System):
+    """One Redis that flushes every write. There is no trash, so unused objects are deleted at once."""
+
+    name, port = "JuiceFS", 9002
+    metadata = "redis://127.0.0.1:6379/0"
+
+    def create(self) -> None:
+        durable = ["--dir", self.directory, "--save", "", "--appendonly", "yes", "--appendfsync", "always"]
+        start(self.directory / "redis.log", "redis-server", *durable)
+        wait_for("Redis", lambda: run("redis-cli", "ping"))
+        keys = ["--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY]
+        storage = ["--storage", "minio", "--bucket", f"{self.endpoint}/data", *keys]
+        run(self.binary, "format", *storage, "--trash-days", 0, self.metadata, "compared")
+
+    def mount(self, cache: Path, options: str) -> tuple[Path, int]:
+        quiet = ["--no-usage-report", "--backup-meta", 0]
+        return self.mount_point, self.start_mount("mount", *quiet, "--cache-dir", cache, self.metadata)

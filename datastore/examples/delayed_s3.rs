@@ -1,0 +1,79 @@
+//! An S3 server with a cloud's delays, for `./x peers contents`: `delayed_s3 DIRECTORY ADDRESS`.
+//!
+//! Each subdirectory is a bucket. The keys are in `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`. `GET /_totals`
+//! returns the requests and bytes so far, as JSON.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::CONTENT_LENGTH;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper::{HeaderMap, Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use s3s::auth::SimpleAuth;
+use s3s::service::{S3Service, S3ServiceBuilder};
+use tokio::net::TcpListener;
+use tokio::time::{Instant, sleep_until};
+
+const LATENCY: Duration = Duration::from_millis(20);
+/// The rate of each request. Concurrent requests do not share it.
+const BYTES_PER_SECOND: f64 = 100e6;
+
+struct Server {
+    s3: S3Service,
+    totals: Mutex<Totals>,
+}
+
+#[derive(Default)]
+struct Totals {
+    requests: u64,
+    bytes: u64,
+}
+
+impl Server {
+    async fn answer(self: Arc<Self>, request: Request<Incoming>) -> Result<Response<s3s::Body>, s3s::HttpError> {
+        if request.uri().path() == "/_totals" {
+            let totals = self.totals.lock();
+            let json = serde_json::json!({ "requests": totals.requests, "bytes": totals.bytes });
+            return Ok(Response::new(json.to_string().into()));
+        }
+        let (began, method, uploaded) = (Instant::now(), request.method().clone(), content_length(request.headers()));
+        let response = Service::call(&self.s3, request).await?;
+        let bytes = uploaded + if method == Method::HEAD { 0 } else { content_length(response.headers()) };
+        // Clouds do not charge for deletions.
+        if method != Method::DELETE {
+            let mut totals = self.totals.lock();
+            totals.requests += 1;
+            totals.bytes += bytes;
+        }
+        sleep_until(began + LATENCY + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await;
+        Ok(response)
+    }
+}
+
+fn content_length(headers: &HeaderMap) -> u64 {
+    headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [directory, address] = &arguments[..] else { return Err("usage: delayed_s3 DIRECTORY ADDRESS".into()) };
+    let variable = |name| std::env::var(name).map_err(|_| format!("set {name}"));
+    let buckets = s3s_fs::FileSystem::new(directory).map_err(|error| format!("cannot open {directory}: {error:?}"))?;
+    let mut s3 = S3ServiceBuilder::new(buckets);
+    s3.set_auth(SimpleAuth::from_single(variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?));
+    let server = Arc::new(Server { s3: s3.build(), totals: Mutex::default() });
+    let listener = TcpListener::bind(address).await?;
+    loop {
+        let (stream, _) = listener.accept().await?;
+        stream.set_nodelay(true)?;
+        let server = server.clone();
+        let service = service_fn(move |request| server.clone().answer(request));
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+    }
+}
