@@ -139,10 +139,11 @@ impl<S: StoreMut> Namespace<S> {
         }
         let mut moved = Vec::new();
         let row = self.inode(node.ino)?.filter(|row| row.extents > 0);
-        if let Some(row) = &row
+        let wanted = row.as_ref().map(|row| regions(&self.store, row)).transpose()?.unwrap_or_default();
+        if row.is_some()
             && !self.is_retired(blob.id)?
             && !is_busy(&self.store, node.ino)?
-            && regions(&self.store, row)?.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
+            && wanted.iter().chain([&blob.id.origin]).all(|region| places.contains(region))
         {
             let whole = BlobRange { blob: blob.id, blob_len: blob.len, crc32c: blob.crc32c, start: 0 };
             moved = self.unchanged_parts(node.ino, ranges, whole)?;
@@ -151,7 +152,8 @@ impl<S: StoreMut> Namespace<S> {
             self.add_references(blob.id, 0, false)?;
             return Ok(Done::Rewritten { bytes: 0 });
         };
-        for &region in places.iter().filter(|region| **region != blob.id.origin) {
+        // Not `places`: nothing watches a copy that the policies have dropped meanwhile, so it must not count.
+        for &region in wanted.iter().filter(|region| **region != blob.id.origin) {
             self.set_slot(blob.id, region, None)?;
         }
         let bytes = moved.iter().map(|piece| piece.end - piece.start).sum();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use metadata::compaction::{self, Candidate, Found, Layout, MovedRange, Rewrite, TAIL_ROWS_MAX, Wear};
-use metadata::copies::StoredBlob;
+use metadata::copies::{Places, StoredBlob};
 use metadata::journal::{Batch, LeaseRequest};
 use metadata::op::{Change, FsOp, SetAttr};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
@@ -188,6 +188,17 @@ fn rewrite_that_must_not_happen_only_makes_garbage() {
         assert_eq!(moved(&mut cluster, rewrite), 0, "{:?}", obstacle(file));
         assert_eq!(cluster.read(file.home, &ReadOp::Garbage { limit: 9 }), Ok(ReadAnswer::Garbage(vec![id(9)])));
     }
+}
+
+#[test]
+fn rewrite_records_no_copy_that_no_policy_wants() {
+    let (mut cluster, file) = with_file();
+    cluster.write(S, file, vec![tail(0, 10)]).unwrap();
+    let rewrite = Rewrite { places: vec![0, 1], ..rewrite_all(&cluster, file, 9) };
+    assert_eq!(moved(&mut cluster, rewrite), 10);
+    let places = Places { stored: vec![0], pending: Vec::new() };
+    let answer = cluster.read(file.home, &ReadOp::Places { blobs: vec![id(9)] });
+    assert_eq!(answer, Ok(ReadAnswer::Places(vec![Some(places)])));
 }
 
 #[test]
