@@ -30,6 +30,8 @@ const APPLY_BATCH_MAX: usize = 64;
 
 /// Runs are short: their replicas compare states often.
 const DIGEST_INTERVAL: u64 = 8;
+/// The volume's inline limit: so low that the workload exceeds it.
+pub(crate) const INLINE_BYTES_MAX: u32 = 64;
 
 /// The return address of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -390,7 +392,7 @@ fn is_member(config: &Config, order: &OrderState) -> bool {
 /// The first rows of a group: the same on all its replicas.
 fn first_rows(store: &RowStore, group: GroupId) -> Result<WriteSet, metadata::Error> {
     let mut overlay = Overlay::new(store)?;
-    let start = Genesis { inline_bytes_max: 64, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
+    let start = Genesis { inline_bytes_max: INLINE_BYTES_MAX, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) };
     genesis(&mut overlay, group, &start)?;
     Ok(overlay.into_writes())
 }

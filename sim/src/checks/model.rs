@@ -10,6 +10,8 @@ use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
+use crate::replica::INLINE_BYTES_MAX;
+
 /// One inode.
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -296,7 +298,7 @@ impl Model {
         let holds = match error {
             OpError::Exists(dirent) => free.iter().any(|(dir, name)| self.name(*dir, name) == Some(dirent.ino)),
             // Too many inline bytes are refused with the file's attributes, even if the update would have created it.
-            OpError::Stale(facts) if op.has_tail() && is_about_new_file(op, facts) => true,
+            OpError::Stale(facts) if is_too_much_for_new_file(op, facts) => true,
             OpError::Stale(facts) => facts.iter().all(|fact| self.is_true(fact)),
             OpError::Moved { ino, .. } => refs().any(|node| node.ino == *ino && is_wrong(&node)),
             OpError::LockHeld { .. } => true,
@@ -337,8 +339,11 @@ impl Model {
     }
 }
 
-fn is_about_new_file(op: &FsOp, facts: &[Fact]) -> bool {
-    matches!((op, facts), (FsOp::CreateWritten { ino, .. }, [Fact::Attr(attr)]) if attr.ino == *ino)
+fn is_too_much_for_new_file(op: &FsOp, facts: &[Fact]) -> bool {
+    let (FsOp::CreateWritten { ino, changes, .. }, [Fact::Attr(attr)]) = (op, facts) else { return false };
+    let inline = changes.iter().filter(|change| matches!(change, Change::Inline { .. }));
+    let inline_bytes: u64 = inline.map(|change| change.range().1).sum();
+    attr.ino == *ino && (op.has_tail() || inline_bytes > u64::from(INLINE_BYTES_MAX))
 }
 
 fn same_size(node: &Node, attr: &Attr) -> bool {
