@@ -18,7 +18,7 @@ KIB = 1 << 10
 PERIOD = 16_777_259
 NOISE = random.Random(0).randbytes(PERIOD)
 NOISE += NOISE[:MIB]
-# The time that background compaction and collection get.
+# The time that background compaction and collection get, up to scale 1.
 IDLE_SECONDS = 45
 
 Rows = Iterator[tuple[str, Cost]]
@@ -82,6 +82,7 @@ def large(system: System, scale: float) -> Rows:
 
     yield f"write {size // MIB:,} MiB", system.measure(partial(write_files, ["large"], size))
     yield "read it", system.measure(read_all)
+    yield "the same without a disk cache", system.measure(read_all, "cache_size=0")
     yield "8 threads read an eighth each", system.measure(partial(read_in_threads, "large", size, 8))
     yield "200 scattered reads of 4 KiB", system.measure(partial(read_files, ["large"], scattered))
     yield "the same through `mmap`", system.measure(read_mapped)
@@ -129,10 +130,10 @@ def images(system: System, scale: float) -> Rows:
     yield "read them shuffled", system.measure(partial(read, True))
 
 
-def idle(system: System) -> None:
+def idle(system: System, scale: float) -> None:
     """JuiceFS compacts in its mounts, so one stays up."""
     with system.mounted():
-        time.sleep(IDLE_SECONDS)
+        time.sleep(IDLE_SECONDS * max(1, scale))
 
 
 def log(system: System, scale: float) -> Rows:
@@ -145,7 +146,7 @@ def log(system: System, scale: float) -> Rows:
                 os.fsync(file.fileno())
 
     yield f"{count:,} appends of 300 B, each with `fsync`", system.measure(append)
-    idle(system)
+    idle(system, scale)
     yield "read that log", system.measure(partial(read_files, ["log"], pieces(0, count * length)))
 
 
@@ -170,7 +171,7 @@ def database(system: System, scale: float) -> Rows:
                     raise Failed(f"{root}/database has wrong bytes at offset {offset}")
 
     yield f"{commits:,} commits of 16 pages into {size // MIB} MiB", system.measure(commit_all)
-    idle(system)
+    idle(system, scale)
     yield "read that database", system.measure(read)
     yield "its size in the bucket", Cost(system.stored_mib() - stored_before)
 

@@ -95,7 +95,7 @@ class System(ABC):
 
 
 class GlobalFS(System):
-    """One node, whose collector deletes unused blobs after 10 s."""
+    """One node, whose collector deletes unused blobs after 10 s. The sweep is off: its listings belong to no row."""
 
     name, port = "GlobalFS", 9001
 
@@ -103,7 +103,8 @@ class GlobalFS(System):
         self.config = self.directory / "cluster/cluster.toml"
         bucket = f'{{ url = "s3://data", endpoint = "{self.endpoint}", allow_http = true, region = "us-east-1" }}'
         run(self.binary, "init", self.config.parent, "--regions", "near", "--bucket", bucket)
-        self.config.write_text(re.sub(r"(?m)^collect = .*", 'collect = "10s"', self.config.read_text()))
+        for key, value in {"collect": '"10s"', "sweep_rate": "0"}.items():
+            self.config.write_text(re.sub(rf"(?m)^{key} = .*", f"{key} = {value}", self.config.read_text()))
         self.serve("node", "--name", "near-1", "--found")
         wait_for("the node", lambda: self.command("place", "apply") is not None)
 
@@ -144,4 +145,5 @@ class JuiceFS(System):
 
     def mount(self, cache: Path, options: str) -> tuple[Path, int]:
         quiet = ["--no-usage-report", "--backup-meta", 0]
-        return self.mount_point, self.start_mount("mount", *quiet, "--cache-dir", cache, self.metadata)
+        caching = ["--cache-size", 0] if options == "cache_size=0" else ["--cache-dir", cache]
+        return self.mount_point, self.start_mount("mount", *quiet, *caching, self.metadata)

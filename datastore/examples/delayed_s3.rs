@@ -4,11 +4,15 @@
 //! returns the requests and bytes so far, as JSON.
 
 use std::error::Error;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::body::Incoming;
-use hyper::header::CONTENT_LENGTH;
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE};
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper::{HeaderMap, Method, Request, Response};
@@ -17,6 +21,7 @@ use parking_lot::Mutex;
 use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use tokio::net::TcpListener;
+use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 
 const LATENCY: Duration = Duration::from_millis(20);
@@ -25,6 +30,7 @@ const BYTES_PER_SECOND: f64 = 100e6;
 
 struct Server {
     s3: S3Service,
+    directory: PathBuf,
     totals: Mutex<Totals>,
 }
 
@@ -42,7 +48,16 @@ impl Server {
             return Ok(Response::new(json.to_string().into()));
         }
         let (began, method, uploaded) = (Instant::now(), request.method().clone(), content_length(request.headers()));
-        let response = Service::call(&self.s3, request).await?;
+        let object = self.directory.join(request.uri().path().trim_start_matches('/'));
+        let is_get = method == Method::GET && request.uri().query().is_none_or(|query| query == "x-id=GetObject");
+        let mut response = Service::call(&self.s3, request).await?;
+        // s3s-fs would stream the file in pieces of 4 KiB, each through another thread, and limit every reader.
+        if is_get
+            && response.status().is_success()
+            && let Ok(body) = block_in_place(|| read_body(&object, response.headers()))
+        {
+            *response.body_mut() = body.into();
+        }
         let bytes = uploaded + if method == Method::HEAD { 0 } else { content_length(response.headers()) };
         // Clouds do not charge for deletions.
         if method != Method::DELETE {
@@ -53,6 +68,15 @@ impl Server {
         sleep_until(began + LATENCY + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await;
         Ok(response)
     }
+}
+
+/// The part of an object that a response's headers announce.
+fn read_body(object: &Path, headers: &HeaderMap) -> io::Result<Vec<u8>> {
+    let range = headers.get(CONTENT_RANGE).and_then(|value| value.to_str().ok()?.strip_prefix("bytes "));
+    let start = range.and_then(|range| range.split_once('-')?.0.parse().ok()).unwrap_or(0);
+    let mut body = vec![0; content_length(headers) as usize];
+    File::open(object)?.read_exact_at(&mut body, start)?;
+    Ok(body)
 }
 
 fn content_length(headers: &HeaderMap) -> u64 {
@@ -67,7 +91,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let buckets = s3s_fs::FileSystem::new(directory).map_err(|error| format!("cannot open {directory}: {error:?}"))?;
     let mut s3 = S3ServiceBuilder::new(buckets);
     s3.set_auth(SimpleAuth::from_single(variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?));
-    let server = Arc::new(Server { s3: s3.build(), totals: Mutex::default() });
+    let server = Arc::new(Server { s3: s3.build(), directory: directory.into(), totals: Mutex::default() });
     let listener = TcpListener::bind(address).await?;
     loop {
         let (stream, _) = listener.accept().await?;
