@@ -526,6 +526,14 @@ impl Core {
         }
     }
 
+    /// Logs a [`Record::Beat`], which needs level 5. False if this replica does not take commands, or knows too few
+    /// clocks.
+    pub fn handle_beat(&mut self, now: Time) -> bool {
+        self.see_time(now);
+        let time = self.log.trusted_time(self.now).filter(|_| self.is_ready());
+        time.and_then(|time| self.log.append(Record::Beat { time_ns: time.0 })).is_some()
+    }
+
     /// The driver's next action.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front().or_else(|| self.log.poll_output()).or_else(|| self.report_progress())

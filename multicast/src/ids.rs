@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::by_group::ByGroup;
+use crate::moment::Moment;
 
 /// A replica group: the replicas that order and hold one part of the namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -13,6 +14,9 @@ pub struct GroupId(pub u16);
 impl GroupId {
     /// The group that holds the root directory.
     pub const GLOBAL: GroupId = GroupId(0);
+    /// No group has this number. In a vector clock its component is the [`Moment`], which clients of older releases
+    /// thus pass on.
+    pub const RESERVED: GroupId = GroupId(u16::MAX);
 }
 
 impl fmt::Display for GroupId {
@@ -183,6 +187,17 @@ impl VectorClock {
         self.seen.get(group).copied().unwrap_or(LogIndex::ZERO)
     }
 
+    /// The latest moment that this clock has seen.
+    #[must_use]
+    pub fn moment(&self) -> Moment {
+        Moment(self.index(GroupId::RESERVED).0)
+    }
+
+    /// Notes that a moment has been seen; never goes back.
+    pub fn advance_moment(&mut self, moment: Moment) {
+        raise(&mut self.seen, GroupId::RESERVED, LogIndex(moment.0));
+    }
+
     /// Commands prepared in `group` up to here may have been seen executed elsewhere.
     #[must_use]
     pub fn effects(&self, group: GroupId) -> LogIndex {
@@ -269,7 +284,7 @@ impl VectorClock {
 
     /// The seen indexes, sorted by group.
     pub fn iter(&self) -> impl Iterator<Item = (GroupId, LogIndex)> + '_ {
-        self.seen.iter().map(|(group, &index)| (group, index))
+        self.seen.iter().map(|(group, &index)| (group, index)).filter(|(group, _)| *group != GroupId::RESERVED)
     }
 
     /// The newest effects, by group; see [`VectorClock::effects`].

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use crate::by_group::ByGroup;
 use crate::command::{Command, Key};
 use crate::ids::{GroupId, Level, LogIndex, SessionId, Timestamp};
+use crate::moment::Moment;
 use crate::order::locks::Locks;
 
 /// The most bytes of one contribution. A longer one is replaced by an empty one, on every replica: a machine must read
@@ -27,6 +28,10 @@ pub struct Context<'a> {
     /// and is the same in every destination of a command. (Timestamps are hybrid clocks, so it is the timestamp's
     /// number.)
     pub time_ns: u64,
+    /// The command's moment, the same in every destination. It is below `group_moment` if the command finishes late.
+    pub moment: Moment,
+    /// The group's moment, at which any other work of this entry happens.
+    pub group_moment: Moment,
     /// The group's feature level. Any behaviour that differs from the first release, for the same state and arguments,
     /// must be conditional on it.
     pub level: Level,
@@ -84,6 +89,9 @@ pub trait Machine {
 
     /// An instruction of the primary was applied. It has no footprint, so it must respect [`Context::locked`].
     fn instruct(&mut self, _context: &Context, _instruction: &Bytes) {}
+
+    /// A [`Record::Beat`](crate::Record::Beat) was applied; `context` has its time and the new moment.
+    fn beat(&mut self, _context: &Context) {}
 }
 
 /// Executes nothing and keeps nothing: for measuring and testing the order alone.

@@ -195,6 +195,12 @@ pub enum Record {
         /// Opaque to this crate.
         instruction: Bytes,
     },
+    /// Begins a new [moment](crate::moment). From level 5 on.
+    Beat {
+        /// The primary's time in nanoseconds, as far as a quorum confirms it. Unlike timestamps, it goes back when wrong
+        /// clocks are corrected.
+        time_ns: u64,
+    },
 }
 
 impl Record {

@@ -26,6 +26,10 @@ impl ClientBugs {
         match request {
             Request::Read { clock, .. } if self.bug == Some(Bug::SkipClock) => *clock = VectorClock::new(),
             Request::Read { clock, .. } => clock.merge(&self.withheld),
+            Request::Update { command, .. } if self.bug == Some(Bug::DropMoment) => {
+                let all = std::mem::take(&mut command.clock);
+                all.iter().for_each(|(group, _)| command.clock.merge(&all.only(group)));
+            }
             Request::Update { command, .. } => command.clock.merge(&self.withheld),
             _ => {}
         }

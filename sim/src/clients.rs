@@ -81,6 +81,10 @@ impl World {
                 let blob = self.upload(number);
                 return self.answer(number, id, Answer::Uploaded(blob));
             }
+            Ask::Moment => {
+                let moment = self.clients[number].session.progress().clock().moment();
+                return self.answer(number, id, Answer::Moment(moment));
+            }
             Ask::Delete(blobs) => {
                 self.delete(blobs);
                 return self.answer(number, id, Answer::Deleted);
@@ -274,6 +278,10 @@ impl World {
                     outcome: outcome.clone(),
                 });
                 self.answer(client, ask, Answer::Outcome(Some(outcome)));
+            }
+            (Reply::Read { result, .. }, Ask::Read { op: op @ ReadOp::At { .. }, .. }, _) => {
+                self.ledger.past_reads.push((group, op, result.clone()));
+                self.answer(client, ask, Answer::Read(result));
             }
             (Reply::Read { result, position }, Ask::Read { op, linearizable, .. }, _) => {
                 let read = |op, result, how| Observation::Read {

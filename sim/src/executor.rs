@@ -6,7 +6,7 @@ use metadata::op::{FsOp, LockKind};
 use metadata::{Namespace, Overlay, Store, StoreMut, codec};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId};
-use multicast::{Applied, Context, Contributions, Core, LockedKeys, Machine, Time};
+use multicast::{Applied, Context, Contributions, Core, LockedKeys, Machine, Moment, Time};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::checks::ledger::{Entry, Ledger};
@@ -43,8 +43,10 @@ impl Apply for RecordingApplier<'_> {
     ) -> Option<Applied> {
         namespace.set_step_rows(STEP_ROWS);
         let sessions = core.order().sessions().filter(|_| self.bug == Some(Bug::ReleaseForAll)).collect();
-        let mut executor = Executor { namespace, own_time: now, bug: self.bug, odd: self.odd, sessions };
+        let mut executor =
+            Executor { namespace, own_time: now, bug: self.bug, odd: self.odd, sessions, moment: Moment::ZERO };
         let applied = core.apply_next(now, &mut executor)?;
+        let moment = executor.moment;
         // The result of reading a corrupted row is neither stored nor sent.
         if self.odd || namespace.failure().is_some() {
             return Some(applied);
@@ -61,6 +63,7 @@ impl Apply for RecordingApplier<'_> {
             digest: (!self.has_diverged).then(|| namespace.store().digest()),
             order_digest: index.0.is_multiple_of(ORDER_DIGEST_INTERVAL).then(|| core.order().digest()),
             applied: &applied,
+            moment,
         };
         if self.ledger.applied(&entry, namespace.store()) {
             self.ledger.check_held(core.order(), namespace.store());
@@ -77,6 +80,8 @@ struct Executor<'a, S> {
     odd: bool,
     /// The planted bug: the sessions for which every release counts.
     sessions: Vec<SessionId>,
+    /// The moment of the command that has executed.
+    moment: Moment,
 }
 
 impl<S: StoreMut> Executor<'_, S> {
@@ -126,6 +131,10 @@ impl<S: StoreMut> Machine for Executor<'_, S> {
             self.misapply_holds(context, command);
         }
         let mut context = *context;
+        self.moment = context.moment;
+        if self.bug == Some(Bug::OwnMoment) {
+            context.moment = context.group_moment;
+        }
         if self.bug == Some(Bug::OwnTime) {
             context.time_ns = self.own_time.0;
         }
@@ -148,6 +157,10 @@ impl<S: StoreMut> Machine for Executor<'_, S> {
 
     fn instruct(&mut self, context: &Context, instruction: &Bytes) {
         Machine::instruct(self.namespace, &self.background(context), instruction);
+    }
+
+    fn beat(&mut self, context: &Context) {
+        Machine::beat(self.namespace, context);
     }
 
     fn tick(&mut self, context: &Context) {
@@ -190,10 +203,25 @@ mod tests {
         let contribute = |is_contended| {
             let mut namespace = Namespace::open(group, Overlay::new(&store).unwrap()).unwrap();
             let (index, timestamp, level) = (LogIndex(1), Timestamp(1), Level::NEWEST);
-            let context =
-                Context { group, index, timestamp, time_ns: 1, level, is_contended, locked: Default::default() };
-            let mut executor =
-                Executor { namespace: &mut namespace, own_time: Time(1), bug: None, odd: false, sessions: Vec::new() };
+            let context = Context {
+                group,
+                index,
+                timestamp,
+                time_ns: 1,
+                moment: Moment::ZERO,
+                group_moment: Moment::ZERO,
+                level,
+                is_contended,
+                locked: Default::default(),
+            };
+            let mut executor = Executor {
+                namespace: &mut namespace,
+                own_time: Time(1),
+                bug: None,
+                odd: false,
+                sessions: Vec::new(),
+                moment: Moment::ZERO,
+            };
             executor.contribute(&context, &command)
         };
         assert!(contribute(true).len() < contribute(false).len(), "the contribution omits the directory");

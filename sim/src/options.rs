@@ -80,6 +80,8 @@ pub struct Mix {
     pub open_files: u64,
     /// Of a thousand other updates, so many are drawn evenly from all operations, however rare they are in practice.
     pub any_kind: u64,
+    /// Operations that change or read history.
+    pub history: u64,
 }
 
 /// Operator actions during the fault phase.
@@ -180,6 +182,7 @@ impl Options {
         let (mut options, rnd) = (Options::basic(seed), &mut Rnd::new(seed, 4));
         options.mix.open_files = *rnd.pick(&[0, 150, 500]);
         options.mix.any_kind = *rnd.pick(&[0, 200, 700]);
+        options.mix.history = *rnd.pick(&[0, 30, 150]);
         options.faults.expire = *rnd.pick(&[0, 0, 300, 2_000]);
         options.faults.expire_in_command = *rnd.pick(&[0, 0, 30, 200]);
         if rnd.chance(200) {
@@ -359,6 +362,7 @@ impl Mix {
             lookups: *rnd.pick(&[200, 500]),
             open_files: 0,
             any_kind: 0,
+            history: 0,
         }
     }
 }

@@ -86,6 +86,12 @@ pub enum Bug {
     ForceShortestLog,
     /// Voters that were given up never learn of the forced membership.
     HideForce,
+    /// A client's updates carry no moment.
+    DropMoment,
+    /// A command of several groups writes its rows at each group's own moment.
+    OwnMoment,
+    /// A replica answers reads of a past moment although commands may still execute at it.
+    ReadOpenMoment,
 }
 
 impl Bug {

@@ -18,6 +18,9 @@ use crate::world::{Failure, World};
 /// How long, after faults have ended, until everything must be done.
 const LIVENESS_MS: u64 = 300_000;
 
+/// The interval between looks at a settling cluster. It does not divide a second, or each look might meet a beat.
+const QUIET_CHECK_MS: u64 = 470;
+
 /// How a run ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -142,7 +145,7 @@ fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), F
         if world.are_clients_done() {
             world.expire_all();
         }
-        world.run_until(world.now + 500 * MS)?;
+        world.run_until(world.now + QUIET_CHECK_MS * MS)?;
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use metadata::op::FsOp;
 use metadata::outcome::Outcome;
 use metadata::read::{ListEntry, ReadOp, ReadResult};
 use metadata::types::{BlobId, InodeId};
+use multicast::Moment;
 use multicast::ids::GroupId;
 
 use crate::rng::Rnd;
@@ -37,6 +38,8 @@ pub enum Ask {
     Listing(Listing),
     /// Records for the checkers that a file is open (true) or closed.
     SetOpen(InodeId, bool),
+    /// The moment of the client's clock.
+    Moment,
 }
 
 /// A complete paged listing of a directory, read from one group.
@@ -59,6 +62,8 @@ pub enum Answer {
     Outcome(Option<Outcome>),
     /// To an upload.
     Uploaded(BlobId),
+    /// To [`Ask::Moment`].
+    Moment(Moment),
     /// To a deletion, or to what wants no answer.
     Deleted,
 }
@@ -145,6 +150,14 @@ impl TaskContext {
         match self.ask(Ask::Upload).await {
             Answer::Uploaded(blob) => blob,
             other => unreachable!("expected an upload's blob name, got {other:?}"),
+        }
+    }
+
+    /// The latest moment that the client has seen.
+    pub async fn moment(&self) -> Moment {
+        match self.ask(Ask::Moment).await {
+            Answer::Moment(moment) => moment,
+            other => unreachable!("expected a moment, got {other:?}"),
         }
     }
 

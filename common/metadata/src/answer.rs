@@ -5,6 +5,7 @@ use bytes::{Bytes, BytesMut};
 use multicast::ids::{GroupId, SessionId};
 
 use crate::error::Error;
+use crate::history::{self, AsOf};
 use crate::op::LockRange;
 use crate::ops::{Piece, conflict, layout, moves, open_locks, pieces_of};
 use crate::outcome::{Errno, OpError};
@@ -29,6 +30,14 @@ const INLINE_WHOLE_MAX: u64 = 64 << 10;
 
 /// Answers a read.
 pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
+    match op.past() {
+        Some((moment, op)) if history::is_readable(store, moment)? => read_rows(&AsOf::new(store, moment), group, &op),
+        Some(_) => Ok(Err(OpError::Errno(Errno::OutOfRange))),
+        None => read_rows(store, group, op),
+    }
+}
+
+fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
     let reader = Reader { store, group };
     let step = match op {
         ReadOp::Lookup { parent, name } => reader.lookup(*parent, name),
@@ -49,6 +58,12 @@ pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result
         ReadOp::Topology { known } => reader.topology(*known),
         ReadOp::Places { blobs } => reader.places(blobs),
         ReadOp::Layout { ino, offset } => reader.layout(*ino, *offset),
+        ReadOp::At { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
+        ReadOp::History => Ok(ReadAnswer::History(Box::new(history::status(store)?))),
+        ReadOp::Snapshots => Ok(ReadAnswer::Snapshots(history::snapshots(store)?)),
+        ReadOp::Resolve(bookmark) => history::resolve(store, bookmark)?
+            .map(ReadAnswer::Moment)
+            .map_err(|errno| EarlyExit::errno(Rank::Gone, errno)),
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
         ReadOp::PendingCopies { direction, queue } => {
             Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))

@@ -206,12 +206,14 @@ impl FsOp {
                 }
             }
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
+            FsOp::Catalog(_) => _ = footprint.0.entry(GroupId::GLOBAL).or_default(),
             FsOp::CancelMove { home, dir } => footprint.touch(*home, key_transfer(*dir), Mode::Write),
             FsOp::Collected { home, .. }
             | FsOp::SetData { home, .. }
             | FsOp::Replicate { home, .. }
             | FsOp::Missing { home, .. }
             | FsOp::Compacted { home, .. }
+            | FsOp::Retain { home, .. }
             | FsOp::ReserveNumbers { home }
             | FsOp::Batch(Batch { home, .. }) => {
                 footprint.0.entry(*home).or_default();
@@ -257,7 +259,11 @@ impl ReadOp {
             ReadOp::Ancestors { dir } => vec![key_parent(*dir), key_home(*dir)],
             ReadOp::TestLock { ino, .. } => vec![key_locks(*ino), key_home(*ino)],
             ReadOp::Topology { .. } => vec![key_topology()],
+            ReadOp::At { .. } => self.past().map(|(_, op)| op.keys()).unwrap_or_default(),
             ReadOp::Usage
+            | ReadOp::History
+            | ReadOp::Snapshots
+            | ReadOp::Resolve(_)
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Copies
@@ -270,6 +276,9 @@ impl ReadOp {
     /// ([`crate::outcome::Errno::StaleHandle`]): it may be about to be created here, or to move here.
     #[must_use]
     pub fn keys_if_missing(&self, group: GroupId) -> Vec<Key> {
+        if let Some((_, op)) = self.past() {
+            return op.keys_if_missing(group);
+        }
         let Some(ino) = self.subject() else { return Vec::new() };
         match Birth::of_inode(ino) {
             Some(birth) if ino.birth_group() == group => vec![key_births(group, birth.shard), key_home(ino)],

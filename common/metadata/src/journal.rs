@@ -175,6 +175,8 @@ impl FsOp {
             | FsOp::Missing { .. }
             | FsOp::Rewrite(_)
             | FsOp::Compacted { .. }
+            | FsOp::Catalog(_)
+            | FsOp::Retain { .. }
             | FsOp::Batch(_) => SmallVec::new(),
         }
     }
@@ -224,6 +226,10 @@ impl ReadOp {
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }
             | ReadOp::Topology { .. }
+            | ReadOp::At { .. }
+            | ReadOp::History
+            | ReadOp::Snapshots
+            | ReadOp::Resolve(_)
             | ReadOp::Copies
             | ReadOp::Places { .. }
             | ReadOp::PendingCopies { .. } => None,

@@ -41,6 +41,12 @@
 //! | 24 | undecided orphan | ino | [`Undecided`](crate::rows::Undecided) |
 //! | 25 | candidate for compaction | ino | [`Candidate`](crate::compaction::Candidate) |
 //! | 26 | tail bytes | | the sum of the files' inline bytes beyond the volume's limit; absent if zero |
+//! | 27 | recorder | | [`Recorder`](crate::history::Recorder) |
+//! | 28 | retention | | [`Retention`](crate::history::Retention) |
+//! | 29 | catalog | | [`Catalog`](crate::history::Catalog); in the global group only, as are the next two |
+//! | 2a | snapshot | name | [`Snapshot`](crate::history::Snapshot) |
+//! | 2b | calendar | number of a beat | its moment and time |
+//! | 2c | past row | a key of the kinds 04 to 09 or 11, the moment of its replacement | the moment of its writing, its value |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -88,6 +94,9 @@ pub(crate) const PENDING: u8 = 0x22;
 pub(crate) const BACKLOG: u8 = 0x23;
 pub(crate) const UNDECIDED: u8 = 0x24;
 pub(crate) const CANDIDATE: u8 = 0x25;
+pub(crate) const SNAPSHOT: u8 = 0x2a;
+pub(crate) const CALENDAR: u8 = 0x2b;
+pub(crate) const PAST: u8 = 0x2c;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -245,6 +254,22 @@ pub(crate) fn policy() -> Vec<u8> {
 
 pub(crate) fn tail_bytes() -> Vec<u8> {
     vec![0x26]
+}
+
+pub(crate) fn recorder() -> Vec<u8> {
+    vec![0x27]
+}
+
+pub(crate) fn retention() -> Vec<u8> {
+    vec![0x28]
+}
+
+pub(crate) fn catalog() -> Vec<u8> {
+    vec![0x29]
+}
+
+pub(crate) fn snapshot(name: &str) -> Vec<u8> {
+    [&[SNAPSHOT], name.as_bytes()].concat()
 }
 
 pub(crate) fn backlog(direction: Direction) -> Vec<u8> {

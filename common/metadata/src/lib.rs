@@ -12,6 +12,7 @@ pub mod compaction;
 pub mod copies;
 pub mod error;
 pub mod footprint;
+pub mod history;
 pub mod holders;
 pub mod journal;
 pub mod keys;

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use multicast::command::{Command, Key};
 use multicast::ids::{GroupId, LogIndex, SessionId};
-use multicast::{Context, Contributions, Level, LockedKeys, Machine};
+use multicast::{Context, Contributions, Level, LockedKeys, Machine, Moment};
 use serde::de::DeserializeOwned;
 
 pub use crate::answer::read;
 use crate::error::Error;
 use crate::footprint::key_inode;
+use crate::history::{self, past};
 use crate::holders::{self, Decision, HOLDERS_LEVEL};
 use crate::journal::JOURNAL_LEVEL;
 use crate::op::FsOp;
@@ -77,6 +78,12 @@ pub struct Namespace<S> {
     pub(crate) now: TimeNs,
     /// Its index.
     pub(crate) index: LogIndex,
+    /// The moment at which rows are written.
+    pub(crate) moment: Moment,
+    /// The group's moment, which is later than `moment` while a command finishes late.
+    group_moment: Moment,
+    /// History is on.
+    pub(crate) is_recording: bool,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -86,9 +93,34 @@ impl<S: StoreMut> Namespace<S> {
         if volume.group != group {
             return Err(Error::OtherGroup { found: volume.group, expected: group });
         }
-        let (changes, step_rows, level) = (Changes::default(), STEP_ROWS_MAX, Level::NEWEST);
-        let (failure, undo, now, index) = (None, None, TimeNs(0), LogIndex::ZERO);
-        Ok(Namespace { group, volume, store, changes, failure, undo, step_rows, updates: 1, level, now, index })
+        Ok(Namespace {
+            is_recording: history::recorder(&store)?.is_some_and(|recorder| recorder.since.is_some()),
+            group,
+            volume,
+            store,
+            changes: Changes::default(),
+            failure: None,
+            undo: None,
+            step_rows: STEP_ROWS_MAX,
+            updates: 1,
+            level: Level::NEWEST,
+            now: TimeNs(0),
+            index: LogIndex::ZERO,
+            moment: Moment::ZERO,
+            group_moment: Moment::ZERO,
+        })
+    }
+
+    /// Sets the moment, for drivers without a log.
+    pub fn set_moment(&mut self, moment: Moment) {
+        (self.moment, self.group_moment) = (moment, moment);
+    }
+
+    /// Does the work of a beat at the current moment.
+    pub fn beat_at(&mut self, now: TimeNs) {
+        self.now = now;
+        let done = self.beat_catalog().and_then(|()| self.begin_pass_if_due());
+        self.record_failure(done);
     }
 
     /// Overrides the level, which defaults to the newest. When driven by a log, every entry sets it.
@@ -140,6 +172,7 @@ impl<S: StoreMut> Namespace<S> {
         self.now = now;
         let outcome = self.run(now, around, command, contributions);
         let own = self.changes.keys.len();
+        self.moment = self.group_moment;
         let drained = self.drain(around.locked);
         self.record_failure(drained);
         let outcome = outcome.and_then(|outcome| match command.is_multi_group() {
@@ -204,7 +237,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     fn tick_beside(&mut self, locked: LockedKeys<'_>) {
-        let drained = self.drain(locked).and_then(|()| self.scan_for_copies());
+        let drained = self.drain(locked).and_then(|()| self.scan_for_copies()).and_then(|()| self.prune());
         self.record_failure(drained);
     }
 
@@ -437,6 +470,8 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),
             FsOp::Rewrite(rewrite) => self.rewrite(rewrite),
             FsOp::Compacted { files, .. } => self.compacted(files),
+            FsOp::Catalog(change) => self.change_catalog(change),
+            FsOp::Retain { retention, .. } => self.retain(retention).map(|()| Done::Nothing).map_err(Into::into),
             FsOp::Missing { region, blobs, .. } => self.note_missing(*region, blobs),
             FsOp::Replicate { direction, reports, claim, .. } => self.replicate(*direction, reports, *claim),
             FsOp::Create { .. }
@@ -484,13 +519,15 @@ pub fn used_bytes(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
 /// as long as a region is cut off.
 pub fn needs_ticks(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
     let is_scanning = copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some());
-    Ok(is_scanning || crate::ops::can_drain(store, is_locked)?)
+    let is_pruning = history::recorder(store)?.is_some_and(|recorder| recorder.position.is_some());
+    Ok(is_scanning || is_pruning || crate::ops::can_drain(store, is_locked)?)
 }
 
 impl<S> Namespace<S> {
     fn enter(&mut self, context: &Context) {
         self.level = context.level;
         self.index = context.index;
+        (self.moment, self.group_moment) = (context.moment, context.group_moment);
         self.now = TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX));
     }
 }
@@ -522,6 +559,11 @@ impl<S: StoreMut> Machine for Namespace<S> {
         self.tick_beside(context.locked);
     }
 
+    fn beat(&mut self, context: &Context) {
+        self.enter(context);
+        self.beat_at(self.now);
+    }
+
     fn instruct(&mut self, context: &Context, instruction: &Bytes) {
         self.enter(context);
         if let Ok(decision) = codec::decode_decision(instruction) {
@@ -537,13 +579,20 @@ impl<S: StoreMut> Namespace<S> {
         rows::read(&self.store, key)
     }
 
-    pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
+    pub(crate) fn put(&mut self, key: Vec<u8>, mut value: Vec<u8>) -> Result<(), Error> {
+        if self.is_recording && past::is_versioned(&key) {
+            let moment = self.save(&key, Some(&value))?;
+            value = past::stamped(&key, value, moment);
+        }
         self.remember(&key)?;
         self.store.put(key, value)
     }
 
     /// Writes a row whose key cannot exist yet, because its number was just issued.
-    pub(crate) fn put_new(&mut self, key: Vec<u8>, value: Vec<u8>) -> Result<(), Error> {
+    pub(crate) fn put_new(&mut self, key: Vec<u8>, mut value: Vec<u8>) -> Result<(), Error> {
+        if self.is_recording && past::is_versioned(&key) {
+            value = past::stamped(&key, value, self.moment);
+        }
         if let Some(undo) = &mut self.undo {
             undo.entry(key.clone()).or_insert(None);
         }
@@ -551,6 +600,9 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     pub(crate) fn remove(&mut self, key: &[u8]) -> Result<(), Error> {
+        if self.is_recording && past::is_versioned(key) {
+            self.save(key, None)?;
+        }
         self.remember(key)?;
         self.store.delete(key)
     }

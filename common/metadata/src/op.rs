@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::compaction::{COMPACTION_LEVEL, Rewrite, Wear};
 use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
+use crate::history::{CatalogChange, HISTORY_LEVEL, Retention};
 use crate::journal::{Batch, JOURNAL_LEVEL};
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
@@ -493,6 +494,15 @@ pub enum FsOp {
         /// Each file with the wear that it had before.
         files: Vec<(InodeId, Wear)>,
     },
+    /// Changes the settings of [history](crate::history) or its snapshots, in the global group.
+    Catalog(CatalogChange),
+    /// Passes the global group's retention on to another group.
+    Retain {
+        /// That group.
+        home: GroupId,
+        /// Ignored unless it is newer than the group's.
+        retention: Retention,
+    },
 }
 
 impl FsOp {
@@ -506,6 +516,7 @@ impl FsOp {
             FsOp::SetData { .. } | FsOp::Replicate { .. } | FsOp::SetInodeData { .. } | FsOp::Missing { .. } => {
                 COPIES_LEVEL
             }
+            FsOp::Catalog(_) | FsOp::Retain { .. } => HISTORY_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }

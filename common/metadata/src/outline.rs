@@ -90,6 +90,8 @@ impl FsOp {
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
             | FsOp::Compacted { .. }
+            | FsOp::Catalog(_)
+            | FsOp::Retain { .. }
             | FsOp::CancelMove { .. }
             | FsOp::ReserveNumbers { .. }
             | FsOp::Batch(_)

@@ -1,13 +1,16 @@
 //! Reads: answered by one replica of one group from its own state.
 
 use bytes::Bytes;
+use multicast::Moment;
 use multicast::command::Key;
 use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
+use crate::codec;
 use crate::compaction::Layout;
 use crate::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
 use crate::footprint::key_inode;
+use crate::history::{Bookmark, HistoryStatus, Snapshot};
 use crate::op::{LockKind, LockRange};
 use crate::outcome::OpError;
 use crate::types::{Attr, Content, Dirent, InodeId};
@@ -122,6 +125,40 @@ pub enum ReadOp {
         /// Pieces that end at or before this offset are left out.
         offset: u64,
     },
+    /// A read of an inode as it was at the end of a moment; `OutOfRange` if that is not kept. Requires level 5, as do
+    /// the next three.
+    At {
+        /// The moment.
+        moment: Moment,
+        /// The read, encoded: nested values would let a message exhaust the stack.
+        op: Bytes,
+    },
+    /// The group's history.
+    History,
+    /// All snapshots, from the global group.
+    Snapshots,
+    /// The moment of a snapshot or a time, from the global group.
+    Resolve(Bookmark),
+}
+
+/// Longest read inside a [`ReadOp::At`].
+const PAST_READ_BYTES_MAX: usize = 1024;
+
+impl ReadOp {
+    /// This read at a past moment.
+    #[must_use]
+    pub fn at(&self, moment: Moment) -> ReadOp {
+        ReadOp::At { moment, op: codec::encode_versioned(self) }
+    }
+
+    /// The inverse of [`ReadOp::at`], for the reads whose rows have a history.
+    #[must_use]
+    pub fn past(&self) -> Option<(Moment, ReadOp)> {
+        let ReadOp::At { moment, op } = self else { return None };
+        let op: ReadOp = codec::decode_versioned(op, PAST_READ_BYTES_MAX).ok()?;
+        let is_versioned = op.subject().is_some() && !matches!(op, ReadOp::TestLock { .. } | ReadOp::Layout { .. });
+        is_versioned.then_some((*moment, op))
+    }
 }
 
 /// One entry of a directory listing.
@@ -197,6 +234,12 @@ pub enum ReadAnswer {
     Places(Vec<Option<Places>>),
     /// To `Layout`.
     Layout(Layout),
+    /// To `History`.
+    History(Box<HistoryStatus>),
+    /// To `Snapshots`, the oldest first.
+    Snapshots(Vec<Snapshot>),
+    /// To `Resolve`.
+    Moment(Moment),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -227,6 +270,9 @@ impl ReadAnswer {
             | ReadAnswer::Copies(_)
             | ReadAnswer::Places(_)
             | ReadAnswer::Layout(_)
+            | ReadAnswer::History(_)
+            | ReadAnswer::Snapshots(_)
+            | ReadAnswer::Moment(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => Vec::new(),
         }
@@ -260,6 +306,9 @@ impl ReadAnswer {
             | ReadAnswer::Copies(_)
             | ReadAnswer::Places(_)
             | ReadAnswer::Layout(_)
+            | ReadAnswer::History(_)
+            | ReadAnswer::Snapshots(_)
+            | ReadAnswer::Moment(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => {}
         }

@@ -1,8 +1,10 @@
-//! The values of the namespace's rows: one version byte, then postcard.
+//! The values of the namespace's rows: one version byte, then postcard. With [history](crate::history) on, the rows of
+//! inodes have a *stamp* in between: the moment of their writing.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use multicast::Moment;
 use multicast::ids::{GroupId, LogIndex, SessionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,6 +17,10 @@ use crate::types::{Attr, BlobRange, Dirent, FileKind, InodeId, TimeNs};
 
 /// Version of the encoding of rows, the first byte of each value.
 pub const ROW_VERSION: u8 = 1;
+/// The version of a stamped row.
+const STAMPED_VERSION: u8 = 2;
+/// The bytes of a stamp.
+const STAMP_BYTES: usize = 8;
 
 /// Volume-wide settings; written once, equal in every group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -314,10 +320,31 @@ pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_extend(value, room).expect("encoding a row in memory cannot fail")
 }
 
+/// Adds a stamp to an encoded value that has none.
+pub(crate) fn stamped(mut value: Vec<u8>, moment: Moment) -> Vec<u8> {
+    value.splice(..value.len().min(1), [STAMPED_VERSION].into_iter().chain(moment.0.to_be_bytes()));
+    value
+}
+
+/// Removes an encoded value's stamp, if it has one.
+pub(crate) fn unstamped(mut value: Vec<u8>) -> Vec<u8> {
+    if value.first() == Some(&STAMPED_VERSION) && value.len() > STAMP_BYTES {
+        value.splice(..=STAMP_BYTES, [ROW_VERSION]);
+    }
+    value
+}
+
+/// An encoded value's stamp; zero if it has none.
+pub(crate) fn stamp_of(value: &[u8]) -> Moment {
+    let stamp = crate::keys::number_at(value, 1).filter(|_| value[0] == STAMPED_VERSION);
+    Moment(stamp.unwrap_or(0))
+}
+
 /// Decodes a row's value.
 pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error> {
     let decoded = match bytes.split_first() {
         Some((&ROW_VERSION, body)) => postcard::take_from_bytes(body).ok(),
+        Some((&STAMPED_VERSION, rest)) => rest.get(STAMP_BYTES..).and_then(|body| postcard::take_from_bytes(body).ok()),
         _ => None,
     };
     match decoded {

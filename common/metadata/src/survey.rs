@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::check::ScanFact;
 use crate::copies::{self, InodePolicy, POLICY_XATTR, StoredBlob};
 use crate::error::Error;
+use crate::history::past::{self, Version};
 use crate::ops::pieces_from;
 use crate::rows::{DirentRow, InodeRow, Source};
 use crate::store::Store;
@@ -21,7 +22,7 @@ const PAGE: usize = 1024;
 pub struct Survey {
     /// [`ScanFact::Name`] for every name.
     pub names: bool,
-    /// [`ScanFact::Held`] for every piece of a file that is in a blob, and [`ScanFact::Policy`] for every policy.
+    /// [`ScanFact::Held`] for every present or past piece of a file that is in a blob, and [`ScanFact::Policy`] for every policy.
     pub blobs: bool,
     /// [`ScanFact::Changed`] for every inode with a name that has changed since then, followed by its pieces.
     pub changed_since: Option<TimeNs>,
@@ -41,6 +42,9 @@ pub fn survey<S: Store + ?Sized>(store: &S, asked: Survey, see: See<'_>) -> Resu
     }
     if !asked.blobs && asked.changed_since.is_none() {
         return Ok(());
+    }
+    if asked.blobs {
+        past_pieces(store, see)?;
     }
     each(store, keys::INODE, see, |_, InodeRow { attr, extents, .. }, see| {
         let is_changed = attr.nlink > 0 && asked.changed_since.is_some_and(|since| attr.ctime >= since);
@@ -81,6 +85,26 @@ fn pieces<S: Store + ?Sized>(store: &S, attr: &Attr, blobs: bool, all: bool, see
         }
     }
     Ok(())
+}
+
+fn past_pieces<S: Store + ?Sized>(store: &S, see: See<'_>) -> Result<(), Error> {
+    let (prefix, mut start) = (past::prefix(&[keys::EXTENT]), Vec::new());
+    loop {
+        let page = store.scan(&prefix, &start, PAGE)?;
+        let Some((last, _)) = page.last() else { return Ok(()) };
+        start = [last, &[0][..]].concat();
+        for (key, value) in &page {
+            let version = Version::decode(key, value)?;
+            if let Some((range, _)) = version.blob()? {
+                see(ScanFact::Held {
+                    ino: version.ino(),
+                    blob: range.into(),
+                    places: copies::places(store, range.blob)?,
+                })?;
+            }
+        }
+        see(ScanFact::Rows(page.len() as u64))?;
+    }
 }
 
 /// Reads each row of a kind whose key begins with an inode; `look` also gets the rest of the key.

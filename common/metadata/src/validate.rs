@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use multicast::ids::GroupId;
+
 use crate::birth::Birth;
 use crate::compaction::{MovedRange, RANGES_MAX, Rewrite};
 use crate::copies::{REASON_BYTES_MAX, REGIONS_MAX, TASKS_MAX};
+use crate::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::outcome::Errno;
@@ -110,7 +113,12 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
                 && claim.is_none_or(|claim| claim.lasts_ms > 0);
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
-        FsOp::CancelMove { .. } | FsOp::ReserveNumbers { .. } | FsOp::SetTopology { .. } => Ok(()),
+        FsOp::Catalog(CatalogChange::Snapshot { name, .. }) if !is_snapshot_name(name) => Err(Errno::Invalid),
+        FsOp::Retain { home, retention } => {
+            let fits = retention.snapshots.len() <= SNAPSHOTS_MAX && retention.snapshots.is_sorted();
+            if fits && *home != GroupId::GLOBAL { Ok(()) } else { Err(Errno::Malformed) }
+        }
+        FsOp::CancelMove { .. } | FsOp::ReserveNumbers { .. } | FsOp::SetTopology { .. } | FsOp::Catalog(_) => Ok(()),
         FsOp::MoveInode { parent, name, node, to } => {
             directory(*parent)?;
             entry_name(name)?;

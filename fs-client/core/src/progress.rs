@@ -5,8 +5,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use multicast::Elsewhere;
 use multicast::ids::{GroupId, LogIndex, SessionId, VectorClock};
+use multicast::{Elsewhere, Moment};
 use parking_lot::Mutex;
 
 use crate::append_only_map::AppendOnlyMap;
@@ -18,6 +18,8 @@ pub struct Progress {
     groups: AppendOnlyMap<GroupId, GroupProgress>,
     /// The parts of the clock that are passed on as received: effects, and components of unknown groups.
     forwarded: Mutex<VectorClock>,
+    /// The latest [`Moment`] seen.
+    moment: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -60,7 +62,7 @@ impl Progress {
     /// A clock at zero for these groups. Effects of `session` itself do not make cached entries unusable.
     pub fn new(session: SessionId, groups: impl IntoIterator<Item = GroupId>) -> Progress {
         let groups = groups.into_iter().map(|id| (id, GroupProgress::default())).collect();
-        Progress { session, groups, forwarded: Mutex::default() }
+        Progress { session, groups, forwarded: Mutex::default(), moment: AtomicU64::new(0) }
     }
 
     /// Starts tracking a group, from the clock components already received for it.
@@ -159,6 +161,7 @@ impl Progress {
     /// The part of [`Progress::depend`] that must run before a reply becomes visible in the cache: a reader that finds
     /// it must not also find entries older than its dependencies. Results of this client's updates stay usable.
     pub fn see_causes(&self, dependencies: &VectorClock) {
+        self.moment.fetch_max(dependencies.moment().0, Ordering::AcqRel);
         for (id, index) in dependencies.iter() {
             self.see(id, index);
         }
@@ -187,6 +190,7 @@ impl Progress {
     #[must_use]
     pub fn depend(&self, dependencies: &VectorClock) -> Vec<GroupId> {
         let mut shown = Vec::new();
+        self.moment.fetch_max(dependencies.moment().0, Ordering::AcqRel);
         for (id, index) in dependencies.iter() {
             self.see(id, index);
         }
@@ -249,6 +253,7 @@ impl Progress {
             let seen = group.seen.load(Ordering::Acquire);
             clock.advance(*id, LogIndex(seen));
         }
+        clock.advance_moment(Moment(self.moment.load(Ordering::Acquire)));
         clock
     }
 }

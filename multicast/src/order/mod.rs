@@ -20,8 +20,10 @@ use crate::command::{Command, Key};
 use crate::ids::{CommandId, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
 use crate::machine::{CONTRIBUTION_BYTES_MAX, Context, Contributions, LockedKeys, Machine};
 use crate::membership::Membership;
+use crate::moment::Moment;
 use crate::output::{Applied, Change, Elsewhere, Reply};
 use crate::record::{Contribution, Record, Refusal, Rejection};
+use crate::time::Time;
 use crate::transfer::{InstallRefused, TransferHeader};
 use locks::Locks;
 use reply_rows::ReplyRows;
@@ -80,6 +82,13 @@ pub(crate) struct CommitState {
     /// The final timestamp.
     pub(crate) timestamp: Timestamp,
     pub(crate) contribution: Contribution,
+}
+
+/// What the destinations of a command have told each other.
+struct Agreed {
+    contributions: Contributions,
+    moment: Moment,
+    elsewhere: Vec<Elsewhere>,
 }
 
 /// A command that this group has finished, but which another destination may still ask about.
@@ -176,6 +185,11 @@ impl OrderState {
                 machine.instruct(&self.context(self.clock), instruction);
                 (Change::Nothing, None)
             }
+            Record::Beat { time_ns } => {
+                self.raise_moment(Moment::of_second(Time(*time_ns)).max(self.moment().next()));
+                machine.beat(&Context { time_ns: *time_ns, ..self.context(self.clock) });
+                (Change::Nothing, None)
+            }
             Record::Config { membership } => {
                 self.membership = Some(Arc::clone(membership));
                 self.dirty.insert(RowKey::Members);
@@ -196,6 +210,7 @@ impl OrderState {
         let binding = command.binding();
         let reply = match self.command_status(command.id, binding) {
             CommandStatus::New => {
+                self.carry_moment(command);
                 let outcome = machine.execute(&self.context_of(timestamp, command), command, &Contributions::new());
                 self.merge_dependencies(&command.clock);
                 self.store_reply(command.id, binding, Ok(outcome.clone()), command.acknowledged_below);
@@ -217,6 +232,7 @@ impl OrderState {
         let (id, binding) = (command.id, command.binding());
         match self.command_status(id, binding) {
             CommandStatus::New => {
+                self.carry_moment(command);
                 let footprint = command.footprint(self.group).unwrap_or(&[]);
                 self.locks.lock(id, self.applied, footprint);
                 let prepared = PreparedCommand {
@@ -263,7 +279,8 @@ impl OrderState {
         let nothing =
             Contribution { value: Bytes::new(), index: self.applied, depends_on: Arc::clone(&self.depends_on) };
         let committed = CommitState { timestamp, contribution: nothing };
-        self.execute_prepared(id, prepared, committed, &Contributions::new(), Vec::new(), machine)
+        let agreed = Agreed { contributions: Contributions::new(), moment: self.moment(), elsewhere: Vec::new() };
+        self.execute_prepared(id, prepared, committed, agreed, machine)
     }
 
     fn contribute(&mut self, id: CommandId, timestamp: Timestamp, machine: &mut dyn Machine) -> Change {
@@ -305,7 +322,10 @@ impl OrderState {
         values.insert(own, committed.contribution.value.clone());
         self.merge_dependencies(&prepared.command.clock);
         let others = || foreign.iter().filter(|(group, _)| *group != own);
+        // Not from the command's clock, which may differ between the destinations.
+        let mut moment = committed.contribution.depends_on.moment();
         for (group, theirs) in others() {
+            moment = moment.max(theirs.depends_on.moment());
             values.insert(group, theirs.value.clone());
             self.merge_dependencies(&theirs.depends_on);
         }
@@ -315,7 +335,8 @@ impl OrderState {
             elsewhere.push(Elsewhere { group, index: theirs.index });
             depends_on.advance_effects(group, theirs.index, id.session);
         }
-        self.execute_prepared(id, prepared, committed, &values, elsewhere, machine)
+        self.raise_moment(moment);
+        self.execute_prepared(id, prepared, committed, Agreed { contributions: values, moment, elsewhere }, machine)
     }
 
     /// Executes a command of several groups that holds no locks any more.
@@ -324,12 +345,12 @@ impl OrderState {
         id: CommandId,
         prepared: PreparedCommand,
         committed: CommitState,
-        contributions: &Contributions,
-        elsewhere: Vec<Elsewhere>,
+        Agreed { contributions, moment, elsewhere }: Agreed,
         machine: &mut dyn Machine,
     ) -> (Change, Option<Reply>) {
         let PreparedCommand { command, binding, timestamp: proposal, .. } = prepared;
-        let outcome = machine.execute(&self.context_of(committed.timestamp, &command), &command, contributions);
+        let context = Context { moment, ..self.context_of(committed.timestamp, &command) };
+        let outcome = machine.execute(&context, &command, &contributions);
         self.store_reply(id, binding, Ok(outcome.clone()), command.acknowledged_below);
         let verdict = Verdict::Executed { timestamp: proposal, contribution: committed.contribution };
         self.settled.insert(id, SettledCommand { binding, groups: command.groups().collect(), verdict });
@@ -460,6 +481,8 @@ impl OrderState {
             index: self.applied,
             timestamp,
             time_ns: timestamp.0,
+            moment: self.moment(),
+            group_moment: self.moment(),
             level: self.level,
             is_contended: false,
             locked: LockedKeys(Some(&self.locks)),
@@ -475,6 +498,17 @@ impl OrderState {
 
     fn raise_clock(&mut self, timestamp: Timestamp) {
         self.clock = self.clock.max(timestamp);
+    }
+
+    fn raise_moment(&mut self, moment: Moment) {
+        if moment > self.moment() {
+            Arc::make_mut(&mut self.depends_on).advance_moment(moment);
+        }
+    }
+
+    /// Makes sure that a command's moment is at least that of its causes.
+    fn carry_moment(&mut self, command: &Command) {
+        self.raise_moment(command.clock.moment().carried_to(self.moment()));
     }
 
     fn merge_dependencies(&mut self, seen: &VectorClock) {
@@ -557,6 +591,20 @@ impl OrderState {
     #[must_use]
     pub fn depends_on(&self) -> &VectorClock {
         &self.depends_on
+    }
+
+    /// The group's moment. Only the commands of [`OrderState::contributed`] can still execute at an earlier one.
+    #[must_use]
+    pub fn moment(&self) -> Moment {
+        self.depends_on.moment()
+    }
+
+    /// The unfinished commands to which this group has contributed, in any order: the earliest moment at which each may
+    /// execute, and the index of its `Prepare`.
+    pub fn contributed(&self) -> impl Iterator<Item = (Moment, LogIndex)> + '_ {
+        self.prepared.unsorted().filter_map(|(_, prepared)| {
+            Some((prepared.committed.as_ref()?.contribution.depends_on.moment(), prepared.index))
+        })
     }
 
     /// Every command that was prepared here up to this index has executed in this state, or never will.

@@ -66,6 +66,7 @@ fn sample_records() -> Vec<Record> {
         Record::Level { level: Level(2) },
         Record::Skip { index: LogIndex(300) },
         Record::Instruction { instruction: Bytes::from_static(b"do") },
+        Record::Beat { time_ns: 300 },
     ]
 }
 

@@ -73,6 +73,11 @@ impl Batch {
     }
 }
 
+/// True if the group has contributed to a command in these entries.
+pub(crate) fn contributes(entries: &[(Applied, usize)]) -> bool {
+    entries.iter().any(|(applied, _)| matches!(applied.change, Change::Committed(_)))
+}
+
 /// True if the entries may have changed the set of locked keys.
 pub(crate) fn changes_locks(entries: &[(Applied, usize)]) -> bool {
     entries.iter().any(|(applied, _)| match &applied.change {

@@ -1,5 +1,6 @@
 //! The replica's state machine, free of I/O.
 
+mod beats;
 mod halt;
 mod quarantine;
 
@@ -18,7 +19,7 @@ use multicast::{
     Membership, Message, OrderState, Time, Writes,
 };
 
-use crate::apply::{AppliedBatch, Apply, Batch, changes_locks};
+use crate::apply::{AppliedBatch, Apply, Batch, changes_locks, contributes};
 use crate::cacheable;
 use crate::client::{ClientMessage, Ticket};
 use crate::digests::Digests;
@@ -138,6 +139,8 @@ pub struct ReplicaCore<T: Ticket> {
     executed: u64,
     /// When to check for deferred deletes, and to log a tick if there are any.
     tick_at: Option<Time>,
+    /// When to log a beat, if the group has history.
+    beat_at: Option<Time>,
     /// When idle subscribers are next sent the applied index.
     progress_at: Option<Time>,
     /// When that would be after the round that is under way.
@@ -167,6 +170,7 @@ impl<T: Ticket> ReplicaCore<T> {
             backlog_bytes: 0,
             executed: 0,
             tick_at: None,
+            beat_at: None,
             progress_at: None,
             progress_next: Time::default(),
             undecided: None,
@@ -250,6 +254,7 @@ impl<T: Ticket> ReplicaCore<T> {
         header.settled = order.executed_through();
         header.level = order.level();
         header.locked = Arc::new(locked_keys(order));
+        header.contributed = order.contributed().collect();
         self.tick_soon(now);
         Ok(())
     }
@@ -306,6 +311,7 @@ impl<T: Ticket> ReplicaCore<T> {
     /// Submits a client's update.
     pub fn handle_update(&mut self, now: Time, command: Arc<Command>, ticket: T) {
         let Some(ticket) = self.admit(ticket) else { return };
+        self.beat_if_due(now);
         self.waiting.add_update(now, command.id, ticket);
         self.ordering.handle_submit(now, command);
     }
@@ -351,6 +357,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if self.quarantine.is_some() {
             return Ok(());
         }
+        self.beat_if_due(now);
         self.append_barrier(now);
         if self.ordering.poll_timeout().is_some_and(|due| due <= now) {
             self.ordering.handle_timeout(now);
@@ -384,7 +391,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if needs_ticks(store, self.ordering.order())? {
             self.ordering.handle_tick(now);
         }
-        Ok(())
+        self.plan_beat(now, store)
     }
 
     /// Expires old requests and silent sessions, and decides who holds removed inodes. Called about once a second.
@@ -442,7 +449,10 @@ impl<T: Ticket> ReplicaCore<T> {
             return Some(self.ask_copy_at);
         }
         let ask_copy_at = self.halted().map(|_| self.ask_copy_at);
-        self.ordering.poll_timeout().into_iter().chain(self.tick_at).chain(self.progress_at).chain(ask_copy_at).min()
+        [self.ordering.poll_timeout(), self.tick_at, self.beat_at, self.progress_at, ask_copy_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// The driver's next action.
@@ -521,6 +531,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
+        self.plan_beat(now, namespace.store())?;
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (namespace.into_store().into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
@@ -548,6 +559,9 @@ impl<T: Ticket> ReplicaCore<T> {
         self.published_primary = header.primary;
         if changes_locks(&entries) {
             header.locked = Arc::new(locked_keys(order));
+        }
+        if changes_locks(&entries) || contributes(&entries) {
+            header.contributed = order.contributed().collect();
         }
         let waiting = &mut self.waiting;
         for session in revoked {
@@ -635,7 +649,7 @@ impl<T: Ticket> ReplicaCore<T> {
             }
             Event::BecameFollower { primary } => {
                 self.undecided = None;
-                self.ready_since = None;
+                (self.ready_since, self.beat_at) = (None, None);
                 let group = self.config.group;
                 self.waiting.reject_all(|| Reply::NotPrimary { group, primary });
                 for (_, read) in self.barriers.drain(..) {

@@ -9,7 +9,7 @@ use metadata::protocol::{Position, Reply};
 use metadata::read::{ReadOp, ReadResult};
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, ReplicaId, SessionId, VectorClock};
-use multicast::{Level, OrderState, Time};
+use multicast::{Level, Moment, OrderState, Time};
 
 /// Keys that unfinished commands will change: key → the first log index at which one was prepared.
 pub type LockedKeys = BTreeMap<Key, LogIndex>;
@@ -25,6 +25,8 @@ pub struct StateHeader {
     pub settled: LogIndex,
     /// Keys that block readers who may have seen the locking command's effects in another group.
     pub locked: Arc<LockedKeys>,
+    /// See [`OrderState::contributed`].
+    pub contributed: Arc<[(Moment, LogIndex)]>,
     /// The group's level.
     pub level: Level,
     /// The last known primary.
@@ -85,14 +87,23 @@ impl<T> PendingRead<T> {
         mut keys: Vec<Key>,
         mut result: ReadResult,
     ) -> Verdict {
-        let missing = matches!(result, Err(OpError::Errno(Errno::StaleHandle)));
-        if missing && before.blocks(&self.op.keys_if_missing(group), self.effects) {
+        let (missing, effects) = (matches!(result, Err(OpError::Errno(Errno::StaleHandle))), before.effects_for(self));
+        if missing && before.blocks(&self.op.keys_if_missing(group), effects) {
             return Verdict::Wait;
+        }
+        if let ReadOp::At { moment, .. } = self.op {
+            // Without history the group has no beats, so the moment might never end.
+            if moment >= before.dependencies.moment() && result != Err(OpError::Errno(Errno::OutOfRange)) {
+                return Verdict::Wait;
+            }
+            // The answer never changes, so nothing is subscribed.
+            result.iter_mut().for_each(|answer| answer.detach(|key| before.blocks(&[key], effects)));
+            return Verdict::Answer(Reply::Read { result, position: before.position() }, None);
         }
         let is_current = !keys.iter().any(|&key| is_changed(key));
         if let Ok(answer) = &mut result {
             // Attached attributes must not be older than effects that the rest of the answer may show.
-            let effects = self.effects.max(before.dependencies.effects(group));
+            let effects = effects.max(before.dependencies.effects(group));
             answer.detach(|key| before.blocks(&[key], effects) || (is_current && is_changed(key)));
             keys.extend(answer.attached());
         }
@@ -110,7 +121,8 @@ impl StateHeader {
         let (dependencies, settled) = (order.depends_on().clone(), order.executed_through());
         let locked = Arc::new(locked_keys(order));
         let (applied, level) = (order.applied(), order.level());
-        StateHeader { applied, dependencies, settled, locked, level, primary: None, is_quarantined: false }
+        let contributed = order.contributed().collect();
+        StateHeader { applied, dependencies, settled, locked, contributed, level, primary: None, is_quarantined: false }
     }
 
     /// The reply to every read while the state is closed to readers.
@@ -135,7 +147,15 @@ impl StateHeader {
     /// True if a read of `keys` must wait for the state to advance.
     #[must_use]
     pub fn holds_back<T>(&self, read: &PendingRead<T>, keys: &[Key]) -> bool {
-        self.applied < read.index || self.blocks(keys, read.effects)
+        self.applied < read.index || self.blocks(keys, self.effects_for(read))
+    }
+
+    /// The index up to which prepared commands block a read. A past state must never change, so its reader waits for all
+    /// commands that may execute at that moment, even those of which it has seen nothing.
+    fn effects_for<T>(&self, read: &PendingRead<T>) -> LogIndex {
+        let ReadOp::At { moment, .. } = read.op else { return read.effects };
+        let late = self.contributed.iter().filter(|(earliest, _)| *earliest <= moment);
+        late.map(|(_, index)| *index).max().unwrap_or_default()
     }
 
     /// True if one of `keys` is locked by a command prepared at or before `effects`.

@@ -111,6 +111,7 @@ fn reply_bytes(request: &Request) -> usize {
             entries * if *plus { ENTRY_BYTES + ATTR_BYTES } else { ENTRY_BYTES }
         }
         Request::Read { op: ReadOp::Content { .. } | ReadOp::Layout { .. }, .. } => CONTENT_BYTES,
+        Request::Read { op: ReadOp::At { .. } | ReadOp::Snapshots, .. } => CONTENT_BYTES,
         Request::Read { .. }
         | Request::OpenSession { .. }
         | Request::CloseSession { .. }

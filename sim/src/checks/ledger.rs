@@ -16,7 +16,7 @@ use metadata::types::{BlobId, InodeId};
 use multicast::command::Command;
 use multicast::ids::{Ballot, CommandId, GroupId, LogIndex, SessionId};
 use multicast::record::Position;
-use multicast::{Applied, Change, OrderState};
+use multicast::{Applied, Change, Moment, OrderState};
 
 use super::fork::Fork;
 use super::held::{Handles, Held};
@@ -38,6 +38,8 @@ pub struct Entry<'a> {
     pub order_digest: Option<u64>,
     /// The result of applying the entry.
     pub applied: &'a Applied,
+    /// The moment of the command that it has executed, if any.
+    pub moment: Moment,
 }
 
 /// A command as one group executed it.
@@ -53,6 +55,8 @@ pub struct Execution {
     pub op: Arc<FsOp>,
     /// The outcome.
     pub outcome: Outcome,
+    /// The command's moment.
+    pub moment: Moment,
 }
 
 /// An event in the clients' history.
@@ -151,6 +155,8 @@ pub struct Ledger {
     pub moved: BTreeMap<(GroupId, InodeId), Vec<LogIndex>>,
     /// The clients' history, in order of time.
     pub seen: Vec<Observation>,
+    /// The reads of past moments, with their answers.
+    pub past_reads: Vec<(GroupId, ReadOp, ReadResult)>,
     /// Uploaded blobs, and whether each is still in the bucket.
     pub blobs: BTreeMap<BlobId, bool>,
     /// The files that clients have open.
@@ -324,6 +330,7 @@ impl Ledger {
             command: Arc::clone(command),
             op: Arc::new(op),
             outcome,
+            moment: entry.moment,
         };
         self.executed.entry(entry.group).or_default().push(execution);
     }
@@ -408,7 +415,9 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::SetData { .. }
         | FsOp::Replicate { .. }
         | FsOp::Missing { .. }
-        | FsOp::Compacted { .. } => {}
+        | FsOp::Compacted { .. }
+        | FsOp::Catalog(_)
+        | FsOp::Retain { .. } => {}
     }
     if let Ok(Done::Node { attr, .. }) = outcome {
         inodes.push(attr.ino);

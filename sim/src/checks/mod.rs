@@ -8,6 +8,7 @@ mod history;
 pub mod ledger;
 pub mod linear;
 mod model;
+mod moments;
 pub mod quorum;
 #[cfg(test)]
 mod tests;
@@ -41,6 +42,7 @@ fn check_all(world: &World) -> Result<SearchStats, String> {
     let model = play(ledger, &history, &order)?;
     causal::check(ledger, &history)?;
     tree::check(world, &model)?;
+    moments::check(ledger, &history, &order, &tree::stores(world))?;
     // Last, because the other checkers give better messages.
     linear::check(ledger)
 }

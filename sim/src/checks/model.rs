@@ -292,6 +292,11 @@ impl Model {
     }
 
     fn play_refused(&self, op: &FsOp, error: &OpError) -> CheckResult {
+        // The catalog changes with beats too, which are no commands. Its rules have direct tests.
+        if let (FsOp::Catalog(_), OpError::Errno(errno)) = (op, error) {
+            let is_rule = matches!(errno, Errno::Exists | Errno::NotFound | Errno::StaleHandle | Errno::OutOfRange);
+            return expect(is_rule, "the catalog has no such refusal");
+        }
         let Operands { dirs, nodes, present, free } = Operands::of(op);
         let refs = || dirs.iter().chain(&nodes);
         let is_wrong = |node: &&NodeRef| self.nodes.get(&node.ino).is_none_or(|known| known.home != node.home);
@@ -415,7 +420,9 @@ impl Operands {
             | FsOp::SetData { .. }
             | FsOp::Replicate { .. }
             | FsOp::Missing { .. }
-            | FsOp::Compacted { .. } => {}
+            | FsOp::Compacted { .. }
+            | FsOp::Catalog(_)
+            | FsOp::Retain { .. } => {}
         }
         named
     }

@@ -48,7 +48,8 @@ fn execute(ledger: &mut Ledger, places: &[(GroupId, u64)], id: CommandId, op: &F
             payload: codec::encode_op(op),
         };
         let (command, op, outcome) = (Arc::new(command), Arc::new(op.clone()), outcome.clone());
-        let execution = Execution { group, index: LogIndex(index), command, op, outcome };
+        let execution =
+            Execution { moment: multicast::Moment::ZERO, group, index: LogIndex(index), command, op, outcome };
         ledger.executed.entry(group).or_default().push(execution);
     }
 }
@@ -95,7 +96,15 @@ fn answers_what_was_foretold(told: u64) -> Result<(), String> {
     for (index, change) in [(15, Change::Locked(command)), (17, Change::Committed(id(1)))] {
         let applied = Applied { index: LogIndex(index), change, reply: None };
         let (record, digest, order_digest) = (None, None, None);
-        let entry = Entry { group: HERE, index: applied.index, record, digest, order_digest, applied: &applied };
+        let entry = Entry {
+            group: HERE,
+            index: applied.index,
+            record,
+            digest,
+            order_digest,
+            applied: &applied,
+            moment: multicast::Moment::ZERO,
+        };
         ledger.applied(&entry, &MemStore::new());
     }
     let client = 0;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use metadata::MemStore;
 use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, Content, FileKind, InodeId};
+use metadata::{MemStore, Store};
 use multicast::ids::GroupId;
 
 use super::model::Model;
@@ -26,7 +26,7 @@ pub fn check(world: &World, model: &Model) -> Result<(), String> {
 }
 
 /// The state of each group.
-fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
+pub(super) fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
     let mut stores = BTreeMap::new();
     for replica in world.nodes.values().flat_map(|node| node.replicas.values()) {
         // All replicas have the same state, except those that have diverged or are quarantined.
@@ -39,13 +39,14 @@ fn stores(world: &World) -> BTreeMap<GroupId, MemStore> {
     stores
 }
 
-fn read(stores: &BTreeMap<GroupId, MemStore>, home: GroupId, op: &ReadOp) -> Result<ReadAnswer, String> {
+fn read(stores: &BTreeMap<GroupId, impl Store>, home: GroupId, op: &ReadOp) -> Result<ReadAnswer, String> {
     let store = stores.get(&home).ok_or_else(|| format!("{home} has no primary"))?;
     let answer = metadata::answer::read(store, home, op).map_err(|error| error.to_string())?;
     answer.map_err(|error| format!("the final {op:?} in {home} failed: {error:?}"))
 }
 
-fn compare(stores: &BTreeMap<GroupId, MemStore>, model: &Model) -> Result<(), String> {
+/// Compares the inodes that have names with the model's.
+pub(super) fn compare(stores: &BTreeMap<GroupId, impl Store>, model: &Model) -> Result<(), String> {
     for (&ino, node) in model.nodes.iter().filter(|(_, node)| node.names > 0) {
         let ReadAnswer::Attr(attr) = read(stores, node.home, &ReadOp::GetAttr { ino })? else { continue };
         if attr.nlink != model.links(ino) {
@@ -62,7 +63,7 @@ fn compare(stores: &BTreeMap<GroupId, MemStore>, model: &Model) -> Result<(), St
 }
 
 fn compare_directory(
-    stores: &BTreeMap<GroupId, MemStore>,
+    stores: &BTreeMap<GroupId, impl Store>,
     model: &Model,
     dir: InodeId,
     home: GroupId,

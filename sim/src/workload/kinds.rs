@@ -40,6 +40,8 @@ pub enum OpKind {
     Missing,
     Rewrite,
     Compacted,
+    Catalog,
+    Retain,
 }
 
 impl OpKind {
@@ -82,6 +84,8 @@ impl OpKind {
             FsOp::Missing { .. } => OpKind::Missing,
             FsOp::Rewrite(_) => OpKind::Rewrite,
             FsOp::Compacted { .. } => OpKind::Compacted,
+            FsOp::Catalog(_) => OpKind::Catalog,
+            FsOp::Retain { .. } => OpKind::Retain,
         }
     }
 }
@@ -115,6 +119,7 @@ impl Application {
             OpKind::SetInodeData => self.set_inode_policy().await,
             OpKind::Missing => self.report_missing().await,
             OpKind::Rewrite | OpKind::Compacted => self.compact().await,
+            OpKind::Catalog | OpKind::Retain => self.use_history().await,
         }
     }
 }

@@ -2,6 +2,7 @@
 //! the facts from a refusal, as a mount does.
 
 mod combined;
+mod history;
 mod kinds;
 mod open_files;
 mod services;
@@ -114,6 +115,9 @@ impl Application {
 
     /// Runs one random operation and ignores its outcome.
     pub async fn operate(self) {
+        if self.mix.history > 0 && self.chance(self.mix.history) {
+            return self.use_history().await;
+        }
         if self.chance(self.mix.reads) {
             return self.look().await;
         }

@@ -7,7 +7,8 @@ use metadata::copies::{Claim, CopyReport, CopyTask, Direction, InodePolicy, Stor
 use metadata::op::FsOp;
 use metadata::outcome::Done;
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{Content, FileKind};
+use metadata::rows::Moves;
+use metadata::types::{BlobId, Content, FileKind};
 use multicast::ids::GroupId;
 
 use super::{Application, BLOB_BYTES, RetryHints, TRIES_MAX};
@@ -19,12 +20,28 @@ impl Application {
     /// Deletes garbage of a group, as a primary's collector does.
     pub async fn collect(self, group: GroupId) {
         let read = self.context.read(group, ReadOp::Garbage { limit: 16 }, false).await;
-        let Ok(ReadAnswer::Garbage(blobs)) = read else { return };
-        if blobs.is_empty() {
+        let Ok(ReadAnswer::Garbage(mut blobs)) = read else { return };
+        // History leaves garbage in the old home of a file that has moved. `buckets` runs the shipped proof.
+        let Some(Moves { arrived, .. }) = self.keep_unused(&mut blobs).await else { return };
+        if self.keep_unused(&mut blobs).await.is_none_or(|moves| moves.departed != arrived) {
             return;
         }
         self.context.delete(blobs.clone()).await;
         self.submit(FsOp::Collected { home: group, blobs }).await;
+    }
+
+    /// Drops the blobs that a group refers to. Unless none is left, returns the sums of all groups' moves.
+    async fn keep_unused(&self, blobs: &mut Vec<BlobId>) -> Option<Moves> {
+        let mut all = Moves::default();
+        for group in (0..self.groups).map(GroupId) {
+            blobs.first()?;
+            let read = self.context.read(group, ReadOp::BlobsInUse { blobs: blobs.clone() }, true).await;
+            let Ok(ReadAnswer::BlobsInUse { used, moves, .. }) = read else { return None };
+            blobs.retain(|blob| !used.contains(blob));
+            all.arrived = all.arrived.wrapping_add(moves.arrived);
+            all.departed = all.departed.wrapping_add(moves.departed);
+        }
+        blobs.first().map(|_| all)
     }
 
     /// Copies a directory's entries to another group in steps. Then it moves the directory, cancels the transfer, or

@@ -8,6 +8,8 @@ use super::window::{self, Cursor, Tally, next_window};
 use super::{ScanFact, Subject};
 use crate::compaction::Candidate;
 use crate::error::Error;
+use crate::history::past::Version;
+use crate::history::{self, Recorder};
 use crate::rows::{
     self, BlobRow, COOKIE_RESERVED_MAX, Counters, DeferredDelete, Departing, DirentRow, ExtentRow, InodeRow,
     JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, Source,
@@ -30,6 +32,9 @@ struct GroupRows {
     counters: Counters,
     inline_bytes_max: u32,
     tail_bytes: u64,
+    recorder: Recorder,
+    /// The number of past rows, their bytes, and those of their extents in blobs.
+    past: (u64, u64, u64),
 }
 
 /// Sums over all inodes.
@@ -115,6 +120,11 @@ pub(super) fn check<S: Store + ?Sized>(
             "the counters are {:?}, but the rows contain {inodes} inodes and {bytes} bytes",
             common.counters
         )))?;
+    }
+    let Recorder { rows, row_bytes, content_bytes, .. } = common.recorder;
+    if common.past != (rows, row_bytes, content_bytes) {
+        let recorded = (rows, row_bytes, content_bytes);
+        see(wrong(format!("the totals of history are {recorded:?}, but the past rows give {:?}", common.past)))?;
     }
     let count = deferred + common.closing.len() as u64;
     if common.unfinished != count {
@@ -215,6 +225,20 @@ impl GroupRows {
             }
             _ if key == keys::tail_bytes() => self.tail_bytes = rows::decode(key, value)?,
             keys::CANDIDATE => drop(rows::decode::<Candidate>(key, value)?),
+            _ if key == keys::recorder() => self.recorder = rows::decode(key, value)?,
+            _ if key == keys::retention() => drop(rows::decode::<history::Retention>(key, value)?),
+            _ if key == keys::catalog() => _ = rows::decode::<history::Catalog>(key, value)?,
+            keys::SNAPSHOT => drop(rows::decode::<history::Snapshot>(key, value)?),
+            keys::CALENDAR => drop(rows::decode::<history::Beat>(key, value)?),
+            keys::PAST => {
+                let version = Version::decode(key, value)?;
+                self.past.0 += 1;
+                self.past.1 += (key.len() + value.len()) as u64;
+                if let Some((range, len)) = version.blob()? {
+                    self.past.2 += len;
+                    return Ok(Some(ScanFact::Reference { ino: version.ino(), blob: range.blob, len: range.blob_len }));
+                }
+            }
             _ => return Err(corrupt()),
         }
         Ok(None)

@@ -44,6 +44,9 @@ impl<S: StoreMut> Namespace<S> {
         let before = copies::policy(&self.store)?.unwrap_or_default();
         let unscanned = if before.regions == regions { before.unscanned } else { Some((InodeId(0), 0)) };
         self.put(keys::policy(), rows::encode(&Policy { regions: regions.to_vec(), unscanned }))?;
+        if before.regions != regions {
+            self.apply_policy_to_history()?;
+        }
         Ok(Done::Nothing)
     }
 

@@ -139,7 +139,9 @@ impl<S: StoreMut> Namespace<S> {
         };
         let mut all = Vec::new();
         for &kind in kinds.iter().chain((row.attr.xattrs > 0).then_some(&keys::XATTR)) {
-            all.append(&mut self.rows_of(kind, ino)?);
+            // Mounts of older releases cannot decode stamps.
+            let plain = |(key, value): Row| (key, if kind == keys::XATTR { value } else { rows::unstamped(value) });
+            all.extend(self.rows_of(kind, ino)?.into_iter().map(plain));
         }
         all.push((keys::inode(ino), rows::encode(&InodeRow { extents: 0, inline_bytes: 0, ..row })));
         Ok(all)

@@ -3,6 +3,7 @@
 
 mod batch;
 mod bundle;
+mod catalog;
 mod collect;
 mod compaction;
 mod content;
@@ -17,6 +18,7 @@ mod lock;
 mod numbers;
 mod orphan;
 mod placement;
+mod recording;
 mod rename;
 mod setattr;
 mod topology;

@@ -291,6 +291,8 @@ mod create {
                 index: multicast::ids::LogIndex(3),
                 timestamp,
                 time_ns: 9,
+                moment: multicast::Moment::ZERO,
+                group_moment: multicast::Moment::ZERO,
                 level: multicast::Level::NEWEST,
                 is_contended,
                 locked: multicast::LockedKeys::default(),

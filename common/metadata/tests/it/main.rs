@@ -5,6 +5,7 @@ mod collect;
 mod compaction;
 mod copies;
 mod families;
+mod history;
 mod holders;
 mod journal;
 mod model;

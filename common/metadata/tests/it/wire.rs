@@ -12,6 +12,7 @@ use metadata::copies::{
     Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, PendingCopy, Places, Policy, Queue,
     QueueHead, StoredBlob,
 };
+use metadata::history::{Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot};
 use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
 use metadata::namespace::left_for_later;
 use metadata::op::{
@@ -24,6 +25,7 @@ use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::rows::Source;
 use metadata::store::stored_digest;
 use metadata::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
+use multicast::Moment;
 use multicast::command::{Command, Destination, Key, Mode};
 use multicast::ids::{CommandId, GroupId, Incarnation, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use multicast::membership::{ChangeRefused, ForceRefused, Member, MemberChange, MemberRole, Membership};
@@ -192,7 +194,23 @@ fn ops() -> Vec<FsOp> {
             ],
         }),
         FsOp::Compacted { home: GroupId(1), files: vec![(InodeId(300), Wear { short_pieces: 1, wasted_bytes: 400 })] },
+        FsOp::Catalog(CatalogChange::SetWindow { seconds: 300 }),
+        FsOp::Catalog(CatalogChange::Complete),
+        FsOp::Catalog(CatalogChange::SwitchOff),
+        FsOp::Catalog(CatalogChange::Snapshot {
+            name: "v".into(),
+            moment: Moment(300),
+            time: Some(TimeNs(4)),
+            lifetime_s: Some(5),
+        }),
+        FsOp::Catalog(CatalogChange::DropSnapshot { name: "v".into() }),
+        FsOp::Catalog(CatalogChange::SetSchedule([1, 2, 300])),
+        FsOp::Retain { home: GroupId(1), retention: retention() },
     ]
+}
+
+fn retention() -> Retention {
+    Retention { version: 2, is_on: true, horizon: Moment(300), snapshots: vec![Moment(4)] }
 }
 
 const DIRECTION: Direction = Direction { target: 2, origin: 1 };
@@ -257,6 +275,11 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::PendingCopies { direction: DIRECTION, queue: Queue::Failed },
         ReadOp::Places { blobs: vec![source().blob] },
         ReadOp::Layout { ino, offset: 300 },
+        ReadOp::GetAttr { ino }.at(Moment(300)),
+        ReadOp::History,
+        ReadOp::Snapshots,
+        ReadOp::Resolve(Bookmark::Snapshot("v".into())),
+        ReadOp::Resolve(Bookmark::Second(300)),
     ]
 }
 
@@ -314,6 +337,19 @@ fn answers() -> Vec<ReadAnswer> {
             has_tails: false,
             is_busy: true,
         }),
+        ReadAnswer::History(Box::new(HistoryStatus {
+            retention: retention(),
+            oldest: Some(TimeNs(5)),
+            ..HistoryStatus::default()
+        })),
+        ReadAnswer::Snapshots(vec![Snapshot {
+            name: "v".into(),
+            moment: Moment(300),
+            time: TimeNs(4),
+            expires: Some(5),
+            period: Some(Period::Daily),
+        }]),
+        ReadAnswer::Moment(Moment(300)),
     ]
 }
 

@@ -15,6 +15,7 @@ use metadata::outcome::{Done, Fact, OpError, Outcome};
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use metadata::{Changes, MemStore, Namespace, Overlay};
+use multicast::Moment;
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
 
@@ -27,6 +28,7 @@ pub struct Cluster {
     /// What the last command changed, by group.
     pub changes: BTreeMap<GroupId, Changes>,
     pub now: i64,
+    pub moment: Moment,
     /// How much one entry does beyond what it says.
     pub step_rows: usize,
     sequence: u64,
@@ -39,6 +41,7 @@ impl Cluster {
             stores: BTreeMap::new(),
             changes: BTreeMap::new(),
             now: 1000,
+            moment: Moment::ZERO,
             step_rows: STEP_ROWS_MAX,
             sequence: 0,
             transfer: 0,
@@ -60,6 +63,7 @@ impl Cluster {
         let store = &self.stores[&group];
         let mut namespace = Namespace::open(group, Overlay::new(store).unwrap()).unwrap();
         namespace.set_step_rows(self.step_rows);
+        namespace.set_moment(self.moment);
         let result = run(&mut namespace);
         namespace.decide_without_holdings();
         assert_eq!(namespace.failure(), None);

@@ -1,0 +1,320 @@
+//! Past moments against copies of the state at those moments, and the catalog's rules.
+
+use std::collections::BTreeMap;
+
+use metadata::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot};
+use metadata::op::{Change, FsOp, NewNode};
+use metadata::outcome::{Done, Errno, OpError, Outcome};
+use metadata::read::{ReadAnswer, ReadOp, ReadResult};
+use metadata::types::{BlobId, BlobRange, NodeRef, TimeNs};
+use multicast::ids::{GroupId, SessionId};
+use multicast::{Contributions, Moment, Time};
+use proptest::prelude::*;
+
+use crate::support::driver::{Dice, KINDS, Plan, Planner, SESSIONS, SHARE, agree};
+use crate::support::model::Model;
+use crate::support::{Cluster, INLINE_BYTES_MAX, ROOT, create_op, name};
+
+const S: SessionId = SessionId(SESSIONS[0]);
+const SECOND: i64 = 1_000_000_000;
+
+fn change(cluster: &mut Cluster, change: CatalogChange) -> Outcome {
+    cluster.submit(S, &FsOp::Catalog(change))
+}
+
+fn status(cluster: &Cluster, group: GroupId) -> HistoryStatus {
+    let Ok(ReadAnswer::History(status)) = cluster.read(group, &ReadOp::History) else { panic!() };
+    *status
+}
+
+fn snapshots(cluster: &Cluster) -> Vec<Snapshot> {
+    let Ok(ReadAnswer::Snapshots(all)) = cluster.read(GroupId::GLOBAL, &ReadOp::Snapshots) else { panic!() };
+    all
+}
+
+fn distribute(cluster: &mut Cluster) {
+    let retention = status(cluster, GroupId::GLOBAL).retention;
+    for home in cluster.groups().into_iter().skip(1) {
+        cluster.submit(S, &FsOp::Retain { home, retention: retention.clone() }).unwrap();
+    }
+}
+
+/// A beat in all groups, so many seconds after the last one.
+fn beat_after(cluster: &mut Cluster, seconds: i64) {
+    cluster.now = (cluster.now / SECOND + seconds) * SECOND;
+    cluster.moment = Moment::of_second(Time(cluster.now as u64)).max(cluster.moment.next());
+    let now = TimeNs(cluster.now);
+    for group in cluster.groups() {
+        cluster.on(group, |namespace| namespace.beat_at(now));
+    }
+}
+
+fn prune(cluster: &mut Cluster) {
+    distribute(cluster);
+    beat_after(cluster, 1);
+    for group in cluster.groups() {
+        while status(cluster, group).recorder.position.is_some() {
+            cluster.on(group, |namespace| namespace.tick());
+        }
+    }
+}
+
+fn with_history(groups: u16, window_s: u32) -> Cluster {
+    let mut cluster = Cluster::new(groups);
+    cluster.open_session(S);
+    switch_on(&mut cluster, window_s);
+    cluster
+}
+
+fn switch_on(cluster: &mut Cluster, seconds: u32) {
+    change(cluster, CatalogChange::SetWindow { seconds }).unwrap();
+    distribute(cluster);
+    change(cluster, CatalogChange::Complete).unwrap();
+    beat_after(cluster, 1);
+}
+
+fn snapshot(cluster: &mut Cluster, name: &str, lifetime_s: Option<u32>) -> Outcome {
+    let moment = cluster.moment;
+    cluster.moment = moment.next();
+    change(cluster, CatalogChange::Snapshot { name: name.into(), moment, time: None, lifetime_s })
+}
+
+fn refused(errno: Errno) -> Outcome {
+    Err(OpError::Errno(errno))
+}
+
+/// The answers of every group about these inodes.
+fn answers(cluster: &Cluster, nodes: &[NodeRef], at: Option<Moment>) -> Vec<(ReadOp, ReadResult)> {
+    let mut all = Vec::new();
+    for (&NodeRef { ino, .. }, group) in
+        nodes.iter().flat_map(|node| cluster.groups().into_iter().map(move |g| (node, g)))
+    {
+        let mut ops = vec![
+            ReadOp::GetAttr { ino },
+            ReadOp::ReadDir { dir: ino, after: 0, limit: 100, plus: true },
+            ReadOp::ReadDir { dir: ino, after: 3, limit: 2, plus: false },
+            ReadOp::Content { ino, offset: 0, len: 1000 },
+            ReadOp::Content { ino, offset: 90, len: 30 },
+            ReadOp::ReadLink { ino },
+            ReadOp::ListXattr { ino },
+        ];
+        ops.extend(["a", "b", "c"].map(|entry| ReadOp::Lookup { parent: ino, name: name(entry) }));
+        let ask = |op: &ReadOp| cluster.read(group, &at.map_or(op.clone(), |moment| op.at(moment)));
+        if let Ok(ReadAnswer::Xattrs(names)) = ask(&ReadOp::ListXattr { ino }) {
+            ops.extend(names.into_iter().map(|name| ReadOp::GetXattr { ino, name }));
+        }
+        all.extend(ops.into_iter().map(|op| (op.clone(), ask(&op))));
+    }
+    all
+}
+
+fn dice() -> impl Strategy<Value = (Dice, u8)> {
+    (any::<Dice>(), 0..24_u8)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn kept_moments_stay_as_they_were_and_the_others_leave_nothing(
+        steps in prop::collection::vec(dice(), 60..240),
+        window_s in 0..8_u32,
+        step_rows in prop::sample::select(vec![3, 2048]),
+    ) {
+        let (mut cluster, mut model, mut planner) = (Cluster::new(3), Model::new(INLINE_BYTES_MAX as usize), Planner::new(3));
+        cluster.step_rows = step_rows;
+        for session in SESSIONS {
+            cluster.open_session(SessionId(session));
+            model.sessions.insert(session);
+        }
+        let mut states = BTreeMap::new();
+        for (number, (dice, event)) in steps.into_iter().enumerate() {
+            // Blobs that only history refers to can be shared, which the model does not know.
+            if let Some(Plan { session, op, effect }) = planner.plan(&model, dice).filter(|_| dice.0 % KINDS != SHARE) {
+                if matches!(op, FsOp::Rename { .. } | FsOp::MoveInode { .. }) {
+                    cluster.drain();
+                }
+                let outcome = cluster.submit_patiently(session, &op);
+                agree(&outcome, &effect(&mut model, cluster.now), &mut planner.refs);
+                planner.follow(&model, &cluster);
+            }
+            match (number, event) {
+                // Rows from before have no stamps.
+                (20, _) => switch_on(&mut cluster, window_s),
+                (..20, _) | (_, 7..) => {}
+                (_, 0..=3) => {
+                    states.insert(cluster.moment, cluster.clone());
+                    beat_after(&mut cluster, 1);
+                }
+                (_, 4) => {
+                    states.insert(cluster.moment, cluster.clone());
+                    snapshot(&mut cluster, &format!("s{number}"), (dice.1 % 3 == 0).then_some(5)).unwrap();
+                }
+                (_, 5 | 6) => prune(&mut cluster),
+            }
+        }
+        distribute(&mut cluster);
+        cluster.check();
+        let nodes: Vec<NodeRef> = planner.refs.values().copied().collect();
+        let retention = status(&cluster, GroupId::GLOBAL).retention;
+        for (&moment, state) in &states {
+            if retention.keeps(moment) {
+                for (then, now) in answers(state, &nodes, None).iter().zip(answers(&cluster, &nodes, Some(moment))) {
+                    prop_assert_eq!(then, &now, "at {}", moment);
+                }
+            } else {
+                let gone = cluster.read(GroupId(1), &ReadOp::GetAttr { ino: ROOT.ino }.at(moment));
+                prop_assert_eq!(gone, Err(OpError::Errno(Errno::OutOfRange)));
+            }
+        }
+        for Snapshot { name, .. } in snapshots(&cluster) {
+            change(&mut cluster, CatalogChange::DropSnapshot { name }).unwrap();
+        }
+        change(&mut cluster, CatalogChange::SwitchOff).unwrap();
+        // A pass may have been under way.
+        prune(&mut cluster);
+        prune(&mut cluster);
+        cluster.check();
+        for store in cluster.stores.values() {
+            prop_assert!(!metadata::history::needs_beats(store).unwrap());
+        }
+    }
+}
+
+#[test]
+fn listing_of_a_moment_skips_many_later_versions_and_names() {
+    let mut cluster = with_history(1, 1_000_000);
+    let dir = cluster.mkdir(S, ROOT, "d");
+    let files: Vec<NodeRef> = (0..200).map(|number| cluster.mkfile(S, dir, &format!("f{number}"))).collect();
+    let (moment, list) = (cluster.moment, ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 150, plus: true });
+    let before = cluster.read(GroupId::GLOBAL, &list);
+    for (number, target) in files.into_iter().enumerate().filter(|(number, _)| number % 3 > 0) {
+        beat_after(&mut cluster, 1);
+        let name = name(&format!("f{number}"));
+        cluster.submit(S, &FsOp::Unlink { parent: dir, name, target, keep_open: false }).unwrap();
+        cluster.mkfile(S, dir, &format!("f{number}"));
+    }
+    assert_eq!(cluster.read(GroupId::GLOBAL, &list.at(moment)), before);
+}
+
+/// The creation is decided at one moment and finishes after local ones of later moments.
+#[test]
+fn command_that_finishes_late_is_whole_in_all_moments_from_its_own() {
+    let mut cluster = with_history(2, 100);
+    let (far, empty) = (GroupId(1), cluster.moment);
+    beat_after(&mut cluster, 1);
+    let command = cluster.command(S, &create_op(ROOT, "far", NewNode::Directory { placement: Some(far) }, far));
+    let contribute = |group| (group, cluster.on(group, |namespace| namespace.contribute(&command)));
+    let contributions: Contributions = [GroupId::GLOBAL, far].into_iter().map(contribute).collect();
+    let (mut moments, time) = (vec![cluster.moment], TimeNs(cluster.now));
+    for local in ["a", "b"] {
+        beat_after(&mut cluster, 1);
+        cluster.mkfile(S, ROOT, local);
+        moments.push(cluster.moment);
+    }
+    for group in cluster.groups() {
+        cluster.on(group, |namespace| {
+            namespace.set_moment(moments[0]);
+            namespace.execute(time, &command, &contributions)
+        });
+    }
+    cluster.check();
+    let seen = |moment| {
+        let list = ReadOp::ReadDir { dir: ROOT.ino, after: 0, limit: 9, plus: false }.at(moment);
+        let Ok(ReadAnswer::Entries { entries, .. }) = cluster.read(ROOT.home, &list) else { panic!() };
+        let Ok(ReadAnswer::Attr(root)) = cluster.read(ROOT.home, &ReadOp::GetAttr { ino: ROOT.ino }.at(moment)) else {
+            panic!()
+        };
+        assert!(entries.iter().all(|entry| entry.cookie <= root.last_cookie()), "a listing would end early");
+        (entries.len(), root.size, root.nlink)
+    };
+    assert_eq!([empty, moments[0], moments[1], moments[2]].map(seen), [(0, 0, 2), (1, 1, 3), (2, 2, 3), (3, 3, 3)]);
+}
+
+#[test]
+fn blob_of_a_removed_file_is_kept_and_copied_until_its_snapshot_goes() {
+    let mut cluster = with_history(1, 0);
+    let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
+    let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
+    cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
+    snapshot(&mut cluster, "v1", None).unwrap();
+    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    cluster.submit(S, &FsOp::SetData { home: ROOT.home, regions: vec![1] }).unwrap();
+    let garbage = |cluster: &mut Cluster| {
+        (0..3).for_each(|_| prune(cluster));
+        cluster.check();
+        cluster.read(ROOT.home, &ReadOp::Garbage { limit: 9 })
+    };
+    assert_eq!(garbage(&mut cluster), Ok(ReadAnswer::Garbage(Vec::new())));
+    assert_eq!(status(&cluster, ROOT.home).recorder.content_bytes, 200);
+    let Ok(ReadAnswer::Places(places)) = cluster.read(ROOT.home, &ReadOp::Places { blobs: vec![blob] }) else {
+        panic!()
+    };
+    assert_eq!(places[0].as_ref().unwrap().wanted().collect::<Vec<_>>(), [0, 1]);
+    change(&mut cluster, CatalogChange::DropSnapshot { name: "v1".into() }).unwrap();
+    assert_eq!(garbage(&mut cluster), Ok(ReadAnswer::Garbage(vec![blob])));
+    assert_eq!(status(&cluster, ROOT.home).recorder.rows, 0);
+}
+
+#[test]
+fn catalog_refuses_what_it_cannot_keep() {
+    let mut cluster = Cluster::new(1);
+    assert_eq!(snapshot(&mut cluster, "early", None), refused(Errno::StaleHandle));
+    switch_on(&mut cluster, 2);
+    let old = cluster.moment;
+    assert_eq!(snapshot(&mut cluster, "v1", None), Ok(Done::Nothing));
+    assert_eq!(snapshot(&mut cluster, "v1", None), refused(Errno::Exists));
+    for odd in ["", ".", "@1", "a/b", "a b", "a,b", "a\n", &"x".repeat(129)] {
+        assert_eq!(snapshot(&mut cluster, odd, None), refused(Errno::Invalid), "{odd:?}");
+    }
+    (0..4).for_each(|_| beat_after(&mut cluster, 1));
+    for (moment, errno) in [(old, Errno::StaleHandle), (cluster.moment, Errno::OutOfRange)] {
+        let named = CatalogChange::Snapshot { name: "v2".into(), moment, time: None, lifetime_s: None };
+        assert_eq!(change(&mut cluster, named), refused(errno));
+    }
+    assert_eq!(change(&mut cluster, CatalogChange::DropSnapshot { name: "v2".into() }), refused(Errno::NotFound));
+    assert_eq!(change(&mut cluster, CatalogChange::SwitchOff), refused(Errno::Busy));
+    let nested = ReadOp::GetAttr { ino: ROOT.ino }.at(old).at(old);
+    assert_eq!(cluster.read(ROOT.home, &nested), Err(OpError::Errno(Errno::Malformed)));
+}
+
+#[test]
+fn time_names_the_state_before_that_second_within_the_window() {
+    let mut cluster = with_history(1, 10);
+    (0..19).for_each(|_| beat_after(&mut cluster, 1));
+    // The group was down from second 20 to 25.
+    beat_after(&mut cluster, 5);
+    let resolve = |second| cluster.read(ROOT.home, &ReadOp::Resolve(Bookmark::Second(second)));
+    for second in [12, 20, 23, 25] {
+        let before = Moment::of_second(Time(u64::from(second) * SECOND as u64)).previous();
+        assert_eq!(resolve(second), Ok(ReadAnswer::Moment(before)), "{second}");
+    }
+    assert_eq!(resolve(26), Err(OpError::Errno(Errno::OutOfRange)));
+    assert_eq!(resolve(9), Err(OpError::Errno(Errno::StaleHandle)));
+}
+
+#[test]
+fn clock_that_jumps_a_month_ahead_and_back_expires_nothing() {
+    let mut cluster = with_history(1, 60);
+    change(&mut cluster, CatalogChange::SetSchedule([1, 0, 0])).unwrap();
+    beat_after(&mut cluster, 1);
+    let moment = cluster.moment;
+    snapshot(&mut cluster, "brief", Some(30)).unwrap();
+    let before = snapshots(&cluster);
+    for seconds in [30 * 86_400, 1, 1, -30 * 86_400, 1] {
+        beat_after(&mut cluster, seconds);
+    }
+    assert_eq!((snapshots(&cluster), before.len()), (before, 2));
+    assert!(status(&cluster, ROOT.home).retention.horizon < moment);
+    (0..26).for_each(|_| beat_after(&mut cluster, 1));
+    assert_eq!(snapshots(&cluster).len(), 1);
+}
+
+#[test]
+fn schedule_keeps_the_newest_of_each_period() {
+    let mut cluster = with_history(1, 5);
+    change(&mut cluster, CatalogChange::SetSchedule([2, 1, 0])).unwrap();
+    (0..3 * 3600).for_each(|_| beat_after(&mut cluster, 1));
+    let names: Vec<String> = snapshots(&cluster).into_iter().map(|snapshot| snapshot.name).collect();
+    assert_eq!(names, ["daily-1970-01-01T00:00Z", "hourly-1970-01-01T02:00Z", "hourly-1970-01-01T03:00Z"]);
+}

@@ -1,0 +1,73 @@
+//! Moments: a logical time over all groups, each value of which is a consistent state.
+//!
+//! A command's moment is the same in all its destinations, and at least that of each of its causes. Moments travel in
+//! [vector clocks](crate::ids::VectorClock), so causality through clients counts too.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::time::Time;
+
+/// The low bits of a moment, which count within a second.
+const COUNTER_BITS: u32 = 16;
+/// A client's moment counts up to here: beyond the year 30,000, and far below an overflow.
+const CARRIED_MAX: u64 = 1 << 56;
+/// Beyond that, it counts up to this much above the group's.
+const CARRIED_LEAD_MAX: u64 = 1 << 20;
+
+/// A Unix second shifted left by 16 bits, plus a counter. After a wrong clock it may be far ahead of the time, so no age
+/// may be computed from it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Moment(pub u64);
+
+impl Moment {
+    /// The moment of a group that has never had a beat.
+    pub const ZERO: Moment = Moment(0);
+    /// Later than all others.
+    pub const MAX: Moment = Moment(u64::MAX);
+
+    /// The first moment of the second that contains `time`.
+    #[must_use]
+    pub fn of_second(time: Time) -> Moment {
+        Moment((time.0 / 1_000_000_000) << COUNTER_BITS)
+    }
+
+    /// The moment after this one.
+    #[must_use]
+    pub fn next(self) -> Moment {
+        Moment(self.0.saturating_add(1))
+    }
+
+    /// The moment before this one.
+    #[must_use]
+    pub fn previous(self) -> Moment {
+        Moment(self.0.saturating_sub(1))
+    }
+
+    /// As much of a client's moment as a group at `own` accepts, so that no client can exhaust the numbers.
+    pub(crate) fn carried_to(self, own: Moment) -> Moment {
+        Moment(self.0.min(CARRIED_MAX.max(own.0.saturating_add(CARRIED_LEAD_MAX))))
+    }
+}
+
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.0 >> COUNTER_BITS, self.0 & ((1 << COUNTER_BITS) - 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_cannot_exhaust_the_numbers() {
+        let today = Moment::of_second(Time(1_800_000_000_500_000_000));
+        assert_eq!(today.to_string(), "1800000000.0");
+        assert_eq!(today.carried_to(Moment::ZERO), today);
+        let highest = Moment::MAX.carried_to(today);
+        assert_eq!(highest, Moment(CARRIED_MAX));
+        assert_eq!(Moment::MAX.carried_to(highest), Moment(CARRIED_MAX + CARRIED_LEAD_MAX));
+    }
+}

@@ -1,0 +1,69 @@
+//! Moments follow causality, and each kept one shows exactly the commands up to it, for ever.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use metadata::history::{self, AsOf};
+use metadata::op::FsOp;
+use metadata::outcome::{Errno, OpError};
+use metadata::{MemStore, answer};
+use multicast::Moment;
+use multicast::ids::{GroupId, SessionId};
+
+use super::history::History;
+use super::ledger::{Ledger, Observation};
+use super::model::Model;
+use super::tree;
+
+/// Checks the moments of all commands, and the final states of the groups at those moments.
+pub fn check(
+    ledger: &Ledger,
+    history: &History<'_>,
+    order: &[usize],
+    stores: &BTreeMap<GroupId, MemStore>,
+) -> Result<(), String> {
+    check_commands(ledger, history)?;
+    let executions = || order.iter().filter_map(|&number| history.first(number));
+    let is_readable = |moment: &Moment| stores.values().all(|store| history::is_readable(store, *moment) == Ok(true));
+    let snapshots = stores.values().flat_map(|store| history::retention(store).unwrap_or_default().snapshots);
+    let moments: BTreeSet<Moment> = executions().map(|execution| execution.moment).chain(snapshots).collect();
+    for moment in moments.into_iter().filter(is_readable) {
+        let mut model = Model::default();
+        let earlier = executions().filter(|execution| execution.moment <= moment && execution.outcome.is_ok());
+        // An outcome may show commuting commands of later moments, and was compared in the whole order already.
+        earlier.for_each(|execution| _ = model.play(&execution.op, &execution.outcome));
+        let past = stores.iter().map(|(group, store)| (*group, AsOf::new(store, moment))).collect();
+        tree::compare(&past, &model).map_err(|why| format!("at moment {moment}: {why}"))?;
+    }
+    let expired = Err(OpError::Errno(Errno::OutOfRange));
+    for (group, op, told) in ledger.past_reads.iter().filter(|(.., told)| *told != expired) {
+        let now = stores.get(group).and_then(|store| answer::read(store, *group, op).ok());
+        if let Some(now) = now.filter(|now| now != told && *now != expired) {
+            return Err(format!("{:?} in {group} has changed from {told:?} to {now:?}", op.past()));
+        }
+    }
+    Ok(())
+}
+
+/// A command has one moment, which is at least that of each earlier outcome in its session.
+fn check_commands(ledger: &Ledger, history: &History<'_>) -> Result<(), String> {
+    let mut seen: HashMap<SessionId, Moment> = HashMap::new();
+    for observation in &ledger.seen {
+        let (Observation::Submitted { id, .. } | Observation::Replied { id, .. }) = observation else { continue };
+        let Some(&number) = history.numbers.get(id) else { continue };
+        // A release neither carries a clock nor advances one.
+        let Some(first) = history.first(number).filter(|first| !matches!(*first.op, FsOp::ReleaseOrphans { .. }))
+        else {
+            continue;
+        };
+        if let Some(other) = history.executions[number].values().find(|other| other.moment != first.moment) {
+            return Err(format!("{id} has the moment {}, but in {} {}", first.moment, other.group, other.moment));
+        }
+        let seen = seen.entry(id.session).or_default();
+        if matches!(observation, Observation::Replied { .. }) {
+            *seen = first.moment.max(*seen);
+        } else if first.moment < *seen {
+            return Err(format!("{id} has the moment {}, but its client had seen {seen}", first.moment));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Switches history on, takes and deletes snapshots, and reads past moments.
+
+use metadata::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus};
+use metadata::op::FsOp;
+use metadata::outcome::OpError;
+use metadata::read::{ReadAnswer, ReadOp};
+use multicast::ids::GroupId;
+
+use super::{Application, TRIES_MAX};
+
+impl Application {
+    pub(super) async fn use_history(&self) {
+        if self.level < HISTORY_LEVEL {
+            return;
+        }
+        let Some(HistoryStatus { catalog, retention, .. }) = self.history().await else { return };
+        if !catalog.is_complete {
+            let seconds = self.context.draw(|rnd| *rnd.pick(&[0, 2, 1000]));
+            if self.change(CatalogChange::SetWindow { seconds }).await && self.distribute().await {
+                self.change(CatalogChange::Complete).await;
+            }
+            return;
+        }
+        let name = self.below(4).to_string();
+        match self.below(8) {
+            0..=2 => {
+                let (moment, lifetime_s) = (retention.horizon.next(), self.chance(200).then_some(3));
+                self.change(CatalogChange::Snapshot { name, moment, time: None, lifetime_s }).await;
+            }
+            3 => _ = self.change(CatalogChange::DropSnapshot { name }).await,
+            _ => self.read_past().await,
+        }
+    }
+
+    async fn history(&self) -> Option<HistoryStatus> {
+        match self.context.read(GroupId::GLOBAL, ReadOp::History, false).await {
+            Ok(ReadAnswer::History(status)) => Some(*status),
+            _ => None,
+        }
+    }
+
+    async fn change(&self, change: CatalogChange) -> bool {
+        matches!(self.submit(FsOp::Catalog(change)).await, Some(Ok(_)))
+    }
+
+    /// True if all groups have got the retention, and with it this client's moment.
+    async fn distribute(&self) -> bool {
+        let Some(HistoryStatus { retention, .. }) = self.history().await else { return false };
+        for home in (1..self.groups).map(GroupId) {
+            if !matches!(self.submit(FsOp::Retain { home, retention: retention.clone() }).await, Some(Ok(_))) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Lists a directory at the newest moment that is certain to be over: commands may still be finishing there.
+    async fn read_past(&self) {
+        let Some(HistoryStatus { catalog, .. }) = self.history().await else { return };
+        let newest = self.context.read(GroupId::GLOBAL, ReadOp::Snapshots, false).await;
+        let moment = match newest {
+            Ok(ReadAnswer::Snapshots(all)) if self.chance(300) => all.last().map(|snapshot| snapshot.moment),
+            _ => Some(self.context.moment().await.previous()),
+        };
+        let Some(moment) = moment.filter(|_| catalog.is_complete) else { return };
+        if !self.distribute().await {
+            return;
+        }
+        for _ in 0..3 {
+            let dir = self.at_home(self.some_dir());
+            let (mut home, op) = (dir.home, ReadOp::ReadDir { dir: dir.ino, after: 0, limit: 100, plus: false });
+            for _ in 0..TRIES_MAX {
+                let Err(OpError::Moved { home: then, .. }) = self.context.read(home, op.at(moment), false).await else {
+                    break;
+                };
+                home = then;
+            }
+        }
+    }
+}
