@@ -139,8 +139,10 @@ pub struct ReplicaCore<T: Ticket> {
     executed: u64,
     /// When to check for deferred deletes, and to log a tick if there are any.
     tick_at: Option<Time>,
-    /// When to log a beat, if the group has history.
-    beat_at: Option<Time>,
+    /// The applied state has history.
+    needs_beats: bool,
+    /// No beat is logged before this time.
+    next_beat: Time,
     /// When idle subscribers are next sent the applied index.
     progress_at: Option<Time>,
     /// When that would be after the round that is under way.
@@ -170,7 +172,8 @@ impl<T: Ticket> ReplicaCore<T> {
             backlog_bytes: 0,
             executed: 0,
             tick_at: None,
-            beat_at: None,
+            needs_beats: false,
+            next_beat: Time::default(),
             progress_at: None,
             progress_next: Time::default(),
             undecided: None,
@@ -391,7 +394,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if needs_ticks(store, self.ordering.order())? {
             self.ordering.handle_tick(now);
         }
-        self.plan_beat(now, store)
+        Ok(())
     }
 
     /// Expires old requests and silent sessions, and decides who holds removed inodes. Called about once a second.
@@ -449,7 +452,7 @@ impl<T: Ticket> ReplicaCore<T> {
             return Some(self.ask_copy_at);
         }
         let ask_copy_at = self.halted().map(|_| self.ask_copy_at);
-        [self.ordering.poll_timeout(), self.tick_at, self.beat_at, self.progress_at, ask_copy_at]
+        [self.ordering.poll_timeout(), self.tick_at, self.beat_at(), self.progress_at, ask_copy_at]
             .into_iter()
             .flatten()
             .min()
@@ -531,7 +534,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
-        self.plan_beat(now, namespace.store())?;
+        self.needs_beats = metadata::history::needs_beats(namespace.store())?;
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (namespace.into_store().into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));
@@ -649,7 +652,7 @@ impl<T: Ticket> ReplicaCore<T> {
             }
             Event::BecameFollower { primary } => {
                 self.undecided = None;
-                (self.ready_since, self.beat_at) = (None, None);
+                self.ready_since = None;
                 let group = self.config.group;
                 self.waiting.reject_all(|| Reply::NotPrimary { group, primary });
                 for (_, read) in self.barriers.drain(..) {
