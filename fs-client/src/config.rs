@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use multicast::ids::{GroupId, ReplicaId, SessionId};
 
+use crate::bookmark::PastDirectory;
 use crate::error::{Error, Result};
 
 /// One node.
@@ -182,6 +183,10 @@ pub struct ClientConfig {
     pub prefetch: bool,
     /// The client is a mount of a read-only mirror: it has no sessions, and its locks are its machine's own.
     pub is_mirror: bool,
+    /// Whether directories have `.snapshots`.
+    pub snapshots: bool,
+    /// The client shows this past directory instead of the present root, and is read-only.
+    pub root: Option<PastDirectory>,
     /// The session to go on with; a new one if there is none.
     pub past: Option<SessionResume>,
 }
@@ -204,8 +209,16 @@ impl ClientConfig {
             access_times: false,
             prefetch: true,
             is_mirror: false,
+            snapshots: true,
+            root: None,
             past: None,
         }
+    }
+
+    /// True if the client can never make updates.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.is_mirror || self.root.is_some()
     }
 
     /// How long an operation of an application may wait for groups.

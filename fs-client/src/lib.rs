@@ -24,6 +24,8 @@ pub mod activity;
 #[doc(hidden)]
 pub mod blob_ids;
 #[doc(hidden)]
+pub mod bookmark;
+#[doc(hidden)]
 pub mod config;
 #[doc(hidden)]
 pub mod connect;
@@ -43,6 +45,7 @@ pub(crate) mod waiting;
 pub mod testing;
 
 mod client;
+mod token;
 mod warmup;
 
 pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, OpenOptions, Placed, User};
@@ -55,7 +58,8 @@ pub use error::{Error, ErrorClass, Result};
 #[doc(hidden)]
 pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
 #[doc(hidden)]
-pub use session::{mirror::OrphanHolder, volume};
+pub use session::{mirror::OrphanHolder, past::is_past, volume};
+pub use token::{ClockToken, InvalidToken};
 #[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};
 

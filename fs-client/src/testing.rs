@@ -20,7 +20,7 @@ use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
-use metadata::types::TimeNs;
+use metadata::types::{Attr, NodeRef, TimeNs};
 use metadata::{MemStore, Namespace, codec};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
@@ -31,6 +31,7 @@ use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::session::volume::{BoxFuture, OrphanBox, Update, Volume};
+use crate::token::ClockToken;
 
 /// The groups' states and the clients that listen.
 pub struct MemCluster {
@@ -342,6 +343,19 @@ impl Volume for MemVolume {
 
     fn read_newest(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
         self.read(group, op)
+    }
+
+    fn snapshots_of(&self, _: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
+    fn clock_token(&self) -> ClockToken {
+        ClockToken { cluster: [0; 6], clock: self.cache().progress().clock() }
+    }
+
+    /// All clients in memory read one state.
+    fn await_token(&self, _: ClockToken) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn groups(&self) -> Vec<GroupId> {

@@ -244,6 +244,11 @@ impl Endpoint {
         Ok(Endpoint { shared, _alive: Arc::new(alive) })
     }
 
+    /// The fingerprint that identifies the cluster.
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.shared.fingerprint
+    }
+
     /// The address bound.
     pub fn local_addr(&self) -> SocketAddr {
         self.shared.local

@@ -19,7 +19,7 @@ use crate::convert::{file_attr, name as to_name};
 use crate::credentials::may_keep_set_group_id;
 use crate::name_leases::DirectoryRequest;
 use crate::opening::Caller;
-use crate::{FuseFilesystem, SYNC_ATTRIBUTE, errno};
+use crate::{CLOCK_ATTRIBUTE, FuseFilesystem, SYNC_ATTRIBUTE, errno};
 
 /// The volume has no capacity of its own, but programs expect one: 1 PiB, 2^32 inodes. Each figure must fit into
 /// 32 bits, or statfs(2) fails for older programs.
@@ -121,6 +121,9 @@ impl FuseFilesystem {
         let ino = self.ino(ino);
         if name.as_bytes() == SYNC_ATTRIBUTE.as_bytes() {
             return self.catch_up(req, size, reply);
+        }
+        if let Some(suffix) = name.to_str().and_then(|name| name.strip_prefix(CLOCK_ATTRIBUTE)) {
+            return self.exchange_clock(req, suffix, size, reply);
         }
         if let Some(control) = Control::parse(name) {
             return self.control(req, control, size, reply);

@@ -67,7 +67,7 @@ use timing::Requests;
 
 pub use control::{CommitReport, Control};
 pub use mount::{Mount, Observer, check_mountpoint, unmount};
-pub use newest::SYNC_ATTRIBUTE;
+pub use newest::{CLOCK_ATTRIBUTE, SYNC_ATTRIBUTE};
 pub use options::{KernelCache, MountOptions};
 
 /// Largest read or write in one request; the kernel's own limit unless raised by `fs.fuse.max_pages_limit`.

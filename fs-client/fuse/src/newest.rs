@@ -1,9 +1,10 @@
-//! Close-to-open consistency for directories, and `globalfs sync`.
+//! Close-to-open consistency for directories, `globalfs sync` and `globalfs clock`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use fs_client::Errno;
 use fs_client::fs::{Directory, Fs};
 use fuser::{FileHandle, FopenFlags, ReplyOpen, ReplyXattr, Request};
 use metadata::types::NodeRef;
@@ -15,6 +16,10 @@ use crate::{FuseFilesystem, errno};
 /// Reading this extended attribute of any inode returns once all data that the mount has accepted are committed, and
 /// the mount shows everything that was acknowledged anywhere before. Its value is empty.
 pub const SYNC_ATTRIBUTE: &str = "system.globalfs.sync";
+
+/// Reading this extended attribute commits all data that the mount has accepted, and gives a clock token. Reading it with
+/// a dot and a token appended returns once the mount shows all that the token does.
+pub const CLOCK_ATTRIBUTE: &str = "system.globalfs.clock";
 
 /// Closes a directory handle if opendir(3) fails or is interrupted: the kernel will send no release for it.
 struct OpenDirGuard {
@@ -55,6 +60,18 @@ impl FuseFilesystem {
             Ok(()) => reply.opened(FileHandle(handle), FopenFlags::empty()),
             Err(error) => reply.error(errno(error)),
         });
+    }
+
+    /// `suffix` is what follows [`CLOCK_ATTRIBUTE`] in the attribute's name.
+    pub(super) fn exchange_clock(&self, req: &Request, suffix: &str, size: u32, reply: ReplyXattr) {
+        let (fs, token) = (self.fs.clone(), suffix.strip_prefix('.').map(str::parse));
+        let work = async move {
+            match token {
+                None => Ok(fs.clock_token().await?.to_string().into()),
+                Some(token) => fs.await_token(token.map_err(|_| Errno::EINVAL)?).await.map(|()| Bytes::new()),
+            }
+        };
+        self.answer_to(req, work, move |value| reply_xattr(value, size, reply));
     }
 
     /// See [`SYNC_ATTRIBUTE`].

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use fs_client::Errno;
 use fs_client::fs::file::OpenFile;
 use fs_client::fs::{CreateOutcome, Fs, FsResult, NewEntry};
+use fs_client::{Errno, is_past};
 use fuser::{FileHandle, FopenFlags, INodeNo, OpenFlags, ReplyCreate, ReplyOpen, Request};
 use metadata::op::SetAttr;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
@@ -20,7 +20,7 @@ use crate::{FuseFilesystem, errno};
 impl FuseFilesystem {
     pub(super) fn open_file(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
         // The kernel does not know it if the region has become a mirror after the mount.
-        if flags.0 & libc::O_ACCMODE != libc::O_RDONLY && self.fs.is_read_only() {
+        if flags.0 & libc::O_ACCMODE != libc::O_RDONLY && (self.fs.is_read_only() || is_past(InodeId(ino.0))) {
             return reply.error(errno(Errno::EROFS));
         }
         // Opened and closed by the kernel's number, whatever file that stands for.

@@ -20,11 +20,13 @@ use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::session::volume::Volume;
 use crate::session::{Engine, mirror};
+use crate::token::ClockToken;
 use config_file::Follower;
 use paths::root;
 
 pub use config_file::ConnectOptions;
 pub use file::{File, OpenOptions};
+pub(crate) use paths::names_of;
 pub use placement::{Explanation, Placed};
 pub use relocation::MoveProgress;
 pub use user::User;
@@ -117,6 +119,17 @@ impl Client {
     /// Makes all later reads include the updates in `clock`. Waits until the groups in `clock` have reached it.
     pub async fn await_clock(&self, clock: &VectorClock) -> Result<()> {
         self.engine.adopt(clock).await
+    }
+
+    /// Commits all written data, and returns a token for all that this client has then seen and written. Its text can go
+    /// into a message or a file, and `globalfs clock wait` accepts it too.
+    pub async fn clock_token(&self) -> Result<ClockToken> {
+        Ok(self.fs.clock_token().await?)
+    }
+
+    /// As [`Client::await_clock`]. Fails with `EINVAL` if the token is from another cluster.
+    pub async fn await_token(&self, token: &ClockToken) -> Result<()> {
+        self.engine.await_token(token.clone()).await
     }
 
     /// Commits all written data.

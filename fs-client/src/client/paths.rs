@@ -133,7 +133,7 @@ pub(super) fn node_of(attr: &Attr) -> NodeRef {
 }
 
 /// The names of an absolute path.
-pub(super) fn names_of(path: &[u8]) -> Result<Vec<Bytes>> {
+pub(crate) fn names_of(path: &[u8]) -> Result<Vec<Bytes>> {
     let rest = path.strip_prefix(b"/").ok_or(Errno::EINVAL)?;
     let names = rest.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".");
     if names.clone().any(|name| name == b"..") {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use metadata::compaction::COMPACTION_LEVEL;
 use metadata::copies::{COPIES_LEVEL, CopyStatus, Places};
+use metadata::history::{HISTORY_LEVEL, HistoryStatus};
 use metadata::op::{FsOp, TOPOLOGY_LEVEL};
 use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
@@ -11,6 +12,7 @@ use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::rows::Topology;
 use metadata::types::{BlobId, InodeId, NodeRef};
 use metadata::validate::BATCH_MAX;
+use multicast::Moment;
 use multicast::ids::{GroupId, Level, ReplicaId};
 
 use super::Client;
@@ -120,12 +122,30 @@ impl Client {
         self.fs.writes().compact(file, how).await
     }
 
+    /// A group's history, with all that it has acknowledged; `None` below the level of history.
+    #[doc(hidden)]
+    pub async fn history(&self, group: GroupId) -> Result<Option<HistoryStatus>> {
+        if !self.has_reached(group, HISTORY_LEVEL).await? {
+            return Ok(None);
+        }
+        match self.engine.read_newest(group, ReadOp::History).await? {
+            Ok(ReadAnswer::History(status)) => Ok(Some(*status)),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    /// Makes this client's later updates execute at `moment` or after it.
+    #[doc(hidden)]
+    pub fn advance_moment(&self, moment: Moment) {
+        self.engine.advance_moment(moment);
+    }
+
     /// As [`Client::level`], but opens no session.
     async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
         if self.engine.level(group) < level {
             // The known level may be outdated, or not reported yet.
             self.engine.ask_levels();
-            let _ = self.query(group, ReadOp::GetAttr { ino: InodeId::ROOT }).await?;
+            let _ = self.engine.read_behind(group, ReadOp::GetAttr { ino: InodeId::ROOT }, None).await?;
         }
         Ok(self.engine.level(group) >= level)
     }

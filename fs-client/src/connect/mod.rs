@@ -22,6 +22,7 @@ use net::wan::{Wan, WanSide};
 use net::{Endpoint, EndpointConfig, Role};
 
 use self::own_bucket::OwnBucket;
+use crate::bookmark::PastDirectory;
 use crate::{Client, ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, Timeouts};
 
 /// Size of one entry of the metadata cache.
@@ -68,6 +69,10 @@ pub struct ClientOptions {
     pub emulated: bool,
     /// Whether this is a mount of a read-only region.
     pub is_mirror: bool,
+    /// Whether directories have `.snapshots`.
+    pub snapshots: bool,
+    /// A past directory to show instead of the present root.
+    pub root: Option<PastDirectory>,
 }
 
 impl ClientOptions {
@@ -89,6 +94,8 @@ impl ClientOptions {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            snapshots: true,
+            root: None,
             memory: ByteSize(32 << 20),
             cache: None,
             default_cache: None,
@@ -124,6 +131,8 @@ impl ClientOptions {
             durability: Durability::default(),
             access_times: false,
             prefetch: true,
+            snapshots: true,
+            root: None,
             memory: NODE_MEMORY,
             cache: None,
             default_cache: None,
@@ -215,6 +224,8 @@ pub fn client_config(cluster: &Cluster, client_options: &ClientOptions) -> Clien
         durability: client_options.durability,
         access_times: client_options.access_times,
         prefetch: client_options.prefetch,
+        snapshots: client_options.snapshots,
+        root: client_options.root.clone(),
         is_mirror: client_options.is_mirror,
         ..ClientConfig::new(client_options.region.clone(), nodes.collect(), groups.collect())
     }

@@ -35,6 +35,7 @@ use crate::error::{Error, Result};
 use crate::fs::table::Table;
 use crate::session::journaling::Journaling;
 use crate::session::volume::Volume;
+use crate::token::ClockToken;
 use blobs::Blobs;
 use names::facts::Facts;
 
@@ -179,6 +180,17 @@ impl Fs {
     /// True if every read needs a request of its own.
     pub fn is_linearizable(&self) -> bool {
         self.consistency == Consistency::Linearizable
+    }
+
+    /// Commits all written data, and returns a token for all that this client has then seen.
+    pub async fn clock_token(self: &Arc<Self>) -> FsResult<ClockToken> {
+        self.writes().flush_all().await?;
+        Ok(self.volume.clock_token())
+    }
+
+    /// Makes later reads include all that a token does.
+    pub async fn await_token(&self, token: ClockToken) -> FsResult<()> {
+        self.volume.await_token(token).await.map_err(|error| log_errno(&error))
     }
 
     /// The configured deadline, which is always finite.

@@ -49,7 +49,7 @@ impl Engine {
     }
 
     /// Reads with the mount's consistency, from a state that also includes `behind`.
-    pub(super) async fn read_behind(
+    pub(crate) async fn read_behind(
         &self,
         group: GroupId,
         op: ReadOp,

@@ -16,7 +16,7 @@ use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
-use metadata::types::{BlobId, InodeId, NodeRef};
+use metadata::types::{Attr, BlobId, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
@@ -26,6 +26,7 @@ use super::volume::{BoxFuture, OrphanBox, Update, Volume};
 use crate::config::ClientConfig;
 use crate::errno::Errno;
 use crate::error::{Error, Result};
+use crate::token::ClockToken;
 use crate::{origin, waiting};
 
 /// So many of a journal's lost updates are logged one by one.
@@ -277,6 +278,18 @@ impl Volume for Journaling {
             self.until_committed(group, |journals| journals.commit(position, None).then_some(())).await?;
             self.inner.read_newest(group, op).await
         })
+    }
+
+    fn snapshots_of(&self, dir: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>> {
+        self.inner.snapshots_of(dir)
+    }
+
+    fn clock_token(&self) -> ClockToken {
+        self.inner.clock_token()
+    }
+
+    fn await_token(&self, token: ClockToken) -> BoxFuture<'_, Result<()>> {
+        self.inner.await_token(token)
     }
 
     fn groups(&self) -> Vec<GroupId> {

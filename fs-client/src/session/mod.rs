@@ -9,6 +9,7 @@ pub(crate) mod journaling;
 mod keep_alive;
 mod link;
 pub(crate) mod mirror;
+pub(crate) mod past;
 mod probing;
 mod reach;
 mod regions;
@@ -32,14 +33,17 @@ use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::{Reply, Request};
 use metadata::read::{ReadOp, ReadResult};
-use metadata::types::InodeId;
+use metadata::types::{Attr, InodeId, NodeRef};
+use multicast::Moment;
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId, VectorClock};
 use net::Endpoint;
 use tokio::sync::Semaphore;
 
 use crate::activity::{MountReport, NodeReport};
 use crate::config::{ClientConfig, Consistency, Limits, NodeInfo, OnCut, SessionResume};
+use crate::errno::Errno;
 use crate::error::{Error, Result};
+use crate::token::ClockToken;
 use directory::Links;
 use dispatch::Dispatcher;
 use link::Link;
@@ -56,6 +60,9 @@ pub struct Engine {
     /// Updates fail with `EROFS`.
     is_read_only: AtomicBool,
     config: ClientConfig,
+    past: past::Past,
+    /// See [`ClockToken::cluster`].
+    cluster: [u8; 6],
 }
 
 /// Bounds the calls in flight to one group, so that a silent group cannot hold up calls to the others.
@@ -101,8 +108,10 @@ impl Engine {
         let dispatcher = Arc::new(Dispatcher::new(new_session(&config)));
         let links = Links::new(&config.nodes, endpoint.clone(), dispatcher.clone());
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
-        let is_read_only = AtomicBool::new(config.is_mirror);
-        let engine = Arc::new(Engine { dispatcher, links, permits, reach: Arc::default(), is_read_only, config });
+        let is_read_only = AtomicBool::new(config.is_read_only());
+        let (past, cluster) = (past::Past::new(&config.limits), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
+        let engine =
+            Arc::new(Engine { dispatcher, links, permits, reach: Arc::default(), is_read_only, config, past, cluster });
         engine.spawn_keep_alive();
         engine.spawn_directory();
         if engine.config.on_cut == OnCut::Error {
@@ -137,6 +146,13 @@ impl Engine {
         Ok(())
     }
 
+    /// Makes later updates execute at `moment` or after it.
+    pub fn advance_moment(&self, moment: Moment) {
+        let mut clock = VectorClock::new();
+        clock.advance_moment(moment);
+        self.core().depend(&clock);
+    }
+
     /// Whether any node has ever answered.
     pub fn has_heard(&self) -> bool {
         self.links.have_heard()
@@ -151,7 +167,7 @@ impl Engine {
 
     /// Makes updates fail with `EROFS`, or lets them through again.
     pub fn set_read_only(&self, is_read_only: bool) {
-        self.is_read_only.store(is_read_only || self.config.is_mirror, Ordering::Relaxed);
+        self.is_read_only.store(is_read_only || self.config.is_read_only(), Ordering::Relaxed);
     }
 
     /// These groups were deleted: calls to them fail from now on.
@@ -218,15 +234,43 @@ impl std::fmt::Debug for Engine {
 
 impl Volume for Engine {
     fn settle<'a>(&'a self, update: &'a Update) -> BoxFuture<'a, Result<Outcome>> {
+        if update.destinations.iter().any(|destination| destination.group == GroupId::RESERVED) {
+            return Box::pin(std::future::ready(past::settle(&update.op)));
+        }
         Box::pin(Engine::settle(self, update))
     }
 
     fn read(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
-        Box::pin(self.read_behind(group, op, None))
+        match op.subject().filter(|ino| self.is_past_inode(*ino)) {
+            Some(subject) => Box::pin(self.read_past(subject, op)),
+            // statfs(2) below `.snapshots`.
+            None if group == GroupId::RESERVED => Box::pin(self.read_behind(GroupId::GLOBAL, op, None)),
+            None => Box::pin(self.read_behind(group, op, None)),
+        }
     }
 
     fn read_newest(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
-        Box::pin(self.read_for(Purpose::Quorum, group, op, None))
+        match op.subject().filter(|ino| self.is_past_inode(*ino)) {
+            Some(subject) => Box::pin(self.read_past(subject, op)),
+            None => Box::pin(self.read_for(Purpose::Quorum, group, op, None)),
+        }
+    }
+
+    fn snapshots_of(&self, dir: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>> {
+        Box::pin(self.snapshots_directory(dir))
+    }
+
+    fn clock_token(&self) -> ClockToken {
+        ClockToken { cluster: self.cluster, clock: self.clock() }
+    }
+
+    fn await_token(&self, token: ClockToken) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if token.cluster != self.cluster {
+                return Err(Errno::EINVAL.into());
+            }
+            self.adopt(&token.clock).await
+        })
     }
 
     fn groups(&self) -> Vec<GroupId> {
@@ -256,6 +300,9 @@ impl Volume for Engine {
 
     fn open_session(&self, group: GroupId) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            if group == GroupId::RESERVED {
+                return Ok(());
+            }
             self.discover(group).await?;
             self.check_reach(&[group], Purpose::Quorum)?;
             self.ensure_session(group).await
@@ -263,7 +310,7 @@ impl Volume for Engine {
     }
 
     fn is_session_open(&self, group: GroupId) -> bool {
-        self.core().groups().get(&group).is_some_and(Group::is_registered)
+        group == GroupId::RESERVED || self.core().groups().get(&group).is_some_and(Group::is_registered)
     }
 
     fn level(&self, group: GroupId) -> Level {

@@ -14,12 +14,13 @@ use metadata::operate::{Directory, Operation};
 use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadOp, ReadResult};
-use metadata::types::InodeId;
+use metadata::types::{Attr, InodeId, NodeRef};
 use multicast::ids::{GroupId, Level, LogIndex, ReplicaId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::error::Result;
+use crate::token::ClockToken;
 
 /// A boxed future: remote operations are too slow for one allocation to matter.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -44,6 +45,15 @@ pub trait Volume: Send + Sync + 'static {
 
     /// Asks the primary of `group`, which answers from a state that has all that was acknowledged there before.
     fn read_newest(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>>;
+
+    /// The `.snapshots` directory of a directory, if history is on.
+    fn snapshots_of(&self, dir: NodeRef) -> BoxFuture<'_, Result<Option<Attr>>>;
+
+    /// All that this client has seen.
+    fn clock_token(&self) -> ClockToken;
+
+    /// Makes later reads include all that a token does. `EINVAL` if it is from another cluster.
+    fn await_token(&self, token: ClockToken) -> BoxFuture<'_, Result<()>>;
 
     /// All groups.
     fn groups(&self) -> Vec<GroupId>;

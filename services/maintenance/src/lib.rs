@@ -6,6 +6,7 @@ pub mod compactor;
 pub mod mirror;
 mod pace;
 pub mod replicator;
+pub mod retention;
 pub mod scrub;
 pub mod scrub_schedule;
 pub mod spill;

@@ -13,6 +13,7 @@ use multicast::ids::GroupId;
 
 use super::Names;
 use super::facts::Facts;
+use crate::bookmark::SNAPSHOTS_DIRECTORY;
 use crate::errno::Errno;
 use crate::fs::{Answer, FsResult, log_errno};
 
@@ -73,7 +74,7 @@ impl Names<'_> {
         let cache = self.fs.volume.cache();
         match cache.dirent(self.fs.table.home(parent), parent, name)? {
             Some(dirent) => cache.attr(dirent.home, dirent.ino).map(Ok),
-            None => (!self.asks_at_open()).then_some(Err(Errno::ENOENT)),
+            None => (!self.asks_at_open() && name != SNAPSHOTS_DIRECTORY).then_some(Err(Errno::ENOENT)),
         }
     }
 
@@ -84,6 +85,10 @@ impl Names<'_> {
             let mut found = self.find(parent, name, &Facts::new(self.fs.timeouts.deadline)).await?;
             if found.is_none() && self.asks_at_open() {
                 found = self.find_newest(parent, name).await?;
+            }
+            if found.is_none() && name == SNAPSHOTS_DIRECTORY {
+                let snapshots = self.fs.volume.snapshots_of(parent).await.map_err(|error| log_errno(&error))?;
+                return snapshots.map(Arc::new).ok_or(Errno::ENOENT);
             }
             let (dirent, attr) = found.ok_or(Errno::ENOENT)?;
             if let Some(attr) = attr {

@@ -219,7 +219,13 @@ async fn start(plan: &Plan) -> Result<(Mount, Attachment, Vec<String>)> {
     certificates.follow(attachment.endpoint.clone())?;
     let mount = Mount::start(attachment.client.clone(), &plan.options, &plan.point).await?;
     if let Err(error) = mount.client().ready().await {
-        let failure = connect::diagnose_silence(mount.client(), connect::client_failure(error));
+        let failure = match error {
+            fs_client::Error::Posix(fs_client::Errno::ENOENT) if plan.client_options.root.is_some() => Failure::new(
+                ErrorKind::InvalidInput,
+                "the option snapshot= names no snapshot or time of the window that has this directory: see `globalfs snapshot list` and `globalfs history status`",
+            ),
+            error => connect::diagnose_silence(mount.client(), connect::client_failure(error)),
+        };
         let unmounted = mount.unmount().await;
         if let Err(error) = unmounted {
             tracing::warn!(

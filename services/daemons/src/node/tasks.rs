@@ -16,7 +16,7 @@ use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::compactor::Compactor;
 use maintenance::replicator::Replicator;
 use maintenance::scrub_schedule::Schedule;
-use maintenance::{bucket_watch, mirror};
+use maintenance::{bucket_watch, mirror, retention};
 use net::{Endpoint, Role};
 use partition_replica::Node;
 use tokio::runtime::Runtime;
@@ -60,6 +60,7 @@ pub fn start(
         (endpoint.clone(), Client::connect(config, endpoint, None).map_err(connect::client_failure)?)
     };
     let tasks = [
+        Some(distribute_retention(setup, client.clone())),
         Some(follow_topology(setup, live, client)),
         Some(feed_watchdog()),
         Some(hold_orphans(setup, node, endpoint.clone())),
@@ -158,6 +159,16 @@ fn compact(setup: &Setup<'_>) -> Result<Task> {
         node.note_compactor(status.borrow().clone());
         Ok(())
     }))
+}
+
+/// Passes the retention of history on to the other groups, while this node leads the global one.
+fn distribute_retention(setup: &Setup<'_>, client: Client) -> Task {
+    let (led, groups) = watch::channel(Vec::new());
+    setup.runtime.spawn(retention::distribute(client, setup.present.subscribe(), groups));
+    Box::new(move |node| {
+        led.send_replace(node.led_groups());
+        Ok(())
+    })
 }
 
 /// Puts the state of the region's bucket into the node's status.

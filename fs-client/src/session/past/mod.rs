@@ -1,0 +1,258 @@
+//! Shows past states as inodes of a group that does not exist: the `.snapshots` directories, and the root of a mounted
+//! snapshot. The layers above treat them like any other inodes that their cache never has.
+
+mod answers;
+mod numbers;
+mod recent;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use metadata::history::{Bookmark, HISTORY_LEVEL, Snapshot};
+use metadata::op::FsOp;
+use metadata::outcome::{self, Done, OpError, Outcome};
+use metadata::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
+use metadata::rows::COOKIE_RESERVED_MAX;
+use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+use multicast::Moment;
+use multicast::ids::GroupId;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+
+use super::Engine;
+use crate::bookmark::{self, PastDirectory};
+use crate::config::Limits;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use answers::Answers;
+use numbers::{Numbers, PastInode, View};
+use recent::Recent;
+
+pub use numbers::is_past;
+
+/// How many forwarding rows are followed.
+const MOVES_MAX: usize = 16;
+/// Snapshots that a listing asks about at once.
+const SNAPSHOTS_AT_ONCE: usize = 64;
+
+/// A client's knowledge of past states.
+pub(super) struct Past {
+    numbers: Mutex<Numbers>,
+    answers: Answers,
+    recent: Mutex<Recent>,
+    /// The root of a mounted snapshot. It is resolved once: the name may later mean another snapshot.
+    root: OnceCell<PastInode>,
+}
+
+impl Past {
+    pub(super) fn new(limits: &Limits) -> Past {
+        Past {
+            numbers: Mutex::default(),
+            recent: Mutex::default(),
+            answers: Answers::new(limits.cache_entries_max / 4),
+            root: OnceCell::new(),
+        }
+    }
+}
+
+/// The outcome of an update that names a past inode.
+pub(super) fn settle(op: &FsOp) -> Result<Outcome> {
+    match op {
+        // Databases take locks even to read. Nothing here changes, so no lock protects anything.
+        FsOp::Lock { .. } | FsOp::Accessed { .. } => Ok(Ok(Done::Nothing)),
+        _ => Err(Errno::EROFS.into()),
+    }
+}
+
+fn directory(ino: InodeId, home: GroupId) -> NodeRef {
+    NodeRef { ino, kind: FileKind::Directory, home }
+}
+
+fn node_of(attr: &Attr) -> NodeRef {
+    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+}
+
+impl Engine {
+    /// See [`Volume::snapshots_of`](super::Volume::snapshots_of).
+    pub(super) async fn snapshots_directory(&self, dir: NodeRef) -> Result<Option<Attr>> {
+        if !self.config.snapshots || self.is_past_inode(dir.ino) || self.core().level(GroupId::GLOBAL) < HISTORY_LEVEL {
+            return Ok(None);
+        }
+        let is_on = self.past.recent.lock().is_on() || {
+            let status = self.read_behind(GroupId::GLOBAL, ReadOp::History, None).await?;
+            let is_on = matches!(status, Ok(ReadAnswer::History(status)) if status.catalog.is_complete);
+            self.past.recent.lock().seen_on = is_on.then(Instant::now);
+            is_on
+        };
+        is_on.then(|| self.snapshots_attr(dir)).transpose()
+    }
+
+    /// True for an inode below `.snapshots`, and for the root of a mounted snapshot.
+    pub(super) fn is_past_inode(&self, ino: InodeId) -> bool {
+        is_past(ino) || (ino == InodeId::ROOT && self.config.root.is_some())
+    }
+
+    /// Answers a read whose subject [is past](Engine::is_past_inode).
+    pub(super) async fn read_past(&self, subject: InodeId, mut op: ReadOp) -> Result<ReadResult> {
+        let found = match &self.config.root {
+            Some(root) if subject == InodeId::ROOT => {
+                self.past.root.get_or_try_init(|| self.find_root(root)).await?.clone()
+            }
+            _ => self.past.numbers.lock().meaning(subject).ok_or(Errno::ESTALE)?,
+        };
+        let ino = match &mut op {
+            ReadOp::TestLock { .. } => return Ok(Ok(ReadAnswer::Lock(None))),
+            ReadOp::Lookup { parent: ino, .. }
+            | ReadOp::GetAttr { ino }
+            | ReadOp::ReadDir { dir: ino, .. }
+            | ReadOp::ReadLink { ino }
+            | ReadOp::Content { ino, .. }
+            | ReadOp::GetXattr { ino, .. }
+            | ReadOp::ListXattr { ino } => ino,
+            // Only updates need the other reads.
+            _ => return Err(Errno::EROFS.into()),
+        };
+        *ino = found.ino;
+        let Some(view) = &found.view else { return self.read_snapshots(directory(found.ino, found.home), &op).await };
+        let mut result = self.read_then(found.home, view.moment, &op).await?;
+        if let Ok(answer) = &mut result {
+            self.renumber(view, answer)?;
+        }
+        Ok(result)
+    }
+
+    /// Answers a read of the `.snapshots` directory of `dir`.
+    async fn read_snapshots(&self, dir: NodeRef, op: &ReadOp) -> Result<ReadResult> {
+        Ok(Ok(match op {
+            ReadOp::GetAttr { .. } => ReadAnswer::Attr(Box::new(self.snapshots_attr(dir)?)),
+            ReadOp::Lookup { name, .. } => {
+                let Some(bookmark) = bookmark::of_entry(name) else { return Ok(Ok(ReadAnswer::Lookup(None))) };
+                let Some(moment) = self.resolve(bookmark).await? else { return Ok(Ok(ReadAnswer::Lookup(None))) };
+                let top = self.top_of_view(dir, name, moment).await?;
+                ReadAnswer::Lookup(top.map(|attr| (node_of(&attr), Some(attr))))
+            }
+            ReadOp::ReadDir { after, .. } => {
+                ReadAnswer::Entries { entries: self.list_snapshots(dir, *after).await?, end: true }
+            }
+            ReadOp::ListXattr { .. } => ReadAnswer::Xattrs(Vec::new()),
+            _ => return Ok(Err(OpError::Errno(outcome::Errno::NoXattr))),
+        }))
+    }
+
+    fn snapshots_attr(&self, dir: NodeRef) -> Result<Attr> {
+        let node = self.issue(None, dir)?;
+        Ok(Attr { mode: 0o555, nlink: 1, parent: Some(dir.ino), ..Attr::blank(node) })
+    }
+
+    /// The snapshots that have the directory, all on one page.
+    async fn list_snapshots(&self, dir: NodeRef, after: u64) -> Result<Vec<ListEntry>> {
+        let Ok(ReadAnswer::Snapshots(all)) = self.read_behind(GroupId::GLOBAL, ReadOp::Snapshots, None).await? else {
+            return Err(Errno::EIO.into());
+        };
+        let entry = |(cookie, snapshot): (u64, Snapshot)| async move {
+            let name = Bytes::from(snapshot.name);
+            let top = self.top_of_view(dir, &name, snapshot.moment).await?;
+            Ok::<_, Error>(top.map(|attr| ListEntry { cookie, name, dirent: node_of(&attr), attr: Some(attr) }))
+        };
+        let wanted: Vec<_> = (COOKIE_RESERVED_MAX + 1..).zip(all).filter(|(cookie, _)| *cookie > after).collect();
+        let entries: Vec<_> =
+            futures::stream::iter(wanted).map(entry).buffered(SNAPSHOTS_AT_ONCE).try_collect().await?;
+        Ok(entries.into_iter().flatten().collect())
+    }
+
+    async fn resolve(&self, bookmark: Bookmark) -> Result<Option<Moment>> {
+        let seen = self.core().progress().seen(GroupId::GLOBAL);
+        if let Some(moment) = self.past.recent.lock().moment(&bookmark, seen) {
+            return Ok(Some(moment));
+        }
+        let op = ReadOp::Resolve(bookmark.clone());
+        let mut result = self.read_behind(GroupId::GLOBAL, op.clone(), None).await?;
+        if result.is_err() {
+            // Whoever has just taken a snapshot expects to find it, though this client has heard nothing of that.
+            result = self.read_for(super::Purpose::Quorum, GroupId::GLOBAL, op, None).await?;
+        }
+        let Ok(ReadAnswer::Moment(moment)) = result else { return Ok(None) };
+        self.past.recent.lock().note(bookmark, moment, seen);
+        Ok(Some(moment))
+    }
+
+    /// The attributes that a real directory had at a moment, if it existed.
+    async fn top_of_view(&self, dir: NodeRef, name: &Bytes, moment: Moment) -> Result<Option<Box<Attr>>> {
+        let op = ReadOp::GetAttr { ino: dir.ino };
+        // The directory may have come to its present home after that moment.
+        let (mut home, mut other) = (dir.home, Some(dir.ino.birth_group()).filter(|birth| *birth != dir.home));
+        for _ in 0..MOVES_MAX {
+            match self.read_then(home, moment, &op).await {
+                Ok(Ok(ReadAnswer::Attr(mut attr))) if attr.nlink > 0 => {
+                    // Copied, so that the name does not keep a whole request alive.
+                    let view = View { top: dir.ino, name: Bytes::copy_from_slice(name), moment };
+                    self.renumber_attr(&Arc::new(view), &mut attr)?;
+                    return Ok(Some(attr));
+                }
+                Ok(Err(OpError::Moved { home: then, .. })) => home = then,
+                // A deleted group had no history left.
+                Ok(_) | Err(Error::Posix(Errno::ESTALE)) => match other.take() {
+                    Some(birth) => home = birth,
+                    None => break,
+                },
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+
+    async fn find_root(&self, PastDirectory { names, bookmark }: &PastDirectory) -> Result<PastInode> {
+        // The answer comes after the nodes' report of their levels.
+        let _ = self.read_behind(GroupId::GLOBAL, ReadOp::Usage, None).await?;
+        if self.core().level(GroupId::GLOBAL) < HISTORY_LEVEL {
+            return Err(Errno::ENOENT.into());
+        }
+        let moment = self.resolve(bookmark.clone()).await?.ok_or(Errno::ENOENT)?;
+        let mut dir = directory(InodeId::ROOT, GroupId::GLOBAL);
+        for name in names {
+            match self.read_then(dir.home, moment, &ReadOp::Lookup { parent: dir.ino, name: name.clone() }).await? {
+                Ok(ReadAnswer::Lookup(Some((found, _)))) if found.kind == FileKind::Directory => dir = found,
+                _ => return Err(Errno::ENOENT.into()),
+            }
+        }
+        Ok(PastInode {
+            view: Some(Arc::new(View { top: dir.ino, name: Bytes::new(), moment })),
+            ino: dir.ino,
+            home: dir.home,
+        })
+    }
+
+    fn issue(&self, view: Option<&Arc<View>>, real: NodeRef) -> Result<NodeRef> {
+        if self.config.root.is_some() && view.is_some_and(|view| view.top == real.ino) {
+            return Ok(directory(InodeId::ROOT, GroupId::RESERVED));
+        }
+        Ok(self.past.numbers.lock().issue(view, real).ok_or(Errno::ENOSPC)?)
+    }
+
+    fn renumber(&self, view: &Arc<View>, answer: &mut ReadAnswer) -> Result<()> {
+        let entry = |node: &mut NodeRef, attr: &mut Option<Box<Attr>>| {
+            *node = self.issue(Some(view), *node)?;
+            attr.as_mut().map_or(Ok(()), |attr| self.renumber_attr(view, attr))
+        };
+        match answer {
+            ReadAnswer::Lookup(Some((node, attr))) => entry(node, attr),
+            ReadAnswer::Entries { entries, .. } => {
+                entries.iter_mut().try_for_each(|one| entry(&mut one.dirent, &mut one.attr))
+            }
+            ReadAnswer::Attr(attr) | ReadAnswer::Content { attr, .. } => self.renumber_attr(view, attr),
+            _ => Ok(()),
+        }
+    }
+
+    fn renumber_attr(&self, view: &Arc<View>, attr: &mut Attr) -> Result<()> {
+        // Only listings show the parent's number, so it does no harm if that lived in another group.
+        let parent =
+            attr.parent.map(|parent| directory(if attr.ino == view.top { attr.ino } else { parent }, attr.home));
+        attr.parent = parent.map(|parent| self.issue(Some(view), parent)).transpose()?.map(|parent| parent.ino);
+        NodeRef { ino: attr.ino, home: attr.home, .. } = self.issue(Some(view), node_of(attr))?;
+        attr.placement = attr.home;
+        Ok(())
+    }
+}

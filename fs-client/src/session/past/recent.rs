@@ -1,0 +1,38 @@
+//! Recent answers of the catalog. The kernel resolves a path through `.snapshots` anew for each system call, which would
+//! otherwise cost two requests every time.
+
+use std::time::{Duration, Instant};
+
+use metadata::history::Bookmark;
+use multicast::Moment;
+use multicast::ids::LogIndex;
+
+/// For how long an answer is used.
+const LIFETIME: Duration = Duration::from_secs(1);
+/// Most bookmarks that are remembered.
+const BOOKMARKS_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct Recent {
+    /// When history was last found to be on.
+    pub(super) seen_on: Option<Instant>,
+    /// Each with the client's index of the global group before it asked, the oldest first.
+    moments: Vec<(Bookmark, Moment, LogIndex, Instant)>,
+}
+
+impl Recent {
+    pub(super) fn is_on(&self) -> bool {
+        self.seen_on.is_some_and(|seen| seen.elapsed() < LIFETIME)
+    }
+
+    /// An answer holds only while the client has seen nothing newer of the global group: the name may have been reused.
+    pub(super) fn moment(&self, wanted: &Bookmark, seen: LogIndex) -> Option<Moment> {
+        let (_, moment, index, asked) = self.moments.iter().rfind(|(bookmark, ..)| bookmark == wanted)?;
+        (*index == seen && asked.elapsed() < LIFETIME).then_some(*moment)
+    }
+
+    pub(super) fn note(&mut self, bookmark: Bookmark, moment: Moment, seen: LogIndex) {
+        self.moments.drain(..self.moments.len().saturating_sub(BOOKMARKS_MAX - 1));
+        self.moments.push((bookmark, moment, seen, Instant::now()));
+    }
+}

@@ -1,0 +1,107 @@
+//! A vector clock as text, by which scripts pass causality between mounts.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use multicast::ids::VectorClock;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+const PREFIX: &str = "gfs1-";
+/// Longest token, in characters: enough for the most groups that a cluster can have.
+const TEXT_MAX: usize = 1 << 19;
+
+/// All that a client had seen and written at some time. Its text consists of letters, digits and a hyphen.
+///
+/// See [`Client::clock_token`](crate::Client::clock_token).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockToken {
+    /// The beginning of the cluster's fingerprint.
+    pub(crate) cluster: [u8; 6],
+    pub(crate) clock: VectorClock,
+}
+
+/// A text is not a [`ClockToken`], or was changed or cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a complete clock token: pass the whole output of `globalfs clock get`")]
+pub struct InvalidToken;
+
+impl ClockToken {
+    /// One token per group. Each is short enough for the name of an extended attribute.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn parts(&self) -> Vec<ClockToken> {
+        let groups: BTreeSet<_> = self.clock.iter().map(|(group, _)| group).collect();
+        let part = |group| {
+            let mut clock = self.clock.only(group);
+            clock.advance_moment(self.clock.moment());
+            ClockToken { clock, ..*self }
+        };
+        if groups.is_empty() { vec![self.clone()] } else { groups.into_iter().map(part).collect() }
+    }
+}
+
+fn checksum(bytes: &[u8]) -> [u8; 4] {
+    (xxh3_64(bytes) as u32).to_be_bytes()
+}
+
+impl fmt::Display for ClockToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = postcard::to_allocvec(self).map_err(|_| fmt::Error)?;
+        f.write_str(PREFIX)?;
+        bytes.iter().chain(&checksum(&bytes)).try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl FromStr for ClockToken {
+    type Err = InvalidToken;
+
+    fn from_str(text: &str) -> Result<ClockToken, InvalidToken> {
+        let digits = text.trim().strip_prefix(PREFIX).filter(|digits| digits.len() <= TEXT_MAX).ok_or(InvalidToken)?;
+        let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+        let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>().ok_or(InvalidToken)?;
+        let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum).ok_or(InvalidToken)?;
+        postcard::from_bytes(body).map_err(|_| InvalidToken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use multicast::Moment;
+    use multicast::ids::{GroupId, LogIndex, SessionId};
+
+    use super::*;
+
+    fn token() -> ClockToken {
+        let mut clock = VectorClock::new();
+        clock.advance(GroupId(0), LogIndex(7));
+        clock.advance_effects(GroupId(4000), LogIndex(u64::MAX - 1), SessionId(1));
+        clock.advance_effects(GroupId(4000), LogIndex(u64::MAX), SessionId(u64::MAX));
+        clock.advance_moment(Moment::MAX);
+        ClockToken { cluster: [0xff; 6], clock }
+    }
+
+    #[test]
+    fn only_the_unchanged_text_is_read_back() {
+        let text = token().to_string();
+        assert_eq!(format!(" {text}\r\n").parse(), Ok(token()));
+        for end in 0..text.len() {
+            assert_eq!(text[..end].parse::<ClockToken>(), Err(InvalidToken));
+            let changed =
+                format!("{}{}{}", &text[..end], if &text[end..=end] == "1" { "2" } else { "1" }, &text[end + 1..]);
+            assert_eq!(changed.parse::<ClockToken>(), Err(InvalidToken));
+        }
+        assert_eq!("gfs1-aé0".parse::<ClockToken>(), Err(InvalidToken));
+    }
+
+    #[test]
+    fn parts_are_short_and_add_up_to_the_whole() {
+        let mut merged = VectorClock::new();
+        for part in token().parts() {
+            assert!(part.to_string().len() < 200);
+            merged.merge(&part.clock);
+        }
+        assert_eq!(merged, token().clock);
+    }
+}
