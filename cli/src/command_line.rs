@@ -46,6 +46,16 @@ pub enum Command {
     Umount(commands::umount::UmountArgs),
     /// Commit a mount's writes and catch up with all other mounts
     Sync(commands::sync::SyncArgs),
+    /// Pass what one mount has written and seen on to another
+    Clock(commands::clock::ClockArgs),
+    /// Keep every second of the recent past readable
+    History(commands::history::HistoryArgs),
+    /// Take, list, delete and schedule snapshots
+    Snapshot(commands::snapshot::SnapshotArgs),
+    /// Bring back a file or directory from a snapshot or an earlier time
+    Restore(commands::clone::RestoreArgs),
+    /// Copy a file or directory without copying its contents
+    Clone(commands::clone::CloneArgs),
     /// Show nodes, groups and unfinished multi-group commands
     Status(commands::status::StatusArgs),
     /// Show a live view of regions, groups and this machine's mounts
@@ -115,6 +125,11 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Mount(args) => commands::mount::run(globals, &args),
         Command::Umount(args) => commands::umount::run(&args),
         Command::Sync(args) => commands::sync::run(&args),
+        Command::Clock(args) => commands::clock::run(&args),
+        Command::History(args) => commands::history::run(globals, &args),
+        Command::Snapshot(args) => commands::snapshot::run(globals, &args),
+        Command::Restore(args) => commands::clone::restore(globals, &args),
+        Command::Clone(args) => commands::clone::run(globals, &args),
         Command::Status(args) => commands::status::run(globals, &args),
         Command::Top(args) => commands::top::run(globals, &args),
         Command::Profile(args) => commands::profile::run(&args),

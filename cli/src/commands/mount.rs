@@ -13,7 +13,7 @@ use daemons::program;
 use fs_client::connect::ClientOptions;
 use fs_fuse::{MountOptions, mounts};
 
-use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings};
+use super::mount_options::{OptionList, Prefetch, SettingArgs, Settings, Snapshots};
 use super::remount;
 use super::service::{self, Parent};
 use crate::args::{Globals, LogFormat};
@@ -132,7 +132,7 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
     };
     telemetry::set_region(&region);
     let Location { cluster, is_mirror } = mount::locate(&file, &region, args.foreground || args.detached)?;
-    let read_only = list.read_only || is_mirror;
+    let read_only = list.read_only || is_mirror || settings.snapshot.is_some();
     let point = cluster::paths::absolute(&args.mountpoint);
     let cache_size = settings.cache_size.unwrap_or(cluster.limits.cache);
     let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -164,6 +164,8 @@ fn plan(globals: &Globals, args: &MountArgs) -> Result<Plan> {
         },
         access_times: !list.no_atime,
         prefetch: settings.prefetch != Some(Prefetch::Off),
+        snapshots: settings.snapshots != Some(Snapshots::Off),
+        root: settings.snapshot,
         memory: settings.memory.unwrap_or(cluster.limits.client_memory),
         cache: settings.cache_dir.map(|folder| (folder, cache_size)),
         default_cache: fs_client::connect::default_cache::place(&cluster.name, &region)

@@ -120,6 +120,15 @@ pub enum Prefetch {
     Off,
 }
 
+/// Whether the mount shows past states.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Snapshots {
+    /// Every directory has an unlisted .snapshots
+    On,
+    /// That name is like any other
+    Off,
+}
+
 /// Mount options with a value. Each field is a long option, a name after `-o` and, with `env`, an environment variable.
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
@@ -165,6 +174,12 @@ pub struct Settings {
     /// Whether to prefetch metadata and files for programs that walk through directories [default: on]
     #[arg(long, value_enum, env = "GLOBALFS_PREFETCH", hide_env_values = true)]
     pub prefetch: Option<Prefetch>,
+    /// Whether every directory has an unlisted .snapshots while history is on [default: on]
+    #[arg(long, value_enum)]
+    pub snapshots: Option<Snapshots>,
+    /// Mount a directory of a snapshot, or of a time in the history window, read-only: /eu/app@v1
+    #[arg(long, value_name = "PATH@NAME")]
+    pub snapshot: Option<fs_client::bookmark::PastDirectory>,
     /// Also copy file contents into this region's bucket, at up to SIZE bytes per second; see `globalfs data`
     #[arg(long, value_name = "SIZE", value_parser = super::replicate::rate)]
     pub replicate: Option<ByteSize>,

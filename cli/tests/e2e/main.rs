@@ -14,6 +14,7 @@ mod cut;
 mod damage;
 mod failover;
 mod fsck;
+mod history;
 mod journal;
 mod library;
 mod members;

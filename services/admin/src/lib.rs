@@ -10,6 +10,7 @@ pub mod explain;
 pub mod follow;
 pub mod fsck;
 pub mod group;
+pub mod history;
 pub mod identity;
 pub mod info;
 pub mod init;

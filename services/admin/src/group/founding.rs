@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::operator::{Operator, TargetRole};
 use crate::usage::{self, Location};
-use crate::{data, follow};
+use crate::{data, follow, history};
 
 /// Running nodes learn of a deleted group within this time.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -73,6 +73,7 @@ pub async fn create(
         }
     }
     data::inherit(operator.client, &cluster, group).await?;
+    history::inherit(operator.client, group).await?;
     let completion = follow::complete(operator, waits).await;
     for (group, node) in &completion.added {
         operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));
@@ -140,6 +141,7 @@ async fn is_empty(operator: &Operator<'_>, client_options: &ClientOptions, group
         let what = format!("group {} has", group.name);
         return Err(usage.refuse(operator.progress, &what, "`globalfs place set` moves directories to another group"));
     }
+    history::check_unused(operator.client, group).await?;
     let statuses = operator.statuses().await;
     let unfinished = statuses.iter().flat_map(|(_, status)| &status.groups).flat_map(|replica| &replica.unfinished);
     if unfinished.flat_map(|command| &command.destinations).any(|destination| *destination == group.id.0) {

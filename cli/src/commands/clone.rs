@@ -1,0 +1,106 @@
+//! `globalfs clone` and `globalfs restore`.
+
+use std::path::{Path, PathBuf};
+
+use admin::history::clone::{self, Plan, Report};
+use clap::Args;
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::bookmark::parse_time;
+use indicatif::HumanBytes;
+use metadata::history::Bookmark;
+use serde_json::json;
+
+use super::history::{Common, commit_mount};
+use crate::args::Globals;
+use crate::exit::Exit;
+use crate::output::say;
+use crate::progress::on_terminal;
+use crate::target::Target;
+
+/// Command-line arguments of `clone`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs clone /mnt/globalfs/eu/app /mnt/globalfs/eu/test
+  globalfs clone /mnt/globalfs/eu/app /mnt/globalfs/eu/app-v1 --from v1
+
+The copy shares its contents with the source, and appears at once when it is complete. It is made from a snapshot, so \
+the command switches history on. After an interruption, run it again.")]
+pub struct CloneArgs {
+    /// A file or directory in a mount, or with --config a path in the volume
+    source: PathBuf,
+    /// The path of the copy
+    target: PathBuf,
+    #[command(flatten)]
+    options: Options,
+}
+
+/// Command-line arguments of `restore`.
+#[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("state").required(true).args(["at", "from"])), after_help = "Examples:
+  globalfs restore /mnt/globalfs/eu/app --at 2027-01-05T11:59:00Z      undo a removal
+  globalfs restore /mnt/globalfs/eu/app/src --from v1 --replace
+
+The path gets a copy of what it had then, with new inode numbers. What it replaces stays in the history window. After \
+an interruption, run the command again. Exit code 9 if the path exists and --replace is not given.")]
+pub struct RestoreArgs {
+    /// A file or directory in a mount, or with --config a path in the volume
+    path: PathBuf,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Debug, Args)]
+struct Options {
+    /// Copy the state of this time in the history window
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "from")]
+    at: Option<u32>,
+    /// Copy the state of this snapshot
+    #[arg(long, value_name = "NAME")]
+    from: Option<String>,
+    /// Replace what is at the copy's path
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Clones a tree, and prints the totals.
+pub fn run(globals: &Globals, args: &CloneArgs) -> Result<Exit> {
+    copy(globals, &args.source, &args.target, &args.options, "cloned")
+}
+
+/// Restores a tree, and prints the totals.
+pub fn restore(globals: &Globals, args: &RestoreArgs) -> Result<Exit> {
+    copy(globals, &args.path, &args.path, &args.options, "restored")
+}
+
+fn copy(globals: &Globals, source: &Path, target: &Path, options: &Options, verb: &str) -> Result<Exit> {
+    let (from, to) = (Target::find(globals, source)?, Target::find(globals, target)?);
+    if from.cluster.file != to.cluster.file {
+        let problem = format!("{} and {} are in different clusters: use cp", source.display(), target.display());
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
+    let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let token = commit_mount(directory)?;
+    let state = options.at.map(Bookmark::Second).or(options.from.clone().map(Bookmark::Snapshot));
+    let plan = Plan { source: &from.path, state, target: &to.path, replaces: options.replace };
+    options.common.with_client(globals, target, async |client, cluster| {
+        if let Some(token) = &token {
+            client.await_token(token).await.map_err(fs_client::connect::client_failure)?;
+        }
+        let Report { files, directories, bytes } =
+            clone::run(client, cluster, &plan, &on_terminal(!options.common.json)).await?;
+        if token.is_some() {
+            // The user's next command reads the copy through this mount.
+            daemons::mount::sync::await_token(
+                directory,
+                &client.clock_token().await.map_err(fs_client::connect::client_failure)?,
+            )?;
+        }
+        match options.common.json {
+            true => say!("{}", json!({ "schema": 1, "files": files, "directories": directories, "bytes": bytes })),
+            false => say!("{verb} {files} files in {directories} directories, {}", HumanBytes(bytes)),
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,153 @@
+//! `globalfs snapshot`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use admin::history::snapshots::{self, Listed, Plan};
+use clap::{Args, Subcommand};
+use cluster::error::Result;
+use cluster::units::TimeSpan;
+use fs_client::bookmark::parse_time;
+use metadata::history::Schedule;
+use serde_json::json;
+
+use super::history::{Common, commit_mount, describe_schedule};
+use crate::args::Globals;
+use crate::exit::Exit;
+use crate::output::{Table, say, say_all, tell};
+use crate::progress::on_terminal;
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs snapshot create /mnt/globalfs v1
+  ls /mnt/globalfs/eu/app/.snapshots/v1             every directory has .snapshots
+  globalfs mount /mnt/old -o snapshot=/eu/app@v1
+  globalfs snapshot schedule /mnt/globalfs --keep hourly=24,daily=30
+
+A snapshot is one consistent state of the whole volume, in all regions.")]
+pub struct SnapshotArgs {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Take a snapshot of the volume
+    #[command(after_help = "Examples:
+  globalfs snapshot create /mnt/globalfs before-upgrade --expires 7d
+  globalfs snapshot create /mnt/globalfs rescued --at 2027-01-05T11:59:00Z
+
+The first snapshot switches history on. Exit code 9 if the name is taken.")]
+    Create {
+        /// A path in a mount, whose writes are committed first, or with --config a path in the volume
+        path: PathBuf,
+        /// The snapshot's name
+        name: String,
+        /// Keep the state of this time in the history window, instead of the present
+        #[arg(long, value_name = "TIME", value_parser = parse_time)]
+        at: Option<u32>,
+        /// Delete the snapshot after this time
+        #[arg(long, value_name = "TIME")]
+        expires: Option<TimeSpan>,
+    },
+    /// List the snapshots, the oldest first
+    #[command(after_help = "Examples:
+  globalfs snapshot list /mnt/globalfs --json | jq -r '.snapshots[].name'")]
+    List {
+        /// A path in a mount, or with --config a path in the volume
+        path: PathBuf,
+    },
+    /// Delete a snapshot, and free the space that only it holds
+    #[command(after_help = "Examples:
+  globalfs snapshot delete /mnt/globalfs v1")]
+    Delete {
+        /// A path in a mount, or with --config a path in the volume
+        path: PathBuf,
+        /// The snapshot's name
+        name: String,
+    },
+    /// Show or change which snapshots the cluster takes by itself
+    #[command(after_help = "Examples:
+  globalfs snapshot schedule /mnt/globalfs --keep hourly=24,daily=30,weekly=8
+  globalfs snapshot schedule /mnt/globalfs --off      the existing snapshots stay")]
+    Schedule {
+        /// A path in a mount, or with --config a path in the volume
+        path: PathBuf,
+        /// How many hourly, daily and weekly snapshots to keep
+        #[arg(long, value_name = "PERIOD=N,...", value_parser = snapshots::parse_schedule)]
+        keep: Option<Schedule>,
+        /// Take no more snapshots
+        #[arg(long, conflicts_with = "keep")]
+        off: bool,
+    },
+}
+
+/// Runs a subcommand, and prints its result.
+pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
+    let (Action::Create { path, .. }
+    | Action::List { path }
+    | Action::Delete { path, .. }
+    | Action::Schedule { path, .. }) = &args.action;
+    let is_create = matches!(args.action, Action::Create { .. });
+    let is_in_mount = is_create && commit_mount(path)?.is_some();
+    let progress = on_terminal(!args.common.json);
+    args.common.with_client(globals, path, async |client, cluster| {
+        let (object, text) = match &args.action {
+            Action::Create { name, at, expires, .. } => {
+                let plan = Plan { name, at: *at, lifetime: expires.map(|span| span.0) };
+                let silent = snapshots::create(client, cluster, &plan, &progress).await?;
+                // The user's next command may look into `.snapshots` through this mount.
+                if is_in_mount
+                    && silent.is_empty()
+                    && let Ok(token) = client.clock_token().await
+                {
+                    let _ = daemons::mount::sync::await_token(path, &token);
+                }
+                for group in &silent {
+                    tell!("globalfs: group {group} did not answer, so its part of the snapshot follows its own clock");
+                }
+                (json!({ "schema": 1, "name": name, "unreachable_groups": silent }), format!("took snapshot {name}\n"))
+            }
+            Action::List { .. } => {
+                let all = snapshots::list(client).await?;
+                (json!({ "schema": 1, "snapshots": all }), table(&all))
+            }
+            Action::Delete { name, .. } => {
+                snapshots::delete(client, name).await?;
+                (json!({ "schema": 1, "name": name }), format!("deleted snapshot {name}\n"))
+            }
+            Action::Schedule { keep, off, .. } => {
+                if let Some(schedule) = keep.or(off.then(Schedule::default)) {
+                    snapshots::schedule(client, cluster, schedule, &progress).await?;
+                }
+                let report = admin::history::status(client, cluster).await?;
+                (json!({ "schema": 1, "schedule": report.schedule }), describe_schedule(&report) + "\n")
+            }
+        };
+        if args.common.json {
+            say!("{object}")
+        } else {
+            say_all(&text)
+        }
+        Ok(())
+    })
+}
+
+fn table(all: &[Listed]) -> String {
+    if all.is_empty() {
+        return "no snapshots\n".into();
+    }
+    let mut table = Table::new(["NAME", "TIME", "KEPT"]);
+    for snapshot in all {
+        let kept = match (snapshot.expires_in_seconds, snapshot.schedule) {
+            (Some(seconds), _) => format!("for another {}", TimeSpan(Duration::from_secs(seconds))),
+            (None, Some(period)) => format!("by the {period} schedule"),
+            (None, None) => "until deleted".into(),
+        };
+        table.row(vec![snapshot.name.clone(), snapshot.time.clone(), kept]);
+    }
+    table.render()
+}

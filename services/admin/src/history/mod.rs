@@ -1,0 +1,169 @@
+//! Switches history on and off, and reports on it.
+
+pub mod clone;
+pub mod snapshots;
+mod tree_copy;
+
+use std::time::Duration;
+
+use cluster::config::{Cluster, Group};
+use cluster::error::{ErrorKind, Failure, Result};
+use fs_client::bookmark::format_time;
+use fs_client::connect::client_failure;
+use fs_client::{Client, GroupId};
+use futures::future::{join_all, try_join_all};
+use maintenance::retention;
+use metadata::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus, Period, Retention};
+use metadata::op::FsOp;
+use metadata::outcome::{Errno, OpError};
+use serde::Serialize;
+
+/// The shortest window, which a snapshot's moment must not leave while its command runs.
+pub const WINDOW_MIN: Duration = Duration::from_secs(60);
+/// The longest window. The calendar has a row for each of its seconds.
+pub const WINDOW_MAX: Duration = Duration::from_secs(90 * 86_400);
+/// A group that can be done without is left out after this time.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// The settings of history, and what it holds.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// Snapshots can be taken, and the window can be read.
+    pub on: bool,
+    /// For how long each second is kept.
+    pub window_seconds: Option<u32>,
+    /// The oldest time that can be read without a snapshot.
+    pub oldest: Option<String>,
+    /// The number of snapshots.
+    pub snapshots: usize,
+    /// How many scheduled snapshots are kept.
+    pub schedule: std::collections::BTreeMap<&'static str, u16>,
+    /// What each group holds.
+    pub groups: Vec<GroupReport>,
+}
+
+/// What history holds in one group.
+#[derive(Debug, Serialize)]
+pub struct GroupReport {
+    /// The group's name.
+    pub group: String,
+    /// False if the group did not answer; the figures are then zero.
+    pub reachable: bool,
+    /// Replaced rows of metadata.
+    pub rows: u64,
+    /// Their size on each replica, before compression.
+    pub metadata_bytes: u64,
+    /// Replaced or deleted contents that stay in the buckets.
+    pub content_bytes: u64,
+}
+
+/// Reads the settings, and asks every group what it holds.
+pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
+    let HistoryStatus { catalog, retention, oldest, .. } = of_group(client, GroupId::GLOBAL).await?;
+    let report = async |group: &Group| {
+        let recorder = briefly(of_group(client, group.id)).await.map(|status| status.recorder);
+        let (reachable, recorder) = (recorder.is_some(), recorder.unwrap_or_default());
+        let (rows, metadata_bytes, content_bytes) = (recorder.rows, recorder.row_bytes, recorder.content_bytes);
+        GroupReport { group: group.name.clone(), reachable, rows, metadata_bytes, content_bytes }
+    };
+    Ok(Report {
+        on: catalog.is_complete,
+        window_seconds: catalog.window_s,
+        // The oldest beat's own second is at the horizon.
+        oldest: oldest.filter(|_| catalog.is_complete).map(|time| format_time(time.0.saturating_add(1_000_000_000))),
+        snapshots: retention.snapshots.len(),
+        schedule: Period::ALL.map(Period::name).into_iter().zip(catalog.schedule).collect(),
+        groups: join_all(cluster.groups.iter().map(report)).await,
+    })
+}
+
+/// Switches history on, which needs all groups, or changes its window. It can be repeated after an interruption.
+pub async fn switch_on(client: &Client, cluster: &Cluster, window: Duration) -> Result {
+    if !(WINDOW_MIN..=WINDOW_MAX).contains(&window) {
+        return Err(Failure::new(ErrorKind::InvalidInput, "the window must be from 1m to 90d"));
+    }
+    let set_window = CatalogChange::SetWindow { seconds: window.as_secs() as u32 };
+    if of_group(client, GroupId::GLOBAL).await?.catalog.is_complete {
+        return change(client, set_window).await?.map_err(refused);
+    }
+    let needed = |group: &Group, failure: Failure| {
+        let problem = format!("history stays off, because it needs group {}: {}", group.name, failure.message());
+        Failure::new(failure.kind, problem)
+    };
+    let check = async |group: &Group| of_group(client, group.id).await.map_err(|failure| needed(group, failure));
+    try_join_all(cluster.groups.iter().map(check)).await?;
+    change(client, set_window).await?.map_err(refused)?;
+    let HistoryStatus { retention, .. } = of_group(client, GroupId::GLOBAL).await?;
+    let begin = async |group: &Group| send(client, group, &retention).await.map_err(|failure| needed(group, failure));
+    try_join_all(cluster.groups.iter().map(begin)).await?;
+    change(client, CatalogChange::Complete).await?.map_err(refused)
+}
+
+/// Switches history off. Each group frees its space when it hears of that.
+pub async fn switch_off(client: &Client) -> Result {
+    if of_group(client, GroupId::GLOBAL).await?.catalog.window_s.is_none() {
+        return Ok(());
+    }
+    change(client, CatalogChange::SwitchOff).await?.map_err(|errno| match errno {
+        Errno::Busy => Failure::new(
+            ErrorKind::Conflict,
+            "history stays on while there are snapshots or a schedule: use `globalfs snapshot delete` and `globalfs snapshot schedule --off` first",
+        ),
+        errno => refused(errno),
+    })
+}
+
+/// Makes a new group keep history if the others do, before it holds any file.
+pub(crate) async fn inherit(client: &Client, group: &Group) -> Result {
+    match client.history(GroupId::GLOBAL).await.map_err(client_failure)? {
+        Some(status) if status.retention.is_on => send(client, group, &status.retention).await,
+        _ => Ok(()),
+    }
+}
+
+/// Fails if a group has past rows, which snapshots or the window may need.
+pub(crate) async fn check_unused(client: &Client, group: &Group) -> Result {
+    match client.history(group.id).await.map_err(client_failure)? {
+        Some(status) if status.recorder.rows > 0 => {
+            let problem = format!(
+                "group {} holds files of snapshots or of the history window: delete the snapshots from when it had files, and wait until `globalfs history status` shows no rows for it; nothing was removed",
+                group.name
+            );
+            Err(Failure::new(ErrorKind::Conflict, problem))
+        }
+        _ => Ok(()),
+    }
+}
+
+async fn of_group(client: &Client, group: GroupId) -> Result<HistoryStatus> {
+    client.history(group).await.map_err(client_failure)?.ok_or_else(|| {
+        let problem = format!("history needs level {HISTORY_LEVEL}: run `globalfs upgrade finish` first");
+        Failure::new(ErrorKind::Conflict, problem)
+    })
+}
+
+async fn send(client: &Client, group: &Group, retention: &Retention) -> Result {
+    if group.id == GroupId::GLOBAL {
+        Ok(())
+    } else {
+        retention::send(client, group.id, retention).await.map_err(client_failure)
+    }
+}
+
+/// The inner error is the catalog's refusal.
+async fn change(client: &Client, change: CatalogChange) -> Result<std::result::Result<(), Errno>> {
+    Ok(match client.update(FsOp::Catalog(change)).await.map_err(client_failure)? {
+        Ok(_) => Ok(()),
+        Err(OpError::Errno(errno)) => Err(errno),
+        Err(_) => Err(Errno::Malformed),
+    })
+}
+
+fn refused(errno: Errno) -> Failure {
+    let problem = format!("the settings of history have changed meanwhile ({errno:?}): run the command again");
+    Failure::new(ErrorKind::Conflict, problem)
+}
+
+async fn briefly<T>(work: impl Future<Output = Result<T>>) -> Option<T> {
+    tokio::time::timeout(PATIENCE, work).await.ok()?.ok()
+}

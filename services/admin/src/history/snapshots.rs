@@ -1,0 +1,177 @@
+//! Takes, lists, deletes and schedules snapshots.
+
+use std::time::Duration;
+
+use cluster::config::{Cluster, Group};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use fs_client::bookmark::format_time;
+use fs_client::connect::client_failure;
+use fs_client::{Client, GroupId};
+use futures::future::join_all;
+use metadata::history::{
+    Bookmark, CatalogChange, HistoryStatus, Period, SNAPSHOT_NAME_BYTES_MAX, SNAPSHOTS_MAX, Schedule, Snapshot,
+    is_snapshot_name,
+};
+use metadata::outcome::{Errno, OpError};
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::TimeNs;
+use multicast::Moment;
+use serde::Serialize;
+
+use super::{WINDOW_MIN, briefly, change, of_group, refused, send, switch_on};
+
+/// The snapshot to take.
+pub struct Plan<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// A Unix second in the window, instead of the present.
+    pub at: Option<u32>,
+    /// It is deleted after this time.
+    pub lifetime: Option<Duration>,
+}
+
+/// A snapshot, as users see it.
+#[derive(Debug, Serialize)]
+pub struct Listed {
+    /// Its name.
+    pub name: String,
+    /// The time of its state.
+    pub time: String,
+    /// The time until it is deleted.
+    pub expires_in_seconds: Option<u64>,
+    /// The schedule that has taken it.
+    pub schedule: Option<&'static str>,
+}
+
+/// Takes a snapshot. Returns the groups that did not answer: their parts follow their own clocks.
+pub async fn create(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: &Progress) -> Result<Vec<String>> {
+    let name = plan.name;
+    if !is_snapshot_name(name) {
+        let problem = format!(
+            "{name:?} cannot name a snapshot: use letters, digits and -_.:+, begin with a letter or digit, and stay within {SNAPSHOT_NAME_BYTES_MAX} bytes"
+        );
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
+    let (moment, mut silent) = match plan.at {
+        Some(second) => (resolve(client, second).await?, Vec::new()),
+        None => present(client, cluster, progress).await?,
+    };
+    // Updates that begin after this command must not fall into the snapshot.
+    client.advance_moment(moment.next());
+    let time = plan.at.map(|second| TimeNs(i64::from(second) * 1_000_000_000));
+    let lifetime_s = plan.lifetime.map(|lifetime| u32::try_from(lifetime.as_secs()).unwrap_or(u32::MAX));
+    let named = CatalogChange::Snapshot { name: name.into(), moment, time, lifetime_s };
+    change(client, named).await?.map_err(|errno| match errno {
+        Errno::Exists => Failure::new(
+            ErrorKind::Conflict,
+            format!("there is a snapshot {name} already: delete it, or choose another name"),
+        ),
+        Errno::NoSpace => Failure::new(
+            ErrorKind::Conflict,
+            format!("there are {SNAPSHOTS_MAX} snapshots, which is the limit: delete some"),
+        ),
+        Errno::StaleHandle => {
+            Failure::new(ErrorKind::Conflict, "that time has just left the window: choose a later one")
+        }
+        errno => refused(errno),
+    })?;
+    // The snapshot exists now, so nothing below may fail the command.
+    let retention = briefly(of_group(client, GroupId::GLOBAL)).await.unwrap_or_default().retention;
+    let tell =
+        async |group: &Group| briefly(send(client, group, &retention)).await.is_none().then(|| group.name.clone());
+    let told = join_all(cluster.groups.iter().filter(|group| !silent.contains(&group.name)).map(tell)).await;
+    silent.extend(told.into_iter().flatten());
+    Ok(silent)
+}
+
+/// A moment that has all that the groups have acknowledged, and the groups that did not answer.
+async fn present(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<(Moment, Vec<String>)> {
+    let HistoryStatus { retention, .. } = with_history(client, cluster, progress).await?;
+    let catch_up = async |group: &Group| {
+        // A group whose creation was interrupted may not keep history yet.
+        let is_recording = of_group(client, group.id).await?.recorder.since.is_some();
+        if is_recording { Ok(()) } else { send(client, group, &retention).await }
+    };
+    let ask = async |group: &Group| briefly(catch_up(group)).await.is_none().then(|| group.name.clone());
+    let silent = join_all(cluster.groups.iter().map(ask)).await.into_iter().flatten().collect();
+    Ok((client.clock().moment().max(retention.horizon.next()), silent))
+}
+
+/// Switches history on if it is off, and returns the global group's.
+async fn with_history(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<HistoryStatus> {
+    let status = of_group(client, GroupId::GLOBAL).await?;
+    if status.catalog.is_complete {
+        return Ok(status);
+    }
+    let window = status.catalog.window_s.map_or(WINDOW_MIN, |seconds| Duration::from_secs(seconds.into()));
+    switch_on(client, cluster, window).await?;
+    progress.notice("history is now on; `globalfs history status` shows its window and what it holds");
+    of_group(client, GroupId::GLOBAL).await
+}
+
+async fn resolve(client: &Client, second: u32) -> Result<Moment> {
+    let is_on = of_group(client, GroupId::GLOBAL).await?.catalog.is_complete;
+    let time = format_time(i64::from(second) * 1_000_000_000);
+    let problem = match client.query(GroupId::GLOBAL, ReadOp::Resolve(Bookmark::Second(second))).await {
+        Ok(Ok(ReadAnswer::Moment(moment))) => return Ok(moment),
+        Err(error) => return Err(client_failure(error)),
+        Ok(_) if !is_on => {
+            format!("{time} is not kept, because history is off: `globalfs history on` keeps later times")
+        }
+        Ok(Err(OpError::Errno(Errno::OutOfRange))) => format!("{time} is in the future: check the time and its zone"),
+        Ok(_) => format!("{time} is before the window: `globalfs history status` shows the oldest time that is kept"),
+    };
+    Err(Failure::new(ErrorKind::InvalidInput, problem))
+}
+
+/// All snapshots, the oldest first.
+pub async fn list(client: &Client) -> Result<Vec<Listed>> {
+    let beats = of_group(client, GroupId::GLOBAL).await?.catalog.beats;
+    let Ok(ReadAnswer::Snapshots(all)) =
+        client.query(GroupId::GLOBAL, ReadOp::Snapshots).await.map_err(client_failure)?
+    else {
+        return Err(refused(Errno::Malformed));
+    };
+    let listed = |Snapshot { name, time, expires, period, .. }| Listed {
+        name,
+        time: format_time(time.0),
+        expires_in_seconds: expires.map(|beat| beat.saturating_sub(beats)),
+        schedule: period.map(Period::name),
+    };
+    Ok(all.into_iter().map(listed).collect())
+}
+
+/// Deletes a snapshot. The groups free its space in the background.
+pub async fn delete(client: &Client, name: &str) -> Result {
+    of_group(client, GroupId::GLOBAL).await?;
+    change(client, CatalogChange::DropSnapshot { name: name.into() }).await?.map_err(|_| missing(name))
+}
+
+pub(super) fn missing(name: &str) -> Failure {
+    Failure::new(ErrorKind::InvalidInput, format!("there is no snapshot {name:?}: see `globalfs snapshot list`"))
+}
+
+/// Reads a schedule such as `hourly=24,daily=30`.
+pub fn parse_schedule(text: &str) -> std::result::Result<Schedule, String> {
+    let mut schedule = Schedule::default();
+    for part in text.split(',') {
+        let parse = |(name, count): (&str, &str)| {
+            let period = Period::ALL.into_iter().find(|period| period.name() == name.trim())?;
+            Some((period, count.trim().parse().ok().filter(|count| *count <= 1000)?))
+        };
+        let problem = || format!("{part:?} is not hourly=N, daily=N or weekly=N with N up to 1000");
+        let (period, count) = part.split_once('=').and_then(parse).ok_or_else(problem)?;
+        schedule[period as usize] = count;
+    }
+    Ok(schedule)
+}
+
+/// Replaces the schedule. Snapshots of periods that it no longer has stay until they are deleted.
+pub async fn schedule(client: &Client, cluster: &Cluster, schedule: Schedule, progress: &Progress) -> Result {
+    if of_group(client, GroupId::GLOBAL).await?.catalog.schedule == schedule {
+        return Ok(());
+    }
+    with_history(client, cluster, progress).await?;
+    change(client, CatalogChange::SetSchedule(schedule)).await?.map_err(refused)
+}

@@ -1,0 +1,286 @@
+//! Builds a copy of a past tree from ordinary updates. Each file's copy lives in the group that had its source, because
+//! only there can it share the blobs.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use cluster::progress::Counter;
+use fs_client::fs::{CreateOutcome, NewEntry};
+use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId, InodePolicy, Result};
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt, TryStreamExt};
+use metadata::acl;
+use metadata::answer::ENTRIES_MAX;
+use metadata::copies::POLICY_XATTR;
+use metadata::op::{Change, FsOp, NewNode, SetAttr, SetTime, WriteAt, XattrCondition};
+use metadata::outcome::{self, Fact, OpError};
+use metadata::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::types::{Content, Extent, InodeId, NodeRef, TimeNs};
+use multicast::Moment;
+use tokio::sync::OnceCell;
+
+use super::clone::Report;
+
+/// Entries of one directory that are worked on together.
+pub(super) const ENTRIES_AT_ONCE: usize = 64;
+/// Pages of listings that are worked on together.
+const PAGES_AT_ONCE: usize = 16;
+
+/// One copy in the making.
+pub(super) struct TreeCopy<'a> {
+    client: &'a Client,
+    moment: Moment,
+    counter: Counter,
+    report: RefCell<Report>,
+    /// The copies of the inodes with several names.
+    linked: RefCell<HashMap<InodeId, Rc<OnceCell<NodeRef>>>>,
+    /// Directories in the workshop, each placed on one group.
+    benches: RefCell<HashMap<GroupId, Rc<OnceCell<NodeRef>>>>,
+}
+
+/// A directory of the source, and its copy.
+#[derive(Clone)]
+struct Directory {
+    source: Attr,
+    copy: NodeRef,
+}
+
+pub(super) fn node_of(attr: &Attr) -> NodeRef {
+    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+}
+
+impl<'a> TreeCopy<'a> {
+    pub(super) fn new(client: &'a Client, moment: Moment, counter: Counter) -> Self {
+        let (report, linked, benches) = Default::default();
+        TreeCopy { client, moment, counter, report, linked, benches }
+    }
+
+    /// A name's target in the past state.
+    pub(super) async fn lookup(&self, dir: NodeRef, name: &str) -> Result<Option<NodeRef>> {
+        if dir.kind != FileKind::Directory {
+            return Ok(None);
+        }
+        let op = ReadOp::Lookup { parent: dir.ino, name: Bytes::copy_from_slice(name.as_bytes()) };
+        let ReadAnswer::Lookup(found) = self.read(dir.home, op).await? else { return Err(Errno::EIO.into()) };
+        Ok(found.map(|(node, _)| node))
+    }
+
+    /// Makes the directory in which the copy is built. Only root can enter it, and it passes on no ACL.
+    pub(super) async fn make_workshop(&self, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
+        let workshop = self.create(parent, name, NewNode::Directory { placement: None }).await?;
+        match self.client.fs().attrs().remove_xattr(workshop, Bytes::from_static(acl::DEFAULT)).await {
+            Ok(()) | Err(Errno::ENODATA) => Ok(workshop),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Copies `source` with all below it to a name in the workshop.
+    pub(super) async fn copy(&self, source: NodeRef, workshop: NodeRef, name: Bytes) -> Result<Report> {
+        let top = ListEntry { cookie: 0, name, dirent: source, attr: None };
+        let mut directories: Vec<Directory> = Vec::from_iter(self.copy_entry(workshop, (workshop, None), top).await?);
+        let (mut waiting, mut running) =
+            (Vec::from_iter(directories.first().map(|top| (top.clone(), 0))), FuturesUnordered::new());
+        loop {
+            let room = PAGES_AT_ONCE - running.len();
+            let next = waiting.split_off(waiting.len().saturating_sub(room));
+            running.extend(next.into_iter().map(|(dir, after)| self.copy_page(workshop, dir, after)));
+            let Some((rest, below)) = running.try_next().await? else { break };
+            waiting.extend(rest.into_iter().chain(below.iter().map(|dir| (dir.clone(), 0))));
+            directories.extend(below);
+        }
+        // Last, because new entries would change the times and inherit the ACLs.
+        let finished = futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy));
+        finished.buffer_unordered(ENTRIES_AT_ONCE * PAGES_AT_ONCE).try_collect::<()>().await?;
+        Ok(self.report.take())
+    }
+
+    /// Copies the entries after a cookie. Returns where to continue, and the subdirectories, which are still empty.
+    async fn copy_page(
+        &self,
+        workshop: NodeRef,
+        dir: Directory,
+        after: u64,
+    ) -> Result<(Option<(Directory, u64)>, Vec<Directory>)> {
+        let op = ReadOp::ReadDir { dir: dir.source.ino, after, limit: ENTRIES_MAX as u32, plus: true };
+        let ReadAnswer::Entries { entries, end } = self.read(dir.source.home, op).await? else {
+            return Err(Errno::EIO.into());
+        };
+        let last = entries.last().map(|entry| entry.cookie).filter(|_| !end);
+        let into = (dir.copy, Some(dir.source.placement));
+        let copies = futures::stream::iter(entries).map(|entry| self.copy_entry(workshop, into, entry));
+        let below: Vec<_> = copies.buffer_unordered(ENTRIES_AT_ONCE).try_collect().await?;
+        Ok((last.map(|last| (dir, last)), below.into_iter().flatten().collect()))
+    }
+
+    /// Copies one entry into a directory, whose placement may be given. Returns it if it is a directory.
+    async fn copy_entry(
+        &self,
+        workshop: NodeRef,
+        (parent, placement): (NodeRef, Option<GroupId>),
+        ListEntry { name, dirent, attr, .. }: ListEntry,
+    ) -> Result<Option<Directory>> {
+        let source = match attr {
+            Some(attr) => *attr,
+            None => match self.read(dirent.home, ReadOp::GetAttr { ino: dirent.ino }).await? {
+                ReadAnswer::Attr(attr) => *attr,
+                _ => return Err(Errno::EIO.into()),
+            },
+        };
+        self.counter.advance(1);
+        if source.kind == FileKind::Directory {
+            self.report.borrow_mut().directories += 1;
+            let copy = self.create(parent, &name, NewNode::Directory { placement: Some(source.placement) }).await?;
+            return Ok(Some(Directory { source, copy }));
+        }
+        self.report.borrow_mut().files += 1;
+        if source.nlink == 1 && placement == Some(source.home) {
+            return self.copy_inode(&source, parent, &name).await.map(|_| None);
+        }
+        // A link leaves an inode in its group, wherever the name is.
+        let linked = self.linked.borrow_mut().entry(source.ino).or_default().clone();
+        let make = async || {
+            let bench = self.benches.borrow_mut().entry(source.home).or_default().clone();
+            let (group, placed) =
+                (Bytes::from(source.home.to_string()), NewNode::Directory { placement: Some(source.home) });
+            let bench = *bench.get_or_try_init(|| self.create(workshop, &group, placed)).await?;
+            self.copy_inode(&source, bench, &source.ino.to_string().into()).await
+        };
+        self.client.fs().names().link(*linked.get_or_try_init(make).await?, parent, &name).await?;
+        Ok(None)
+    }
+
+    async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
+        let node = match source.kind {
+            FileKind::File | FileKind::Directory => NewNode::File,
+            FileKind::Fifo => NewNode::Fifo,
+            FileKind::Socket => NewNode::Socket,
+            FileKind::CharDevice => NewNode::CharDevice { rdev: source.rdev },
+            FileKind::BlockDevice => NewNode::BlockDevice { rdev: source.rdev },
+            FileKind::Symlink => match self.read(source.home, ReadOp::ReadLink { ino: source.ino }).await? {
+                ReadAnswer::Target(target) => NewNode::Symlink { target },
+                _ => return Err(Errno::EIO.into()),
+            },
+        };
+        let copy = self.create(parent, name, node).await?;
+        if source.kind == FileKind::File {
+            self.copy_content(source, copy).await?;
+        }
+        self.copy_attributes(source, copy).await.map(|()| copy)
+    }
+
+    async fn copy_content(&self, source: &Attr, node: NodeRef) -> Result<()> {
+        let (size, mut offset) = (source.size, 0);
+        while offset < size {
+            let op = ReadOp::Content { ino: source.ino, offset, len: size - offset };
+            let ReadAnswer::Content { content, .. } = self.read(source.home, op).await? else {
+                return Err(Errno::EIO.into());
+            };
+            let (extents, inline, more) = match content {
+                Content::Inline(bytes) => (Vec::new(), vec![(0, bytes)], false),
+                Content::Extents { extents, more } => (extents, Vec::new(), more),
+                Content::Mixed { extents, inline, more } => (extents, inline, more),
+            };
+            // Preallocated space may reach beyond the end.
+            let shared =
+                extents.iter().map(|extent| Extent { len: extent.len.min(size - extent.offset), ..*extent }.into());
+            let held = inline.iter().map(|(offset, bytes)| Change::Inline { offset: *offset, bytes: bytes.clone() });
+            let changes: Vec<Change> = shared.clone().chain(held).collect();
+            let end =
+                changes.iter().map(Change::range).map(|(at, len)| at + len).max().filter(|_| more).unwrap_or(size);
+            if !self.write(node, changes, size).await? {
+                self.write(node, shared.collect(), size).await?;
+                for (offset, bytes) in inline {
+                    self.write_tails(node, offset, bytes).await?;
+                }
+            }
+            offset = end;
+        }
+        self.report.borrow_mut().bytes += size;
+        Ok(())
+    }
+
+    /// Writes more bytes than one update may have inline. The volume's limit for that is found by trial.
+    async fn write_tails(&self, node: NodeRef, mut offset: u64, mut bytes: Bytes) -> Result<()> {
+        let mut len = bytes.len();
+        while !bytes.is_empty() {
+            let piece = bytes.slice(..len.min(bytes.len()));
+            if self.write(node, vec![Change::Tail { offset, bytes: piece.clone() }], 0).await? {
+                (offset, bytes) = (offset + piece.len() as u64, bytes.slice(piece.len()..));
+            } else {
+                len = Some(piece.len() / 2).filter(|half| *half > 0).ok_or(Errno::ENOSPC)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&self, node: NodeRef, changes: Vec<Change>, size_min: u64) -> Result<bool> {
+        self.update(FsOp::Write { node, at: WriteAt::Offsets, changes, size_min, mtime: None, kill_privileges: false })
+            .await
+    }
+
+    /// In this order, because a change of owner drops capabilities.
+    async fn copy_attributes(&self, source: &Attr, node: NodeRef) -> Result<()> {
+        let time = |time: TimeNs, exact: i128| {
+            Some(if i128::from(time.0) == exact { SetTime::At(time) } else { SetTime::Next(time) })
+        };
+        let (atime, mtime) = (time(source.atime, source.accessed_ns()), time(source.mtime, source.modified_ns()));
+        let (mode, uid, gid) = (Some(source.mode), Some(source.uid), Some(source.gid));
+        self.update(FsOp::SetAttr { node, set: SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() } })
+            .await?;
+        if source.xattrs == 0 {
+            return Ok(());
+        }
+        let ReadAnswer::Xattrs(names) = self.read(source.home, ReadOp::ListXattr { ino: source.ino }).await? else {
+            return Err(Errno::EIO.into());
+        };
+        let policy = (names.len() < source.xattrs as usize).then_some(Bytes::from_static(POLICY_XATTR));
+        for name in names.into_iter().chain(policy) {
+            let op = ReadOp::GetXattr { ino: source.ino, name: name.clone() };
+            let ReadAnswer::Xattr(value) = self.read(source.home, op).await? else { return Err(Errno::EIO.into()) };
+            if name == POLICY_XATTR {
+                self.copy_policy(node, InodePolicy::decode(&value).map_err(|_| Errno::EIO)?).await?;
+            } else {
+                self.update(FsOp::SetXattr { node, name, value, condition: XattrCondition::Any }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_policy(&self, node: NodeRef, policy: InodePolicy) -> Result<()> {
+        let mut from = 0;
+        loop {
+            match self.client.update(FsOp::SetInodeData { node, policy: policy.clone(), from }).await? {
+                Ok(outcome::Done::Staged { upto, end: false }) => from = upto,
+                Ok(_) => return Ok(()),
+                Err(error) => return Err(Errno::from(&error).into()),
+            }
+        }
+    }
+
+    async fn create(&self, parent: NodeRef, name: &Bytes, node: NewNode) -> Result<NodeRef> {
+        let entry = NewEntry { node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
+        match self.client.fs().names().create(parent, name, &entry).await? {
+            CreateOutcome::New(attr) => Ok(node_of(&attr)),
+            // Another command is building the same copy.
+            CreateOutcome::Taken(_) => Err(Errno::EBUSY.into()),
+        }
+    }
+
+    /// False if the update has too many inline bytes.
+    async fn update(&self, op: FsOp) -> Result<bool> {
+        match self.client.update(op).await? {
+            Ok(_) => Ok(true),
+            Err(OpError::Stale(facts)) if matches!(facts[..], [Fact::Attr(_)]) => Ok(false),
+            Err(OpError::Errno(errno)) => Err(Errno::from(errno).into()),
+            Err(_) => Err(Errno::ESTALE.into()),
+        }
+    }
+
+    async fn read(&self, group: GroupId, op: ReadOp) -> Result<ReadAnswer> {
+        self.client.query(group, op.at(self.moment)).await?.map_err(|error| match error {
+            OpError::Errno(outcome::Errno::OutOfRange) => Errno::ESTALE.into(),
+            error => Errno::from(&error).into(),
+        })
+    }
+}
