@@ -90,8 +90,6 @@ pub enum Bug {
     DropMoment,
     /// A command of several groups writes its rows at each group's own moment.
     OwnMoment,
-    /// A replica answers reads of a past moment although commands may still execute at it.
-    ReadOpenMoment,
 }
 
 impl Bug {

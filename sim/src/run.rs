@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use multicast::MemberRole;
 use multicast::ids::{GroupId, ReplicaId};
+use multicast::{MemberRole, Time};
 
 use crate::checks::held::is_idle;
 use crate::checks::linear::SearchStats;
@@ -17,9 +17,6 @@ use crate::world::{Failure, World};
 
 /// How long, after faults have ended, until everything must be done.
 const LIVENESS_MS: u64 = 300_000;
-
-/// The interval between looks at a settling cluster. It does not divide a second, or each look might meet a beat.
-const QUIET_CHECK_MS: u64 = 470;
 
 /// How a run ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,6 +126,7 @@ fn play(world: &mut World) -> Result<SearchStats, Failure> {
         // Clients that have seen what is lost wait for it for ever. New ones must work once the groups have settled.
         for is_working in [false, true] {
             world.remount(is_working);
+            world.set_next_beats(Time::default());
             settle(world, |_| false)?;
         }
     }
@@ -144,8 +142,9 @@ fn settle(world: &mut World, is_futile: impl Fn(&World) -> bool) -> Result<(), F
         }
         if world.are_clients_done() {
             world.expire_all();
+            world.set_next_beats(Time(u64::MAX));
         }
-        world.run_until(world.now + QUIET_CHECK_MS * MS)?;
+        world.run_until(world.now + 500 * MS)?;
     }
     Ok(())
 }
@@ -155,6 +154,12 @@ impl World {
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.are_clients_done() && self.options.groups.keys().all(|&group| self.is_settled(group))
+    }
+
+    /// With history on, some beat is nearly always on its way to some member.
+    fn set_next_beats(&mut self, time: Time) {
+        let replicas = self.nodes.values_mut().flat_map(|node| node.replicas.values_mut());
+        replicas.filter_map(|replica| replica.live.as_mut()).for_each(|live| live.core.set_next_beat(time));
     }
 
     fn are_clients_done(&self) -> bool {

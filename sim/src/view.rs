@@ -160,9 +160,6 @@ impl View {
         if matches!(self.bug, Some(Bug::ReadPastLocks | Bug::ReadBehindClock)) {
             header.locked = Arc::default();
         }
-        if self.bug == Some(Bug::ReadOpenMoment) {
-            header.contributed = Arc::default();
-        }
         header
     }
 }

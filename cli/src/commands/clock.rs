@@ -14,8 +14,8 @@ use crate::output::say;
 /// Command-line arguments.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  token=$(globalfs clock get /mnt/globalfs)      after a job has written its results
-  globalfs clock wait /mnt/globalfs \"$token\"     on any other mount, before the next job reads them
+  globalfs clock get /mnt/globalfs          prints a token after a job has written its results
+  globalfs clock wait /mnt/globalfs TOKEN   on any other mount, before the next job reads them
 
 Unlike `globalfs sync`, this asks no primary and no group that the first mount has not used.")]
 pub struct ClockArgs {

@@ -174,3 +174,32 @@ pub(crate) fn locked_keys(order: &OrderState) -> LockedKeys {
     }
     locked
 }
+
+#[cfg(test)]
+mod tests {
+    use metadata::types::InodeId;
+
+    use super::*;
+
+    /// Whether a reader that has seen nothing must wait for the root's attributes at a moment.
+    fn waits(header: &StateHeader, moment: u64, errno: Errno) -> bool {
+        let (op, zero) = (ReadOp::GetAttr { ino: InodeId::ROOT }.at(Moment(moment)), LogIndex::ZERO);
+        let keys = op.keys();
+        let read = PendingRead { ticket: (), session: SessionId(1), index: zero, effects: zero, op, deadline: Time(0) };
+        let result = Err(OpError::Errno(errno));
+        header.holds_back(&read, &keys)
+            || matches!(read.conclude(GroupId::GLOBAL, header, header, |_| false, keys, result), Verdict::Wait)
+    }
+
+    #[test]
+    fn past_read_waits_until_nothing_can_execute_at_its_moment() {
+        let mut header = StateHeader::default();
+        header.dependencies.advance_moment(Moment(9));
+        assert_eq!([8, 9].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true]);
+        assert!(!waits(&header, 9, Errno::OutOfRange), "without history the moment may never end");
+        header.locked = Arc::new([(metadata::footprint::key_inode(InodeId::ROOT), LogIndex(3))].into());
+        assert!(!waits(&header, 8, Errno::StaleHandle), "the command will contribute at a later moment");
+        header.contributed = [(Moment(5), LogIndex(3))].into();
+        assert_eq!([4, 5, 8].map(|moment| waits(&header, moment, Errno::StaleHandle)), [false, true, true]);
+    }
+}

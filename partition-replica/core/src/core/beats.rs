@@ -8,6 +8,11 @@ use crate::client::Ticket;
 const SECOND_NS: u64 = 1_000_000_000;
 
 impl<T: Ticket> ReplicaCore<T> {
+    /// Logs no beat before this time. For a simulator, which must see all logs end.
+    pub fn set_next_beat(&mut self, time: Time) {
+        self.next_beat = time;
+    }
+
     /// When the next beat is due. For a new primary that is at once.
     pub(super) fn beat_at(&self) -> Option<Time> {
         (self.needs_beats && self.ordering.is_ready()).then_some(self.next_beat)
