@@ -46,7 +46,7 @@ pub(super) struct Numbers {
     issued: u64,
 }
 
-/// True for a number that [`Numbers`] has issued.
+/// True for the number of an inode in a past state.
 #[must_use]
 pub fn is_past(ino: InodeId) -> bool {
     ino.birth_group() == GroupId::RESERVED
