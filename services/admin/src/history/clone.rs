@@ -9,6 +9,7 @@ use cluster::config::Cluster;
 use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use cluster::text::plain;
+use fs_client::bookmark::format_time;
 use fs_client::connect::{client_failure, path_failure};
 use fs_client::{Bytes, Client, Errno, FileKind, GroupId};
 use futures::{StreamExt, TryStreamExt};
@@ -62,10 +63,21 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
     }
     let at = if let Some(Bookmark::Second(second)) = plan.state { Some(second) } else { None };
     let name = &format!("clone-{:016x}", target.hash);
-    // An interrupted run may have left it.
-    let _ = snapshots::delete(client, name).await;
-    snapshots::create(client, cluster, &snapshots::Plan { name, at, lifetime: Some(PIN_LIFETIME) }, progress).await?;
+    // An interrupted run may have left the snapshot, and its time may have left the window since.
+    let time = at.map(|second| format_time(i64::from(second) * 1_000_000_000));
+    let left = snapshots::list(client).await?.into_iter().find(|snapshot| snapshot.name == *name);
+    if left.is_none() || left.as_ref().map(|left| &left.time) != time.as_ref() {
+        if left.is_some() {
+            snapshots::delete(client, name).await?;
+        }
+        snapshots::create(client, cluster, &snapshots::Plan { name, at, lifetime: Some(PIN_LIFETIME) }, progress)
+            .await?;
+    }
     let copied = copy(client, plan, &target, moment_of(client, name).await?, progress).await;
+    if copied.as_ref().is_err_and(|failure| failure.kind == ErrorKind::Unavailable) {
+        // The next attempt needs it.
+        return copied;
+    }
     if let Err(failure) = snapshots::delete(client, name).await {
         progress.warn(format!("the temporary snapshot {name} stays for a day: {}", failure.message()));
     }
