@@ -68,6 +68,10 @@ pub enum Command {
     Debug(commands::debug::DebugArgs),
     /// Show or change the placement of subtrees
     Place(commands::place::PlaceArgs),
+    /// Create, list and delete subvolumes: trees with their own totals and quotas
+    Subvolume(commands::subvolume::SubvolumeArgs),
+    /// Limit the bytes and inodes of a subvolume
+    Quota(commands::quota::QuotaArgs),
     /// Show or change in which regions file contents are kept
     Data(commands::data::DataArgs),
     /// Run an additional replicator, which copies file contents into a region's bucket
@@ -136,6 +140,8 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Info(args) => commands::info::run(globals, &args),
         Command::Debug(args) => commands::debug::run(globals, &args),
         Command::Place(args) => commands::place::run(globals, &args),
+        Command::Subvolume(args) => commands::subvolume::run(globals, &args),
+        Command::Quota(args) => commands::quota::run(globals, &args),
         Command::Data(args) => commands::data::run(globals, &args),
         Command::Replicate(args) => commands::replicate::run(globals, &args),
         Command::Cache(args) => commands::cache::run(globals, &args),

@@ -58,7 +58,7 @@ pub use error::{Error, ErrorClass, Result};
 #[doc(hidden)]
 pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
 #[doc(hidden)]
-pub use session::{mirror::OrphanHolder, past::is_past, volume};
+pub use session::{mirror::OrphanHolder, past::is_past, quota::Shares, volume};
 pub use token::{ClockToken, InvalidToken};
 #[doc(hidden)]
 pub use warmup::{WARMED_BYTES_MAX, Warmed};

@@ -3,6 +3,7 @@
 use ::replica::Apply;
 use bytes::Bytes;
 use metadata::op::{FsOp, LockKind};
+use metadata::subvolume::Quota;
 use metadata::{Namespace, Overlay, Store, StoreMut, codec};
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId};
@@ -95,12 +96,20 @@ impl<S: StoreMut> Executor<'_, S> {
         command
     }
 
-    /// Plants the bugs of locks and releases.
-    fn misapply_holds(&mut self, context: &Context, command: &mut Command) {
+    /// Plants the bugs of locks, releases and shares.
+    fn misapply(&mut self, context: &Context, command: &mut Command) {
         let Ok(mut op) = codec::decode_op(&command.payload) else { return };
         match &mut op {
             FsOp::Lock { kind: Some(kind), .. } if self.bug == Some(Bug::ShareLocks) => {
                 *kind = LockKind::Read;
+                command.payload = codec::encode_op(&op);
+            }
+            FsOp::Share { change, .. } => {
+                match self.bug {
+                    Some(Bug::TakeUnissuedShare) => change.totals.issued.inodes += 1,
+                    Some(Bug::IgnoreQuota) => change.terms.quota = Quota::default(),
+                    _ => {}
+                }
                 command.payload = codec::encode_op(&op);
             }
             FsOp::ReleaseOrphans { .. } => {
@@ -127,8 +136,8 @@ impl<S: StoreMut> Machine for Executor<'_, S> {
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
         let command = &mut self.restored(command);
-        if matches!(self.bug, Some(Bug::ShareLocks | Bug::ReleaseForAll)) {
-            self.misapply_holds(context, command);
+        if matches!(self.bug, Some(Bug::ShareLocks | Bug::ReleaseForAll | Bug::TakeUnissuedShare | Bug::IgnoreQuota)) {
+            self.misapply(context, command);
         }
         let mut context = *context;
         self.moment = context.moment;

@@ -82,6 +82,8 @@ pub struct Mix {
     pub any_kind: u64,
     /// Operations that change or read history.
     pub history: u64,
+    /// Operations that create subvolumes or change their quotas.
+    pub subvolumes: u64,
 }
 
 /// Operator actions during the fault phase.
@@ -183,6 +185,7 @@ impl Options {
         options.mix.open_files = *rnd.pick(&[0, 150, 500]);
         options.mix.any_kind = *rnd.pick(&[0, 200, 700]);
         options.mix.history = *rnd.pick(&[0, 30, 150]);
+        options.mix.subvolumes = *Rnd::new(seed, 9).pick(&[0, 0, 100]);
         options.faults.expire = *rnd.pick(&[0, 0, 300, 2_000]);
         options.faults.expire_in_command = *rnd.pick(&[0, 0, 30, 200]);
         if rnd.chance(200) {
@@ -363,6 +366,7 @@ impl Mix {
             open_files: 0,
             any_kind: 0,
             history: 0,
+            subvolumes: 0,
         }
     }
 }

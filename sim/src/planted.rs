@@ -90,6 +90,10 @@ pub enum Bug {
     DropMoment,
     /// A command of several groups writes its rows at each group's own moment.
     OwnMoment,
+    /// A group takes a share of a quota before the ledger has issued it.
+    TakeUnissuedShare,
+    /// A group does not learn the limits of a subvolume.
+    IgnoreQuota,
 }
 
 impl Bug {

@@ -542,6 +542,8 @@ pub fn inode_of(done: &Done) -> Option<NodeRef> {
         | Done::Staged { .. }
         | Done::Reserved { .. }
         | Done::Claimed(_)
+        | Done::Account(..)
+        | Done::Ledger(_)
         | Done::Rewritten { .. }
         | Done::Batch(_) => None,
     }

@@ -10,10 +10,10 @@ use indicatif::HumanBytes;
 use metadata::history::Bookmark;
 use serde_json::json;
 
-use super::history::{Common, commit_mount};
+use super::history::Common;
+use super::subvolume::run_at;
 use crate::args::Globals;
 use crate::exit::Exit;
-use crate::output::say;
 use crate::progress::on_terminal;
 use crate::target::Target;
 
@@ -22,6 +22,7 @@ use crate::target::Target;
 #[command(after_help = "Examples:
   globalfs clone /mnt/globalfs/eu/app /mnt/globalfs/eu/test
   globalfs clone /mnt/globalfs/eu/app /mnt/globalfs/eu/app-v1 --from v1
+  globalfs clone /mnt/globalfs/eu/team /mnt/globalfs/eu/team --subvolume --replace      convert a directory
 
 The copy shares its contents with the source, and appears at once when it is complete. It is made from a snapshot, so \
 the command switches history on. After an interruption, run it again.")]
@@ -30,6 +31,9 @@ pub struct CloneArgs {
     source: PathBuf,
     /// The path of the copy
     target: PathBuf,
+    /// Make the copy a subvolume
+    #[arg(long)]
+    subvolume: bool,
     #[command(flatten)]
     options: Options,
 }
@@ -66,41 +70,32 @@ struct Options {
 
 /// Clones a tree, and prints the totals.
 pub fn run(globals: &Globals, args: &CloneArgs) -> Result<Exit> {
-    copy(globals, &args.source, &args.target, &args.options, "cloned")
+    copy(globals, &args.source, &args.target, &args.options, args.subvolume, "cloned")
 }
 
 /// Restores a tree, and prints the totals.
 pub fn restore(globals: &Globals, args: &RestoreArgs) -> Result<Exit> {
-    copy(globals, &args.path, &args.path, &args.options, "restored")
+    copy(globals, &args.path, &args.path, &args.options, false, "restored")
 }
 
-fn copy(globals: &Globals, source: &Path, target: &Path, options: &Options, verb: &str) -> Result<Exit> {
+fn copy(
+    globals: &Globals,
+    source: &Path,
+    target: &Path,
+    options: &Options,
+    as_subvolume: bool,
+    verb: &str,
+) -> Result<Exit> {
     let (from, to) = (Target::find(globals, source)?, Target::find(globals, target)?);
     if from.cluster.file != to.cluster.file {
         let problem = format!("{} and {} are in different clusters: use cp", source.display(), target.display());
         return Err(Failure::new(ErrorKind::InvalidInput, problem));
     }
-    let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let token = commit_mount(directory)?;
     let state = options.at.map(Bookmark::Second).or(options.from.clone().map(Bookmark::Snapshot));
-    let plan = Plan { source: &from.path, state, target: &to.path, replaces: options.replace };
-    options.common.with_client(globals, target, async |client, cluster| {
-        if let Some(token) = &token {
-            client.await_token(token).await.map_err(fs_client::connect::client_failure)?;
-        }
-        let Report { files, directories, bytes } =
-            clone::run(client, cluster, &plan, &on_terminal(!options.common.json)).await?;
-        if token.is_some() {
-            // The user's next command reads the copy through this mount.
-            daemons::mount::sync::await_token(
-                directory,
-                &client.clock_token().await.map_err(fs_client::connect::client_failure)?,
-            )?;
-        }
-        match options.common.json {
-            true => say!("{}", json!({ "schema": 1, "files": files, "directories": directories, "bytes": bytes })),
-            false => say!("{verb} {files} files in {directories} directories, {}", HumanBytes(bytes)),
-        }
-        Ok(())
+    let plan = Plan { source: &from.path, state, target: &to.path, replaces: options.replace, as_subvolume };
+    run_at(globals, &options.common, target, async |client, cluster, _| {
+        let report = clone::run(client, cluster, &plan, &on_terminal(!options.common.json)).await?;
+        let Report { files, directories, bytes } = report;
+        Ok((json!(report), format!("{verb} {files} files in {directories} directories, {}\n", HumanBytes(bytes))))
     })
 }

@@ -17,17 +17,17 @@ use crate::common::cluster::{Cluster, Options, Part, REGIONS, eventually};
 use crate::common::files::{Random, StopAtEnd, exists, names, refused, text};
 use crate::common::tree::summary;
 
-fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
+pub fn json(cluster: &Cluster, arguments: &[&str]) -> Value {
     serde_json::from_str(&cluster.globalfs_ok(&[arguments, &["--json"]].concat())).unwrap()
 }
 
 /// The exit code and the message of a command that must fail.
-fn failure(cluster: &Cluster, arguments: &[&str]) -> (i32, String) {
+pub fn failure(cluster: &Cluster, arguments: &[&str]) -> (i32, String) {
     let output = cluster.globalfs(arguments);
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-fn catch_up(cluster: &Cluster, mount: &Path) {
+pub fn catch_up(cluster: &Cluster, mount: &Path) {
     cluster.globalfs_ok(&["sync", mount.to_str().unwrap()]);
 }
 
@@ -304,4 +304,28 @@ fn restore_and_clone_give_the_whole_tree_and_share_its_blobs() {
     sleep(Duration::from_secs(10));
     assert!(attributes(&cluster.seen("ap", &app)) == before);
     cluster.globalfs_ok(&["fsck", "--online"]);
+}
+
+#[test]
+fn clones_of_one_target_take_turns_and_remove_what_a_killed_one_has_left() {
+    let cluster = Cluster::up(Options::default());
+    let home = cluster.path("eu", "eu");
+    let (app, copy) = (home.join("app"), home.join("copy"));
+    fs::create_dir(&app).unwrap();
+    (0..300).for_each(|number| fs::write(app.join(number.to_string()), "x").unwrap());
+    let clone = ["clone", app.to_str().unwrap(), copy.to_str().unwrap()];
+    let mut codes =
+        scope(|threads| [(); 3].map(|()| threads.spawn(|| failure(&cluster, &clone).0)).map(|one| one.join().unwrap()));
+    codes.sort_unstable();
+    assert_eq!(codes, [0, 9, 9]);
+    assert!(summary(&copy) == summary(&app));
+
+    // The state just after the rename.
+    let hash = metadata::footprint::key_dirent(metadata::types::InodeId(fs::metadata(&home).unwrap().ino()), b"copy").0;
+    fs::create_dir(home.join(format!(".globalfs-clone-{hash:016x}"))).unwrap();
+    cluster.globalfs_ok(&["snapshot", "create", "/", &format!("clone-{hash:016x}")]);
+    assert_eq!(failure(&cluster, &clone).0, 9);
+    catch_up(&cluster, &home);
+    assert_eq!(names(&home), ["app", "copy"]);
+    assert_eq!(json(&cluster, &["snapshot", "list", "/"])["snapshots"], serde_json::json!([]));
 }

@@ -27,6 +27,7 @@ mod real_input;
 mod released;
 mod restart;
 mod security;
+mod subvolumes;
 mod tutorial;
 mod up;
 mod watch;

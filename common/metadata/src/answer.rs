@@ -15,7 +15,7 @@ use crate::store::Store;
 use crate::types::{BlobId, Content, Dirent, Extent, FileKind, InodeId, NodeRef};
 use crate::validate::BATCH_MAX;
 use crate::verdict::{EarlyExit, OpResult, Rank};
-use crate::{copies, keys, verdict};
+use crate::{copies, keys, subvolume, verdict};
 
 /// Most entries of one listing.
 pub const ENTRIES_MAX: usize = 1024;
@@ -64,6 +64,8 @@ fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::Resolve(bookmark) => history::resolve(store, bookmark)?
             .map(ReadAnswer::Moment)
             .map_err(|errno| EarlyExit::errno(Rank::Gone, errno)),
+        ReadOp::Subvolume(label) => Ok(ReadAnswer::Subvolume(Box::new(subvolume::status(store, *label)?))),
+        ReadOp::Accounts { from } => Ok(ReadAnswer::Accounts(subvolume::accounts(store, *from)?)),
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
         ReadOp::PendingCopies { direction, queue } => {
             Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))

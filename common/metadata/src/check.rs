@@ -23,6 +23,7 @@ use crate::copies::{Places, StoredBlob};
 use crate::error::Error;
 use crate::rows::Source;
 use crate::store::Store;
+use crate::subvolume::Label;
 use crate::types::{Attr, BlobId, Dirent, FileKind, InodeId};
 
 /// Rows of one kind that are read together.
@@ -150,6 +151,20 @@ pub enum ScanFact {
         ino: InodeId,
         /// The regions that it names.
         regions: Vec<u16>,
+    },
+    /// An inode at home here lies below a subvolume's root.
+    Labelled {
+        /// The inode.
+        ino: InodeId,
+        /// Its label.
+        label: Label,
+    },
+    /// A directory of a subvolume has a name for an inode.
+    LabelledName {
+        /// The inode.
+        ino: InodeId,
+        /// The directory's label.
+        label: Label,
     },
 }
 

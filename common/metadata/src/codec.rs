@@ -11,6 +11,7 @@ use crate::holders::Decision;
 use crate::op::FsOp;
 use crate::outcome::Outcome;
 use crate::protocol::{ToClient, ToNode};
+use crate::subvolume::Label;
 use crate::verdict::{Contribution, Inherited};
 
 /// Longest encoded operation.
@@ -35,6 +36,8 @@ pub const CONTRIBUTION_VERSION: u8 = 2;
 pub const LEVELLED_CONTRIBUTION_VERSION: u8 = 3;
 /// The same with a data policy after the default ACL; only where a new inode inherits one.
 pub const POLICY_CONTRIBUTION_VERSION: u8 = 4;
+/// The same, followed by the labels of the directories; only where one is in a subvolume.
+pub const LABELLED_CONTRIBUTION_VERSION: u8 = 5;
 
 /// Encodes an operation as a command's payload.
 #[must_use]
@@ -95,7 +98,12 @@ pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
 
 pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
     let Inherited { default_acl, policy } = &contribution.inherited;
+    let labels = || contribution.facts.parents.iter().map(|parent| parent.label);
     match (contribution.level, policy) {
+        (level, _) if labels().any(|label| label != Label::NONE) => encode_as(
+            LABELLED_CONTRIBUTION_VERSION,
+            &(level, default_acl, policy, contribution, Vec::from_iter(labels())),
+        ),
         (Level::FIRST, _) => encode_as(CONTRIBUTION_VERSION, contribution),
         (level, None) => encode_as(LEVELLED_CONTRIBUTION_VERSION, &(level, default_acl, contribution)),
         (level, Some(_)) => encode_as(POLICY_CONTRIBUTION_VERSION, &(level, default_acl, policy, contribution)),
@@ -104,6 +112,12 @@ pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
 
 pub(crate) fn decode_contribution(bytes: &[u8]) -> Result<Contribution, Error> {
     let (level, default_acl, policy, contribution) = match bytes.first() {
+        Some(&version @ LABELLED_CONTRIBUTION_VERSION) => {
+            let (level, default_acl, policy, mut contribution, labels): (_, _, _, Contribution, Vec<Label>) =
+                decode_as(version, bytes, CONTRIBUTION_BYTES_MAX)?;
+            contribution.facts.parents.iter_mut().zip(labels).for_each(|(parent, label)| parent.label = label);
+            (level, default_acl, policy, contribution)
+        }
         Some(&version @ POLICY_CONTRIBUTION_VERSION) => decode_as(version, bytes, CONTRIBUTION_BYTES_MAX)?,
         Some(&version @ LEVELLED_CONTRIBUTION_VERSION) => {
             let (level, default_acl, contribution) = decode_as(version, bytes, CONTRIBUTION_BYTES_MAX)?;

@@ -166,6 +166,7 @@ impl FsOp {
             | FsOp::RemoveXattr { node, .. }
             | FsOp::SetInodeData { node, .. }
             | FsOp::Rewrite(Rewrite { node, .. })
+            | FsOp::Unprotect { dir: node }
             | FsOp::SetPlacement { dir: node, .. } => {
                 footprint.touch(node.home, key_inode(node.ino), Mode::Write);
             }
@@ -206,7 +207,7 @@ impl FsOp {
                 }
             }
             FsOp::SetTopology { .. } => footprint.touch(GroupId::GLOBAL, key_topology(), Mode::Write),
-            FsOp::Catalog(_) => _ = footprint.0.entry(GroupId::GLOBAL).or_default(),
+            FsOp::Catalog(_) | FsOp::Ledger { .. } => _ = footprint.0.entry(GroupId::GLOBAL).or_default(),
             FsOp::CancelMove { home, dir } => footprint.touch(*home, key_transfer(*dir), Mode::Write),
             FsOp::Collected { home, .. }
             | FsOp::SetData { home, .. }
@@ -214,6 +215,7 @@ impl FsOp {
             | FsOp::Missing { home, .. }
             | FsOp::Compacted { home, .. }
             | FsOp::Retain { home, .. }
+            | FsOp::Share { home, .. }
             | FsOp::ReserveNumbers { home }
             | FsOp::Batch(Batch { home, .. }) => {
                 footprint.0.entry(*home).or_default();
@@ -263,6 +265,8 @@ impl ReadOp {
             ReadOp::Usage
             | ReadOp::History
             | ReadOp::Snapshots
+            | ReadOp::Subvolume(_)
+            | ReadOp::Accounts { .. }
             | ReadOp::Resolve(_)
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }

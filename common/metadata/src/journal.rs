@@ -11,7 +11,7 @@ use multicast::ids::{GroupId, Level, LogIndex};
 use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 
-use crate::op::{FsOp, RenameMode};
+use crate::op::{FsOp, NewNode, RenameMode};
 use crate::outcome::OpError;
 use crate::read::ReadOp;
 use crate::types::{InodeId, NodeRef, TimeNs};
@@ -66,6 +66,10 @@ impl LeaseRequest {
     /// The holder cannot commit until its bucket has room, and a revocation would lose closed files. The recalls so far
     /// do not count against it. Below [`RENEWAL_LEVEL`] this is a request for nothing.
     pub const RENEWAL: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: None };
+
+    /// Lets the batch's other requests have inodes of subvolumes. The copy of an older mount would accept renames across
+    /// their borders. To an older group this is a request for an inode that does not exist.
+    pub const SUBVOLUMES: LeaseRequest = LeaseRequest { inodes: Vec::new(), below: Some(InodeId(0)) };
 }
 
 /// The outcome of a [`Batch`].
@@ -156,6 +160,7 @@ impl FsOp {
             | FsOp::SetXattr { .. }
             | FsOp::RemoveXattr { .. }
             | FsOp::SetPlacement { .. }
+            | FsOp::Unprotect { .. }
             | FsOp::SetInodeData { .. }
             | FsOp::StageMove { .. } => {
                 let outline = self.outline();
@@ -177,6 +182,8 @@ impl FsOp {
             | FsOp::Compacted { .. }
             | FsOp::Catalog(_)
             | FsOp::Retain { .. }
+            | FsOp::Ledger { .. }
+            | FsOp::Share { .. }
             | FsOp::Batch(_) => SmallVec::new(),
         }
     }
@@ -188,6 +195,7 @@ impl FsOp {
         let home = match self {
             // Whether it fits depends on the other files of the group.
             _ if self.has_tail() => return None,
+            FsOp::Create { node: NewNode::Subvolume { .. }, .. } => return None,
             FsOp::Create { home, .. } => *home,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. } => return None,
             FsOp::Rename { from_parent, to_parent, .. } => {
@@ -229,6 +237,8 @@ impl ReadOp {
             | ReadOp::At { .. }
             | ReadOp::History
             | ReadOp::Snapshots
+            | ReadOp::Subvolume(_)
+            | ReadOp::Accounts { .. }
             | ReadOp::Resolve(_)
             | ReadOp::Copies
             | ReadOp::Places { .. }

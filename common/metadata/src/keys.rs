@@ -47,6 +47,8 @@
 //! | 2a | snapshot | name | [`Snapshot`](crate::history::Snapshot) |
 //! | 2b | calendar | number of a beat | its moment and time |
 //! | 2c | past row | a key of the kinds 04 to 09 or 11, the moment of its replacement | the moment of its writing, its value |
+//! | 2d | account | label | [`Account`](crate::subvolume::Account) |
+//! | 2e | ledger | label | [`Ledger`](crate::subvolume::Ledger); in the global group only |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -54,6 +56,8 @@
 use multicast::ids::SessionId;
 
 use crate::copies::{Direction, Queue, Slot};
+use crate::error::Error;
+use crate::subvolume::Label;
 use crate::types::{BlobId, InodeId, TimeNs};
 
 /// The first kind byte that the namespace never uses.
@@ -97,6 +101,8 @@ pub(crate) const CANDIDATE: u8 = 0x25;
 pub(crate) const SNAPSHOT: u8 = 0x2a;
 pub(crate) const CALENDAR: u8 = 0x2b;
 pub(crate) const PAST: u8 = 0x2c;
+pub(crate) const ACCOUNT: u8 = 0x2d;
+pub(crate) const LEDGER: u8 = 0x2e;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -270,6 +276,20 @@ pub(crate) fn catalog() -> Vec<u8> {
 
 pub(crate) fn snapshot(name: &str) -> Vec<u8> {
     [&[SNAPSHOT], name.as_bytes()].concat()
+}
+
+pub(crate) fn account(label: Label) -> Vec<u8> {
+    numbered(ACCOUNT, label.0.into())
+}
+
+pub(crate) fn ledger(label: Label) -> Vec<u8> {
+    numbered(LEDGER, label.0.into())
+}
+
+/// The label in the key of an account or a ledger.
+pub(crate) fn label_of(key: &[u8]) -> Result<Label, Error> {
+    let label = number_at(key, 1).and_then(|number| number.try_into().ok());
+    label.map(Label).ok_or_else(|| Error::CorruptRow { key: key.to_vec() })
 }
 
 pub(crate) fn backlog(direction: Direction) -> Vec<u8> {

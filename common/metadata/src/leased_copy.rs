@@ -12,6 +12,7 @@ use crate::op::{Change, FsOp};
 use crate::outcome::Outcome;
 use crate::read::{ReadOp, ReadResult};
 use crate::store::{MemStore, StoreMut};
+use crate::subvolume::{ENTRY_GROWTH_MAX, Label};
 use crate::types::{Attr, FileKind, InodeId, TimeNs};
 
 /// A file with more extents is not written here: the group would free them in steps, at times of its own.
@@ -47,6 +48,7 @@ impl LeasedCopy {
         first.rows.iter().try_for_each(|(key, value)| store.put(key.to_vec(), value.to_vec()))?;
         let mut namespace = Namespace::open(group, store)?;
         namespace.session_opened(session);
+        namespace.is_in_journal = true;
         let (inodes, numbers) = (BTreeMap::new(), Numbers::default());
         let mut copy = LeasedCopy { namespace, session, inodes, numbers, last_born: None };
         copy.adopt(first)?;
@@ -97,8 +99,18 @@ impl LeasedCopy {
         let shared = changes.iter().filter(|change| matches!(change, Change::Blob { fresh: false, .. }));
         self.inodes.get(&node.ino) == Some(&Held::Whole)
             && changes.len() <= CHANGES_MAX
+            && self.growth(op) <= ENTRY_GROWTH_MAX
             && shared.map(|change| change.range().1).fold(0, u64::saturating_add) <= SHARED_BYTES_MAX
             && self.namespace.inode(node.ino).is_ok_and(|row| row.is_none_or(|row| row.extents <= EXTENTS_MAX))
+    }
+
+    /// The most bytes that an update adds to a subvolume.
+    #[must_use]
+    pub fn growth(&self, op: &FsOp) -> i128 {
+        let is_labelled = |ino| self.attr(ino).is_some_and(|attr| attr.label() != Label::NONE);
+        op.growth()
+            .filter(|(node, growth)| growth.bytes > 0 && is_labelled(node.ino))
+            .map_or(0, |(_, growth)| growth.bytes)
     }
 
     /// Executes an update whose inodes the copy holds. A refused one changes nothing.

@@ -27,6 +27,7 @@ pub mod protocol;
 pub mod read;
 pub mod rows;
 pub mod store;
+pub mod subvolume;
 pub mod survey;
 pub mod types;
 pub mod validate;

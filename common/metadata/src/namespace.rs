@@ -84,6 +84,8 @@ pub struct Namespace<S> {
     group_moment: Moment,
     /// History is on.
     pub(crate) is_recording: bool,
+    /// The executing update is a journal's entry.
+    pub(crate) is_in_journal: bool,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -101,6 +103,7 @@ impl<S: StoreMut> Namespace<S> {
             changes: Changes::default(),
             failure: None,
             undo: None,
+            is_in_journal: false,
             step_rows: STEP_ROWS_MAX,
             updates: 1,
             level: Level::NEWEST,
@@ -304,9 +307,9 @@ impl<S: StoreMut> Namespace<S> {
         let (outcome, unchanged) = if !command.is_multi_group() && !is_known {
             return Ok(Err(OpError::Errno(Errno::Malformed)));
         } else if let FsOp::Batch(batch) = &op {
-            self.updates = batch.entries.len().max(1);
+            (self.updates, self.is_in_journal) = (batch.entries.len().max(1), true);
             let outcome = self.run_batch(now, session, batch, around);
-            self.updates = 1;
+            (self.updates, self.is_in_journal) = (1, false);
             return Ok(Ok(Done::Batch(Box::new(outcome?))));
         } else if !command.is_multi_group() && self.level >= JOURNAL_LEVEL && self.recall(now, &op)? {
             return Ok(Err(OpError::Stale(Vec::new())));
@@ -394,6 +397,9 @@ impl<S: StoreMut> Namespace<S> {
             None => Err(OpError::Errno(Errno::Malformed)),
         };
         let agreement = match verdict {
+            Ok(agreement) if crate::ops::crosses_border(op, &agreement.facts) => {
+                return Ok((Err(OpError::Errno(Errno::AccessDenied)), false));
+            }
             Ok(agreement) => agreement,
             Err(error) => return Ok((Err(error), false)),
         };
@@ -470,6 +476,9 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::SetInodeData { node, policy, from } => self.set_inode_data(*node, policy, *from),
             FsOp::Rewrite(rewrite) => self.rewrite(rewrite),
             FsOp::Compacted { files, .. } => self.compacted(files),
+            FsOp::Ledger { label, change } => self.change_ledger(*label, change),
+            FsOp::Share { label, change, .. } => self.change_share(*label, change),
+            FsOp::Unprotect { dir } => self.unprotect(*dir),
             FsOp::Catalog(change) => self.change_catalog(change),
             FsOp::Retain { retention, .. } => self.retain(retention).map(|()| Done::Nothing).map_err(Into::into),
             FsOp::Missing { region, blobs, .. } => self.note_missing(*region, blobs),
@@ -670,18 +679,6 @@ impl<S: StoreMut> Namespace<S> {
 
     pub(crate) fn put_counters(&mut self, counters: &Counters) -> Result<(), Error> {
         self.put(keys::counters(), rows::encode(counters))
-    }
-
-    /// Adds to the totals of what is at home here.
-    pub(crate) fn account(&mut self, inodes: i64, bytes: i64) -> Result<(), Error> {
-        if inodes == 0 && bytes == 0 {
-            return Ok(());
-        }
-        let mut counters = self.counters()?;
-        counters.inodes = counters.inodes.saturating_add_signed(inodes);
-        // Preallocation is unbounded. With wrapping, the total is correct again once that space is freed.
-        counters.bytes = counters.bytes.wrapping_add_signed(bytes);
-        self.put_counters(&counters)
     }
 }
 

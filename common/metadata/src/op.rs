@@ -8,6 +8,7 @@ use crate::compaction::{COMPACTION_LEVEL, Rewrite, Wear};
 use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
 use crate::history::{CatalogChange, HISTORY_LEVEL, Retention};
 use crate::journal::{Batch, JOURNAL_LEVEL};
+use crate::subvolume::{Label, LedgerChange, SUBVOLUME_LEVEL, ShareChange};
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
 /// The kind of a new inode, with its kind-specific data.
@@ -39,6 +40,24 @@ pub enum NewNode {
         /// Device number.
         rdev: u32,
     },
+    /// The root of a [subvolume](crate::subvolume): an empty directory. `NotSupported` inside another subvolume.
+    Subvolume {
+        /// As for a directory.
+        placement: Option<GroupId>,
+        /// A label that [`LedgerChange::Open`] has just taken.
+        label: Label,
+    },
+}
+
+impl NewNode {
+    /// The group that overrides the parent's placement.
+    #[must_use]
+    pub fn placement(&self) -> Option<GroupId> {
+        match self {
+            NewNode::Directory { placement } | NewNode::Subvolume { placement, .. } => *placement,
+            _ => None,
+        }
+    }
 }
 
 /// A time to set (`utimensat`).
@@ -503,6 +522,27 @@ pub enum FsOp {
         /// Ignored unless it is newer than the group's.
         retention: Retention,
     },
+    /// Changes a [subvolume](crate::subvolume)'s ledger, in the global group.
+    Ledger {
+        /// The subvolume.
+        label: Label,
+        /// The change.
+        change: LedgerChange,
+    },
+    /// Changes a group's share of a quota.
+    Share {
+        /// The group.
+        home: GroupId,
+        /// The subvolume.
+        label: Label,
+        /// The change.
+        change: Box<ShareChange>,
+    },
+    /// Lets a subvolume's root be removed like any directory. Until then that is `Busy`.
+    Unprotect {
+        /// The root.
+        dir: NodeRef,
+    },
 }
 
 impl FsOp {
@@ -517,6 +557,10 @@ impl FsOp {
                 COPIES_LEVEL
             }
             FsOp::Catalog(_) | FsOp::Retain { .. } => HISTORY_LEVEL,
+            FsOp::Create { node: NewNode::Subvolume { .. }, .. }
+            | FsOp::Ledger { .. }
+            | FsOp::Share { .. }
+            | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::copies::CopyTask;
 use crate::journal::BatchOutcome;
 use crate::op::{LockKind, LockRange};
+use crate::subvolume::{Account, Ledger};
 use crate::types::{Attr, Dirent, InodeId};
 
 /// A POSIX failure that the namespace itself decides. `fs-client` maps it to the platform's errno in one table.
@@ -23,7 +24,7 @@ pub enum Errno {
     NotEmpty,
     /// EPERM.
     NotPermitted,
-    /// EACCES.
+    /// EACCES. For a link or rename it means EXDEV, which mounts of older releases could not decode.
     AccessDenied,
     /// EINVAL.
     Invalid,
@@ -35,7 +36,7 @@ pub enum Errno {
     FileTooBig,
     /// ENOSPC.
     NoSpace,
-    /// EDQUOT. Never produced, but its position is part of the encoding.
+    /// EDQUOT. The group's share is used up; other groups may have some left.
     QuotaExceeded,
     /// ENODATA.
     NoXattr,
@@ -172,6 +173,10 @@ pub enum Done {
         /// The bytes that have moved. If none have, the new blob is garbage.
         bytes: u64,
     },
+    /// A group's account after its change.
+    Account(GroupId, Box<Account>),
+    /// A ledger after its change.
+    Ledger(Box<Ledger>),
 }
 
 impl Done {
@@ -186,6 +191,8 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::Account(..)
+            | Done::Ledger(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => &[],
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {
@@ -201,6 +208,8 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::Account(..)
+            | Done::Ledger(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => (None, None),
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
@@ -216,6 +225,8 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::Account(..)
+            | Done::Ledger(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => (None, None),
             Done::Node { attr, .. } | Done::Removed { attr, .. } => (Some(attr), None),
@@ -230,6 +241,8 @@ impl Done {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::Account(..)
+            | Done::Ledger(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => {}
             Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {

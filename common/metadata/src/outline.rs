@@ -48,7 +48,7 @@ impl FsOp {
         let joint = || Outline { is_joint: true, ..Outline::default() };
         match self {
             FsOp::Create { parent, name, node, .. } => {
-                let links = i32::from(matches!(node, NewNode::Directory { .. }));
+                let links = i32::from(matches!(node, NewNode::Directory { .. } | NewNode::Subvolume { .. }));
                 Outline { names: smallvec![NamedEntry::new(*parent, name, EntryChange::Insert, links)], ..joint() }
             }
             FsOp::CreateWritten { parent, name, .. } => {
@@ -82,6 +82,7 @@ impl FsOp {
             | FsOp::SetInodeData { node, .. }
             | FsOp::Rewrite(Rewrite { node, .. })
             | FsOp::SetPlacement { dir: node, .. }
+            | FsOp::Unprotect { dir: node }
             | FsOp::CreateNameless { parent: node, .. } => Outline { nodes: smallvec![*node], ..alone },
             FsOp::ReleaseOrphans { .. }
             | FsOp::Accessed { .. }
@@ -92,6 +93,8 @@ impl FsOp {
             | FsOp::Compacted { .. }
             | FsOp::Catalog(_)
             | FsOp::Retain { .. }
+            | FsOp::Ledger { .. }
+            | FsOp::Share { .. }
             | FsOp::CancelMove { .. }
             | FsOp::ReserveNumbers { .. }
             | FsOp::Batch(_)

@@ -13,6 +13,7 @@ use crate::footprint::key_inode;
 use crate::history::{Bookmark, HistoryStatus, Snapshot};
 use crate::op::{LockKind, LockRange};
 use crate::outcome::OpError;
+use crate::subvolume::{Account, Label, SubvolumeStatus};
 use crate::types::{Attr, Content, Dirent, InodeId};
 
 /// A read, sent to a replica of the group that holds the inode in its first field.
@@ -139,6 +140,13 @@ pub enum ReadOp {
     Snapshots,
     /// The moment of a snapshot or a time, from the global group.
     Resolve(Bookmark),
+    /// The group's rows of a subvolume. Requires level 5, as does the next.
+    Subvolume(Label),
+    /// A page of the group's accounts.
+    Accounts {
+        /// The first label of interest.
+        from: Label,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -240,6 +248,10 @@ pub enum ReadAnswer {
     Snapshots(Vec<Snapshot>),
     /// To `Resolve`.
     Moment(Moment),
+    /// To `Subvolume`.
+    Subvolume(Box<SubvolumeStatus>),
+    /// To `Accounts`, by label.
+    Accounts(Vec<(Label, Account)>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -273,6 +285,8 @@ impl ReadAnswer {
             | ReadAnswer::History(_)
             | ReadAnswer::Snapshots(_)
             | ReadAnswer::Moment(_)
+            | ReadAnswer::Subvolume(_)
+            | ReadAnswer::Accounts(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => Vec::new(),
         }
@@ -309,6 +323,8 @@ impl ReadAnswer {
             | ReadAnswer::History(_)
             | ReadAnswer::Snapshots(_)
             | ReadAnswer::Moment(_)
+            | ReadAnswer::Subvolume(_)
+            | ReadAnswer::Accounts(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => {}
         }

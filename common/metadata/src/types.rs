@@ -6,6 +6,8 @@ use bytes::Bytes;
 use multicast::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
+use crate::subvolume::Label;
+
 /// Largest name of one directory entry, in bytes (as ext4, XFS).
 pub const NAME_BYTES_MAX: usize = 255;
 /// Largest symlink target, in bytes, without the terminating zero (`PATH_MAX` - 1).
@@ -101,7 +103,7 @@ pub struct Attr {
     /// Owning group.
     pub gid: u32,
     /// Device number of a device node, as the kernel encodes it. For other kinds, flags: see
-    /// [`Attr::accessed_ns`] and [`Attr::waits_for_copies`]. Usually zero.
+    /// [`Attr::accessed_ns`], [`Attr::waits_for_copies`] and [`Attr::label`]. Usually zero.
     pub rdev: u32,
     /// Bytes: a file's length, a symlink's target length; for a directory the number of entries.
     pub size: u64,
@@ -133,8 +135,47 @@ const ACCESSED_NEXT: u32 = 1;
 const MODIFIED_NEXT: u32 = 2;
 /// Likewise: the inode's own data policy has `sync`.
 const WAITS_FOR_COPIES: u32 = 4;
+/// Likewise: the directory is a subvolume's root; it cannot be removed.
+const SUBVOLUME_ROOT: u32 = 8;
+const PROTECTED: u32 = 16;
+/// The label lies above the flags. Devices have it in [`Attr::data_version`], which they do not use otherwise.
+const LABEL_SHIFT: u32 = 8;
 
 impl Attr {
+    /// The inode's subvolume.
+    #[must_use]
+    pub fn label(&self) -> Label {
+        Label(if self.is_device() { self.data_version as u32 } else { self.rdev >> LABEL_SHIFT })
+    }
+
+    /// True for the top directory of a subvolume.
+    #[must_use]
+    pub fn is_subvolume_root(&self) -> bool {
+        !self.is_device() && self.rdev & SUBVOLUME_ROOT != 0
+    }
+
+    /// Only for a new inode.
+    pub(crate) fn labelled(self, label: Label) -> Attr {
+        match self.is_device() {
+            true => Attr { data_version: label.0.into(), ..self },
+            false => Attr { rdev: self.rdev | label.0 << LABEL_SHIFT, ..self },
+        }
+    }
+
+    /// Only for a new directory.
+    pub(crate) fn into_subvolume_root(self, label: Label) -> Attr {
+        Attr { rdev: SUBVOLUME_ROOT | PROTECTED, ..self }.labelled(label)
+    }
+
+    pub(crate) fn is_protected(&self) -> bool {
+        !self.is_device() && self.rdev & PROTECTED != 0
+    }
+
+    /// Only for directories.
+    pub(crate) fn unprotect(&mut self) {
+        self.rdev &= !PROTECTED;
+    }
+
     /// True if `close` and `fsync` must read the inode's [policy](crate::copies::InodePolicy), and wait for other
     /// regions.
     #[must_use]

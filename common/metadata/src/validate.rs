@@ -39,7 +39,8 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             entry_name(name)?;
             new_node(node)?;
             match node {
-                NewNode::Directory { placement: Some(placement) } if placement != home => Err(Errno::Malformed),
+                _ if node.placement().is_some_and(|placement| placement != *home) => Err(Errno::Malformed),
+                NewNode::Subvolume { label, .. } if !label.is_valid() => Err(Errno::Malformed),
                 _ => Ok(()),
             }
         }
@@ -86,7 +87,10 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
         FsOp::CreateNameless { parent, .. } => directory(*parent),
         FsOp::Collected { blobs, .. } => batch(blobs.len()),
         FsOp::SetTopology { document, .. } if document.len() > TOPOLOGY_BYTES_MAX => Err(Errno::TooBig),
-        FsOp::SetPlacement { dir, .. } => directory(*dir),
+        FsOp::SetPlacement { dir, .. } | FsOp::Unprotect { dir } => directory(*dir),
+        FsOp::Ledger { label, .. } | FsOp::Share { label, .. } => {
+            label.is_valid().then_some(()).ok_or(Errno::Malformed)
+        }
         FsOp::StageMove { dir, to, .. } => {
             directory(*dir)?;
             if dir.home == *to { Err(Errno::Invalid) } else { Ok(()) }

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::error::Error;
 use crate::outcome::{Errno, Fact, OpError};
 use crate::rows::{Copied, DirentRow, ExtentRow, InodeRow};
-use crate::types::{Attr, Dirent, InodeId, TimeNs};
+use crate::subvolume::Label;
+use crate::types::{Attr, Dirent, InodeId, NodeRef, TimeNs};
 
 /// The precedence of refusals: the first in this list wins, whichever group raised it. Refusals that hold whatever the
 /// client guessed come first, then outdated guesses, then refusals that follow from the guesses.
@@ -154,6 +155,15 @@ pub(crate) struct ParentFacts {
     pub(crate) mode: u16,
     pub(crate) gid: u32,
     pub(crate) placement: GroupId,
+    /// Encoded separately, see `codec`.
+    #[serde(skip)]
+    pub(crate) label: Label,
+}
+
+impl ParentFacts {
+    pub(crate) fn of(dir: &Attr) -> ParentFacts {
+        ParentFacts { ino: dir.ino, mode: dir.mode, gid: dir.gid, placement: dir.placement, label: dir.label() }
+    }
 }
 
 /// All rows of an inode that may move to another group.
@@ -179,6 +189,11 @@ impl Facts {
 
     pub(crate) fn parent(&self, ino: InodeId) -> Option<&ParentFacts> {
         self.parents.iter().find(|parent| parent.ino == ino)
+    }
+
+    /// The label of a directory whose entries change.
+    pub(crate) fn label_in(&self, dir: NodeRef) -> Label {
+        self.parent(dir.ino).map_or(Label::NONE, |parent| parent.label)
     }
 
     pub(crate) fn bundle(&self, ino: InodeId) -> Option<&InodeBundle> {

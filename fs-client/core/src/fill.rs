@@ -173,7 +173,7 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             fill.replace(attr);
             match node {
                 NewNode::Symlink { target } => fill.target(attr.ino, target),
-                NewNode::Directory { .. } => fill.empty_directory(attr),
+                NewNode::Directory { .. } | NewNode::Subvolume { .. } => fill.empty_directory(attr),
                 _ => {}
             }
         }
@@ -231,7 +231,9 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
         ) => {
             fill.replace(attr);
         }
-        (FsOp::SetPlacement { .. } | FsOp::MoveInode { .. }, Done::Node { attr, .. }) => fill.replace(attr),
+        (FsOp::SetPlacement { .. } | FsOp::Unprotect { .. } | FsOp::MoveInode { .. }, Done::Node { attr, .. }) => {
+            fill.replace(attr)
+        }
         _ => {}
     }
     for directory in done.directories() {

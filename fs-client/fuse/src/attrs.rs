@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use fs_client::fs::FsResult;
+use fs_client::fs::Usage;
 use fs_client::{Errno, Warmed};
 use fuser::{
     FileAttr, FileHandle, INodeNo, ReplyAttr, ReplyEmpty, ReplyStatfs, ReplyStatx, ReplyXattr, Request, StatxAttr,
@@ -25,7 +26,8 @@ use crate::{CLOCK_ATTRIBUTE, FuseFilesystem, SYNC_ATTRIBUTE, errno};
 /// 32 bits, or statfs(2) fails for older programs.
 const VOLUME_BLOCKS: u64 = 1 << 30;
 const VOLUME_INODES: u64 = u32::MAX as u64;
-const STATFS_BLOCK_BYTES: u32 = 1 << 20;
+const STATFS_BLOCK_BYTES: u64 = 1 << 20;
+const STATFS_BLOCK_BYTES_MIN: u64 = 4096;
 
 impl FuseFilesystem {
     /// Calls `give` with an inode's attributes and the time for which the kernel may cache them.
@@ -163,14 +165,16 @@ pub(super) fn reply_statx(result: FsResult<(Duration, FileAttr)>, reply: ReplySt
     }
 }
 
-pub(super) fn reply_statfs(usage: FsResult<(u64, u64)>, reply: ReplyStatfs) {
-    let (inodes, bytes) = match usage {
+pub(super) fn reply_statfs(usage: FsResult<Usage>, reply: ReplyStatfs) {
+    let Usage { inodes, bytes, quota } = match usage {
         Ok(usage) => usage,
         Err(error) => return reply.error(errno(error)),
     };
-    let free = VOLUME_BLOCKS.saturating_sub(bytes.div_ceil(u64::from(STATFS_BLOCK_BYTES)));
-    let free_inodes = VOLUME_INODES.saturating_sub(inodes);
+    let capacity = quota.bytes.unwrap_or(VOLUME_BLOCKS * STATFS_BLOCK_BYTES);
+    // A small quota needs small blocks.
+    let block = (capacity / VOLUME_BLOCKS).next_power_of_two().clamp(STATFS_BLOCK_BYTES_MIN, STATFS_BLOCK_BYTES);
+    let (blocks, free) = (capacity.div_ceil(block), capacity.saturating_sub(bytes) / block);
+    let files = quota.inodes.unwrap_or(VOLUME_INODES);
     let name_max = u32::try_from(NAME_BYTES_MAX).unwrap_or(u32::MAX);
-    let block = STATFS_BLOCK_BYTES;
-    reply.statfs(VOLUME_BLOCKS, free, free, VOLUME_INODES, free_inodes, block, name_max, block);
+    reply.statfs(blocks, free, free, files, files.saturating_sub(inodes), block as u32, name_max, block as u32);
 }

@@ -10,6 +10,7 @@ use metadata::outcome::Outcome;
 use metadata::protocol::Reply;
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::rows::Topology;
+use metadata::subvolume::{Amount, Label};
 use metadata::types::{BlobId, InodeId, NodeRef};
 use metadata::validate::BATCH_MAX;
 use multicast::Moment;
@@ -19,6 +20,7 @@ use super::Client;
 use crate::errno::Errno;
 use crate::error::Result;
 use crate::fs::{Compacted, Compaction};
+use crate::session::quota::Shares;
 use crate::session::volume::Volume;
 
 impl Client {
@@ -132,6 +134,18 @@ impl Client {
             Ok(ReadAnswer::History(status)) => Ok(Some(*status)),
             _ => Err(Errno::EIO.into()),
         }
+    }
+
+    /// A subvolume's ledger and accounts, with all that their groups have acknowledged.
+    #[doc(hidden)]
+    pub async fn shares(&self, label: Label) -> Result<Shares> {
+        self.engine.shares(label).await
+    }
+
+    /// Divides the free part of a quota among the groups that have inodes of the subvolume, and a `newcomer`.
+    #[doc(hidden)]
+    pub async fn rebalance(&self, label: Label, shares: &Shares, newcomer: Option<GroupId>) -> Result<()> {
+        self.engine.rebalance(label, shares, newcomer.map(|group| (group, Amount::ZERO))).await.map(drop)
     }
 
     /// Makes this client's later updates execute at `moment` or after it.

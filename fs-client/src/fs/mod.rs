@@ -40,6 +40,7 @@ use blobs::Blobs;
 use names::facts::Facts;
 
 pub use attrs::Attrs;
+pub use attrs::usage::Usage;
 pub use client_core::compaction::{Scope, is_due};
 pub use locks::{LockRequest, Locks};
 pub use names::{CreateOutcome, Directory, Names, NewEntry};

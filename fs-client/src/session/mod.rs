@@ -11,6 +11,7 @@ mod link;
 pub(crate) mod mirror;
 pub(crate) mod past;
 mod probing;
+pub(crate) mod quota;
 mod reach;
 mod regions;
 pub mod volume;
@@ -61,6 +62,7 @@ pub struct Engine {
     is_read_only: AtomicBool,
     config: ClientConfig,
     past: past::Past,
+    rounds: quota::Rounds,
     /// See [`ClockToken::cluster`].
     cluster: [u8; 6],
 }
@@ -110,8 +112,9 @@ impl Engine {
         let permits = config.groups.iter().map(|group| (group.id, Permits::new(&config.limits))).collect();
         let is_read_only = AtomicBool::new(config.is_read_only());
         let (past, cluster) = (past::Past::new(&config.limits), std::array::from_fn(|at| endpoint.fingerprint().0[at]));
+        let (reach, rounds) = Default::default();
         let engine =
-            Arc::new(Engine { dispatcher, links, permits, reach: Arc::default(), is_read_only, config, past, cluster });
+            Arc::new(Engine { dispatcher, links, permits, reach, is_read_only, config, past, rounds, cluster });
         engine.spawn_keep_alive();
         engine.spawn_directory();
         if engine.config.on_cut == OnCut::Error {
@@ -237,7 +240,7 @@ impl Volume for Engine {
         if update.destinations.iter().any(|destination| destination.group == GroupId::RESERVED) {
             return Box::pin(std::future::ready(past::settle(&update.op)));
         }
-        Box::pin(Engine::settle(self, update))
+        Box::pin(self.settle_within_quota(update))
     }
 
     fn read(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {

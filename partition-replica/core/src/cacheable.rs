@@ -21,6 +21,8 @@ pub fn keys(group: GroupId, op: &FsOp, done: &Done) -> Vec<Key> {
         | Done::Staged { .. }
         | Done::Reserved { .. }
         | Done::Claimed(_)
+        | Done::Account(..)
+        | Done::Ledger(_)
         | Done::Rewritten { .. }
         | Done::Batch(_) => None,
         // Includes unlinked inodes: this client and others may still read and write them through open files.
@@ -55,6 +57,8 @@ pub fn forget_directories(done: &mut Done) {
         | Done::Staged { .. }
         | Done::Reserved { .. }
         | Done::Claimed(_)
+        | Done::Account(..)
+        | Done::Ledger(_)
         | Done::Rewritten { .. }
         | Done::Batch(_) => {}
         Done::Node { directories, .. } | Done::Removed { directories, .. } | Done::Renamed { directories, .. } => {

@@ -22,6 +22,7 @@ pub mod place;
 pub mod profile;
 pub mod region;
 pub mod status;
+pub mod subvolume;
 pub mod top;
 pub mod upgrade;
 pub mod usage;

@@ -7,8 +7,10 @@ use cluster::error::{ErrorKind, Failure, Result};
 use cluster::progress::Progress;
 use fs_client::connect::{self, ClientOptions, topology};
 use fs_client::{Client, Errno, Error, MoveProgress};
+use metadata::subvolume::Label;
 
 use crate::operator::Operator;
+use crate::subvolume::quota;
 use crate::{data, follow};
 
 const DIRECTORY_MODE: u16 = 0o755;
@@ -50,7 +52,14 @@ pub async fn set(
     if done.is_err() && has_begun.into_inner() {
         progress.warn(format!("{path} was partly moved and stays usable; repeat the command to move the rest"));
     }
-    done.map_err(|error| connect::path_failure(path, error))
+    let done = done.map_err(|error| connect::path_failure(path, error))?;
+    // Without a share the group would need other regions for its first write.
+    if let Some(label) = client.stat(path).await.ok().map(|attr| attr.label()).filter(|label| *label != Label::NONE)
+        && let Err(error) = quota::divide(client, label, Some(group.id)).await
+    {
+        progress.warn(format!("group {} has no share of the quota yet ({error}): repeat the command", group.name));
+    }
+    Ok(done)
 }
 
 /// Publishes the file's additions, then creates the placed directories and the learners that are missing. Outputs a

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use metadata::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
+use metadata::op::{Change, FsOp, RenameMode, WriteAt};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
@@ -200,7 +200,7 @@ impl Operation {
         };
         match op {
             FsOp::Create { parent, name, node, home, .. } => {
-                if !matches!(node, NewNode::Directory { placement: Some(_) }) {
+                if node.placement().is_none() {
                     self.needs(Register::Placement(parent.ino), Test::Is(Value::Is(u64::from(home.0))));
                 }
                 self.name_appears(*parent, name, told.map_or(Value::Something, |attr| Value::Is(attr.ino.0)));

@@ -229,6 +229,8 @@ fn is_told(executed: &Outcome, told: &Outcome) -> bool {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::Account(..)
+            | Done::Ledger(_)
             | Done::Rewritten { .. }
             | Done::Batch(_) => {}
         }

@@ -20,6 +20,7 @@ use multicast::{Applied, Change, Moment, OrderState};
 
 use super::fork::Fork;
 use super::held::{Handles, Held};
+use super::quotas::Quotas;
 use crate::task_queue::Listing;
 use crate::workload::OpKind;
 
@@ -161,6 +162,7 @@ pub struct Ledger {
     pub blobs: BTreeMap<BlobId, bool>,
     /// The files that clients have open.
     handles: Handles,
+    quotas: Quotas,
     /// Each group's orphans and locks.
     pub held: BTreeMap<GroupId, Held>,
     /// How often a group has executed each kind of operation with success.
@@ -305,6 +307,11 @@ impl Ledger {
         let (Some(outcome), Ok(op)) = (outcome, op) else {
             return self.violations.push(format!("{} executed without an outcome", command.id));
         };
+        if !self.has_lost_entries
+            && let Err(what) = self.quotas.follow(entry.group, &op, &outcome, state)
+        {
+            self.violations.push(format!("{what}, at {} of {}", entry.index, entry.group));
+        }
         let entry_op = batch_entry(&op, Some(&outcome));
         if outcome.is_ok() && (entry_op.is_some() || OpKind::of(&op) != OpKind::Batch) {
             *self.succeeded.entry(OpKind::of(&op)).or_default() += 1;
@@ -401,6 +408,7 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Rewrite(Rewrite { node, .. })
         | FsOp::SetXattr { node, .. }
         | FsOp::RemoveXattr { node, .. }
+        | FsOp::Unprotect { dir: node }
         | FsOp::SetPlacement { dir: node, .. } => inodes.push(node.ino),
         FsOp::ReleaseOrphans { inodes: released, .. } => inodes.extend(released),
         FsOp::Accessed { files, .. } => inodes.extend(files.iter().map(|(ino, _)| *ino)),
@@ -417,6 +425,8 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         | FsOp::Missing { .. }
         | FsOp::Compacted { .. }
         | FsOp::Catalog(_)
+        | FsOp::Ledger { .. }
+        | FsOp::Share { .. }
         | FsOp::Retain { .. } => {}
     }
     if let Ok(Done::Node { attr, .. }) = outcome {

@@ -10,6 +10,7 @@ pub mod linear;
 mod model;
 mod moments;
 pub mod quorum;
+mod quotas;
 #[cfg(test)]
 mod tests;
 mod tree;

@@ -211,7 +211,7 @@ impl Model {
         expect(self.is_alive(parent.ino), "an inode was created in a deleted directory")?;
         expect(self.name(parent.ino, name).is_none(), "an inode was created under an existing name")?;
         expect(!self.nodes.contains_key(&attr.ino), "an inode number was allocated twice")?;
-        let inherits = !matches!(node, NewNode::Directory { placement: Some(_) });
+        let inherits = node.placement().is_none();
         let placement = self.nodes.get(&parent.ino).map(|node| node.placement);
         expect(!inherits || placement == Some(home), "an inode was created outside its directory's placement")?;
         let directory = attr.kind == FileKind::Directory;
@@ -307,6 +307,7 @@ impl Model {
             OpError::Stale(facts) => facts.iter().all(|fact| self.is_true(fact)),
             OpError::Moved { ino, .. } => refs().any(|node| node.ino == *ino && is_wrong(&node)),
             OpError::LockHeld { .. } => true,
+            OpError::Errno(Errno::Exists | Errno::NotFound) if matches!(op, FsOp::Ledger { .. }) => true,
             OpError::Errno(Errno::NotFound) => {
                 refs().any(|node| !self.is_alive(node.ino))
                     || present.iter().any(|(dir, name)| self.name(*dir, name).is_none())
@@ -409,6 +410,7 @@ impl Operands {
             | FsOp::Rewrite(Rewrite { node, .. })
             | FsOp::CreateNameless { parent: node, .. }
             | FsOp::StageMove { dir: node, .. }
+            | FsOp::Unprotect { dir: node }
             | FsOp::SetPlacement { dir: node, .. } => named.nodes.push(*node),
             FsOp::ReleaseOrphans { .. }
             | FsOp::Collected { .. }
@@ -422,6 +424,8 @@ impl Operands {
             | FsOp::Missing { .. }
             | FsOp::Compacted { .. }
             | FsOp::Catalog(_)
+            | FsOp::Ledger { .. }
+            | FsOp::Share { .. }
             | FsOp::Retain { .. } => {}
         }
         named

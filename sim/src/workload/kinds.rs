@@ -42,6 +42,9 @@ pub enum OpKind {
     Compacted,
     Catalog,
     Retain,
+    Ledger,
+    Share,
+    Unprotect,
 }
 
 impl OpKind {
@@ -86,6 +89,9 @@ impl OpKind {
             FsOp::Compacted { .. } => OpKind::Compacted,
             FsOp::Catalog(_) => OpKind::Catalog,
             FsOp::Retain { .. } => OpKind::Retain,
+            FsOp::Ledger { .. } => OpKind::Ledger,
+            FsOp::Share { .. } => OpKind::Share,
+            FsOp::Unprotect { .. } => OpKind::Unprotect,
         }
     }
 }
@@ -120,6 +126,8 @@ impl Application {
             OpKind::Missing => self.report_missing().await,
             OpKind::Rewrite | OpKind::Compacted => self.compact().await,
             OpKind::Catalog | OpKind::Retain => self.use_history().await,
+            OpKind::Ledger | OpKind::Share => self.use_subvolumes().await,
+            OpKind::Unprotect => self.unprotect().await,
         }
     }
 }

@@ -6,6 +6,7 @@ mod history;
 mod kinds;
 mod open_files;
 mod services;
+mod subvolumes;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -117,6 +118,9 @@ impl Application {
     pub async fn operate(self) {
         if self.mix.history > 0 && self.chance(self.mix.history) {
             return self.use_history().await;
+        }
+        if self.mix.subvolumes > 0 && self.chance(self.mix.subvolumes) {
+            return self.use_subvolumes().await;
         }
         if self.chance(self.mix.reads) {
             return self.look().await;
@@ -302,7 +306,13 @@ impl Application {
 
     /// Submits one attempt. After a retryable refusal, `hints` has the facts for the next.
     async fn update(&self, hints: &mut RetryHints, op: FsOp) -> Attempt {
+        let growth = op.growth();
         let Some(outcome) = self.submit(op).await else { return Attempt::Over(None) };
+        if let (Err(OpError::Errno(metadata::outcome::Errno::QuotaExceeded)), Some(growth)) = (&outcome, growth)
+            && self.fetch_room(growth).await
+        {
+            return Attempt::Again;
+        }
         match outcome {
             Ok(done) => {
                 if let Done::Node { attr, .. } | Done::Renamed { attr, .. } = &done {
@@ -353,10 +363,7 @@ impl Application {
                 let parent = memory.at_home(dir);
                 (parent, memory.placements.get(&dir.ino).copied().unwrap_or(parent.home))
             };
-            let home = match &node {
-                NewNode::Directory { placement: Some(placement) } => *placement,
-                _ => inherited,
-            };
+            let home = node.placement().unwrap_or(inherited);
             let op = FsOp::Create { parent, name: name.clone(), node: node.clone(), mode: 0o755, uid: 1, gid: 1, home };
             if let Attempt::Over(_) = self.update(&mut hints, op).await {
                 return;

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ScanFact, Subject, Violation};
 use crate::error::Error;
+use crate::subvolume::Label;
 use crate::types::{BlobId, Dirent, FileKind, InodeId};
 
 /// The number of parts for facts about inodes, and again for facts about blobs.
@@ -55,6 +56,8 @@ impl SpillStore for MemHeap {
 enum InodeRecord {
     At { group: GroupId, ino: InodeId, kind: FileKind, nlink: u32, parent: Option<InodeId> },
     Name { group: GroupId, dir: InodeId, name: Bytes, node: Dirent },
+    Labelled { ino: InodeId, label: Label },
+    LabelledName { ino: InodeId, label: Label },
 }
 
 /// A spilled fact about a blob.
@@ -129,6 +132,10 @@ impl<H: SpillStore> CrossCheck<H> {
             }
             ScanFact::Name { dir, name, node } => {
                 self.put(part_of_inode(node.ino), &InodeRecord::Name { group, dir, name, node })
+            }
+            ScanFact::Labelled { ino, label } => self.put(part_of_inode(ino), &InodeRecord::Labelled { ino, label }),
+            ScanFact::LabelledName { ino, label } => {
+                self.put(part_of_inode(ino), &InodeRecord::LabelledName { ino, label })
             }
             ScanFact::Reference { ino, blob, len } => {
                 self.put(part_of_blob(blob), &BlobRecord::Reference { group, blob, ino, len })
@@ -373,14 +380,19 @@ impl BlobFacts {
 fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
     let mut homes: BTreeMap<InodeId, Vec<&InodeRecord>> = BTreeMap::new();
     let mut names: BTreeMap<InodeId, Vec<InodeId>> = BTreeMap::new();
+    // Each inode's own label, and those of its names.
+    let mut labels: BTreeMap<InodeId, (Label, Vec<Label>)> = BTreeMap::new();
     for fact in facts {
         match fact {
             InodeRecord::At { ino, .. } => homes.entry(*ino).or_default().push(fact),
             InodeRecord::Name { dir, node, .. } => names.entry(node.ino).or_default().push(*dir),
+            InodeRecord::Labelled { ino, label } => labels.entry(*ino).or_default().0 = *label,
+            InodeRecord::LabelledName { ino, label } => labels.entry(*ino).or_default().1.push(*label),
         }
     }
     for fact in facts {
         match fact {
+            InodeRecord::Labelled { .. } | InodeRecord::LabelledName { .. } => {}
             InodeRecord::Name { group, dir, name, node } => {
                 let mut at = homes.get(&node.ino).into_iter().flatten();
                 let is_there = at.any(|fact| {
@@ -399,6 +411,9 @@ fn check_names(facts: &[InodeRecord], found: &mut dyn FnMut(Violation)) {
                     FileKind::Directory => usize::from(*nlink > 0 && *ino != InodeId::ROOT),
                     _ => *nlink as usize,
                 };
+                if labels.get(ino).is_some_and(|(own, of_names)| *of_names != vec![*own; dirs.len()]) {
+                    note(format!("inode {ino} has a name across the border of a subvolume"));
+                }
                 if dirs.len() != expected {
                     note(format!("inode {ino} has {nlink} links but {} names", dirs.len()));
                 }

@@ -15,6 +15,7 @@ use crate::rows::{
     JournalRow, LeaseBlock, ListingRow, LockRow, Reserved, Source,
 };
 use crate::store::{Row, Store, stored_digest};
+use crate::subvolume::{Account, Amount, Label, Ledger};
 use crate::types::{Attr, FileKind, InodeId};
 use crate::{copies, keys, validate};
 
@@ -35,6 +36,7 @@ struct GroupRows {
     recorder: Recorder,
     /// The number of past rows, their bytes, and those of their extents in blobs.
     past: (u64, u64, u64),
+    accounts: BTreeMap<Label, Account>,
 }
 
 /// Sums over all inodes.
@@ -45,6 +47,7 @@ struct Sums {
     deferred: u64,
     tail_bytes: u64,
     locked: BTreeSet<(SessionId, InodeId, bool)>,
+    accounts: BTreeMap<Label, Account>,
 }
 
 /// Scans all rows of a group, reading `rows_at_once` of each kind at a time.
@@ -111,6 +114,13 @@ pub(super) fn check<S: Store + ?Sized>(
     if leases != common.leases {
         see(wrong("the leases do not match those that the journals list".to_owned()))?;
     }
+    for label in BTreeSet::from_iter(common.accounts.keys().chain(sums.accounts.keys())) {
+        let [recorded, counted] = [&common.accounts, &sums.accounts]
+            .map(|all| all.get(label).map_or((Amount::ZERO, None), |account| (account.used, account.root)));
+        if recorded != counted {
+            see(wrong(format!("subvolume {label} records the usage and root {recorded:?}, but has {counted:?}")))?;
+        }
+    }
     let Sums { inodes, bytes, deferred, tail_bytes, .. } = sums;
     if common.tail_bytes != tail_bytes {
         see(wrong(format!("the count of tail bytes is {}, but the files have {tail_bytes}", common.tail_bytes)))?;
@@ -170,6 +180,9 @@ fn check_window(
     for row in window.inodes.values() {
         let Attr { ino, kind, nlink, parent, .. } = row.attr;
         see(ScanFact::Inode { ino, kind, nlink, parent })?;
+        if row.attr.label() != Label::NONE && !row.attr.is_subvolume_root() {
+            see(ScanFact::Labelled { ino, label: row.attr.label() })?;
+        }
     }
     for (ino, (_, extent)) in window.extents.iter().flat_map(|(ino, all)| all.iter().map(move |one| (ino, one))) {
         if let Source::Blob(range) = &extent.source {
@@ -178,6 +191,9 @@ fn check_window(
     }
     for ((dir, name), entry) in window.dirents {
         see(ScanFact::Name { dir, name: name.into(), node: entry.node })?;
+        if let Some(label) = window.inodes.get(&dir).map(|row| row.attr.label()).filter(|label| *label != Label::NONE) {
+            see(ScanFact::LabelledName { ino: entry.node.ino, label })?;
+        }
     }
     Ok(())
 }
@@ -204,6 +220,8 @@ impl GroupRows {
                 return Ok(Some(ScanFact::Garbage { blob: rows::decode(key, value)?, number }));
             }
             keys::BIRTHS => {}
+            keys::ACCOUNT => _ = self.accounts.insert(keys::label_of(key)?, rows::decode(key, value)?),
+            keys::LEDGER => drop(rows::decode::<Ledger>(key, value)?),
             keys::COPIES => drop(rows::decode::<copies::BlobCopies>(key, value)?),
             keys::PENDING => drop(rows::decode::<copies::PendingCopy>(key, value)?),
             keys::BACKLOG => drop(rows::decode::<copies::Backlog>(key, value)?),
@@ -558,6 +576,10 @@ impl<'c> Window<'c> {
             DeferredDelete::Content { .. } | DeferredDelete::Entries | DeferredDelete::StaleCopies => None,
         });
         for row in self.inodes.values().chain(deleted) {
+            if row.attr.label() != Label::NONE {
+                let used = Amount { inodes: self.inodes.contains_key(&row.attr.ino).into(), ..Amount::of(&row.attr) };
+                sums.accounts.entry(row.attr.label()).or_default().add(&row.attr, used);
+            }
             sums.bytes = sums.bytes.wrapping_add(row.attr.allocated);
             sums.tail_bytes += u64::from(row.inline_bytes.saturating_sub(self.common.inline_bytes_max));
         }

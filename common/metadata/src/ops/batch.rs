@@ -3,6 +3,8 @@
 //! A batch declares no keys: its leases already exclude every other update of its inodes. So it never waits for a
 //! command of several groups, which may itself be waiting for a region that is cut off.
 
+use std::collections::BTreeSet;
+
 use multicast::ids::SessionId;
 
 use crate::error::Error;
@@ -12,7 +14,7 @@ use crate::op::FsOp;
 use crate::outcome::{Errno, OpError, Outcome};
 use crate::rows::JournalRow;
 use crate::store::StoreMut;
-use crate::types::{InodeId, TimeNs};
+use crate::types::{Attr, InodeId, TimeNs};
 use crate::validate::validate;
 use crate::{codec, keys, rows};
 
@@ -33,12 +35,19 @@ impl<S: StoreMut> Namespace<S> {
         let Some(mut journal) = self.continue_journal(session, batch)? else {
             return Ok(BatchOutcome { end: Some(JournalEnd::Revoked), ..outcome });
         };
+        let mut labels = BTreeSet::new();
         for entry in &batch.entries {
-            if let Err(error) = self.run_entry(session, &mut journal, entry)? {
-                self.revoke(session, journal)?;
-                return Ok(BatchOutcome { end: Some(JournalEnd::Refused(error)), ..outcome });
+            match self.run_entry(session, &mut journal, entry)? {
+                Ok(done) => labels.extend(done.inodes().map(Attr::label)),
+                Err(error) => {
+                    self.revoke(session, journal)?;
+                    return Ok(BatchOutcome { end: Some(JournalEnd::Refused(error)), ..outcome });
+                }
             }
             outcome.executed += 1;
+        }
+        for label in labels {
+            outcome.is_recalled |= !self.has_room_for_journal(label)?;
         }
         if let Some(recall) = &mut journal.recall {
             recall.since_batch = 0;
@@ -46,7 +55,7 @@ impl<S: StoreMut> Namespace<S> {
                 recall.in_all = 0;
             }
             outcome.is_recalled = true;
-        } else if !batch.ends {
+        } else if !batch.ends && !outcome.is_recalled {
             self.grant(now, session, &mut journal, batch, around.locked, &mut outcome)?;
         }
         if batch.ends || journal.blocks.is_empty() {

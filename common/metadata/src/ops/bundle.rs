@@ -12,6 +12,7 @@ use crate::namespace::Namespace;
 use crate::outcome::Errno;
 use crate::rows::{BlobRow, ExtentRow, InodeRow, Source};
 use crate::store::{Row, StoreMut};
+use crate::subvolume::Amount;
 use crate::types::{Attr, BlobId, FileKind, InodeId, NodeRef, TimeNs};
 use crate::verdict::{Contribution, EarlyExit, InodeBundle, Rank, note};
 use crate::{keys, rows};
@@ -103,7 +104,8 @@ impl<S: StoreMut> Namespace<S> {
         self.note_departed_pieces(&row)?;
         self.remove(&keys::inode(ino))?;
         self.put(keys::of_inode(keys::FORWARD, ino), rows::encode(&to))?;
-        self.account(-1, -i64::try_from(row.attr.allocated).unwrap_or(i64::MAX))
+        self.carry(row.attr.label(), -Amount::of(&row.attr))?;
+        self.account(&row.attr, -Amount::of(&row.attr))
     }
 
     /// Refuses to take in an inode that this group has already, which would mix the rows of both. That happens after a
@@ -120,7 +122,6 @@ impl<S: StoreMut> Namespace<S> {
     /// Takes in an inode that lives here from now on.
     pub(super) fn arrive(&mut self, bundle: &InodeBundle, attr: Attr, now: TimeNs) -> Result<(), Error> {
         let ino = attr.ino;
-        let allocated = i64::try_from(attr.allocated).unwrap_or(i64::MAX);
         for (end, extent) in &bundle.extents {
             self.put(keys::extent(ino, *end), rows::encode(extent))?;
         }
@@ -150,7 +151,8 @@ impl<S: StoreMut> Namespace<S> {
         let row = InodeRow { attr, ..bundle.row.clone() };
         self.note_arrived_pieces(&row, &bundle.extents)?;
         self.put_inode(&row)?;
-        self.account(1, allocated)
+        self.carry(row.attr.label(), Amount::of(&row.attr))?;
+        self.account(&row.attr, Amount::of(&row.attr))
     }
 
     fn all_extents(&self, ino: InodeId, count: u64) -> Result<Vec<(u64, ExtentRow)>, Error> {

@@ -11,6 +11,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::rows::{BlobRow, ExtentRow, InodeRow, Source};
 use crate::store::{Store, StoreMut};
+use crate::subvolume::Amount;
 use crate::types::{Attr, BlobId, BlobRange, InodeId};
 use crate::{keys, rows};
 
@@ -275,8 +276,8 @@ impl<'n, S: StoreMut> FileEdit<'n, S> {
         }
         self.namespace.count_tail_bytes(self.inline_bytes_before, self.row.inline_bytes)?;
         self.namespace.note_pieces(&self.row, self.changes)?;
-        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.namespace.account(0, signed(self.row.attr.allocated) - signed(self.allocated_before))?;
+        let growth = i128::from(self.row.attr.allocated) - i128::from(self.allocated_before);
+        self.namespace.account(&self.row.attr, Amount::new(growth, 0))?;
         Ok(self.row)
     }
 

@@ -13,6 +13,7 @@ use crate::op::{FsOp, NewNode, UNMASKED};
 use crate::outcome::{Done, Errno, Fact};
 use crate::rows::InodeRow;
 use crate::store::StoreMut;
+use crate::subvolume::{Amount, Label};
 use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
 use crate::verdict::{Agreement, Contribution, EarlyExit, Inherited, OpResult, ParentFacts, Rank, note};
 use crate::{keys, rows};
@@ -52,7 +53,7 @@ impl<S: StoreMut> Namespace<S> {
         let xattrs = inherit(&mut attr, &inherited);
         let entry = NodeRef { ino: *ino, kind: attr.kind, home: attr.home };
         self.insert_entry(parent.ino, name, entry, 0, now)?;
-        self.account(1, 0)?;
+        self.account(&attr, Amount::INODE)?;
         let mut row = self.put_xattrs(InodeRow::new(attr), xattrs)?;
         if !changes.is_empty() {
             row = self.put_content(now, row, 0, changes, 0)?;
@@ -76,14 +77,14 @@ impl<S: StoreMut> Namespace<S> {
             return Err(EarlyExit::again());
         }
         let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
-        let Attr { ino: dir, mode, gid, placement, .. } = dir;
-        let facts = ParentFacts { ino: dir, mode, gid, placement };
+        self.check_room_for_inode(&dir)?;
+        let facts = ParentFacts::of(&dir);
         let mut attr =
             new_attr(op, ino, &facts, now).ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
         let xattrs = inherit(&mut attr, &inherited);
         attr.nlink = 0;
         self.note_number(ino)?;
-        self.account(1, 0)?;
+        self.account(&attr, Amount::INODE)?;
         let row = InodeRow { cookie_last: 0, ..self.put_xattrs(InodeRow::new(attr), xattrs)? };
         self.put_new(keys::inode(ino), rows::encode(&row))?;
         self.put_new(keys::of_inode(keys::ORPHAN, ino), rows::encode(&vec![session]))?;
@@ -91,7 +92,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     /// Creates a character device 0/0, which overlayfs reads as a deleted name.
-    pub(super) fn create_whiteout(&mut self, now: TimeNs, uid: u32, gid: u32) -> Result<NodeRef, Error> {
+    pub(super) fn create_whiteout(&mut self, now: TimeNs, uid: u32, gid: u32, label: Label) -> Result<NodeRef, Error> {
         let node = NodeRef {
             ino: InodeId::new(self.group, self.counters()?.inode_last + 1),
             kind: FileKind::CharDevice,
@@ -99,8 +100,9 @@ impl<S: StoreMut> Namespace<S> {
         };
         let times = Attr { atime: now, mtime: now, ctime: now, btime: now, ..Attr::blank(node) };
         self.note_number(node.ino)?;
-        self.account(1, 0)?;
-        self.put_new(keys::inode(node.ino), rows::encode(&InodeRow::new(Attr { mode: 0, uid, gid, ..times })))?;
+        let attr = Attr { mode: 0, uid, gid, ..times }.labelled(label);
+        self.account(&attr, Amount::INODE)?;
+        self.put_new(keys::inode(node.ino), rows::encode(&InodeRow::new(attr)))?;
         Ok(node)
     }
 
@@ -115,9 +117,8 @@ impl<S: StoreMut> Namespace<S> {
     ) -> OpResult<(ParentFacts, Inherited)> {
         let dir = self.directory(parent)?;
         self.check_free(parent.ino, name)?;
-        let Attr { ino, mode, gid, placement, .. } = dir.attr;
-        let inherits = !matches!(node, NewNode::Directory { placement: Some(_) });
-        if inherits && placement != home {
+        let Attr { ino, placement, .. } = dir.attr;
+        if node.placement().is_none() && placement != home {
             return Err(EarlyExit::stale(Fact::Placement { dir: ino, placement }));
         }
         let is_symlink = matches!(node, NewNode::Symlink { .. });
@@ -125,7 +126,11 @@ impl<S: StoreMut> Namespace<S> {
         if inherited.default_acl.is_none() && asked & UNMASKED != 0 && self.level >= ACL_LEVEL {
             return Err(EarlyExit::again());
         }
-        Ok((ParentFacts { ino, mode, gid, placement }, inherited))
+        if matches!(node, NewNode::Subvolume { .. }) && dir.attr.label() != Label::NONE {
+            return Err(EarlyExit::errno(Rank::Kind, Errno::NotSupported));
+        }
+        self.check_room_for_inode(&dir.attr)?;
+        Ok((ParentFacts::of(&dir.attr), inherited))
     }
 
     fn inherited(&self, dir: &Attr) -> Result<Inherited, Error> {
@@ -167,7 +172,10 @@ impl<S: StoreMut> Namespace<S> {
             if let NewNode::Symlink { target } = node {
                 self.put_new(keys::of_inode(keys::SYMLINK, ino), rows::encode(target))?;
             }
-            self.account(1, 0)?;
+            self.account(&attr, Amount::INODE)?;
+        }
+        if *home != parent.home {
+            self.carry(dir.label, if *home == self.group { Amount::INODE } else { -Amount::INODE })?;
         }
         Ok(Some(Done::node(attr)))
     }
@@ -192,8 +200,7 @@ impl FsOp {
     #[must_use]
     pub fn newborn(&self, parent: &Attr, now: TimeNs) -> Option<Attr> {
         let FsOp::CreateWritten { ino, .. } = self else { return None };
-        let Attr { ino: dir, mode, gid, placement, .. } = *parent;
-        new_attr(self, *ino, &ParentFacts { ino: dir, mode, gid, placement }, now)
+        new_attr(self, *ino, &ParentFacts::of(parent), now)
     }
 }
 
@@ -226,7 +233,7 @@ fn new_attr(op: &FsOp, ino: InodeId, parent: &ParentFacts, now: TimeNs) -> Optio
     };
     let (kind, rdev, size) = match node {
         NewNode::File => (FileKind::File, 0, 0),
-        NewNode::Directory { .. } => (FileKind::Directory, 0, 0),
+        NewNode::Directory { .. } | NewNode::Subvolume { .. } => (FileKind::Directory, 0, 0),
         NewNode::Symlink { target } => (FileKind::Symlink, 0, target.len() as u64),
         NewNode::Fifo => (FileKind::Fifo, 0, 0),
         NewNode::Socket => (FileKind::Socket, 0, 0),
@@ -236,7 +243,7 @@ fn new_attr(op: &FsOp, ino: InodeId, parent: &ParentFacts, now: TimeNs) -> Optio
     let directory = kind == FileKind::Directory;
     let inherits_group = parent.mode & SET_GROUP_ID != 0;
     let inherited_bit = if inherits_group && directory { SET_GROUP_ID } else { 0 };
-    Some(Attr {
+    let attr = Attr {
         ino,
         kind,
         mode: mode & 0o7777 | inherited_bit,
@@ -255,5 +262,9 @@ fn new_attr(op: &FsOp, ino: InodeId, parent: &ParentFacts, now: TimeNs) -> Optio
         parent: directory.then_some(parent.ino),
         data_version: 0,
         xattrs: 0,
+    };
+    Some(match node {
+        NewNode::Subvolume { label, .. } => attr.into_subvolume_root(*label),
+        _ => attr.labelled(parent.label),
     })
 }

@@ -8,10 +8,11 @@ use multicast::ids::SessionId;
 
 use crate::error::Error;
 use crate::footprint::{key_inode, key_transfer};
-use crate::journal::{Batch, BatchOutcome};
+use crate::journal::{Batch, BatchOutcome, LeaseRequest};
 use crate::namespace::Namespace;
 use crate::rows::{InodeRow, JournalRow, ListingRow};
 use crate::store::{Row, StoreMut};
+use crate::subvolume::Label;
 use crate::types::{FileKind, InodeId, TimeNs};
 use crate::{keys, rows};
 
@@ -33,6 +34,7 @@ struct Granting<'a> {
     contested: BTreeSet<InodeId>,
     bytes_left: usize,
     visits_left: usize,
+    knows_subvolumes: bool,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -54,7 +56,9 @@ impl<S: StoreMut> Namespace<S> {
         }
         let contested = self.contested(now)?.inodes.into_iter().map(|(ino, _)| ino).collect();
         let (bytes_left, visits_left) = (ROW_BYTES_MAX, VISITS_MAX);
-        let mut granting = Granting { session, journal, outcome, locked, contested, bytes_left, visits_left };
+        let knows_subvolumes = batch.requests.contains(&LeaseRequest::SUBVOLUMES);
+        let mut granting =
+            Granting { session, journal, outcome, locked, contested, bytes_left, visits_left, knows_subvolumes };
         let mut trees = Vec::new();
         for request in &batch.requests {
             if self.grant_all(&mut granting, &request.inodes)? {
@@ -121,6 +125,10 @@ impl<S: StoreMut> Namespace<S> {
         }
         // An orphan goes when its holders release it, which needs no lease.
         let Some(row) = self.inode(ino)?.filter(|row| row.attr.nlink > 0) else { return Ok(None) };
+        let label = row.attr.label();
+        if label != Label::NONE && !(granting.knows_subvolumes && self.has_room_for_journal(label)?) {
+            return Ok(None);
+        }
         if row.attr.kind == FileKind::Directory
             && (row.attr.size > NAMES_MAX || self.store.get(&keys::of_inode(keys::DEPARTING, ino))?.is_some())
         {

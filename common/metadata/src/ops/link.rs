@@ -9,8 +9,9 @@ use crate::namespace::{Namespace, touch_changed};
 use crate::outcome::{Done, Errno};
 use crate::rows::{COOKIE_RESERVED_MAX, InodeRow};
 use crate::store::StoreMut;
+use crate::subvolume::{Amount, Label};
 use crate::types::{Attr, FileKind, LINKS_MAX, NodeRef, TimeNs};
-use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, Rank, note};
+use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, ParentFacts, Rank, note};
 
 impl<S: StoreMut> Namespace<S> {
     pub(crate) fn check_link(
@@ -25,8 +26,10 @@ impl<S: StoreMut> Namespace<S> {
             part.facts.nodes.extend(note(&mut part.refusals, checked)?);
         }
         if parent.home == self.group {
-            let checked = self.directory(parent).and_then(|_| self.check_free(parent.ino, name));
-            note(&mut part.refusals, checked)?;
+            let checked = self.directory(parent).and_then(|dir| self.check_free(parent.ino, name).map(|()| dir.attr));
+            // Outside subvolumes the contribution stays that of older releases.
+            let labelled = note(&mut part.refusals, checked)?.filter(|dir| dir.label() != Label::NONE);
+            part.facts.parents.extend(labelled.as_ref().map(ParentFacts::of));
         }
         Ok(())
     }
@@ -86,7 +89,7 @@ impl<S: StoreMut> Namespace<S> {
         self.put_inode(&InodeRow::new(attr))?;
         self.changes.outdated.push(key_inode(ino));
         self.changes.emptied.push(ino);
-        self.account(1, 0)
+        self.account(linked, Amount::INODE)
     }
 
     pub(crate) fn check_unlink(
@@ -140,6 +143,9 @@ impl<S: StoreMut> Namespace<S> {
         let row = self.subject(target)?;
         if row.attr.kind == FileKind::Directory && row.attr.size > 0 {
             return Err(EarlyExit::errno(Rank::NotEmpty, Errno::NotEmpty));
+        }
+        if row.attr.is_protected() {
+            return Err(EarlyExit::errno(Rank::NotEmpty, Errno::Busy));
         }
         if row.attr.nlink == 0 {
             return Err(EarlyExit::errno(Rank::Gone, Errno::NotFound));

@@ -11,6 +11,7 @@ use crate::namespace::Namespace;
 use crate::outcome::Done;
 use crate::rows::{DeferredDelete, InodeRow, LockRow, Undecided};
 use crate::store::StoreMut;
+use crate::subvolume::Amount;
 use crate::types::{FileKind, InodeId};
 use crate::verdict::OpResult;
 use crate::{keys, rows};
@@ -123,7 +124,7 @@ impl<S: StoreMut> Namespace<S> {
             self.remove(&keys::of_inode(keys::SYMLINK, ino))?;
         }
         self.remove(&keys::inode(ino))?;
-        self.account(-1, 0)?;
+        self.account(&row.attr, -Amount::INODE)?;
         let departing = keys::of_inode(keys::DEPARTING, ino);
         let was_departing = row.attr.kind == FileKind::Directory && self.store.get(&departing)?.is_some();
         if was_departing {

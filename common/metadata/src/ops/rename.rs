@@ -121,7 +121,10 @@ impl<S: StoreMut> Namespace<S> {
         }
         let checked = self.directory(rename.from_parent);
         let Some(dir) = note(&mut part.refusals, checked)? else { return Ok(()) };
-        part.facts.parents.push(parent_facts(&dir.attr));
+        part.facts.parents.push(ParentFacts::of(&dir.attr));
+        if matches!(rename.mode, RenameMode::Whiteout { .. }) {
+            note(&mut part.refusals, self.check_room_for_inode(&dir.attr))?;
+        }
         let checked = self.check_name(rename.from_parent.ino, rename.from_name, rename.source);
         note(&mut part.refusals, checked)?;
         Ok(())
@@ -133,7 +136,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         let checked = self.directory(rename.to_parent);
         let Some(dir) = note(&mut part.refusals, checked)? else { return Ok(()) };
-        part.facts.parents.push(parent_facts(&dir.attr));
+        part.facts.parents.push(ParentFacts::of(&dir.attr));
         let checked = self.check_target_name(rename);
         note(&mut part.refusals, checked)?;
         Ok(())
@@ -257,7 +260,8 @@ impl<S: StoreMut> Namespace<S> {
         if rename.from_parent.home == self.group {
             let (dir, name) = (rename.from_parent.ino, rename.from_name);
             if let RenameMode::Whiteout { uid, gid } = rename.mode {
-                let whiteout = self.create_whiteout(agreement.time, uid, gid)?;
+                let whiteout =
+                    self.create_whiteout(agreement.time, uid, gid, agreement.facts.label_in(rename.from_parent))?;
                 self.replace_entry(dir, name, whiteout, -arrives, agreement.time)?;
             } else {
                 self.remove_entry(dir, name, -arrives, agreement.time)?;
@@ -336,8 +340,4 @@ impl<S: StoreMut> Namespace<S> {
         touch_changed(&mut row.attr, agreement.time);
         self.put_inode(&row)
     }
-}
-
-fn parent_facts(attr: &Attr) -> ParentFacts {
-    ParentFacts { ino: attr.ino, mode: attr.mode, gid: attr.gid, placement: attr.placement }
 }

@@ -8,6 +8,7 @@ use crate::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::outcome::{Done, Errno, Fact};
 use crate::rows::{BlobRow, InodeRow, Source};
 use crate::store::StoreMut;
+use crate::subvolume::{Amount, growth_by};
 use crate::types::{BlobId, FILE_BYTES_MAX, NodeRef, TimeNs};
 use crate::verdict::{EarlyExit, OpResult, Rank};
 
@@ -74,8 +75,13 @@ impl<S: StoreMut> Namespace<S> {
         }
         let reach = changes.iter().map(|change| change.range()).map(|(offset, len)| base.saturating_add(offset + len));
         self.check_cut(&row, reach.max().unwrap_or(0).max(size))?;
-        let row = self.make_room(row, base, changes)?;
-        let mut edit = FileEdit::new(self, row);
+        let (account, before) = (self.account_of(row.attr.label())?, Amount::of(&row.attr));
+        let row = self.make_room(row, base, changes);
+        if matches!(row, Err(EarlyExit::Unfinished)) {
+            // The old bytes must not go if the new ones may be refused.
+            self.check_room(account, growth_by(changes))?;
+        }
+        let mut edit = FileEdit::new(self, row?);
         for change in changes {
             apply_change(&mut edit, base, change)?;
         }
@@ -91,6 +97,7 @@ impl<S: StoreMut> Namespace<S> {
             }
             return Err(EarlyExit::stale(Fact::Attr(Box::new(row.attr))));
         }
+        self.check_room(account, Amount::of(&row.attr) - before)?;
         if !changes.is_empty() || size != size_before {
             row.attr.size = size;
             row.attr.data_version += 1;

@@ -10,5 +10,6 @@ mod holders;
 mod journal;
 mod model;
 mod store;
+mod subvolumes;
 mod support;
 mod wire;

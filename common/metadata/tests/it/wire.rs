@@ -24,6 +24,9 @@ use metadata::protocol::{Event, Executed, Position, Reply, Request, ToClient, To
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::rows::Source;
 use metadata::store::stored_digest;
+use metadata::subvolume::{
+    Account, Amount, Label, Ledger, LedgerChange, Quota, ShareChange, SubvolumeStatus, Terms, Totals,
+};
 use metadata::types::{Attr, BlobId, BlobRange, Content, Extent, FileKind, InodeId, NodeRef, TimeNs};
 use multicast::Moment;
 use multicast::command::{Command, Destination, Key, Mode};
@@ -206,7 +209,32 @@ fn ops() -> Vec<FsOp> {
         FsOp::Catalog(CatalogChange::DropSnapshot { name: "v".into() }),
         FsOp::Catalog(CatalogChange::SetSchedule([1, 2, 300])),
         FsOp::Retain { home: GroupId(1), retention: retention() },
+        create(NewNode::Subvolume { placement: Some(GroupId(1)), label: LABEL }),
+        FsOp::Ledger { label: LABEL, change: LedgerChange::Open(QUOTA) },
+        FsOp::Ledger { label: LABEL, change: LedgerChange::SetQuota(QUOTA) },
+        FsOp::Ledger { label: LABEL, change: LedgerChange::Issue(vec![(GroupId(1), ACCOUNT, Amount::INODE)]) },
+        FsOp::Ledger { label: LABEL, change: LedgerChange::Correct { gone: vec![GroupId(2)], carried: Amount::INODE } },
+        FsOp::Share {
+            home: GroupId(1),
+            label: LABEL,
+            change: Box::new(ShareChange { terms: ACCOUNT.terms, totals: ACCOUNT.totals, keep: Some(Amount::INODE) }),
+        },
+        FsOp::Unprotect { dir: ROOT },
     ]
+}
+
+const LABEL: Label = Label(300);
+const QUOTA: Quota = Quota { bytes: Some(400), inodes: None };
+const ACCOUNT: Account = Account {
+    used: Amount::new(300, 2),
+    root: Some(InodeId(3)),
+    carried: Amount::new(-4, 5),
+    totals: Totals { issued: Amount::new(6, 7), returned: Amount::new(8, 9) },
+    terms: Terms { version: 10, quota: QUOTA, excess: Amount::new(11, 0) },
+};
+
+fn ledger() -> Ledger {
+    Ledger { version: 2, quota: QUOTA, groups: [(GroupId(1), ACCOUNT.totals)].into(), carried: Amount::INODE }
 }
 
 fn retention() -> Retention {
@@ -251,6 +279,8 @@ fn outcomes() -> Vec<Outcome> {
         }))),
         Ok(Done::Claimed(vec![task()])),
         Ok(Done::Rewritten { bytes: 300 }),
+        Ok(Done::Account(GroupId(1), Box::new(ACCOUNT))),
+        Ok(Done::Ledger(Box::new(ledger()))),
     ]
 }
 
@@ -280,6 +310,8 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::Snapshots,
         ReadOp::Resolve(Bookmark::Snapshot("v".into())),
         ReadOp::Resolve(Bookmark::Second(300)),
+        ReadOp::Subvolume(LABEL),
+        ReadOp::Accounts { from: LABEL },
     ]
 }
 
@@ -350,6 +382,12 @@ fn answers() -> Vec<ReadAnswer> {
             period: Some(Period::Daily),
         }]),
         ReadAnswer::Moment(Moment(300)),
+        ReadAnswer::Subvolume(Box::new(SubvolumeStatus {
+            account: Some(ACCOUNT),
+            ledger: Some(ledger()),
+            is_freeing: true,
+        })),
+        ReadAnswer::Accounts(vec![(LABEL, ACCOUNT)]),
     ]
 }
 

@@ -10,6 +10,7 @@ use metadata::leased_copy::LeasedCopy;
 use metadata::op::FsOp;
 use metadata::outcome::{Done, Outcome};
 use metadata::read::ReadOp;
+use metadata::subvolume::{ENTRY_GROWTH_MAX, JOURNAL_ROOM};
 use metadata::types::{Attr, BlobId, InodeId, TimeNs};
 use multicast::command::Key;
 use multicast::ids::{GroupId, LogIndex, SessionId};
@@ -31,7 +32,7 @@ const TRUST: Duration = Duration::from_secs(1);
 /// The longest round trip that is taken for the link's own, rather than for an outage.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
 /// Callers wait while so many entries, or bytes of them, are not committed.
-const UNCOMMITTED_MAX: usize = 4096;
+const UNCOMMITTED_MAX: usize = JOURNAL_ROOM.inodes as usize;
 const UNCOMMITTED_BYTES_MAX: usize = 4 << 20;
 /// Most bytes of entries in a batch. No entry that the copy accepts is nearly as long.
 const BATCH_BYTES_MAX: usize = 512 << 10;
@@ -47,6 +48,8 @@ pub(super) struct Journal {
     leases: Option<Leases>,
     uncommitted: VecDeque<Uncommitted>,
     uncommitted_bytes: usize,
+    /// The most bytes that they add to subvolumes.
+    uncommitted_growth: i128,
     /// The requests for the next batch.
     requests: Vec<LeaseRequest>,
     sent: Option<Sent>,
@@ -92,6 +95,7 @@ pub(super) struct Uncommitted {
     position: Position,
     since: Duration,
     upload: Upload,
+    growth: i128,
 }
 
 /// The state of the blobs that an entry names.
@@ -140,6 +144,7 @@ impl Journal {
             leases: None,
             uncommitted: VecDeque::new(),
             uncommitted_bytes: 0,
+            uncommitted_growth: 0,
             requests: Vec::new(),
             sent: None,
             is_hurried: false,
@@ -186,7 +191,7 @@ impl Journal {
     pub fn request(&mut self, request: LeaseRequest) {
         let asked = || self.requests.iter().chain(self.sent.iter().flat_map(|sent| &sent.requests));
         let is_asked = request.inodes.iter().all(|ino| asked().any(|known| known.inodes.contains(ino)));
-        if !is_asked && !self.is_ending && self.requests.len() < REQUESTS_MAX {
+        if !is_asked && !self.is_ending && self.requests.len() + 1 < REQUESTS_MAX {
             self.requests.push(request);
         }
     }
@@ -245,7 +250,9 @@ impl Journal {
         let leases = self.leases.as_mut().filter(|leases| leases.copy.can_execute(op))?;
         self.used_at = now;
         self.is_ending |= !leases.copy.has_numbers();
-        let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX;
+        let is_full = self.uncommitted.len() >= UNCOMMITTED_MAX
+            || self.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX
+            || self.uncommitted_growth + ENTRY_GROWTH_MAX > JOURNAL_ROOM.bytes;
         let waiting = self.uncommitted.front().filter(|oldest| matches!(oldest.upload, Upload::Running | Upload::Held));
         let trusted_since = waiting.map_or(leases.answered_at, |oldest| oldest.since.min(leases.answered_at));
         let is_held = waiting.is_some_and(|oldest| oldest.upload == Upload::Held);
@@ -268,9 +275,19 @@ impl Journal {
             self.accepted += 1;
             self.bytes += entry.op.len() + 3 * ROW_BYTES;
             self.uncommitted_bytes += entry.op.len();
+            let growth = leases.copy.growth(op);
+            self.uncommitted_growth += growth;
             self.origins.extend(caller.origin);
             let upload = if caller.is_uploading { Upload::Running } else { Upload::Done };
-            self.uncommitted.push_back(Uncommitted { entry, inodes, blobs: Vec::new(), position, since: now, upload });
+            self.uncommitted.push_back(Uncommitted {
+                entry,
+                inodes,
+                blobs: Vec::new(),
+                position,
+                since: now,
+                upload,
+                growth,
+            });
         }
         Some(UpdateStep::Answer(outcome))
     }
@@ -362,6 +379,9 @@ impl Journal {
         }
         let (ends, epoch) = (self.is_ending && has_all, progress.stream(self.home).map(|(epoch, _)| epoch));
         self.sent = Some(Sent { at: now, entries: entries.len(), requests: requests.clone(), ends, epoch });
+        if requests.iter().any(|request| !request.inodes.is_empty()) {
+            requests.push(LeaseRequest::SUBVOLUMES);
+        }
         Some(Batch { home: self.home, journal: self.id, begins: self.leases.is_none(), entries, requests, ends })
     }
 
@@ -385,6 +405,7 @@ impl Journal {
     fn apply(&mut self, now: Duration, session: SessionId, sent: &Sent, outcome: &BatchOutcome) -> Continuation {
         for committed in self.uncommitted.drain(..sent.entries.min(outcome.executed as usize)) {
             self.uncommitted_bytes -= committed.entry.op.len();
+            self.uncommitted_growth -= committed.growth;
         }
         match &outcome.end {
             Some(JournalEnd::Returned) => {

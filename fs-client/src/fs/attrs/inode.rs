@@ -1,4 +1,4 @@
-//! Attributes, symlinks, xattrs, totals.
+//! Attributes, symlinks, xattrs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,6 @@ use crate::waiting;
 const LOOKS_MAX: u32 = 16;
 /// How long an operation waits for a flush of appends or drafts that it depends on.
 pub(in crate::fs) const FLUSH_PATIENCE: Duration = Duration::from_secs(2);
-const USAGE_PATIENCE: Duration = Duration::from_secs(2);
 const XATTR_NAME_MAX: usize = 255;
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
@@ -278,23 +277,6 @@ impl<'a> Attrs<'a> {
                 return Ok(());
             }
         }
-    }
-
-    /// Inodes and bytes in an inode's home group. Unless the mount is linearizable, falls back to the last known
-    /// figures: df(1) must not hang on a far region.
-    pub async fn usage(self, node: NodeRef) -> FsResult<(u64, u64)> {
-        if self.fs.is_linearizable() {
-            return match self.fs.ask(node, ReadOp::Usage).await? {
-                ReadAnswer::Usage { inodes, bytes } => Ok((inodes, bytes)),
-                _ => Err(Errno::EIO),
-            };
-        }
-        let patience = USAGE_PATIENCE.min(self.fs.timeouts.deadline);
-        let asked = tokio::time::timeout(patience, self.fs.ask(node, ReadOp::Usage)).await;
-        if let Ok(Ok(ReadAnswer::Usage { inodes, bytes })) = asked {
-            self.state.usage.lock().insert(node.home, (inodes, bytes));
-        }
-        Ok(self.state.usage.lock().get(&node.home).copied().unwrap_or_default())
     }
 }
 

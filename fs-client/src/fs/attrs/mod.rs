@@ -5,10 +5,12 @@ mod acls;
 mod changed_files;
 pub(super) mod inode;
 mod single_flight;
+pub(super) mod usage;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use metadata::subvolume::{Account, Label};
 use multicast::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -32,6 +34,8 @@ pub(super) struct State {
     accessed: Arc<accessed::AccessTimes>,
     /// The last known inodes and bytes of each group.
     usage: Mutex<BTreeMap<GroupId, (u64, u64)>>,
+    /// The last known accounts of subvolumes.
+    accounts: Mutex<BTreeMap<(Label, GroupId), Account>>,
 }
 
 impl State {
@@ -42,6 +46,7 @@ impl State {
             keeps_access_times: config.access_times,
             accessed: Arc::default(),
             usage: Mutex::default(),
+            accounts: Mutex::default(),
         }
     }
 }

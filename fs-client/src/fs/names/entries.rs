@@ -160,10 +160,9 @@ impl Names<'_> {
         let mut facts = self.facts();
         loop {
             let parent = facts.at_home(parent);
-            let home = match (&entry.node, facts.placement(parent.ino)) {
-                (NewNode::Directory { placement: Some(placement) }, _) => *placement,
-                (_, Some(reported)) => reported,
-                (_, None) => match self.fs.table.placement(parent.ino) {
+            let home = match entry.node.placement().or(facts.placement(parent.ino)) {
+                Some(known) => known,
+                None => match self.fs.table.placement(parent.ino) {
                     Some(guess) => guess,
                     None => self.fs.attrs().attr(parent).await.map_err(gone)?.placement,
                 },
@@ -195,7 +194,7 @@ impl Names<'_> {
         let mut facts = self.facts();
         loop {
             let op = FsOp::Link { node: facts.at_home(node), parent: facts.at_home(parent), name: name.clone() };
-            match self.fs.update(op, &mut facts).await.map_err(gone)? {
+            match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
                 Some(Done::Node { attr, .. }) => {
                     self.fs.table.adopt(attr.ino);
                     return Ok(*attr);
@@ -238,6 +237,18 @@ impl Names<'_> {
         }
     }
 
+    /// Removes an empty directory, even if it is a subvolume's root.
+    pub async fn remove_subvolume(self, parent: NodeRef, name: &Bytes) -> FsResult<()> {
+        match self.remove(parent, name, true).await {
+            Err(Errno::EBUSY) => {}
+            removed => return removed,
+        }
+        let mut facts = self.facts();
+        let (dir, _) = self.find(parent, name, &facts).await?.ok_or(Errno::ENOENT)?;
+        while self.fs.update(FsOp::Unprotect { dir: facts.at_home(dir) }, &mut facts).await?.is_none() {}
+        self.remove(parent, name, true).await
+    }
+
     /// rename(2), renameat2(2).
     pub async fn rename(self, from: (NodeRef, &Bytes), to: (NodeRef, &Bytes), mode: RenameMode) -> FsResult<()> {
         check_name(from.1)?;
@@ -272,7 +283,7 @@ impl Names<'_> {
                 ancestors,
                 keep_open,
             };
-            match self.fs.update(op, &mut facts).await.map_err(gone)? {
+            match self.fs.update(op, &mut facts).await.map_err(gone_or_across)? {
                 Some(Done::Renamed { attr, target, .. }) => {
                     self.fs.table.moved(attr.ino, attr.home);
                     if let Some(target) = target {
@@ -456,6 +467,11 @@ impl Names<'_> {
 /// Turns the `ESTALE` of a removed directory into `ENOENT` for the names in it.
 pub(in crate::fs) fn gone(errno: Errno) -> Errno {
     if errno == Errno::ESTALE { Errno::ENOENT } else { errno }
+}
+
+/// As [`gone`], for a link or rename. Groups check no permissions: their `EACCES` means a subvolume's border.
+fn gone_or_across(errno: Errno) -> Errno {
+    if errno == Errno::EACCES { Errno::EXDEV } else { gone(errno) }
 }
 
 pub(crate) fn check_name(name: &Bytes) -> FsResult<()> {

@@ -42,6 +42,10 @@ impl Writes<'_> {
                 // An interrupted copy_file_range(2) has outlived the last handle: nothing would ever flush its data.
                 return Err(Errno::EBADF);
             }
+            if state.is_over_quota() {
+                // Otherwise a writer that never closes would upload for ever.
+                return Err(Errno::EDQUOT);
+            }
             let too_long = write.append && state.append_bytes() + write.bytes.len() > APPENDS_MAX;
             // Accepted data stay even if their flush fails, so there must be room first. A file with an empty buffer
             // writes through: it need not wait for another file that cannot be flushed.

@@ -365,6 +365,11 @@ impl<D> WriteState<D> {
         Some(loss.errno)
     }
 
+    /// True if a full quota has dropped data, and no fsync or close has said so yet.
+    pub fn is_over_quota(&self) -> bool {
+        self.loss.as_ref().is_some_and(|loss| loss.errno == Errno::EDQUOT && loss.reported_to.is_empty())
+    }
+
     /// Returns the error of a data loss and clears it for all handles.
     pub fn take_loss(&mut self) -> Option<Errno> {
         self.loss.take().map(|loss| loss.errno)

@@ -10,6 +10,7 @@ use partition_replica::status::GroupStatus;
 use tokio::time::Instant;
 
 use crate::operator::{Operator, TargetRole};
+use crate::subvolume::quota;
 use crate::usage::{self, Location};
 use crate::{data, follow, history};
 
@@ -107,7 +108,9 @@ pub async fn delete(operator: &Operator<'_>, file: &Cluster, client_options: &Cl
         mark(false, false).await?;
         return Err(failure);
     }
-    mark(false, true).await?;
+    let remaining = file.clone().with_topology(&mark(false, true).await?);
+    operator.client.forget_groups(&[group.id]);
+    quota::repair_or_warn(operator.client, &remaining, operator.progress).await;
     let until = Instant::now() + DELETE_TIMEOUT;
     let is_there = |replica: &GroupStatus| replica.group == group.id.0;
     while Instant::now() < until

@@ -16,14 +16,16 @@ use metadata::copies::POLICY_XATTR;
 use metadata::op::{Change, FsOp, NewNode, SetAttr, SetTime, WriteAt, XattrCondition};
 use metadata::outcome::{self, Fact, OpError};
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
+use metadata::subvolume::{Label, Quota};
 use metadata::types::{Content, Extent, InodeId, NodeRef, TimeNs};
 use multicast::Moment;
 use tokio::sync::OnceCell;
 
 use super::clone::Report;
+use crate::subvolume::{node_of, quota, remove_tree, take_label};
 
 /// Entries of one directory that are worked on together.
-pub(super) const ENTRIES_AT_ONCE: usize = 64;
+const ENTRIES_AT_ONCE: usize = 64;
 /// Pages of listings that are worked on together.
 const PAGES_AT_ONCE: usize = 16;
 
@@ -34,26 +36,52 @@ pub(super) struct TreeCopy<'a> {
     counter: Counter,
     report: RefCell<Report>,
     /// The copies of the inodes with several names.
-    linked: RefCell<HashMap<InodeId, Rc<OnceCell<NodeRef>>>>,
-    /// Directories in the workshop, each placed on one group.
-    benches: RefCell<HashMap<GroupId, Rc<OnceCell<NodeRef>>>>,
+    linked: RefCell<HashMap<InodeId, Shared>>,
+    /// Temporary directories, each in a workshop and placed on one group.
+    benches: RefCell<HashMap<(NodeRef, GroupId), Shared>>,
+    /// The new subvolumes. They get their quotas last, because a source may be over its own.
+    quotas: RefCell<Vec<(Label, Quota)>>,
+}
+
+/// An inode that the first to need it makes.
+type Shared = Rc<OnceCell<NodeRef>>;
+
+/// Which directories become subvolumes.
+#[derive(Clone, Copy)]
+pub(super) enum Subvolumes {
+    /// None, because the copy is inside one.
+    Never,
+    /// Those that were, with their sources' quotas.
+    AsInSource,
+    /// The top one, with this quota or else its source's.
+    Here(Option<Quota>),
+}
+
+/// A directory that gets copies.
+#[derive(Clone, Copy)]
+struct Destination {
+    dir: NodeRef,
+    placement: Option<GroupId>,
+    /// A directory of the same subvolume, for the benches.
+    workshop: NodeRef,
+    subvolumes: Subvolumes,
 }
 
 /// A directory of the source, and its copy.
 #[derive(Clone)]
 struct Directory {
     source: Attr,
-    copy: NodeRef,
-}
-
-pub(super) fn node_of(attr: &Attr) -> NodeRef {
-    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+    copy: Destination,
 }
 
 impl<'a> TreeCopy<'a> {
     pub(super) fn new(client: &'a Client, moment: Moment, counter: Counter) -> Self {
-        let (report, linked, benches) = Default::default();
-        TreeCopy { client, moment, counter, report, linked, benches }
+        let (report, linked, benches, quotas) = Default::default();
+        TreeCopy { client, moment, counter, report, linked, benches, quotas }
+    }
+
+    pub(super) fn counter(&self) -> &Counter {
+        &self.counter
     }
 
     /// A name's target in the past state.
@@ -76,48 +104,54 @@ impl<'a> TreeCopy<'a> {
     }
 
     /// Copies `source` with all below it to a name in the workshop.
-    pub(super) async fn copy(&self, source: NodeRef, workshop: NodeRef, name: Bytes) -> Result<Report> {
+    pub(super) async fn copy(
+        &self,
+        source: NodeRef,
+        workshop: NodeRef,
+        name: Bytes,
+        subvolumes: Subvolumes,
+    ) -> Result<Report> {
+        let into = Destination { dir: workshop, placement: None, workshop, subvolumes };
         let top = ListEntry { cookie: 0, name, dirent: source, attr: None };
-        let mut directories: Vec<Directory> = Vec::from_iter(self.copy_entry(workshop, (workshop, None), top).await?);
+        let mut directories: Vec<Directory> = Vec::from_iter(self.copy_entry(into, top).await?);
         let (mut waiting, mut running) =
             (Vec::from_iter(directories.first().map(|top| (top.clone(), 0))), FuturesUnordered::new());
         loop {
             let room = PAGES_AT_ONCE - running.len();
             let next = waiting.split_off(waiting.len().saturating_sub(room));
-            running.extend(next.into_iter().map(|(dir, after)| self.copy_page(workshop, dir, after)));
+            running.extend(next.into_iter().map(|(dir, after)| self.copy_page(dir, after)));
             let Some((rest, below)) = running.try_next().await? else { break };
             waiting.extend(rest.into_iter().chain(below.iter().map(|dir| (dir.clone(), 0))));
             directories.extend(below);
         }
+        for (workshop, group) in self.benches.take().into_keys() {
+            remove_tree(self.client, workshop, &bench_name(workshop, group), &self.counter).await?;
+        }
+        for (label, limits) in self.quotas.take() {
+            quota::replace(self.client, label, limits).await?;
+        }
         // Last, because new entries would change the times and inherit the ACLs.
-        let finished = futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy));
+        let finished = futures::stream::iter(&directories).map(|dir| self.copy_attributes(&dir.source, dir.copy.dir));
         finished.buffer_unordered(ENTRIES_AT_ONCE * PAGES_AT_ONCE).try_collect::<()>().await?;
         Ok(self.report.take())
     }
 
     /// Copies the entries after a cookie. Returns where to continue, and the subdirectories, which are still empty.
-    async fn copy_page(
-        &self,
-        workshop: NodeRef,
-        dir: Directory,
-        after: u64,
-    ) -> Result<(Option<(Directory, u64)>, Vec<Directory>)> {
+    async fn copy_page(&self, dir: Directory, after: u64) -> Result<(Option<(Directory, u64)>, Vec<Directory>)> {
         let op = ReadOp::ReadDir { dir: dir.source.ino, after, limit: ENTRIES_MAX as u32, plus: true };
         let ReadAnswer::Entries { entries, end } = self.read(dir.source.home, op).await? else {
             return Err(Errno::EIO.into());
         };
         let last = entries.last().map(|entry| entry.cookie).filter(|_| !end);
-        let into = (dir.copy, Some(dir.source.placement));
-        let copies = futures::stream::iter(entries).map(|entry| self.copy_entry(workshop, into, entry));
+        let copies = futures::stream::iter(entries).map(|entry| self.copy_entry(dir.copy, entry));
         let below: Vec<_> = copies.buffer_unordered(ENTRIES_AT_ONCE).try_collect().await?;
         Ok((last.map(|last| (dir, last)), below.into_iter().flatten().collect()))
     }
 
-    /// Copies one entry into a directory, whose placement may be given. Returns it if it is a directory.
+    /// Copies one entry into a directory. Returns it if it is a directory.
     async fn copy_entry(
         &self,
-        workshop: NodeRef,
-        (parent, placement): (NodeRef, Option<GroupId>),
+        into: Destination,
         ListEntry { name, dirent, attr, .. }: ListEntry,
     ) -> Result<Option<Directory>> {
         let source = match attr {
@@ -130,24 +164,42 @@ impl<'a> TreeCopy<'a> {
         self.counter.advance(1);
         if source.kind == FileKind::Directory {
             self.report.borrow_mut().directories += 1;
-            let copy = self.create(parent, &name, NewNode::Directory { placement: Some(source.placement) }).await?;
+            let copy = self.copy_directory(&source, into, &name).await?;
             return Ok(Some(Directory { source, copy }));
         }
         self.report.borrow_mut().files += 1;
+        let Destination { dir: parent, placement, workshop, .. } = into;
         if source.nlink == 1 && placement == Some(source.home) {
             return self.copy_inode(&source, parent, &name).await.map(|_| None);
         }
         // A link leaves an inode in its group, wherever the name is.
         let linked = self.linked.borrow_mut().entry(source.ino).or_default().clone();
         let make = async || {
-            let bench = self.benches.borrow_mut().entry(source.home).or_default().clone();
+            let bench = self.benches.borrow_mut().entry((workshop, source.home)).or_default().clone();
             let (group, placed) =
-                (Bytes::from(source.home.to_string()), NewNode::Directory { placement: Some(source.home) });
+                (bench_name(workshop, source.home), NewNode::Directory { placement: Some(source.home) });
             let bench = *bench.get_or_try_init(|| self.create(workshop, &group, placed)).await?;
             self.copy_inode(&source, bench, &source.ino.to_string().into()).await
         };
         self.client.fs().names().link(*linked.get_or_try_init(make).await?, parent, &name).await?;
         Ok(None)
+    }
+
+    async fn copy_directory(&self, source: &Attr, into: Destination, name: &Bytes) -> Result<Destination> {
+        let placement = Some(source.placement);
+        let limits = match (into.subvolumes, source.is_subvolume_root()) {
+            (Subvolumes::Never, _) | (Subvolumes::AsInSource, false) => {
+                let dir = self.create(into.dir, name, NewNode::Directory { placement }).await?;
+                return Ok(Destination { dir, placement, ..into });
+            }
+            (Subvolumes::Here(Some(limits)), _) => limits,
+            (_, true) => self.client.shares(source.label()).await?.ledger.quota,
+            (_, false) => Quota::default(),
+        };
+        let label = take_label(self.client, Quota::default()).await?;
+        self.quotas.borrow_mut().push((label, limits));
+        let dir = self.create(into.dir, name, NewNode::Subvolume { placement, label }).await?;
+        Ok(Destination { dir, placement, workshop: dir, subvolumes: Subvolumes::Never })
     }
 
     async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
@@ -262,7 +314,6 @@ impl<'a> TreeCopy<'a> {
         let entry = NewEntry { node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
         match self.client.fs().names().create(parent, name, &entry).await? {
             CreateOutcome::New(attr) => Ok(node_of(&attr)),
-            // Another command is building the same copy.
             CreateOutcome::Taken(_) => Err(Errno::EBUSY.into()),
         }
     }
@@ -283,4 +334,9 @@ impl<'a> TreeCopy<'a> {
             error => Errno::from(&error).into(),
         })
     }
+}
+
+/// The workshop is newer than the source, so no copied entry has this name.
+fn bench_name(workshop: NodeRef, group: GroupId) -> Bytes {
+    format!(".globalfs-bench-{}-{group}", workshop.ino).into()
 }

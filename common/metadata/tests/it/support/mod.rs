@@ -311,6 +311,8 @@ pub fn take_directories(outcome: &mut Outcome) -> Vec<Attr> {
             | Done::Staged { .. }
             | Done::Reserved { .. }
             | Done::Claimed(_)
+            | Done::Account(..)
+            | Done::Ledger(_)
             | Done::Rewritten { .. }
             | Done::Batch(_),
         )

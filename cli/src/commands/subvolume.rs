@@ -1,0 +1,163 @@
+//! `globalfs subvolume`.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use admin::subvolume::quota::{Limit, QuotaChange};
+use admin::subvolume::{self, Listed};
+use clap::{Args, Subcommand};
+use cluster::config::Cluster;
+use cluster::error::Result;
+use cluster::text::plain;
+use fs_client::Client;
+use fs_client::connect::client_failure;
+use indicatif::HumanBytes;
+use metadata::subvolume::Quota;
+use serde_json::{Value, json};
+
+use super::history::{Common, commit_mount};
+use crate::args::Globals;
+use crate::exit::Exit;
+use crate::output::{Table, say, say_all, tell};
+use crate::progress::on_terminal;
+use crate::target::Target;
+
+/// The mount may have seen a region that is now cut off, and that the command does not need.
+const CATCH_UP: Duration = Duration::from_secs(5);
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs subvolume create /mnt/globalfs/eu/team --bytes 1TiB
+  df -h /mnt/globalfs/eu/team
+
+Renames and hard links do not cross a subvolume's border.")]
+pub struct SubvolumeArgs {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Create an empty subvolume
+    #[command(after_help = "Examples:
+  globalfs subvolume create /mnt/globalfs/eu/team --bytes 1TiB --inodes 5000000
+
+Exit code 9 if the path exists. `globalfs clone --subvolume` converts a directory.")]
+    Create {
+        /// The new directory, in a mount or with --config in the volume
+        path: PathBuf,
+        #[command(flatten)]
+        limits: Limits,
+    },
+    /// List all subvolumes with their usage and limits
+    #[command(after_help = "Examples:
+  globalfs subvolume list /mnt/globalfs --json | jq -r '.subvolumes[].path'")]
+    List {
+        /// A path in a mount, or with --config a path in the volume
+        path: PathBuf,
+    },
+    /// Delete a subvolume
+    #[command(after_help = "Examples:
+  globalfs subvolume delete /mnt/globalfs/eu/team --recursive
+
+Exit code 9 if it is not empty and --recursive is not given.")]
+    Delete {
+        /// Its root, in a mount or with --config in the volume
+        path: PathBuf,
+        /// Delete its files too
+        #[arg(long)]
+        recursive: bool,
+    },
+}
+
+/// The options that give a quota.
+#[derive(Debug, Args)]
+pub struct Limits {
+    /// The most allocated bytes, or `none`
+    #[arg(long, value_name = "SIZE", value_parser = Limit::parse_bytes)]
+    bytes: Option<Limit>,
+    /// The most files, directories and other inodes, or `none`
+    #[arg(long, value_name = "N", value_parser = Limit::parse_inodes)]
+    inodes: Option<Limit>,
+}
+
+impl Limits {
+    /// The limits that were given.
+    pub fn change(&self) -> QuotaChange {
+        QuotaChange { bytes: self.bytes, inodes: self.inodes }
+    }
+}
+
+/// Runs a subcommand, and prints its result.
+pub fn run(globals: &Globals, args: &SubvolumeArgs) -> Result<Exit> {
+    let (Action::Create { path, .. } | Action::List { path } | Action::Delete { path, .. }) = &args.action;
+    run_at(globals, &args.common, path, async |client, cluster, path| match &args.action {
+        Action::Create { limits, .. } => {
+            let made = subvolume::create(client, path, limits.change().apply(Quota::default())).await?;
+            Ok((json!(made), format!("created subvolume {}\n", plain(path))))
+        }
+        Action::List { .. } => {
+            let (all, silent) = subvolume::list(client, cluster).await?;
+            for group in &silent {
+                tell!("globalfs: group {group} did not answer, so its subvolumes and files are left out");
+            }
+            Ok((json!({ "subvolumes": all, "unreachable_groups": silent }), table(&all)))
+        }
+        Action::Delete { recursive, .. } => {
+            subvolume::delete(client, path, *recursive, &on_terminal(!args.common.json)).await?;
+            Ok((json!({ "path": path }), format!("deleted subvolume {}\n", plain(path))))
+        }
+    })
+}
+
+/// Runs `work` on a path in the volume, and prints its JSON or its text. If `path` is in a mount, the work sees all that
+/// the mount has done, and the mount sees the result.
+pub fn run_at(
+    globals: &Globals,
+    common: &Common,
+    path: &Path,
+    work: impl AsyncFnOnce(&Client, &Cluster, &str) -> Result<(Value, String)>,
+) -> Result<Exit> {
+    let target = Target::find(globals, path)?;
+    let mount = fs_fuse::mounts::holding(path)?.map(|entry| entry.point);
+    let token = mount.as_deref().map(commit_mount).transpose()?.flatten();
+    common.with_client(globals, path, async |client, cluster| {
+        let is_caught_up = match &token {
+            Some(token) => matches!(tokio::time::timeout(CATCH_UP, client.await_token(token)).await, Ok(Ok(()))),
+            None => false,
+        };
+        let (mut object, text) = work(client, cluster, &target.path).await?;
+        if let Some(mount) = mount.filter(|_| is_caught_up) {
+            daemons::mount::sync::await_token(&mount, &client.clock_token().await.map_err(client_failure)?)?;
+        }
+        object["schema"] = 1.into();
+        if common.json {
+            say!("{object}")
+        } else {
+            say_all(&text)
+        }
+        Ok(())
+    })
+}
+
+/// Subvolumes with their usage and limits.
+pub fn table(all: &[Listed]) -> String {
+    if all.is_empty() {
+        return "no subvolumes\n".into();
+    }
+    let mut table = Table::new(["PATH", "ID", "BYTES", "LIMIT", "INODES", "LIMIT"]).right(&[1, 2, 3, 4, 5]);
+    for one in all {
+        table.row(vec![
+            one.path.as_deref().map_or("unknown".into(), |path| plain(path).to_string()),
+            one.id.to_string(),
+            HumanBytes(one.bytes).to_string(),
+            one.bytes_limit.map_or("none".into(), |limit| HumanBytes(limit).to_string()),
+            one.inodes.to_string(),
+            one.inodes_limit.map_or("none".into(), |limit| limit.to_string()),
+        ]);
+    }
+    table.render()
+}

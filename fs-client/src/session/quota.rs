@@ -1,0 +1,191 @@
+//! Fetches room for a group that has used up its share of a [quota](metadata::subvolume). The refused client does this
+//! itself, so `EDQUOT` reaches a program only when the whole subvolume is full.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures::future::{join_all, try_join_all};
+use metadata::op::FsOp;
+use metadata::outcome::{self, OpError, Outcome};
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::subvolume::{Account, Amount, Label, Ledger, LedgerChange, Rebalance, SubvolumeStatus};
+use multicast::ids::GroupId;
+use parking_lot::Mutex;
+
+use super::volume::{Update, Volume};
+use super::{Engine, random};
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::waiting;
+
+/// A group that takes longer is left out of a round.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a refused update waits for the room of removed files, which all mounts must report as closed.
+const FREEING: Duration = Duration::from_secs(12);
+/// The longest pause between rounds. It is random, so that clients stop taking the last room from each other.
+const PAUSE_MS_MAX: u64 = 200;
+
+/// A subvolume's rows in all groups that answer.
+#[derive(Debug, Default)]
+pub struct Shares {
+    /// The ledger.
+    pub ledger: Ledger,
+    /// The accounts.
+    pub accounts: BTreeMap<GroupId, Account>,
+    /// The groups that did not answer.
+    pub silent: Vec<GroupId>,
+    is_freeing: bool,
+}
+
+impl Shares {
+    /// A group that did not answer, and has been given a share.
+    #[must_use]
+    pub fn silent_holder(&self) -> Option<GroupId> {
+        self.silent.iter().copied().find(|group| self.ledger.groups.contains_key(group))
+    }
+}
+
+/// What a round has found.
+struct Round {
+    began: Instant,
+    plan: Rebalance,
+    shares: Shares,
+}
+
+type LatestRound = tokio::sync::Mutex<Option<Round>>;
+
+/// The rounds that updates are waiting for. Those that were refused together share one.
+#[derive(Default)]
+pub(super) struct Rounds(Mutex<BTreeMap<(Label, GroupId), Weak<LatestRound>>>);
+
+impl Rounds {
+    fn join(&self, label: Label, group: GroupId) -> Arc<LatestRound> {
+        let mut all = self.0.lock();
+        all.retain(|_, latest| latest.strong_count() > 0);
+        let latest = all.get(&(label, group)).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert((label, group), Arc::downgrade(&latest));
+        latest
+    }
+}
+
+fn lacks_room(outcome: &Outcome) -> bool {
+    matches!(outcome, Err(OpError::Errno(outcome::Errno::QuotaExceeded)))
+}
+
+impl Engine {
+    /// As [`Engine::settle`], and repeats an update for which other groups have room.
+    pub(super) async fn settle_within_quota(&self, update: &Update) -> Result<Outcome> {
+        let outcome = self.settle(update).await?;
+        // Boxed, so that other updates do not pay for its size.
+        if lacks_room(&outcome) { Box::pin(self.repeat_with_room(update)).await } else { Ok(outcome) }
+    }
+
+    async fn repeat_with_room(&self, update: &Update) -> Result<Outcome> {
+        update.forget_id();
+        let (since, (node, growth)) = (waiting::since(), update.op.growth().ok_or(Errno::EDQUOT)?);
+        let label = match self.read(node.home, ReadOp::GetAttr { ino: node.ino }).await? {
+            Ok(ReadAnswer::Attr(attr)) => attr.label(),
+            Ok(_) => return Err(Errno::EIO.into()),
+            Err(error) => return Ok(Err(error)),
+        };
+        let latest = self.rounds.join(label, node.home);
+        loop {
+            let refused_at = Instant::now();
+            let mut turn = latest.lock().await;
+            let round = match turn.take().filter(|round| round.began >= refused_at) {
+                Some(round) => round,
+                None => waiting::awaited(since, self.round(label, (node.home, growth))).await?,
+            };
+            let silent = round.shares.silent_holder();
+            let is_freeing = round.shares.is_freeing && since.elapsed() < FREEING.min(self.config.patience() / 2);
+            let is_full = !round.plan.has_room_for(growth) && silent.is_none() && !is_freeing;
+            *turn = Some(round);
+            drop(turn);
+            // Even if it is full: a write that replaces bytes needs less than its length.
+            let outcome = self.settle(update).await?;
+            if is_full || !lacks_room(&outcome) {
+                return Ok(outcome);
+            }
+            update.forget_id();
+            if since.elapsed() >= self.config.patience() {
+                let elapsed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
+                let why = format!("the rest of the quota of subvolume {label} is out of reach");
+                return Err(Error::Timeout { group: silent.unwrap_or(node.home), elapsed_ms, why });
+            }
+            tokio::time::sleep(Duration::from_millis(random() % PAUSE_MS_MAX)).await;
+        }
+    }
+
+    async fn round(&self, label: Label, wanting: (GroupId, Amount)) -> Result<Round> {
+        let (began, shares) = (Instant::now(), self.shares(label).await?);
+        Ok(Round { began, plan: self.rebalance(label, &shares, Some(wanting)).await?, shares })
+    }
+
+    /// Reads a subvolume's rows. Only the global group must answer.
+    pub(crate) async fn shares(&self, label: Label) -> Result<Shares> {
+        let groups = BTreeSet::from_iter(self.groups());
+        let others = groups.iter().filter(|group| **group != GroupId::GLOBAL);
+        let others = join_all(others.map(|group| self.status_if_quick(*group, label)).collect::<Vec<_>>());
+        let (global, mut answers) = tokio::join!(self.subvolume_status(GroupId::GLOBAL, label), others);
+        let mut global = global?;
+        let ledger = global.ledger.take();
+        answers.push((GroupId::GLOBAL, Some(global)));
+        let mut founded: Vec<GroupId> = ledger.iter().flat_map(|ledger| ledger.groups.keys()).copied().collect();
+        founded.retain(|group| {
+            !groups.contains(group) && !self.core().groups().get(group).is_some_and(|known| known.is_deleted())
+        });
+        for group in founded {
+            answers.push(self.status_if_quick(group, label).await);
+        }
+        let mut shares = Shares::default();
+        for (group, answer) in answers {
+            shares.silent.extend(answer.is_none().then_some(group));
+            let SubvolumeStatus { account, is_freeing, .. } = answer.unwrap_or_default();
+            shares.accounts.extend(account.map(|account| (group, account)));
+            shares.is_freeing |= is_freeing;
+        }
+        shares.ledger = match ledger {
+            Some(ledger) => ledger,
+            None => self.reopen_ledger(label, &shares).await?,
+        };
+        Ok(shares)
+    }
+
+    /// A failover has lost the ledger. The accounts have all that it had.
+    async fn reopen_ledger(&self, label: Label, shares: &Shares) -> Result<Ledger> {
+        let (_, quota) = Account::total(shares.accounts.values());
+        // Another client may have been first.
+        let _ = self.settle(&Update::new(FsOp::Ledger { label, change: LedgerChange::Open(quota) })).await?;
+        Ok(Ledger { quota, ..Ledger::default() })
+    }
+
+    async fn subvolume_status(&self, group: GroupId, label: Label) -> Result<SubvolumeStatus> {
+        match self.read_newest(group, ReadOp::Subvolume(label)).await? {
+            Ok(ReadAnswer::Subvolume(status)) => Ok(*status),
+            _ => Err(Errno::EIO.into()),
+        }
+    }
+
+    async fn status_if_quick(&self, group: GroupId, label: Label) -> (GroupId, Option<SubvolumeStatus>) {
+        let patience = PATIENCE.min(self.config.patience() / 4) + 4 * self.distance();
+        (group, tokio::time::timeout(patience, self.subvolume_status(group, label)).await.ok().and_then(Result::ok))
+    }
+
+    /// Runs a [`Rebalance`].
+    pub(crate) async fn rebalance(
+        &self,
+        label: Label,
+        shares: &Shares,
+        wanting: Option<(GroupId, Amount)>,
+    ) -> Result<Rebalance> {
+        let mut plan = Rebalance::new(label, shares.ledger.clone(), shares.accounts.clone(), wanting);
+        while let Some(step) = plan.next_step() {
+            let send = |op| async move { self.settle(&Update::new(op)).await };
+            for outcome in try_join_all(step.into_iter().map(send)).await? {
+                plan.note(outcome.map_err(|error| Errno::from(&error))?);
+            }
+        }
+        Ok(plan)
+    }
+}

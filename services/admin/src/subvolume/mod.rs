@@ -1,0 +1,274 @@
+//! Creates, lists and deletes subvolumes.
+
+pub mod quota;
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use cluster::config::{Cluster, Group};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::{Counter, Progress};
+use cluster::text::plain;
+use fs_client::connect::{client_failure, path_failure};
+use fs_client::fs::{CreateOutcome, NewEntry};
+use fs_client::{Attr, Bytes, Client, Errno, FileKind, GroupId};
+use futures::future::join_all;
+use futures::{StreamExt, TryStreamExt};
+use metadata::op::{FsOp, NewNode};
+use metadata::outcome::{self, OpError};
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::subvolume::{ACCOUNTS_MAX, Account, Label, LedgerChange, Quota, SUBVOLUME_LEVEL};
+use metadata::types::{InodeId, NodeRef};
+use serde::Serialize;
+
+/// A listing goes without a group that takes longer for one answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Files of one directory that are removed together.
+const REMOVALS_AT_ONCE: usize = 64;
+/// Attempts to draw a free label.
+const DRAWS_MAX: usize = 64;
+
+/// A subvolume, as users see it.
+#[derive(Debug, Serialize)]
+pub struct Listed {
+    /// Its number.
+    pub id: u32,
+    /// Its root; `None` if a directory above it is out of reach.
+    pub path: Option<String>,
+    /// The allocated bytes of its files.
+    pub bytes: u64,
+    /// Its inodes, including the root.
+    pub inodes: u64,
+    /// The limit of `bytes`.
+    pub bytes_limit: Option<u64>,
+    /// The limit of `inodes`.
+    pub inodes_limit: Option<u64>,
+}
+
+impl Listed {
+    fn new(label: Label, path: Option<String>, accounts: &BTreeMap<GroupId, Account>) -> Listed {
+        let (used, quota) = Account::total(accounts.values());
+        let (bytes, inodes) = used.clamped();
+        Listed { id: label.0, path, bytes, inodes, bytes_limit: quota.bytes, inodes_limit: quota.inodes }
+    }
+
+    /// True if it has more than a limit allows.
+    pub fn is_over_quota(&self) -> bool {
+        self.bytes_limit.is_some_and(|limit| self.bytes > limit)
+            || self.inodes_limit.is_some_and(|limit| self.inodes > limit)
+    }
+}
+
+pub(crate) fn node_of(attr: &Attr) -> NodeRef {
+    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
+}
+
+/// The directory of a path's last name, and that name.
+pub(crate) async fn split(client: &Client, path: &str) -> Result<(Attr, Bytes)> {
+    let split = path.trim_end_matches('/').rsplit_once('/');
+    let Some((dir, name)) = split.filter(|(_, name)| !matches!(*name, "." | "..")) else {
+        return Err(Failure::new(ErrorKind::InvalidInput, "the root cannot be replaced: name an entry below it"));
+    };
+    let dir = format!("{dir}/");
+    Ok((client.stat(&dir).await.map_err(|error| path_failure(&dir, error))?, Bytes::copy_from_slice(name.as_bytes())))
+}
+
+/// The root of the subvolume at `path`.
+async fn find(client: &Client, path: &str) -> Result<Attr> {
+    let attr = client.stat(path).await.map_err(|error| path_failure(path, error))?;
+    let advice = match attr.label() {
+        _ if attr.is_subvolume_root() => return Ok(attr),
+        Label::NONE => "`globalfs clone --subvolume` makes one from a directory",
+        _ => "it lies inside one, whose root `globalfs subvolume list` shows",
+    };
+    Err(Failure::new(ErrorKind::InvalidInput, format!("{} is not a subvolume: {advice}", plain(path))))
+}
+
+/// Why no subvolume can be made at `path`, if so.
+pub async fn obstacle(client: &Client, path: &str) -> Result<Option<Failure>> {
+    let (parent, _) = split(client, path).await?;
+    if parent.label() != Label::NONE {
+        let problem =
+            format!("{} is inside a subvolume, and subvolumes do not nest: choose a path outside", plain(path));
+        return Ok(Some(Failure::new(ErrorKind::InvalidInput, problem)));
+    }
+    for group in [GroupId::GLOBAL, parent.home, parent.placement] {
+        if client.level(group).await.map_err(client_failure)? < SUBVOLUME_LEVEL {
+            let problem = format!("subvolumes need level {SUBVOLUME_LEVEL}: run `globalfs upgrade finish` first");
+            return Ok(Some(Failure::new(ErrorKind::Conflict, problem)));
+        }
+    }
+    Ok(None)
+}
+
+/// Makes an empty subvolume, whose root belongs to this process's user.
+pub async fn create(client: &Client, path: &str, quota: Quota) -> Result<Listed> {
+    obstacle(client, path).await?.map_or(Ok(()), Err)?;
+    let (parent, name) = split(client, path).await?;
+    let made = async {
+        match client.stat(path).await {
+            Err(fs_client::Error::Posix(Errno::ENOENT)) => {}
+            found => return found.and(Err(Errno::EEXIST.into())),
+        }
+        let node = NewNode::Subvolume { placement: None, label: take_label(client, quota).await? };
+        let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let entry = NewEntry { node, mode: 0o777, umask: 0o022, uid, gid };
+        match client.fs().names().create(node_of(&parent), &name, &entry).await? {
+            CreateOutcome::New(root) => Ok(root.label()),
+            CreateOutcome::Taken(_) => Err(Errno::EEXIST.into()),
+        }
+    };
+    let label = made.await.map_err(|error| match error {
+        fs_client::Error::Posix(Errno::EEXIST) => Failure::new(
+            ErrorKind::Conflict,
+            format!("{} exists: choose another name, or convert it with `globalfs clone --subvolume`", plain(path)),
+        ),
+        error => path_failure(path, error),
+    })?;
+    let shares = quota::divide(client, label, None).await.map_err(client_failure)?;
+    Ok(Listed {
+        bytes_limit: quota.bytes,
+        inodes_limit: quota.inodes,
+        ..Listed::new(label, Some(path.into()), &shares.accounts)
+    })
+}
+
+/// Opens a ledger. The label is random, so that one which a failover has lost hardly comes again.
+pub(crate) async fn take_label(client: &Client, quota: Quota) -> fs_client::Result<Label> {
+    for draw in 0..DRAWS_MAX {
+        let label = Label(1 + RandomState::new().hash_one(draw) as u32 % Label::MAX.0);
+        match client.update(FsOp::Ledger { label, change: LedgerChange::Open(quota) }).await? {
+            Ok(_) => return Ok(label),
+            Err(OpError::Errno(outcome::Errno::Exists)) => {}
+            Err(error) => return Err(Errno::from(&error).into()),
+        }
+    }
+    Err(Errno::ENOSPC.into())
+}
+
+/// Deletes a subvolume, which must be empty unless `is_recursive`. It can be repeated after an interruption.
+pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &Progress) -> Result {
+    find(client, path).await?;
+    let (parent, name) = split(client, path).await?;
+    let removed = match is_recursive {
+        true => remove_tree(client, node_of(&parent), &name, &progress.count("entries")).await,
+        false => client.fs().names().remove_subvolume(node_of(&parent), &name).await,
+    };
+    removed.map_err(|errno| match errno {
+        Errno::ENOTEMPTY => {
+            let advice = if is_recursive {
+                "stop the programs that write there, and try again"
+            } else {
+                "add --recursive to delete its files too"
+            };
+            Failure::new(ErrorKind::Conflict, format!("subvolume {} is not empty: {advice}", plain(path)))
+        }
+        errno => path_failure(path, errno.into()),
+    })
+}
+
+/// Removes a directory with all below it, subvolumes too, if it exists.
+pub(crate) async fn remove_tree(
+    client: &Client,
+    parent: NodeRef,
+    name: &Bytes,
+    counter: &Counter,
+) -> std::result::Result<(), Errno> {
+    let names = client.fs().names();
+    let top = match names.lookup(parent, name).await {
+        Err(Errno::ENOENT) => return Ok(()),
+        found => node_of(&*found?),
+    };
+    // Each directory is visited twice: to remove its files, and after its subdirectories to remove itself.
+    let mut stack = vec![(parent, name.clone(), Some(top))];
+    while let Some((parent, name, full)) = stack.pop() {
+        let Some(dir) = full else {
+            names.remove_subvolume(parent, &name).await?;
+            counter.advance(1);
+            continue;
+        };
+        stack.push((parent, name, None));
+        let (directories, files): (Vec<_>, Vec<_>) =
+            names.list(dir).await?.into_iter().partition(|entry| entry.dirent.kind == FileKind::Directory);
+        let removals = futures::stream::iter(&files).map(|file| names.remove(dir, &file.name, false));
+        removals.buffer_unordered(REMOVALS_AT_ONCE).inspect(|_| counter.advance(1)).try_collect::<()>().await?;
+        stack.extend(directories.into_iter().map(|entry| (dir, entry.name, Some(entry.dirent))));
+    }
+    Ok(())
+}
+
+/// All subvolumes by path, and the groups that did not answer, whose roots and files are missing.
+pub async fn list(client: &Client, cluster: &Cluster) -> Result<(Vec<Listed>, Vec<String>)> {
+    let (all, silent) = in_use(client, cluster).await?;
+    let (mut listed, mut names) = (Vec::new(), BTreeMap::new());
+    for (label, accounts) in all {
+        let root =
+            |(&home, account): (_, &Account)| Some(NodeRef { ino: account.root?, kind: FileKind::Directory, home });
+        let Some(root) = accounts.iter().find_map(root) else { continue };
+        match tokio::time::timeout(PATIENCE, path_of(client, root, &mut names)).await {
+            Ok(Err(Errno::ESTALE)) => {}
+            path => listed.push(Listed::new(label, path.ok().and_then(|path| path.ok()), &accounts)),
+        }
+    }
+    listed.sort_by(|one, other| one.path.cmp(&other.path));
+    Ok((listed, silent))
+}
+
+/// The accounts that have inodes, and the groups that did not answer.
+async fn in_use(
+    client: &Client,
+    cluster: &Cluster,
+) -> Result<(BTreeMap<Label, BTreeMap<GroupId, Account>>, Vec<String>)> {
+    let (mut all, mut silent) = (BTreeMap::<_, BTreeMap<_, _>>::new(), Vec::new());
+    let answers = join_all(cluster.groups.iter().map(|group| accounts_of(client, group))).await;
+    for (group, accounts) in cluster.groups.iter().zip(answers) {
+        silent.extend(accounts.is_none().then(|| group.name.clone()));
+        for (label, account) in accounts.into_iter().flatten() {
+            all.entry(label).or_default().insert(group.id, account);
+        }
+    }
+    if silent.len() == cluster.groups.len() {
+        return Err(Failure::new(ErrorKind::Unavailable, "no group answers: see `globalfs status`"));
+    }
+    Ok((all, silent))
+}
+
+async fn accounts_of(client: &Client, group: &Group) -> Option<Vec<(Label, Account)>> {
+    // This also brings the client up to date, and tells whether the group knows the next read.
+    let is_upgraded = tokio::time::timeout(PATIENCE, client.history(group.id)).await.ok()?.ok()?.is_some();
+    let (mut all, mut next) = (Vec::new(), is_upgraded.then_some(Label::NONE));
+    while let Some(from) = next {
+        let ReadAnswer::Accounts(page) = client.query(group.id, ReadOp::Accounts { from }).await.ok()?.ok()? else {
+            return None;
+        };
+        next = page.get(ACCOUNTS_MAX - 1).map(|(last, _)| Label(last.0 + 1));
+        all.extend(page.into_iter().filter(|(_, account)| account.used.inodes > 0));
+    }
+    Some(all)
+}
+
+/// A directory's path; `ESTALE` if it was removed. `names` keeps those of the directories that were seen.
+async fn path_of(
+    client: &Client,
+    dir: NodeRef,
+    names: &mut BTreeMap<InodeId, Bytes>,
+) -> std::result::Result<String, Errno> {
+    let (fs, mut path) = (client.fs(), String::new());
+    let mut attr = fs.attrs().attr(dir).await?;
+    while attr.ino != InodeId::ROOT {
+        let parent = attr.parent.filter(|_| attr.nlink > 0).ok_or(Errno::ESTALE)?;
+        let parent = fs.attrs().attr(fs.table_or(parent, parent.birth_group())).await.map_err(|_| Errno::EIO)?;
+        if !names.contains_key(&attr.ino) {
+            let entries = fs.names().list(node_of(&parent)).await?.into_iter();
+            names.extend(
+                entries
+                    .filter(|entry| entry.dirent.kind == FileKind::Directory)
+                    .map(|entry| (entry.dirent.ino, entry.name)),
+            );
+        }
+        path = format!("/{}{path}", String::from_utf8_lossy(names.get(&attr.ino).ok_or(Errno::ENOENT)?));
+        attr = parent;
+    }
+    Ok(path)
+}

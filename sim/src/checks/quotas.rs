@@ -1,0 +1,54 @@
+//! Checks after each command that shares stay within their quota, and groups within their shares. All simulated
+//! subvolumes have both limits.
+
+use std::collections::BTreeMap;
+
+use metadata::Store;
+use metadata::op::{FsOp, NewNode};
+use metadata::outcome::{Done, Outcome};
+use metadata::subvolume::{self, Account, Amount, Label, Ledger, LedgerChange};
+use multicast::ids::GroupId;
+
+/// The newest rows of all subvolumes.
+#[derive(Debug, Default)]
+pub struct Quotas {
+    ledgers: BTreeMap<Label, Ledger>,
+    accounts: BTreeMap<GroupId, BTreeMap<Label, Account>>,
+}
+
+impl Quotas {
+    /// A group has executed an update, which has left `state`.
+    pub fn follow(&mut self, group: GroupId, op: &FsOp, outcome: &Outcome, state: &impl Store) -> Result<(), String> {
+        if let (FsOp::Ledger { label, change }, Ok(Done::Ledger(after))) = (op, outcome)
+            && let Some(before) = self.ledgers.insert(*label, Ledger::clone(after))
+            && let LedgerChange::Issue(reports) = change
+        {
+            let in_use: Amount = reports.iter().map(|(_, account, _)| account.room().deficit()).sum();
+            if !(before.unissued().deficit() + in_use).covers(after.unissued().deficit()) {
+                return Err(format!("subvolume {label} has issued room beyond its quota: {after:?}"));
+            }
+        }
+        let before = self.accounts.remove(&group).unwrap_or_default();
+        // A row may have rotted.
+        let Ok(accounts) = subvolume::accounts(state, Label::NONE) else { return Ok(()) };
+        let is_exempt = matches!(op, FsOp::Batch(_) | FsOp::Create { node: NewNode::Subvolume { .. }, .. });
+        for (label, account) in accounts.iter().filter(|_| !is_exempt && op.destinations().len() == 1) {
+            let growth = before.get(label).map_or(Amount::ZERO, |before| account.used - before.used);
+            if !(account.room() + growth).covers(growth) {
+                return Err(format!("subvolume {label} has grown beyond its share: {account:?}"));
+            }
+        }
+        self.accounts.insert(group, accounts.into_iter().collect());
+        for (label, ledger) in &self.ledgers {
+            for (group, account) in self.accounts.iter().filter_map(|(group, all)| Some((group, all.get(label)?))) {
+                let issued = ledger.groups.get(group).copied().unwrap_or_default().held();
+                if (issued - account.totals.held()).deficit() != Amount::ZERO {
+                    return Err(format!(
+                        "{group} has more of subvolume {label} than its ledger has issued: {account:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}
