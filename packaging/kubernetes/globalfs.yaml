@@ -8,6 +8,7 @@ apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: { name: globalfs }
 provisioner: csi.globalfs.io
+allowVolumeExpansion: true
 parameters: { parent: /kubernetes }
 ---
 # The mount has a pod of its own, so that the driver can restart. Restarting this one breaks its machine's volumes.
@@ -64,6 +65,14 @@ spec:
           image: registry.k8s.io/sig-storage/csi-provisioner:v5.3.0
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=5m]
           volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: resizer
+          image: registry.k8s.io/sig-storage/csi-resizer:v1.14.0
+          args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=5m, --handle-volume-inuse-error=false]
+          volumeMounts: [{ name: socket, mountPath: /csi }]
+        - name: snapshotter
+          image: registry.k8s.io/sig-storage/csi-snapshotter:v8.3.0
+          args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=5m]
+          volumeMounts: [{ name: socket, mountPath: /csi }]
       volumes:
         - { name: config, secret: { secretName: globalfs, defaultMode: 256 } }
         - { name: socket, hostPath: { path: /var/lib/kubelet/plugins/csi.globalfs.io, type: DirectoryOrCreate } }
@@ -84,6 +93,10 @@ rules:
   - { apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch] }
   - { apiGroups: [""], resources: [nodes], verbs: [get, list, watch] }
   - { apiGroups: [storage.k8s.io], resources: [storageclasses, csinodes], verbs: [get, list, watch] }
+  - { apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots, volumesnapshotclasses], verbs: [get, list, watch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list, watch, update, patch] }
+  - { apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents/status], verbs: [update, patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -12,7 +12,7 @@ use rustix::mount::MountPropagationFlags;
 
 use super::{PATIENCE, curl};
 use crate::common::cluster::{Cluster, Options, Service, binary, run_ok};
-use crate::common::files::{exists, refused, text};
+use crate::common::files::{exists, names, refused, text};
 
 /// A field of a message with a length.
 fn field(tag: u8, value: impl AsRef<[u8]>) -> Vec<u8> {
@@ -34,8 +34,9 @@ struct Driver {
 impl Driver {
     fn start(cluster: &Cluster, name: &str, mount: &Path) -> Driver {
         let socket = format!("{}/{name}.sock", cluster.folder().display());
-        let _process =
-            Service::start(cluster, name, &["csi", "--endpoint", &socket, "--mount", mount.to_str().unwrap()]);
+        let mut command = Command::new(binary());
+        command.args(["csi", "--endpoint", &socket, "--mount"]).arg(mount);
+        let _process = Service::of(cluster, name, command);
         Driver { socket, _process }
     }
 
@@ -66,7 +67,8 @@ fn the_official_suite_passes() {
     command.args(["mountdir", "stagingdir"].map(|name| format!("--csi.{name}={}/{name}", cluster.folder().display())));
     let report = run_ok(command, PATIENCE * 4);
     let passed = report.split(" Passed").next().unwrap().rsplit(' ').next().unwrap();
-    assert!(passed.parse::<u32>().unwrap() >= 25, "{report}");
+    println!("{passed} cases passed");
+    assert!(passed.parse::<u32>().unwrap() >= 45, "{report}");
 }
 
 #[test]
@@ -114,6 +116,53 @@ fn a_volume_is_shared_outlives_its_driver_and_is_only_read_on_a_mirror() {
     }
     again.call("Controller/DeleteVolume", &[field(1, ID)], 0);
     assert!(!exists(&cluster.path("us", ID)) && exists(&cluster.data()));
+}
+
+/// With only a region's certificate, as in the manifests' secret.
+#[test]
+fn sizes_are_enforced_and_expanded_and_volumes_come_from_snapshots_and_clones() {
+    const ID: &str = "/kubernetes/first";
+    let cluster = Cluster::up(Options::default().separate());
+    let driver = Driver::start(&cluster, "csi", &cluster.mount("eu"));
+    let size = |mib: usize| {
+        let mut required = vec![8];
+        prost::encode_length_delimiter(mib << 20, &mut required).unwrap();
+        field(2, required)
+    };
+    let create = |name: &str, mib, more, code| {
+        driver.call("Controller/CreateVolume", &[field(1, name), size(mib), capability(3), more], code)
+    };
+    let volumes = cluster.path("eu", "kubernetes");
+    let write = |path: &str, mib: usize| {
+        let mut file = File::create(volumes.join(path))?;
+        file.write_all(&vec![1; mib << 20]).and_then(|()| file.sync_all())
+    };
+    create("first", 1, Vec::new(), 0);
+    refused(write("first/file", 2), Errno::DQUOT);
+    driver.call("Controller/ControllerExpandVolume", &[field(1, ID), size(3)], 0);
+    write("first/file", 2).unwrap();
+    driver.call("Controller/CreateSnapshot", &[field(1, ID), field(2, "before")], 0);
+    let snapshot = format!("{ID}@{}", names(&volumes.join(".snapshots"))[0]);
+    write("first/file", 3).unwrap();
+    create("cloned", 4, field(6, field(2, field(1, ID))), 0);
+    driver.call("Controller/DeleteVolume", &[field(1, ID)], 0);
+    for (name, mib, code) in [("small", 1, 11), ("restored", 3, 0), ("restored", 3, 0)] {
+        create(name, mib, field(6, field(1, field(1, &snapshot))), code);
+    }
+    driver.call("Controller/DeleteSnapshot", &[field(1, &snapshot)], 0);
+    driver.call("Controller/DeleteSnapshot", &[field(1, "/eu@v1")], 9);
+    assert_eq!(names(&volumes), ["cloned", "restored"]);
+    for (name, mib) in [("cloned", 3), ("restored", 2)] {
+        assert!(fs::read(volumes.join(name).join("file")).unwrap() == vec![1; mib << 20]);
+        refused(write(&format!("{name}/more"), 2), Errno::DQUOT);
+        write(&format!("{name}/more"), 1).unwrap();
+    }
+
+    // Inside a subvolume, a volume is a plain directory like those of earlier releases.
+    create("plain", 1, field(4, [field(1, "parent"), field(2, "/kubernetes/cloned")].concat()), 0);
+    driver.call("Controller/ControllerExpandVolume", &[field(1, "/kubernetes/cloned/plain"), size(9)], 0);
+    driver.call("Controller/DeleteVolume", &[field(1, "/kubernetes/cloned/plain")], 0);
+    assert_eq!(names(&volumes.join("cloned")), ["file", "more"]);
 }
 
 /// As the manifests run it: with a mount namespace and a copy of the secret of its own, on a host with FUSE's control

@@ -19,7 +19,7 @@ pub struct PluginInfo {
     pub vendor_version: String,
 }
 
-/// The capabilities of the plugin and of the controller have the same shape.
+/// The capabilities of the plugin, the controller and the node have the same shape.
 #[derive(Clone, PartialEq, Message)]
 pub struct Capabilities {
     #[prost(message, repeated, tag = 1)]
@@ -30,6 +30,9 @@ pub struct Capabilities {
 pub struct Capability {
     #[prost(message, optional, tag = 1)]
     pub service: Option<Enumerated>,
+    /// Only of the plugin.
+    #[prost(message, optional, tag = 2)]
+    pub volume_expansion: Option<Enumerated>,
 }
 
 /// A message that wraps one value of an enumeration.
@@ -80,15 +83,21 @@ pub struct CreateVolume {
     #[prost(btree_map = "string, string", tag = 4)]
     pub parameters: Map,
     #[prost(message, optional, tag = 6)]
-    pub volume_content_source: Option<Empty>,
+    pub volume_content_source: Option<ContentSource>,
 }
 
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Copy, PartialEq, Message)]
 pub struct CapacityRange {
     #[prost(int64, tag = 1)]
     pub required_bytes: i64,
     #[prost(int64, tag = 2)]
     pub limit_bytes: i64,
+}
+
+impl CapacityRange {
+    pub fn contains(self, bytes: i64) -> bool {
+        bytes >= self.required_bytes && (self.limit_bytes == 0 || bytes <= self.limit_bytes)
+    }
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -103,12 +112,15 @@ pub struct Volume {
     pub capacity_bytes: i64,
     #[prost(string, tag = 2)]
     pub volume_id: String,
+    #[prost(message, optional, tag = 4)]
+    pub content_source: Option<ContentSource>,
 }
 
+/// A message that names one volume or snapshot.
 #[derive(Clone, PartialEq, Message)]
-pub struct DeleteVolume {
+pub struct Id {
     #[prost(string, tag = 1)]
-    pub volume_id: String,
+    pub id: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -151,4 +163,91 @@ pub struct Unpublish {
     pub volume_id: String,
     #[prost(string, tag = 2)]
     pub target_path: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ContentSource {
+    #[prost(message, optional, tag = 1)]
+    pub snapshot: Option<Id>,
+    #[prost(message, optional, tag = 2)]
+    pub volume: Option<Id>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Expand {
+    #[prost(string, tag = 1)]
+    pub volume_id: String,
+    #[prost(message, optional, tag = 2)]
+    pub capacity_range: Option<CapacityRange>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Expanded {
+    #[prost(int64, tag = 1)]
+    pub capacity_bytes: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct CreateSnapshot {
+    #[prost(string, tag = 1)]
+    pub source_volume_id: String,
+    #[prost(string, tag = 2)]
+    pub name: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct SnapshotCreated {
+    #[prost(message, optional, tag = 1)]
+    pub snapshot: Option<Snapshot>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Snapshot {
+    #[prost(int64, tag = 1)]
+    pub size_bytes: i64,
+    #[prost(string, tag = 2)]
+    pub snapshot_id: String,
+    #[prost(string, tag = 3)]
+    pub source_volume_id: String,
+    #[prost(message, optional, tag = 4)]
+    pub creation_time: Option<Timestamp>,
+    #[prost(bool, tag = 5)]
+    pub ready_to_use: bool,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Timestamp {
+    #[prost(int64, tag = 1)]
+    pub seconds: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct GetStats {
+    #[prost(string, tag = 1)]
+    pub volume_id: String,
+    #[prost(string, tag = 2)]
+    pub volume_path: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Stats {
+    #[prost(message, repeated, tag = 1)]
+    pub usage: Vec<Usage>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct Usage {
+    #[prost(int64, tag = 1)]
+    pub available: i64,
+    #[prost(int64, tag = 2)]
+    pub total: i64,
+    #[prost(int64, tag = 3)]
+    pub used: i64,
+    #[prost(int32, tag = 4)]
+    pub unit: i32,
+}
+
+impl Usage {
+    pub const BYTES: i32 = 1;
+    pub const INODES: i32 = 2;
 }

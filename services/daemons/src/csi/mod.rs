@@ -1,6 +1,7 @@
 //! The CSI driver for Kubernetes. It has no state, and serves no file itself: volumes are bind mounts of
 //! directories in a mount that another process serves. So the driver can restart at any time.
 
+mod controller;
 mod messages;
 mod volumes;
 
@@ -86,14 +87,15 @@ async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::
             })
             .await
         }
-        // `CONTROLLER_SERVICE` and `CREATE_DELETE_VOLUME` are both 1.
-        "Identity/GetPluginCapabilities" | "Controller/ControllerGetCapabilities" => {
-            unary(driver, request, |_, _: Empty| {
-                Ok(Capabilities { capabilities: vec![Capability { service: Some(Enumerated { value: 1 }) }] })
-            })
-            .await
+        // `CONTROLLER_SERVICE`, and expansion `ONLINE`.
+        "Identity/GetPluginCapabilities" => unary(driver, request, |_, _: Empty| Ok(capabilities(&[1], Some(1)))).await,
+        // `CREATE_DELETE_VOLUME`, `CREATE_DELETE_SNAPSHOT`, `CLONE_VOLUME` and `EXPAND_VOLUME`.
+        "Controller/ControllerGetCapabilities" => {
+            unary(driver, request, |_, _: Empty| Ok(capabilities(&[1, 5, 7, 9], None))).await
         }
-        "Identity/Probe" | "Node/NodeGetCapabilities" => unary(driver, request, |_, _: Empty| Ok(Empty {})).await,
+        // `GET_VOLUME_STATS`.
+        "Node/NodeGetCapabilities" => unary(driver, request, |_, _: Empty| Ok(capabilities(&[2], None))).await,
+        "Identity/Probe" => unary(driver, request, |_, _: Empty| Ok(Empty {})).await,
         "Node/NodeGetInfo" => {
             unary(driver, request, |driver, _: Empty| Ok(NodeInfo { node_id: driver.node_id.clone() })).await
         }
@@ -102,10 +104,27 @@ async fn route(driver: Arc<Driver>, request: Request<Incoming>) -> std::result::
         "Controller/ValidateVolumeCapabilities" => {
             unary(driver, request, |driver, asked| driver.volumes.validate(asked)).await
         }
+        "Controller/ControllerExpandVolume" => {
+            unary(driver, request, |driver, asked| driver.volumes.expand(&asked)).await
+        }
+        "Controller/CreateSnapshot" => {
+            unary(driver, request, |driver, asked| driver.volumes.create_snapshot(&asked)).await
+        }
+        "Controller/DeleteSnapshot" => {
+            unary(driver, request, |driver, asked| driver.volumes.delete_snapshot(&asked)).await
+        }
+        "Node/NodeGetVolumeStats" => unary(driver, request, |driver, asked| driver.volumes.stats(&asked)).await,
         "Node/NodePublishVolume" => unary(driver, request, |driver, asked| driver.volumes.publish(&asked)).await,
         "Node/NodeUnpublishVolume" => unary(driver, request, |driver, asked| driver.volumes.unpublish(&asked)).await,
         _ => Status::unimplemented(format!("GlobalFS does not support {method}")).into_http(),
     })
+}
+
+fn capabilities(services: &[i32], expansion: Option<i32>) -> Capabilities {
+    let services =
+        services.iter().map(|&value| Capability { service: Some(Enumerated { value }), volume_expansion: None });
+    let expansion = expansion.map(|value| Capability { service: None, volume_expansion: Some(Enumerated { value }) });
+    Capabilities { capabilities: services.chain(expansion).collect() }
 }
 
 /// Decodes a call, and runs `work`, which may block.

@@ -6,41 +6,31 @@ use std::fmt::Display;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::{fs, io};
 
 use cluster::error::ErrorKind;
 use fs_fuse::mounts;
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, StatVfsMountFlags, XattrFlags};
+use rustix::fs::{Mode, OFlags, ResolveFlags, StatVfsMountFlags};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags};
-use tonic::{Code, Status};
-use xxhash_rust::xxh3::xxh3_128;
+use tonic::Status;
 
 use super::messages::{
-    Confirmed, CreateVolume, Created, DeleteVolume, Empty, Publish, Unpublish, Validate, Validated, Volume,
-    VolumeCapability,
+    Confirmed, Empty, GetStats, Publish, Stats, Unpublish, Usage, Validate, Validated, VolumeCapability,
 };
 
-/// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
-const CAPACITY: &str = "trusted.globalfs.capacity";
-const PARENT_DEFAULT: &str = "/kubernetes";
-/// The interface's limit.
-const ID_BYTES_MAX: usize = 128;
-const NAME_BYTES_MAX: usize = 64;
-
-type Result<T> = std::result::Result<T, Status>;
+pub(super) type Result<T> = std::result::Result<T, Status>;
 
 pub struct Volumes {
-    mount: PathBuf,
+    pub(super) mount: PathBuf,
     /// Interprets the exit code of a child process.
-    error_kind: fn(i32) -> Option<ErrorKind>,
+    pub(super) error_kind: fn(i32) -> Option<ErrorKind>,
     /// The volumes and targets that calls are working on.
     busy: Mutex<BTreeSet<String>>,
 }
 
-struct Turn<'a>(&'a Volumes, String);
+pub(super) struct Turn<'a>(&'a Volumes, String);
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
@@ -48,15 +38,15 @@ impl Drop for Turn<'_> {
     }
 }
 
-fn failed<E: Display>(what: &str) -> impl Fn(E) -> Status {
+pub(super) fn failed<E: Display>(what: &str) -> impl Fn(E) -> Status {
     move |error| Status::internal(format!("{what}: {error}"))
 }
 
-fn require(is_given: bool, what: &str) -> Result<()> {
+pub(super) fn require(is_given: bool, what: &str) -> Result<()> {
     if is_given { Ok(()) } else { Err(Status::invalid_argument(format!("{what} is missing"))) }
 }
 
-fn check_capabilities<'a>(mut all: impl Iterator<Item = &'a VolumeCapability>) -> Result<()> {
+pub(super) fn check_capabilities<'a>(mut all: impl Iterator<Item = &'a VolumeCapability>) -> Result<()> {
     match all.all(|one| one.mount.is_some()) {
         true => Ok(()),
         false => Err(Status::invalid_argument("GlobalFS has no block devices: use volumeMode Filesystem")),
@@ -64,17 +54,8 @@ fn check_capabilities<'a>(mut all: impl Iterator<Item = &'a VolumeCapability>) -
 }
 
 /// The path of an open directory, whatever happens to its names.
-fn path_of(directory: &OwnedFd) -> PathBuf {
+pub(super) fn path_of(directory: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", directory.as_raw_fd()).into()
-}
-
-fn capacity(directory: &OwnedFd) -> Result<Option<i64>> {
-    let mut value = [0; 32];
-    match rustix::fs::fgetxattr(directory, CAPACITY, &mut value[..]) {
-        Ok(len) => String::from_utf8_lossy(&value[..len]).parse().map(Some).map_err(failed(CAPACITY)),
-        Err(Errno::NODATA) => Ok(None),
-        Err(errno) => Err(failed(CAPACITY)(errno)),
-    }
 }
 
 impl Volumes {
@@ -82,7 +63,7 @@ impl Volumes {
         Volumes { mount: cluster::paths::absolute(mount), error_kind, busy: Mutex::default() }
     }
 
-    fn turn(&self, key: &str) -> Result<Turn<'_>> {
+    pub(super) fn turn(&self, key: &str) -> Result<Turn<'_>> {
         match self.busy.lock().insert(key.into()) {
             true => Ok(Turn(self, key.into())),
             false => Err(Status::aborted(format!("another operation on {key} is in progress"))),
@@ -101,7 +82,7 @@ impl Volumes {
         asked.map(|_| root).map_err(|_| away(&"see the log of the mount's pod"))
     }
 
-    fn check_writable(&self) -> Result<()> {
+    pub(super) fn check_writable(&self) -> Result<()> {
         if rustix::fs::fstatvfs(self.root()?).map_err(failed("the mount"))?.f_flag.contains(StatVfsMountFlags::RDONLY) {
             return Err(Status::failed_precondition(
                 "GlobalFS is mounted read-only here, as on a mirror: create and change volumes in a writable \
@@ -111,7 +92,7 @@ impl Volumes {
         Ok(())
     }
 
-    fn open(&self, id: &str) -> Result<Option<OwnedFd>> {
+    pub(super) fn open(&self, id: &str) -> Result<Option<OwnedFd>> {
         if id.split('/').any(|name| name == "..") {
             return Err(Status::invalid_argument(format!("the volume ID {id:?} must not contain `..`")));
         }
@@ -135,12 +116,12 @@ impl Volumes {
         }
     }
 
-    fn find(&self, id: &str) -> Result<OwnedFd> {
+    pub(super) fn find(&self, id: &str) -> Result<OwnedFd> {
         self.open(id)?.ok_or_else(|| Status::not_found(format!("GlobalFS has no directory {id}")))
     }
 
     /// Opens a directory, after creating it and its parents if they are missing.
-    fn make(&self, id: &str) -> Result<OwnedFd> {
+    pub(super) fn make(&self, id: &str) -> Result<OwnedFd> {
         if let Some(directory) = self.open(id)? {
             return Ok(directory);
         }
@@ -151,78 +132,20 @@ impl Volumes {
         }
     }
 
-    pub fn create(&self, asked: &CreateVolume) -> Result<Created> {
-        require(!asked.name.is_empty(), "the volume name")?;
-        require(!asked.volume_capabilities.is_empty(), "the volume capability")?;
-        check_capabilities(asked.volume_capabilities.iter())?;
-        let id = id_for(asked)?;
-        let (least, most) =
-            asked.capacity_range.as_ref().map_or((0, 0), |range| (range.required_bytes, range.limit_bytes));
-        let (_turn, ()) = (self.turn(&id)?, self.check_writable()?);
-        let directory = self.make(&id)?;
-        let recorded = capacity(&directory)?;
-        let capacity_bytes = match recorded {
-            Some(has) if has >= least && (most == 0 || has <= most) => has,
-            Some(has) => {
-                return Err(Status::already_exists(format!(
-                    "volume {id} already exists with a capacity of {has} bytes"
-                )));
-            }
-            // The existing files would be deleted with the volume.
-            None if !mounts::is_empty(&path_of(&directory)).map_err(failed(&id))? => {
-                return Err(Status::already_exists(format!("{id} is not empty, and was not created by this driver")));
-            }
-            None => {
-                let size = if least > 0 { least } else { most.max(0) };
-                // Pods run as any user.
-                rustix::fs::fchmod(&directory, Mode::from_raw_mode(0o777)).map_err(failed(&id))?;
-                rustix::fs::fsetxattr(&directory, CAPACITY, size.to_string().as_bytes(), XattrFlags::empty())
-                    .map_err(failed(&id))?;
-                size
-            }
-        };
-        rustix::fs::fsync(&directory).map_err(failed(&id))?;
-        if let Some(group) = asked.parameters.get("group")
-            && let Err(refusal) = self.place(&id, group)
-        {
-            // After this code Kubernetes never deletes the volume.
-            if recorded.is_none()
-                && refusal.code() == Code::InvalidArgument
-                && let Some((parent, name)) = id.rsplit_once('/')
-            {
-                let _ = rustix::fs::unlinkat(self.find(parent)?, name, AtFlags::REMOVEDIR);
-            }
-            return Err(refusal);
-        }
-        Ok(Created { volume: Some(Volume { capacity_bytes, volume_id: id }) })
-    }
-
-    fn place(&self, id: &str, group: &str) -> Result<()> {
-        let mut command = Command::new("/proc/self/exe");
-        command.args(["place", "set", &format!("--group={group}")]).arg(self.mount.join(&id[1..]));
-        let output = command.output().map_err(failed("globalfs place set"))?;
-        let problem = format!("parameter group: {}", String::from_utf8_lossy(&output.stderr).trim());
-        match output.status.code() {
-            Some(0) => Ok(()),
-            Some(code) if (self.error_kind)(code) == Some(ErrorKind::Config) => Err(Status::invalid_argument(problem)),
-            _ => Err(Status::internal(problem)),
-        }
-    }
-
-    pub fn delete(&self, DeleteVolume { volume_id: id }: &DeleteVolume) -> Result<Empty> {
+    pub fn stats(&self, GetStats { volume_id: id, volume_path: path }: &GetStats) -> Result<Stats> {
         require(!id.is_empty(), "the volume ID")?;
-        let _turn = self.turn(id)?;
-        let Some(directory) = self.open(id)? else { return Ok(Empty {}) };
-        self.check_writable()?;
-        let (parent, name) = id.rsplit_once('/').unwrap_or(("", id));
-        if capacity(&directory)?.is_none() || ["", "."].contains(&name) {
-            return Err(Status::failed_precondition(format!(
-                "this driver did not create {id} and will not delete it: use the reclaim policy Retain"
-            )));
+        require(!path.is_empty(), "the volume path")?;
+        let directory = self.find(id)?;
+        if mounts::mounted_at(path.as_ref()).map_err(failed(path))?.is_none() {
+            return Err(Status::not_found(format!("{id} is not mounted at {path}")));
         }
-        let parent = self.find(parent)?;
-        fs::remove_dir_all(path_of(&parent).join(name)).map_err(failed(id))?;
-        rustix::fs::fsync(parent).map(|()| Empty {}).map_err(failed(id))
+        let found = rustix::fs::fstatvfs(directory).map_err(failed(id))?;
+        let usage = |unit, each: u64, counts: [u64; 2]| {
+            let [total, available] = counts.map(|count| i64::try_from(count.saturating_mul(each)).unwrap_or(i64::MAX));
+            Usage { available, total, used: total - available, unit }
+        };
+        let bytes = usage(Usage::BYTES, found.f_frsize, [found.f_blocks, found.f_bavail]);
+        Ok(Stats { usage: vec![bytes, usage(Usage::INODES, 1, [found.f_files, found.f_ffree])] })
     }
 
     pub fn validate(&self, Validate { volume_id, volume_capabilities }: Validate) -> Result<Validated> {
@@ -316,29 +239,4 @@ fn mount_flags<'a>(mut options: impl Iterator<Item = &'a String>) -> Result<Moun
             "mount option {option:?} is not supported on a volume, unlike ro and noexec: set it on the mount's pod"
         ))),
     })
-}
-
-fn id_for(CreateVolume { name, parameters, volume_content_source, .. }: &CreateVolume) -> Result<String> {
-    let is_known =
-        |key: &&String| ["parent", "group"].contains(&key.as_str()) || key.starts_with("csi.storage.k8s.io/");
-    if let Some(key) = parameters.keys().find(|key| !is_known(key)) {
-        return Err(Status::invalid_argument(format!(
-            "unknown parameter {key:?}; the parameters are parent and group"
-        )));
-    }
-    if volume_content_source.is_some() {
-        return Err(Status::invalid_argument("GlobalFS does not support snapshots or clones of volumes"));
-    }
-    let is_plain =
-        name.len() <= NAME_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    let name = if is_plain { name.clone() } else { format!("volume_{:032x}", xxh3_128(name.as_bytes())) };
-    let parent =
-        parameters.get("parent").map_or(PARENT_DEFAULT, String::as_str).split('/').filter(|name| !name.is_empty());
-    let id: String = parent.chain([name.as_str()]).flat_map(|name| ["/", name]).collect();
-    if id.len() > ID_BYTES_MAX {
-        return Err(Status::invalid_argument(format!(
-            "{id} is longer than {ID_BYTES_MAX} bytes: choose a shorter parent"
-        )));
-    }
-    Ok(id)
 }

@@ -1,0 +1,349 @@
+//! Creates, expands, snapshots and deletes volumes. What a mount cannot do, a client of the same cluster does.
+
+use std::os::fd::OwnedFd;
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, io};
+
+use admin::history::{clone, snapshots};
+use admin::subvolume;
+use admin::subvolume::quota::{self, Limit, QuotaChange};
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure};
+use cluster::progress::Progress;
+use fs_client::Client;
+use fs_client::bookmark::parse_time;
+use fs_client::connect::{self, ClientOptions, topology};
+use fs_fuse::mounts;
+use futures::future::join_all;
+use metadata::history::Bookmark;
+use metadata::subvolume::Quota;
+use rustix::fs::{Mode, XattrFlags};
+use rustix::io::Errno;
+use tonic::{Code, Status};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+
+use super::messages::{
+    CapacityRange, ContentSource, CreateSnapshot, CreateVolume, Created, Empty, Expand, Expanded, Id, Snapshot,
+    SnapshotCreated, Timestamp, Volume,
+};
+use super::volumes::{Result, Volumes, check_capabilities, failed, path_of, require};
+use crate::mount::sync;
+
+/// Holds the requested size, and marks a directory as made by the driver. Pods cannot set it.
+const CAPACITY: &str = "trusted.globalfs.capacity";
+const PARENT_DEFAULT: &str = "/kubernetes";
+/// The interface's limit.
+const ID_BYTES_MAX: usize = 128;
+const NAME_BYTES_MAX: usize = 64;
+/// Begins the names of the snapshots that the driver takes, and may delete.
+const SNAPSHOT_PREFIX: &str = "csi-";
+const DEADLINE: Duration = Duration::from_secs(30);
+/// A call goes on without the latest state of a group that takes longer.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+fn capacity(directory: &OwnedFd) -> Result<Option<i64>> {
+    let mut value = [0; 32];
+    match rustix::fs::fgetxattr(directory, CAPACITY, &mut value[..]) {
+        Ok(len) => String::from_utf8_lossy(&value[..len]).parse().map(Some).map_err(failed(CAPACITY)),
+        Err(Errno::NODATA) => Ok(None),
+        Err(errno) => Err(failed(CAPACITY)(errno)),
+    }
+}
+
+fn set_capacity(directory: &OwnedFd, bytes: i64) -> Result<()> {
+    let set = rustix::fs::fsetxattr(directory, CAPACITY, bytes.to_string().as_bytes(), XattrFlags::empty());
+    set.and_then(|()| rustix::fs::fsync(directory)).map_err(failed(CAPACITY))
+}
+
+/// A capacity of zero is no limit.
+fn limit(capacity: i64) -> Option<u64> {
+    u64::try_from(capacity).ok().filter(|bytes| *bytes > 0)
+}
+
+fn size_in(range: CapacityRange) -> Result<i64> {
+    let size = if range.required_bytes == 0 { range.limit_bytes } else { range.required_bytes };
+    let problem = || Status::invalid_argument("the capacity must not be negative or above its limit");
+    Some(size).filter(|size| *size >= 0 && range.contains(*size)).ok_or_else(problem)
+}
+
+fn status(failure: Failure) -> Status {
+    let code = match failure.kind {
+        ErrorKind::InvalidInput => Code::InvalidArgument,
+        ErrorKind::Conflict | ErrorKind::Config | ErrorKind::NotPermitted => Code::FailedPrecondition,
+        ErrorKind::Unavailable | ErrorKind::TimedOut => Code::Unavailable,
+        _ => Code::Internal,
+    };
+    Status::new(code, failure.message())
+}
+
+/// A volume's directory, and its name there.
+fn split(id: &str) -> (&str, &str) {
+    id.rsplit_once('/').unwrap_or(("", id))
+}
+
+/// The ID of a static volume may lack the first slash.
+fn absolute(id: &str) -> String {
+    format!("/{}", id.trim_start_matches('/'))
+}
+
+impl Volumes {
+    /// Runs `work` with a client that has the mount's configuration and region.
+    fn with_client<T>(
+        &self,
+        work: impl AsyncFnOnce(&Client, &Cluster) -> cluster::error::Result<T>,
+    ) -> cluster::error::Result<T> {
+        let origin = mounts::holding(&self.mount)?.and_then(|entry| entry.origin());
+        let (region, config) = origin
+            .ok_or_else(|| Failure::new(ErrorKind::Config, "the mount does not record its configuration file"))?;
+        let cluster = topology::current(Cluster::load(&config)?);
+        // Any certificate of a writable region will do, and the secret need not have the operator's.
+        let options = ClientOptions::read_only(&cluster, Some(&region), DEADLINE)?;
+        cluster::process::runtime()?.block_on(connect::with_client(&cluster, &options, async |client| {
+            // These reads are linearizable, so the client then sees all that any mount has committed.
+            join_all(cluster.groups.iter().map(|group| tokio::time::timeout(PATIENCE, client.history(group.id)))).await;
+            let done = work(client, &cluster).await?;
+            // A mount of an older release takes no token, and catches up when it misses a name.
+            let _ = client.clock_token().await.map(|token| sync::await_token(&self.mount, &token));
+            Ok(done)
+        }))
+    }
+
+    pub fn create(&self, asked: &CreateVolume) -> Result<Created> {
+        require(!asked.name.is_empty(), "the volume name")?;
+        require(!asked.volume_capabilities.is_empty(), "the volume capability")?;
+        check_capabilities(asked.volume_capabilities.iter())?;
+        let (id, range) = (id_for(asked)?, asked.capacity_range.unwrap_or_default());
+        let (size, _turn, ()) = (size_in(range)?, self.turn(&id)?, self.check_writable()?);
+        let is_new = self.open(&id)?.is_none();
+        if is_new {
+            rustix::fs::fsync(self.make(split(&id).0)?).map_err(failed(&id))?;
+            match &asked.volume_content_source {
+                Some(source) => self.make_copy(&id, source, size)?,
+                None => self.make_empty(&id, size)?,
+            }
+        }
+        let directory = self.find(&id)?;
+        let capacity_bytes = match capacity(&directory)? {
+            Some(has) if range.contains(has) => has,
+            Some(has) => {
+                return Err(Status::already_exists(format!(
+                    "volume {id} already exists with a capacity of {has} bytes"
+                )));
+            }
+            // The existing files would be deleted with the volume.
+            None if asked.volume_content_source.is_some()
+                || !mounts::is_empty(&path_of(&directory)).map_err(failed(&id))? =>
+            {
+                return Err(Status::already_exists(format!("{id} exists, and was not created by this driver")));
+            }
+            None => {
+                // Pods run as any user.
+                rustix::fs::fchmod(&directory, Mode::from_raw_mode(0o777)).map_err(failed(&id))?;
+                set_capacity(&directory, size)?;
+                size
+            }
+        };
+        if let Some(group) = asked.parameters.get("group")
+            && let Err(refusal) = self.place(&id, group)
+        {
+            // After this code Kubernetes never deletes the volume.
+            if is_new && refusal.code() == Code::InvalidArgument {
+                self.remove(&id)?;
+            }
+            return Err(refusal);
+        }
+        let content_source = asked.volume_content_source.clone();
+        Ok(Created { volume: Some(Volume { capacity_bytes, volume_id: id, content_source }) })
+    }
+
+    /// Makes a subvolume or, where there can be none, a directory.
+    fn make_empty(&self, id: &str, size: i64) -> Result<()> {
+        let made = self.with_client(async |client, _| match subvolume::obstacle(client, id).await? {
+            None => subvolume::create(client, id, Quota { bytes: limit(size), inodes: None }).await.map(|_| None),
+            obstacle => Ok(obstacle),
+        });
+        match made {
+            Ok(None) => Ok(()),
+            Ok(Some(obstacle)) | Err(obstacle @ Failure { kind: ErrorKind::Config, .. }) => {
+                tracing::warn!(
+                    id,
+                    why = obstacle.message(),
+                    "a volume is a plain directory, so its size is not enforced"
+                );
+                self.make(id).map(drop)
+            }
+            Err(failure) => Err(status(failure)),
+        }
+    }
+
+    /// The copy gets its name last: until it has its own capacity, a repeated call would take it for another volume.
+    fn make_copy(&self, id: &str, source: &ContentSource, size: i64) -> Result<()> {
+        let (source, state) = match (&source.snapshot, &source.volume) {
+            (Some(Id { id }), _) => {
+                let all = self.snapshots()?;
+                let found = id.rsplit_once('@').filter(|(_, name)| all.iter().any(|known| known.name == *name));
+                let (path, name) = found.ok_or_else(|| Status::not_found(format!("GlobalFS has no snapshot {id}")))?;
+                (absolute(path), Some(Bookmark::Snapshot(name.into())))
+            }
+            (None, Some(Id { id })) if !id.is_empty() => self.commit_writes(id).map(|_| (absolute(id), None))?,
+            _ => return Err(Status::invalid_argument("the content source names no snapshot and no volume")),
+        };
+        let target = &format!("{id}.globalfs-new");
+        let copied = self.with_client(async |client, cluster| {
+            let as_subvolume = subvolume::obstacle(client, target).await?.is_none();
+            let plan = clone::Plan { source: &source, state, target, replaces: true, as_subvolume };
+            clone::run(client, cluster, &plan, &Progress::default()).await?;
+            set_quota(client, cluster, target, size).await
+        });
+        let (fits, directory) = (copied.map_err(status)?, self.find(target)?);
+        if !fits {
+            self.remove(target)?;
+            return Err(Status::out_of_range(format!("{source} does not fit into {size} bytes: request more")));
+        }
+        set_capacity(&directory, size)?;
+        let parent = self.find(split(id).0)?;
+        let renamed = rustix::fs::renameat(&parent, split(target).1, &parent, split(id).1);
+        renamed.and_then(|()| rustix::fs::fsync(&parent)).map_err(failed(id))
+    }
+
+    /// Opens a volume that is about to be copied. Another volume's write error must not prevent that.
+    fn commit_writes(&self, id: &str) -> Result<OwnedFd> {
+        self.find(id).inspect(|_| _ = sync::clock_token(&self.mount))
+    }
+
+    fn place(&self, id: &str, group: &str) -> Result<()> {
+        let mut command = Command::new("/proc/self/exe");
+        command.args(["place", "set", &format!("--group={group}")]).arg(self.mount.join(&id[1..]));
+        let output = command.output().map_err(failed("globalfs place set"))?;
+        let problem = format!("parameter group: {}", String::from_utf8_lossy(&output.stderr).trim());
+        match output.status.code() {
+            Some(0) => Ok(()),
+            Some(code) if (self.error_kind)(code) == Some(ErrorKind::Config) => Err(Status::invalid_argument(problem)),
+            _ => Err(Status::internal(problem)),
+        }
+    }
+
+    pub fn expand(&self, Expand { volume_id: id, capacity_range }: &Expand) -> Result<Expanded> {
+        require(!id.is_empty(), "the volume ID")?;
+        require(capacity_range.is_some(), "the capacity")?;
+        let (_turn, directory, ()) = (self.turn(id)?, self.find(id)?, self.check_writable()?);
+        let has = capacity(&directory)?.ok_or_else(|| {
+            Status::failed_precondition(format!("this driver did not create {id}: use `globalfs quota set`"))
+        })?;
+        let capacity_bytes = size_in(capacity_range.unwrap_or_default())?.max(has);
+        self.with_client(async |client, cluster| set_quota(client, cluster, &absolute(id), capacity_bytes).await)
+            .map_err(status)?;
+        set_capacity(&directory, capacity_bytes).map(|()| Expanded { capacity_bytes })
+    }
+
+    pub fn delete(&self, Id { id }: &Id) -> Result<Empty> {
+        require(!id.is_empty(), "the volume ID")?;
+        let _turn = self.turn(id)?;
+        let Some(directory) = self.open(id)? else { return Ok(Empty {}) };
+        self.check_writable()?;
+        if capacity(&directory)?.is_none() || ["", "."].contains(&split(id).1) {
+            return Err(Status::failed_precondition(format!(
+                "this driver did not create {id} and will not delete it: use the reclaim policy Retain"
+            )));
+        }
+        self.remove(id).map(|()| Empty {})
+    }
+
+    fn remove(&self, id: &str) -> Result<()> {
+        let (parent, name) = split(id);
+        let parent = self.find(parent)?;
+        match fs::remove_dir_all(path_of(&parent).join(name)) {
+            // Only a subvolume's root is left.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => self
+                .with_client(async |client, _| {
+                    subvolume::delete(client, &absolute(id), true, &Progress::default()).await
+                })
+                .map_err(status),
+            removed => removed.and_then(|()| Ok(rustix::fs::fsync(parent)?)).map_err(failed(id)),
+        }
+    }
+
+    fn snapshots(&self) -> Result<Vec<snapshots::Listed>> {
+        self.with_client(async |client, _| snapshots::list(client).await).map_err(status)
+    }
+
+    /// A snapshot's ID is `VOLUME@NAME`. The name has hashes of the caller's name and of the volume, so a repeated call
+    /// finds it without any state.
+    pub fn create_snapshot(
+        &self,
+        CreateSnapshot { source_volume_id: id, name: asked }: &CreateSnapshot,
+    ) -> Result<SnapshotCreated> {
+        require(!id.is_empty(), "the volume ID")?;
+        require(!asked.is_empty(), "the snapshot name")?;
+        let stem = format!("{SNAPSHOT_PREFIX}{:016x}-", xxh3_64(asked.as_bytes()));
+        let name = &format!("{stem}{:08x}", xxh3_64(id.as_bytes()) as u32);
+        let (_turn, (), directory) = (self.turn(&stem)?, self.check_writable()?, self.commit_writes(id)?);
+        let taken = self.with_client(async |client, cluster| {
+            let find = async || {
+                snapshots::list(client).await.map(|all| all.into_iter().find(|known| known.name.starts_with(&stem)))
+            };
+            if find().await?.is_none() {
+                let plan = snapshots::Plan { name, at: None, lifetime: None };
+                snapshots::create(client, cluster, &plan, &Progress::default()).await?;
+            }
+            find().await
+        });
+        let taken = taken.map_err(status)?.filter(|taken| taken.name == *name);
+        let taken = taken.ok_or_else(|| Status::already_exists(format!("{asked} is a snapshot of another volume")))?;
+        let snapshot = Snapshot {
+            size_bytes: capacity(&directory)?.unwrap_or(0),
+            snapshot_id: format!("{id}@{name}"),
+            source_volume_id: id.clone(),
+            creation_time: Some(Timestamp { seconds: parse_time(&taken.time).map_err(failed(name))?.into() }),
+            ready_to_use: true,
+        };
+        Ok(SnapshotCreated { snapshot: Some(snapshot) })
+    }
+
+    pub fn delete_snapshot(&self, Id { id }: &Id) -> Result<Empty> {
+        require(!id.is_empty(), "the snapshot ID")?;
+        let Some((_, name)) = id.rsplit_once('@') else { return Ok(Empty {}) };
+        if !name.starts_with(SNAPSHOT_PREFIX) {
+            return Err(Status::failed_precondition(format!(
+                "this driver did not take snapshot {name} and will not delete it: use the deletion policy Retain"
+            )));
+        }
+        self.check_writable()?;
+        if self.snapshots()?.iter().any(|known| known.name == name) {
+            self.with_client(async |client, _| snapshots::delete(client, name).await).map_err(status)?;
+        }
+        Ok(Empty {})
+    }
+}
+
+/// Limits a volume if it is a subvolume. False if it holds more than that.
+async fn set_quota(client: &Client, cluster: &Cluster, path: &str, size: i64) -> cluster::error::Result<bool> {
+    if !client.stat(path).await.map_err(|error| connect::path_failure(path, error))?.is_subvolume_root() {
+        return Ok(true);
+    }
+    let set = quota::set(client, cluster, path, QuotaChange { bytes: Some(Limit(limit(size))), inodes: None }).await?;
+    Ok(limit(size).is_none_or(|limit| set.bytes <= limit))
+}
+
+fn id_for(CreateVolume { name, parameters, .. }: &CreateVolume) -> Result<String> {
+    let is_known =
+        |key: &&String| ["parent", "group"].contains(&key.as_str()) || key.starts_with("csi.storage.k8s.io/");
+    if let Some(key) = parameters.keys().find(|key| !is_known(key)) {
+        return Err(Status::invalid_argument(format!(
+            "unknown parameter {key:?}; the parameters are parent and group"
+        )));
+    }
+    let is_plain =
+        name.len() <= NAME_BYTES_MAX && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    let name = if is_plain { name.clone() } else { format!("volume_{:032x}", xxh3_128(name.as_bytes())) };
+    let parent =
+        parameters.get("parent").map_or(PARENT_DEFAULT, String::as_str).split('/').filter(|name| !name.is_empty());
+    let id: String = parent.chain([name.as_str()]).flat_map(|name| ["/", name]).collect();
+    if id.len() > ID_BYTES_MAX {
+        return Err(Status::invalid_argument(format!(
+            "{id} is longer than {ID_BYTES_MAX} bytes: choose a shorter parent"
+        )));
+    }
+    Ok(id)
+}
