@@ -534,6 +534,12 @@ impl Core {
         time.and_then(|time| self.log.append(Record::Beat { time_ns: time.0 })).is_some()
     }
 
+    /// By how many nanoseconds the applied timestamps are ahead of the time for new records.
+    #[must_use]
+    pub fn timestamp_lead_ns(&self, now: Time) -> u64 {
+        self.log.trusted_time(now).map_or(0, |time| self.order().clock().0.saturating_sub(time.0))
+    }
+
     /// The driver's next action.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front().or_else(|| self.log.poll_output()).or_else(|| self.report_progress())

@@ -12,6 +12,7 @@ use crate::op::FsOp;
 use crate::outcome::Outcome;
 use crate::protocol::{ToClient, ToNode};
 use crate::subvolume::Label;
+use crate::types::TimeNs;
 use crate::verdict::{Contribution, Inherited};
 
 /// Longest encoded operation.
@@ -38,6 +39,8 @@ pub const LEVELLED_CONTRIBUTION_VERSION: u8 = 3;
 pub const POLICY_CONTRIBUTION_VERSION: u8 = 4;
 /// The same, followed by the labels of the directories; only where one is in a subvolume.
 pub const LABELLED_CONTRIBUTION_VERSION: u8 = 5;
+/// A corrected time, followed by a contribution of any other version.
+pub const TIMED_CONTRIBUTION_VERSION: u8 = 6;
 
 /// Encodes an operation as a command's payload.
 #[must_use]
@@ -97,6 +100,14 @@ pub fn decode_to_client(bytes: &[u8]) -> Result<ToClient, Error> {
 }
 
 pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
+    let untimed = encode_untimed(contribution);
+    match contribution.time {
+        Some(time) => encode_as(TIMED_CONTRIBUTION_VERSION, &(time, untimed)),
+        None => untimed,
+    }
+}
+
+fn encode_untimed(contribution: &Contribution) -> Bytes {
     let Inherited { default_acl, policy } = &contribution.inherited;
     let labels = || contribution.facts.parents.iter().map(|parent| parent.label);
     match (contribution.level, policy) {
@@ -110,7 +121,19 @@ pub(crate) fn encode_contribution(contribution: &Contribution) -> Bytes {
     }
 }
 
+/// The corrected time of a contribution that has one, and the rest of it.
+pub(crate) fn split_time(bytes: &[u8]) -> Option<(TimeNs, Bytes)> {
+    decode_as(TIMED_CONTRIBUTION_VERSION, bytes, CONTRIBUTION_BYTES_MAX).ok()
+}
+
 pub(crate) fn decode_contribution(bytes: &[u8]) -> Result<Contribution, Error> {
+    match split_time(bytes) {
+        Some((time, rest)) => Ok(Contribution { time: Some(time), ..decode_untimed(&rest)? }),
+        None => decode_untimed(bytes),
+    }
+}
+
+fn decode_untimed(bytes: &[u8]) -> Result<Contribution, Error> {
     let (level, default_acl, policy, contribution) = match bytes.first() {
         Some(&version @ LABELLED_CONTRIBUTION_VERSION) => {
             let (level, default_acl, policy, mut contribution, labels): (_, _, _, Contribution, Vec<Label>) =

@@ -49,6 +49,7 @@
 //! | 2c | past row | a key of the kinds 04 to 09 or 11, the moment of its replacement | the moment of its writing, its value |
 //! | 2d | account | label | [`Account`](crate::subvolume::Account) |
 //! | 2e | ledger | label | [`Ledger`](crate::subvolume::Ledger); in the global group only |
+//! | 2f | correction | | [`Correction`](crate::file_time::Correction); present while timestamps are far ahead |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
@@ -276,6 +277,10 @@ pub(crate) fn catalog() -> Vec<u8> {
 
 pub(crate) fn snapshot(name: &str) -> Vec<u8> {
     [&[SNAPSHOT], name.as_bytes()].concat()
+}
+
+pub(crate) fn correction() -> Vec<u8> {
+    vec![0x2f]
 }
 
 pub(crate) fn account(label: Label) -> Vec<u8> {

@@ -11,6 +11,7 @@ pub mod codec;
 pub mod compaction;
 pub mod copies;
 pub mod error;
+pub mod file_time;
 pub mod footprint;
 pub mod history;
 pub mod holders;

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 
 pub use crate::answer::read;
 use crate::error::Error;
+use crate::file_time::Correction;
 use crate::footprint::key_inode;
 use crate::history::{self, past};
 use crate::holders::{self, Decision, HOLDERS_LEVEL};
@@ -86,6 +87,8 @@ pub struct Namespace<S> {
     pub(crate) is_recording: bool,
     /// The executing update is a journal's entry.
     pub(crate) is_in_journal: bool,
+    /// A copy of its row.
+    pub(crate) correction: Option<Correction>,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -96,6 +99,7 @@ impl<S: StoreMut> Namespace<S> {
             return Err(Error::OtherGroup { found: volume.group, expected: group });
         }
         Ok(Namespace {
+            correction: rows::read(&store, &keys::correction())?,
             is_recording: history::recorder(&store)?.is_some_and(|recorder| recorder.since.is_some()),
             group,
             volume,
@@ -155,7 +159,8 @@ impl<S: StoreMut> Namespace<S> {
             // Every destination detects the invalid payload itself when it executes.
             None => Ok(Contribution { level: self.level, ..Contribution::default() }),
         };
-        self.record_failure(contribution.map(|contribution| codec::encode_contribution(&contribution)))
+        let time = self.correction.map(|_| self.now);
+        self.record_failure(contribution.map(|part| codec::encode_contribution(&Contribution { time, ..part })))
     }
 
     /// Executes a command and returns its encoded [`Outcome`]. `contributions` holds those of all its destinations if
@@ -537,8 +542,12 @@ impl<S> Namespace<S> {
         self.level = context.level;
         self.index = context.index;
         (self.moment, self.group_moment) = (context.moment, context.group_moment);
-        self.now = TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX));
+        self.now = self.correction.map_or(logged_time(context), |beat| beat.time_at(context.index));
     }
+}
+
+fn logged_time(context: &Context) -> TimeNs {
+    TimeNs(i64::try_from(context.time_ns).unwrap_or(i64::MAX))
 }
 
 impl<S: StoreMut> Machine for Namespace<S> {
@@ -549,6 +558,11 @@ impl<S: StoreMut> Machine for Namespace<S> {
 
     fn execute(&mut self, context: &Context, command: &Command, contributions: &Contributions) -> Bytes {
         self.enter(context);
+        if command.is_multi_group() {
+            // All destinations must use one time, whichever of them correct theirs.
+            let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0));
+            self.now = corrected.max().unwrap_or(logged_time(context));
+        }
         let Context { is_contended, locked, .. } = *context;
         self.execute_beside(self.now, Surroundings { is_contended, locked }, command, contributions)
     }
@@ -570,7 +584,9 @@ impl<S: StoreMut> Machine for Namespace<S> {
 
     fn beat(&mut self, context: &Context) {
         self.enter(context);
-        self.beat_at(self.now);
+        let corrected = self.correct_time(context, logged_time(context));
+        self.record_failure(corrected);
+        self.beat_at(logged_time(context));
     }
 
     fn instruct(&mut self, context: &Context, instruction: &Bytes) {
@@ -627,13 +643,12 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     pub(crate) fn inode(&self, ino: InodeId) -> Result<Option<InodeRow>, Error> {
-        self.read(&keys::inode(ino))
+        Ok(self.read(&keys::inode(ino))?.map(|row| self.without_wrong_times(row)))
     }
 
     /// An inode that a verdict has found here, or that a row here refers to.
     pub(crate) fn owned_inode(&self, ino: InodeId) -> Result<InodeRow, Error> {
-        let key = keys::inode(ino);
-        self.read(&key)?.ok_or(Error::CorruptRow { key })
+        self.inode(ino)?.ok_or_else(|| Error::CorruptRow { key: keys::inode(ino) })
     }
 
     pub(crate) fn put_inode(&mut self, row: &InodeRow) -> Result<(), Error> {

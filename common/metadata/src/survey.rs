@@ -46,8 +46,10 @@ pub fn survey<S: Store + ?Sized>(store: &S, asked: Survey, see: See<'_>) -> Resu
     if asked.blobs {
         past_pieces(store, see)?;
     }
+    // The bound is a timestamp. While file times are corrected it says nothing about them, so any inode may have changed.
+    let is_corrected = store.get(&keys::correction())?.is_some();
     each(store, keys::INODE, see, |_, InodeRow { attr, extents, .. }, see| {
-        let is_changed = attr.nlink > 0 && asked.changed_since.is_some_and(|since| attr.ctime >= since);
+        let is_changed = attr.nlink > 0 && asked.changed_since.is_some_and(|since| is_corrected || attr.ctime >= since);
         if is_changed {
             see(ScanFact::Changed(Box::new(attr.clone())))?;
         }

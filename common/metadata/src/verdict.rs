@@ -104,6 +104,9 @@ pub(crate) struct Contribution {
     /// Encoded separately.
     #[serde(skip)]
     pub(crate) inherited: Inherited,
+    /// The group's [corrected time](crate::file_time). Encoded separately.
+    #[serde(skip)]
+    pub(crate) time: Option<TimeNs>,
     pub(crate) refusals: Vec<Refusal>,
     pub(crate) facts: Facts,
 }

@@ -534,7 +534,7 @@ impl<T: Ticket> ReplicaCore<T> {
         if needs_ticks(namespace.store(), self.ordering.order())? {
             self.tick_soon(now);
         }
-        self.needs_beats = metadata::history::needs_beats(namespace.store())?;
+        self.needs_beats = namespace.corrects_time() || metadata::history::needs_beats(namespace.store())?;
         let order_rows = self.ordering.order_mut().drain_changes();
         let (writes, applied) = (namespace.into_store().into_writes(), self.ordering.order().applied());
         self.progress_at.get_or_insert(now.after_ms(PROGRESS_PAUSE_MS));

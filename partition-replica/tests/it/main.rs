@@ -8,6 +8,7 @@ mod cluster;
 mod collector;
 mod crashes;
 mod disks;
+mod file_times;
 mod founding;
 mod groups;
 mod halts;

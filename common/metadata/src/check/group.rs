@@ -243,6 +243,7 @@ impl GroupRows {
             }
             _ if key == keys::tail_bytes() => self.tail_bytes = rows::decode(key, value)?,
             keys::CANDIDATE => drop(rows::decode::<Candidate>(key, value)?),
+            _ if key == keys::correction() => _ = rows::decode::<crate::file_time::Correction>(key, value)?,
             _ if key == keys::recorder() => self.recorder = rows::decode(key, value)?,
             _ if key == keys::retention() => drop(rows::decode::<history::Retention>(key, value)?),
             _ if key == keys::catalog() => _ = rows::decode::<history::Catalog>(key, value)?,

@@ -235,7 +235,8 @@ impl<S: StoreMut> Namespace<S> {
             let bytes_max = claim.bytes_max.min((claim.bytes_max / part).saturating_add(bytes));
             for (slot, copy) in copies::queued(&self.store, direction, queue, head, limit)? {
                 let fits = bytes + u64::from(copy.task.blob.len) <= bytes_max || (part == 1 && tasks.is_empty());
-                if slot.due > self.now || !fits {
+                let queued_after = TimeNs(slot.due.0.saturating_sub_unsigned(PAUSE_MAX_MS * 1_000_000));
+                if (slot.due > self.now && !self.is_wrong_time(queued_after)) || !fits {
                     break;
                 }
                 self.dequeue(direction, slot)?;

@@ -57,7 +57,9 @@ impl<S: StoreMut> Namespace<S> {
     fn count_recall(&mut self, now: TimeNs, holder: SessionId) -> Result<(), Error> {
         let key = keys::journal(holder);
         let mut journal: JournalRow = self.read(&key)?.ok_or_else(|| Error::CorruptRow { key: key.clone() })?;
-        let is_too_soon = |last: Recall| now.0.saturating_sub(last.counted_at.0) < RECALL_PAUSE_NS;
+        let is_too_soon = |last: Recall| {
+            now.0.saturating_sub(last.counted_at.0) < RECALL_PAUSE_NS && !self.is_wrong_time(last.counted_at)
+        };
         if journal.blocks.is_empty() || journal.recall.is_some_and(is_too_soon) {
             return Ok(());
         }
@@ -73,7 +75,9 @@ impl<S: StoreMut> Namespace<S> {
     /// The inodes that may not be leased now.
     pub(super) fn contested(&self, now: TimeNs) -> Result<Contested, Error> {
         let mut contested: Contested = self.read(&keys::contested())?.unwrap_or_default();
-        contested.inodes.retain(|(_, recalled)| now.0.saturating_sub(recalled.0) < CONTESTED_NS);
+        contested
+            .inodes
+            .retain(|(_, recalled)| now.0.saturating_sub(recalled.0) < CONTESTED_NS && !self.is_wrong_time(*recalled));
         Ok(contested)
     }
 

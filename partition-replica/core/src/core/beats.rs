@@ -1,5 +1,8 @@
 //! When a primary with history logs beats: at each whole second, so that a time names the same state in all groups.
+//! A group whose timestamps are far ahead needs them too, for its [file times](metadata::file_time).
 
+use metadata::file_time::LEAD_NS_MAX;
+use metadata::history::HISTORY_LEVEL;
 use multicast::Time;
 
 use super::ReplicaCore;
@@ -18,8 +21,13 @@ impl<T: Ticket> ReplicaCore<T> {
         (self.needs_beats && self.ordering.is_ready()).then_some(self.next_beat)
     }
 
+    fn has_wrong_time(&self, now: Time) -> bool {
+        self.ordering.order().level() >= HISTORY_LEVEL && self.ordering.timestamp_lead_ns(now) > LEAD_NS_MAX
+    }
+
     /// Called ahead of updates too, which would otherwise fall into the last second before an outage.
     pub(super) fn beat_if_due(&mut self, now: Time) {
+        self.needs_beats = self.needs_beats || self.has_wrong_time(now);
         if self.beat_at().is_some_and(|due| due <= now) {
             self.ordering.handle_beat(now);
             self.next_beat = now + (SECOND_NS - now.0 % SECOND_NS);
