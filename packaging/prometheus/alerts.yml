@@ -66,4 +66,4 @@ groups:
         expr: globalfs_group_time_ahead_seconds > 30
         for: 1m
         annotations:
-          summary: "File times in group {{ $labels.group }} will not advance for {{ $value | humanizeDuration }}. Check the nodes' clocks."
+          summary: "The log of group {{ $labels.group }} has times that are {{ $value | humanizeDuration }} ahead. Check the nodes' clocks."

@@ -35,7 +35,10 @@ pub fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(Stri
     let ahead = groups.iter().filter_map(|view| {
         let ahead_ms = view.best.map(|best| best.time_ahead_ms).filter(|&ms| ms > GROUP_AHEAD_MS_MAX)?;
         let what = format!("the time of group {} is {} ahead of the nodes' clocks", view.group.name, span(ahead_ms));
-        Some((what, "The group's file times do not advance until the clocks catch up. Check the nodes' clocks."))
+        Some((
+            what,
+            "Check the nodes' clocks. Below level 5, the group's file times do not advance until the clocks catch up.",
+        ))
     });
     set.chain(ahead).collect()
 }
