@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::rows::InodeRow;
 use crate::store::StoreMut;
-use crate::types::TimeNs;
+use crate::types::{Attr, TimeNs};
 use crate::{keys, rows};
 
 /// A time that is further ahead of the nodes' clocks comes from a wrong clock.
@@ -59,13 +59,38 @@ impl<S: StoreMut> Namespace<S> {
         self.correction.is_some_and(|beat| time.0 > beat.time.0.saturating_add_unsigned(LEAD_NS_MAX))
     }
 
-    /// Updates only advance these two times, so wrong ones go back to before any update that is under way.
-    pub(crate) fn without_wrong_times(&self, mut row: InodeRow) -> InodeRow {
-        for time in [&mut row.modified, &mut row.attr.ctime] {
-            if let Some(beat) = self.correction.filter(|_| self.is_wrong_time(*time)) {
-                *time = TimeNs(beat.time.0.saturating_sub_unsigned(LEAD_NS_MAX));
-            }
+    /// How the executing command sets times.
+    pub(crate) fn touch(&self, now: TimeNs) -> Touch {
+        Touch { now, is_corrected: self.is_time_corrected }
+    }
+}
+
+/// Sets an inode's times. The result depends only on the row and the command, so that all destinations agree on it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Touch {
+    now: TimeNs,
+    is_corrected: bool,
+}
+
+impl Touch {
+    /// Advances `ctime`.
+    pub(crate) fn changed(self, attr: &mut Attr) {
+        if self.replaces(attr.ctime) {
+            attr.ctime = self.now;
         }
-        row
+    }
+
+    /// Advances `mtime` and `ctime`.
+    pub(crate) fn modified(self, row: &mut InodeRow) {
+        if self.replaces(row.modified) {
+            row.attr.set_modified(self.now, false);
+            row.modified = self.now;
+        }
+        self.changed(&mut row.attr);
+    }
+
+    /// Commands may execute out of the order of their times, so the later time wins, unless a wrong clock gave it.
+    fn replaces(self, stored: TimeNs) -> bool {
+        self.now >= stored || (self.is_corrected && stored.0 > self.now.0.saturating_add_unsigned(LEAD_NS_MAX))
     }
 }

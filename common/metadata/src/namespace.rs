@@ -89,6 +89,8 @@ pub struct Namespace<S> {
     pub(crate) is_in_journal: bool,
     /// A copy of its row.
     pub(crate) correction: Option<Correction>,
+    /// The executing command has its time from a correction, in any of its destinations.
+    pub(crate) is_time_corrected: bool,
 }
 
 impl<S: StoreMut> Namespace<S> {
@@ -108,6 +110,7 @@ impl<S: StoreMut> Namespace<S> {
             failure: None,
             undo: None,
             is_in_journal: false,
+            is_time_corrected: false,
             step_rows: STEP_ROWS_MAX,
             updates: 1,
             level: Level::NEWEST,
@@ -367,7 +370,7 @@ impl<S: StoreMut> Namespace<S> {
         let after = |row: &InodeRow| {
             let mut changed = row.clone();
             for name in outline.names.iter().filter(|name| name.parent.ino == row.attr.ino) {
-                name.change.make(&mut changed, name.links, now);
+                name.change.make(&mut changed, name.links, self.touch(now));
             }
             changed.attr
         };
@@ -543,6 +546,7 @@ impl<S> Namespace<S> {
         self.index = context.index;
         (self.moment, self.group_moment) = (context.moment, context.group_moment);
         self.now = self.correction.map_or(logged_time(context), |beat| beat.time_at(context.index));
+        self.is_time_corrected = self.correction.is_some();
     }
 }
 
@@ -560,8 +564,8 @@ impl<S: StoreMut> Machine for Namespace<S> {
         self.enter(context);
         if command.is_multi_group() {
             // All destinations must use one time, whichever of them correct theirs.
-            let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0));
-            self.now = corrected.max().unwrap_or(logged_time(context));
+            let corrected = contributions.iter().filter_map(|(_, part)| Some(codec::split_time(part)?.0)).max();
+            (self.now, self.is_time_corrected) = (corrected.unwrap_or(logged_time(context)), corrected.is_some());
         }
         let Context { is_contended, locked, .. } = *context;
         self.execute_beside(self.now, Surroundings { is_contended, locked }, command, contributions)
@@ -643,7 +647,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     pub(crate) fn inode(&self, ino: InodeId) -> Result<Option<InodeRow>, Error> {
-        Ok(self.read(&keys::inode(ino))?.map(|row| self.without_wrong_times(row)))
+        self.read(&keys::inode(ino))
     }
 
     /// An inode that a verdict has found here, or that a row here refers to.
@@ -709,20 +713,6 @@ fn admit(command: &Command) -> Result<FsOp, Errno> {
 fn received(command: &Command, contributions: &Contributions) -> Option<Vec<Contribution>> {
     let decode = |group| codec::decode_contribution(contributions.get(group)?).ok();
     command.groups().map(decode).collect()
-}
-
-/// Advances `ctime`.
-pub(crate) fn touch_changed(attr: &mut Attr, now: TimeNs) {
-    attr.ctime = attr.ctime.max(now);
-}
-
-/// Advances `mtime` and `ctime`.
-pub(crate) fn touch_modified(row: &mut InodeRow, now: TimeNs) {
-    if now >= row.modified {
-        row.attr.set_modified(now, false);
-        row.modified = now;
-    }
-    touch_changed(&mut row.attr, now);
 }
 
 /// The initial settings of a new volume.

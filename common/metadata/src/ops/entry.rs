@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::namespace::{Namespace, touch_modified};
+use crate::file_time::Touch;
+use crate::namespace::Namespace;
 use crate::op::EntryChange;
 use crate::outcome::{Errno, Fact, OpError};
 use crate::rows::{DirentRow, InodeRow, ListingRow};
@@ -44,7 +45,7 @@ impl<S: StoreMut> Namespace<S> {
         now: TimeNs,
     ) -> Result<(), Error> {
         let mut dir = self.owned_inode(parent)?;
-        EntryChange::Insert.make(&mut dir, links, now);
+        EntryChange::Insert.make(&mut dir, links, self.touch(now));
         self.put_inode(&dir)?;
         let row = DirentRow { node, cookie: dir.cookie_last };
         self.put_new(keys::listing(parent, row.cookie), listing_row(name, row))?;
@@ -61,7 +62,7 @@ impl<S: StoreMut> Namespace<S> {
         now: TimeNs,
     ) -> Result<(), Error> {
         let mut dir = self.owned_inode(parent)?;
-        EntryChange::Replace.make(&mut dir, links, now);
+        EntryChange::Replace.make(&mut dir, links, self.touch(now));
         self.put_inode(&dir)?;
         self.repoint_entry(parent, name, node)
     }
@@ -77,7 +78,7 @@ impl<S: StoreMut> Namespace<S> {
 
     pub(super) fn remove_entry(&mut self, parent: InodeId, name: &[u8], links: i32, now: TimeNs) -> Result<(), Error> {
         let mut dir = self.owned_inode(parent)?;
-        EntryChange::Remove.make(&mut dir, links, now);
+        EntryChange::Remove.make(&mut dir, links, self.touch(now));
         self.put_inode(&dir)?;
         let key = keys::dirent(parent, name);
         let Some(row) = self.read::<DirentRow>(&key)? else { return Err(Error::CorruptRow { key }) };
@@ -98,7 +99,7 @@ fn listing_row(name: &[u8], row: DirentRow) -> Vec<u8> {
 
 impl EntryChange {
     /// Applies the change to the directory's row, and adds `links` to its link count.
-    pub(crate) fn make(self, dir: &mut InodeRow, links: i32, now: TimeNs) {
+    pub(crate) fn make(self, dir: &mut InodeRow, links: i32, touch: Touch) {
         match self {
             EntryChange::Insert => {
                 dir.cookie_last += 1;
@@ -112,7 +113,7 @@ impl EntryChange {
             }
         }
         dir.attr.nlink = dir.attr.nlink.saturating_add_signed(links);
-        touch_modified(dir, now);
+        touch.modified(dir);
     }
 }
 

@@ -5,7 +5,8 @@ use multicast::ids::SessionId;
 use crate::error::Error;
 use crate::footprint::key_inode;
 use crate::keys;
-use crate::namespace::{Namespace, touch_changed};
+use crate::file_time::Touch;
+use crate::namespace::Namespace;
 use crate::outcome::{Done, Errno};
 use crate::rows::{COOKIE_RESERVED_MAX, InodeRow};
 use crate::store::StoreMut;
@@ -57,7 +58,7 @@ impl<S: StoreMut> Namespace<S> {
     ) -> Result<Option<Done>, Error> {
         let Some(mut attr) = agreement.facts.node(node.ino).cloned() else { return Ok(None) };
         attr.nlink += 1;
-        touch_changed(&mut attr, agreement.time);
+        self.touch(agreement.time).changed(&mut attr);
         if node.home == self.group && attr.nlink == 1 && self.inode(node.ino)?.is_none() {
             self.restore_empty(&attr)?;
         } else if node.home == self.group {
@@ -163,7 +164,7 @@ impl<S: StoreMut> Namespace<S> {
         agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
         let Some(mut attr) = agreement.facts.node(target.ino).cloned() else { return Ok(None) };
-        unlinked(&mut attr, agreement.time);
+        unlinked(&mut attr, self.touch(agreement.time));
         if parent.home == self.group {
             let links = -i32::from(target.kind == FileKind::Directory);
             self.remove_entry(parent.ino, name, links, agreement.time)?;
@@ -197,7 +198,7 @@ fn keep_allocated(now: &Attr, verdict: &Attr) -> Attr {
 }
 
 /// Updates the attributes of an inode that loses a name. A directory has only one.
-pub(super) fn unlinked(attr: &mut Attr, now: TimeNs) {
+pub(super) fn unlinked(attr: &mut Attr, touch: Touch) {
     attr.nlink = if attr.kind == FileKind::Directory { 0 } else { attr.nlink.saturating_sub(1) };
-    touch_changed(attr, now);
+    touch.changed(attr);
 }

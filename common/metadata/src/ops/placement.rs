@@ -4,7 +4,7 @@ use multicast::ids::GroupId;
 
 use super::transfer::is_copied_alike;
 use crate::error::Error;
-use crate::namespace::{Namespace, touch_changed};
+use crate::namespace::Namespace;
 use crate::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::store::StoreMut;
 use crate::types::{FileKind, NodeRef, TimeNs};
@@ -15,7 +15,7 @@ impl<S: StoreMut> Namespace<S> {
         let mut row = self.directory(dir)?;
         if row.attr.placement != placement {
             row.attr.placement = placement;
-            touch_changed(&mut row.attr, now);
+            self.touch(now).changed(&mut row.attr);
             self.put_inode(&row)?;
         }
         Ok(Done::node(row.attr))

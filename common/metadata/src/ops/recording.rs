@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::history::past::{self, Version};
 use crate::history::{self, PastRow, Recorder, Retention};
 use crate::keys;
-use crate::namespace::{Namespace, touch_changed, touch_modified};
+use crate::namespace::Namespace;
 use crate::rows::{self, COOKIE_RESERVED_MAX, InodeRow};
 use crate::store::StoreMut;
 use crate::types::FileKind;
@@ -81,8 +81,8 @@ impl<S: StoreMut> Namespace<S> {
                 dir.attr.parent = after.attr.parent;
             }
             match after.attr.data_version == before.attr.data_version {
-                true => touch_changed(&mut dir.attr, self.now),
-                false => touch_modified(&mut dir, self.now),
+                true => self.touch(self.now).changed(&mut dir.attr),
+                false => self.touch(self.now).modified(&mut dir),
             }
             let new = rows::encode(&PastRow { since, value: Some(rows::encode(&dir).into()) });
             let mut recorder = self.recorder()?;

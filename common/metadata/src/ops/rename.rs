@@ -5,7 +5,8 @@ use multicast::ids::{GroupId, Level, SessionId};
 use super::entry::stale_name;
 use super::link::unlinked;
 use crate::error::Error;
-use crate::namespace::{Namespace, touch_changed};
+use crate::file_time::Touch;
+use crate::namespace::Namespace;
 use crate::op::{Ancestor, FsOp, RenameMode};
 use crate::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::store::StoreMut;
@@ -69,9 +70,9 @@ impl<'a> Rename<'a> {
     }
 
     /// The inode under its new name: the same in every group.
-    fn renamed(&self, node: NodeRef, parent: NodeRef, facts: &Facts, now: TimeNs) -> Option<Attr> {
+    fn renamed(&self, node: NodeRef, parent: NodeRef, facts: &Facts, touch: Touch) -> Option<Attr> {
         let mut attr = facts.node(node.ino)?.clone();
-        touch_changed(&mut attr, now);
+        touch.changed(&mut attr);
         if is_directory(node) {
             attr.parent = Some(parent.ino);
         } else {
@@ -230,7 +231,7 @@ impl<S: StoreMut> Namespace<S> {
             let attr = Box::new(attr.clone());
             return Ok((Ok(Done::Renamed { target: Some(attr.clone()), attr, directories: Vec::new() }), true));
         }
-        let Some(source) = rename.renamed(rename.source, rename.to_parent, &agreement.facts, agreement.time) else {
+        let Some(source) = rename.renamed(rename.source, rename.to_parent, &agreement.facts, self.touch(agreement.time)) else {
             return Ok(malformed);
         };
         let done = if rename.exchanges() {
@@ -280,7 +281,7 @@ impl<S: StoreMut> Namespace<S> {
         let target = match target {
             None => None,
             Some(mut attr) => {
-                unlinked(&mut attr, agreement.time);
+                unlinked(&mut attr, self.touch(agreement.time));
                 if rename.target.is_some_and(|target| target.home == self.group) {
                     self.put_unlinked(&attr, session, rename.keep_open.then_some(session))?;
                 }
@@ -297,7 +298,7 @@ impl<S: StoreMut> Namespace<S> {
         agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
         let Some(node) = rename.target else { return Ok(None) };
-        let Some(target) = rename.renamed(node, rename.from_parent, &agreement.facts, agreement.time) else {
+        let Some(target) = rename.renamed(node, rename.from_parent, &agreement.facts, self.touch(agreement.time)) else {
             return Ok(None);
         };
         let links =
@@ -337,7 +338,7 @@ impl<S: StoreMut> Namespace<S> {
         if reparents || agreement.level < Level(2) {
             row.attr.parent = attr.parent;
         }
-        touch_changed(&mut row.attr, agreement.time);
+        self.touch(agreement.time).changed(&mut row.attr);
         self.put_inode(&row)
     }
 }

@@ -1,7 +1,7 @@
 //! chmod(2), chown(2), truncate(2), utimensat(2).
 
 use super::content::FileEdit;
-use crate::namespace::{Namespace, touch_changed, touch_modified};
+use crate::namespace::Namespace;
 use crate::op::{SetAttr, SetTime};
 use crate::outcome::{Done, Errno};
 use crate::rows::{DeferredDelete, InodeRow};
@@ -18,7 +18,7 @@ impl<S: StoreMut> Namespace<S> {
         if let Some(size) = set.size {
             require_file(&row)?;
             row = self.truncate(row, size)?;
-            touch_modified(&mut row, now);
+            self.touch(now).modified(&mut row);
         }
         if row.attr.kind == FileKind::File && (set.size.is_some() || set.uid.is_some() || set.gid.is_some()) {
             self.drop_capabilities(&mut row)?;
@@ -36,7 +36,7 @@ impl<S: StoreMut> Namespace<S> {
         if let Some((time, is_next)) = set.mtime.map(|time| chosen(time, now)) {
             attr.set_modified(time, is_next);
         }
-        touch_changed(attr, now);
+        self.touch(now).changed(attr);
         if set.mtime.is_some() {
             row.modified = now;
         }

@@ -3,7 +3,7 @@
 use super::content::{FileEdit, pieces_from};
 use super::setattr::{kill_privileges, require_file};
 use crate::keys;
-use crate::namespace::{Namespace, touch_changed, touch_modified};
+use crate::namespace::Namespace;
 use crate::op::{Change, FsOp, SetAttr, WriteAt};
 use crate::outcome::{Done, Errno, Fact};
 use crate::rows::{BlobRow, InodeRow, Source};
@@ -30,11 +30,11 @@ impl<S: StoreMut> Namespace<S> {
         if let Some(mtime) = *mtime {
             row.attr.set_modified(mtime, false);
             row.modified = now;
-            touch_changed(&mut row.attr, now);
+            self.touch(now).changed(&mut row.attr);
         }
         if *kill {
             kill_privileges(&mut row.attr);
-            touch_changed(&mut row.attr, now);
+            self.touch(now).changed(&mut row.attr);
         }
         self.put_inode(&row)?;
         let appended_at = (*at == WriteAt::End).then_some(base);
@@ -101,7 +101,7 @@ impl<S: StoreMut> Namespace<S> {
         if !changes.is_empty() || size != size_before {
             row.attr.size = size;
             row.attr.data_version += 1;
-            touch_modified(&mut row, now);
+            self.touch(now).modified(&mut row);
             self.drop_capabilities(&mut row)?;
         }
         Ok(row)

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::acl::{self, ACL_LEVEL, Acl};
 use crate::error::Error;
 use crate::keys;
-use crate::namespace::{Namespace, touch_changed};
+use crate::namespace::Namespace;
 use crate::op::XattrCondition;
 use crate::outcome::{Done, Errno};
 use crate::rows::InodeRow;
@@ -44,7 +44,7 @@ impl<S: StoreMut> Namespace<S> {
         }
         row.xattr_bytes = bytes;
         row.attr.xattrs += u32::from(before.is_none());
-        touch_changed(&mut row.attr, now);
+        self.touch(now).changed(&mut row.attr);
         self.put_inode(&row)?;
         self.put(key, value.to_vec())?;
         Ok(Done::node(row.attr))
@@ -58,7 +58,7 @@ impl<S: StoreMut> Namespace<S> {
         };
         row.xattr_bytes = row.xattr_bytes.saturating_sub(stored_bytes(name, &before));
         row.attr.xattrs = row.attr.xattrs.saturating_sub(1);
-        touch_changed(&mut row.attr, now);
+        self.touch(now).changed(&mut row.attr);
         self.put_inode(&row)?;
         self.remove(&key)?;
         Ok(Done::node(row.attr))
@@ -90,7 +90,7 @@ impl<S: StoreMut> Namespace<S> {
             row.attr.xattrs = row.attr.xattrs.saturating_sub(1);
             self.remove(&key)?;
         }
-        touch_changed(&mut row.attr, now);
+        self.touch(now).changed(&mut row.attr);
         self.put_inode(&row)?;
         Ok(Done::node(row.attr))
     }

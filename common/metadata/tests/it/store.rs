@@ -251,8 +251,9 @@ fn rows_that_cannot_be_there_are_not_looked_for() {
     const DIRENT: u8 = 5;
     const UNFINISHED: u8 = 0x15;
     const LEASES: u8 = 0x1e;
-    // Once per batch, to find out whether history is on.
+    // Once per batch, to find out whether history is on, and whether file times are being corrected.
     const RECORDER: u8 = 0x27;
+    const CORRECTION: u8 = 0x2f;
     let mut cluster = Cluster::new(1);
     let session = SessionId(1);
     cluster.open_session(session);
@@ -265,10 +266,10 @@ fn rows_that_cannot_be_there_are_not_looked_for() {
         base.missed.into_inner()
     };
     let create = support::create_op(ROOT, "f", NewNode::File, GroupId(0));
-    assert_eq!(missed_by(&mut cluster, &create), BTreeSet::from([DIRENT, UNFINISHED, LEASES, RECORDER]));
+    assert_eq!(missed_by(&mut cluster, &create), BTreeSet::from([DIRENT, UNFINISHED, LEASES, RECORDER, CORRECTION]));
     let file = cluster.mkfile(session, ROOT, "f");
     let write = support::write_op(file, vec![Change::Inline { offset: 0, bytes: support::name("bytes") }]);
-    assert_eq!(missed_by(&mut cluster, &write), BTreeSet::from([UNFINISHED, LEASES, RECORDER]));
+    assert_eq!(missed_by(&mut cluster, &write), BTreeSet::from([UNFINISHED, LEASES, RECORDER, CORRECTION]));
 }
 
 #[test]
