@@ -3,15 +3,15 @@
 use multicast::ids::SessionId;
 
 use crate::error::Error;
+use crate::file_time::Touch;
 use crate::footprint::key_inode;
 use crate::keys;
-use crate::file_time::Touch;
 use crate::namespace::Namespace;
 use crate::outcome::{Done, Errno};
 use crate::rows::{COOKIE_RESERVED_MAX, InodeRow};
 use crate::store::StoreMut;
 use crate::subvolume::{Amount, Label};
-use crate::types::{Attr, FileKind, LINKS_MAX, NodeRef, TimeNs};
+use crate::types::{Attr, FileKind, LINKS_MAX, NodeRef};
 use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, ParentFacts, Rank, note};
 
 impl<S: StoreMut> Namespace<S> {

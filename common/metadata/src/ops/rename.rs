@@ -10,7 +10,7 @@ use crate::namespace::Namespace;
 use crate::op::{Ancestor, FsOp, RenameMode};
 use crate::outcome::{Done, Errno, Fact, OpError, Outcome};
 use crate::store::StoreMut;
-use crate::types::{Attr, FileKind, InodeId, NodeRef, TimeNs};
+use crate::types::{Attr, FileKind, InodeId, NodeRef};
 use crate::validate::rename_chains;
 use crate::verdict::{Agreement, Contribution, EarlyExit, Facts, OpResult, ParentFacts, Rank, Refusal, note};
 
@@ -231,7 +231,9 @@ impl<S: StoreMut> Namespace<S> {
             let attr = Box::new(attr.clone());
             return Ok((Ok(Done::Renamed { target: Some(attr.clone()), attr, directories: Vec::new() }), true));
         }
-        let Some(source) = rename.renamed(rename.source, rename.to_parent, &agreement.facts, self.touch(agreement.time)) else {
+        let Some(source) =
+            rename.renamed(rename.source, rename.to_parent, &agreement.facts, self.touch(agreement.time))
+        else {
             return Ok(malformed);
         };
         let done = if rename.exchanges() {
@@ -298,7 +300,8 @@ impl<S: StoreMut> Namespace<S> {
         agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
         let Some(node) = rename.target else { return Ok(None) };
-        let Some(target) = rename.renamed(node, rename.from_parent, &agreement.facts, self.touch(agreement.time)) else {
+        let Some(target) = rename.renamed(node, rename.from_parent, &agreement.facts, self.touch(agreement.time))
+        else {
             return Ok(None);
         };
         let links =
