@@ -25,7 +25,7 @@ use super::clone::Report;
 use crate::subvolume::{node_of, quota, remove_tree, take_label};
 
 /// Entries of one directory that are worked on together.
-const ENTRIES_AT_ONCE: usize = 64;
+const ENTRIES_AT_ONCE: usize = 256;
 /// Pages of listings that are worked on together.
 const PAGES_AT_ONCE: usize = 16;
 
@@ -215,14 +215,16 @@ impl<'a> TreeCopy<'a> {
             },
         };
         let copy = self.create(parent, name, node).await?;
-        if source.kind == FileKind::File {
-            self.copy_content(source, copy).await?;
+        match source.kind {
+            FileKind::File => self.copy_file(source, copy).await?,
+            _ => self.copy_attributes(source, copy).await?,
         }
-        self.copy_attributes(source, copy).await.map(|()| copy)
+        Ok(copy)
     }
 
-    async fn copy_content(&self, source: &Attr, node: NodeRef) -> Result<()> {
+    async fn copy_file(&self, source: &Attr, node: NodeRef) -> Result<()> {
         let (size, mut offset) = (source.size, 0);
+        self.report.borrow_mut().bytes += size;
         while offset < size {
             let op = ReadOp::Content { ino: source.ino, offset, len: size - offset };
             let ReadAnswer::Content { content, .. } = self.read(source.home, op).await? else {
@@ -238,18 +240,22 @@ impl<'a> TreeCopy<'a> {
                 extents.iter().map(|extent| Extent { len: extent.len.min(size - extent.offset), ..*extent }.into());
             let held = inline.iter().map(|(offset, bytes)| Change::Inline { offset: *offset, bytes: bytes.clone() });
             let changes: Vec<Change> = shared.clone().chain(held).collect();
-            let end =
-                changes.iter().map(Change::range).map(|(at, len)| at + len).max().filter(|_| more).unwrap_or(size);
+            let end = changes.iter().map(Change::range).map(|(at, len)| at + len).max();
+            // Most files need only this one update.
+            let finish =
+                || FsOp::WriteAndSet { node, at: WriteAt::Offsets, changes: changes.clone(), set: attributes(source) };
+            if end == Some(size) && self.update(finish()).await? {
+                return self.copy_xattrs(source, node).await;
+            }
             if !self.write(node, changes, size).await? {
                 self.write(node, shared.collect(), size).await?;
                 for (offset, bytes) in inline {
                     self.write_tails(node, offset, bytes).await?;
                 }
             }
-            offset = end;
+            offset = end.filter(|_| more).unwrap_or(size);
         }
-        self.report.borrow_mut().bytes += size;
-        Ok(())
+        self.copy_attributes(source, node).await
     }
 
     /// Writes more bytes than one update may have inline. The volume's limit for that is found by trial.
@@ -273,13 +279,11 @@ impl<'a> TreeCopy<'a> {
 
     /// In this order, because a change of owner drops capabilities.
     async fn copy_attributes(&self, source: &Attr, node: NodeRef) -> Result<()> {
-        let time = |time: TimeNs, exact: i128| {
-            Some(if i128::from(time.0) == exact { SetTime::At(time) } else { SetTime::Next(time) })
-        };
-        let (atime, mtime) = (time(source.atime, source.accessed_ns()), time(source.mtime, source.modified_ns()));
-        let (mode, uid, gid) = (Some(source.mode), Some(source.uid), Some(source.gid));
-        self.update(FsOp::SetAttr { node, set: SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() } })
-            .await?;
+        self.update(FsOp::SetAttr { node, set: attributes(source) }).await?;
+        self.copy_xattrs(source, node).await
+    }
+
+    async fn copy_xattrs(&self, source: &Attr, node: NodeRef) -> Result<()> {
         if source.xattrs == 0 {
             return Ok(());
         }
@@ -334,6 +338,16 @@ impl<'a> TreeCopy<'a> {
             error => Errno::from(&error).into(),
         })
     }
+}
+
+/// Gives an inode the owner, mode and times of `source`.
+fn attributes(source: &Attr) -> SetAttr {
+    let time = |time: TimeNs, exact: i128| {
+        Some(if i128::from(time.0) == exact { SetTime::At(time) } else { SetTime::Next(time) })
+    };
+    let (atime, mtime) = (time(source.atime, source.accessed_ns()), time(source.mtime, source.modified_ns()));
+    let (mode, uid, gid) = (Some(source.mode), Some(source.uid), Some(source.gid));
+    SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() }
 }
 
 /// The workshop is newer than the source, so no copied entry has this name.
