@@ -48,10 +48,16 @@ pub enum Command {
     Sync(commands::sync::SyncArgs),
     /// Pass what one mount has written and seen on to another
     Clock(commands::clock::ClockArgs),
+    /// Back the metadata up into the buckets, and restore a lost cluster
+    Backup(commands::backup::BackupArgs),
+    /// Print the changes of a directory tree as they happen, in any region
+    Watch(commands::watch::WatchArgs),
     /// Keep every second of the recent past readable
     History(commands::history::HistoryArgs),
-    /// Take, list, delete and schedule snapshots
+    /// Take, list, compare, delete and schedule snapshots
     Snapshot(commands::snapshot::SnapshotArgs),
+    /// List what was removed lately
+    Trash(commands::trash::TrashArgs),
     /// Bring back a file or directory from a snapshot or an earlier time
     Restore(commands::clone::RestoreArgs),
     /// Copy a file or directory without copying its contents
@@ -130,6 +136,9 @@ pub fn run(cli: Cli) -> Result<Exit> {
         Command::Umount(args) => commands::umount::run(&args),
         Command::Sync(args) => commands::sync::run(&args),
         Command::Clock(args) => commands::clock::run(&args),
+        Command::Backup(args) => commands::backup::run(globals, &args),
+        Command::Watch(args) => commands::watch::run(globals, &args),
+        Command::Trash(args) => commands::trash::run(globals, &args),
         Command::History(args) => commands::history::run(globals, &args),
         Command::Snapshot(args) => commands::snapshot::run(globals, &args),
         Command::Restore(args) => commands::clone::restore(globals, &args),

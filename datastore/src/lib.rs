@@ -17,6 +17,7 @@ mod error;
 #[cfg(any(test, feature = "testing"))]
 pub mod faulty;
 mod id;
+mod keyring;
 mod read;
 mod store;
 #[cfg(test)]
@@ -33,6 +34,7 @@ pub use cache::shared::{SharedCache, SharedData, Warm};
 pub use cache::{Cache, CacheConfig, CacheStatus};
 pub use error::{BucketAttempt, Error, ErrorClass, Result};
 pub use id::{BlobId, BlobRef, InvalidBlobName, Region};
+pub use keyring::{KeyId, Keyring, OpenError};
 pub use store::{BlobStore, BucketStatus, StoreLimits, Traffic};
 pub use write::divert::Fallback;
 pub use write::uploader::{Uploader, UploaderConfig, UploaderStatus};

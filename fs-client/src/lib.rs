@@ -48,6 +48,7 @@ mod client;
 mod token;
 mod warmup;
 
+pub use client::feed::{ChangeBatch, Cursor, Feed, InvalidCursor};
 pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, OpenOptions, Placed, User};
 #[doc(hidden)]
 pub use config::{
@@ -64,6 +65,9 @@ pub use token::{ClockToken, InvalidToken};
 pub use warmup::{WARMED_BYTES_MAX, Warmed};
 
 pub use bytes::Bytes;
+#[doc(hidden)]
+pub use client_core::changes::Removal;
+pub use client_core::changes::{Change, ChangeKind};
 pub use metadata::copies::InodePolicy;
 pub use metadata::read::ListEntry;
 pub use metadata::types::{Attr, FileKind};

@@ -5,6 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use multicast::ids::VectorClock;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -46,11 +47,26 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
     (xxh3_64(bytes) as u32).to_be_bytes()
 }
 
+/// Writes a value as a prefix and hexadecimal digits, which end with a checksum.
+pub(crate) fn write_text(f: &mut fmt::Formatter<'_>, prefix: &str, value: &impl Serialize) -> fmt::Result {
+    let bytes = postcard::to_allocvec(value).map_err(|_| fmt::Error)?;
+    f.write_str(prefix)?;
+    bytes.iter().chain(&checksum(&bytes)).try_for_each(|byte| write!(f, "{byte:02x}"))
+}
+
+/// The inverse of [`write_text`]. Ignores surrounding space, and the mark with which some editors begin a file.
+pub(crate) fn read_text<T: DeserializeOwned>(text: &str, prefix: &str) -> Option<T> {
+    let text = text.trim_start_matches('\u{feff}').trim();
+    let digits = text.strip_prefix(prefix).filter(|digits| digits.len() <= TEXT_MAX)?;
+    let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>()?;
+    let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum)?;
+    postcard::from_bytes(body).ok()
+}
+
 impl fmt::Display for ClockToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let bytes = postcard::to_allocvec(self).map_err(|_| fmt::Error)?;
-        f.write_str(PREFIX)?;
-        bytes.iter().chain(&checksum(&bytes)).try_for_each(|byte| write!(f, "{byte:02x}"))
+        write_text(f, PREFIX, self)
     }
 }
 
@@ -58,11 +74,7 @@ impl FromStr for ClockToken {
     type Err = InvalidToken;
 
     fn from_str(text: &str) -> Result<ClockToken, InvalidToken> {
-        let digits = text.trim().strip_prefix(PREFIX).filter(|digits| digits.len() <= TEXT_MAX).ok_or(InvalidToken)?;
-        let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-        let bytes: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>().ok_or(InvalidToken)?;
-        let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum).ok_or(InvalidToken)?;
-        postcard::from_bytes(body).map_err(|_| InvalidToken)
+        read_text(text, PREFIX).ok_or(InvalidToken)
     }
 }
 

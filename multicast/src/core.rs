@@ -526,12 +526,12 @@ impl Core {
         }
     }
 
-    /// Logs a [`Record::Beat`], which needs level 5. False if this replica does not take commands, or knows too few
-    /// clocks.
-    pub fn handle_beat(&mut self, now: Time) -> bool {
+    /// Logs a [`Record::Beat`], which needs level 5, unless this replica takes no commands or knows too few clocks.
+    pub fn handle_beat(&mut self, now: Time) {
         self.see_time(now);
-        let time = self.log.trusted_time(self.now).filter(|_| self.is_ready());
-        time.and_then(|time| self.log.append(Record::Beat { time_ns: time.0 })).is_some()
+        if let Some(time) = self.log.trusted_time(self.now).filter(|_| self.is_ready()) {
+            self.log.append(Record::Beat { time_ns: time.0 });
+        }
     }
 
     /// By how many nanoseconds the applied timestamps are ahead of the time for new records.

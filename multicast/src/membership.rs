@@ -298,7 +298,13 @@ impl Membership {
     /// True if this membership or an earlier one was forced: the group may have lost committed entries.
     #[must_use]
     pub fn follows_force(&self) -> bool {
-        self.version >= FORCED_VERSIONS
+        self.times_forced() > 0
+    }
+
+    /// How often the group was forced. Each time may have given log indexes to other entries.
+    #[must_use]
+    pub fn times_forced(&self) -> u64 {
+        self.version / FORCED_VERSIONS
     }
 
     /// The number of voters and joining members.

@@ -33,6 +33,18 @@ impl Moment {
         Moment((time.0 / 1_000_000_000) << COUNTER_BITS)
     }
 
+    /// The Unix second in which the moment lies, unless clocks were wrong.
+    #[must_use]
+    pub fn second(self) -> u64 {
+        self.0 >> COUNTER_BITS
+    }
+
+    /// The moment that is so many seconds later.
+    #[must_use]
+    pub fn after_seconds(self, seconds: u64) -> Moment {
+        Moment(self.0.saturating_add(seconds.saturating_mul(1 << COUNTER_BITS)))
+    }
+
     /// The moment after this one.
     #[must_use]
     pub fn next(self) -> Moment {

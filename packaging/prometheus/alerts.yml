@@ -67,3 +67,8 @@ groups:
         for: 1m
         annotations:
           summary: "The log of group {{ $labels.group }} has times that are {{ $value | humanizeDuration }} ahead. Check the nodes' clocks."
+      - alert: GlobalfsBackupBehind
+        # Only the primary of `global` reports it. GlobalfsNoPrimary covers the time without one.
+        expr: max(globalfs_backup_age_seconds) > 60
+        annotations:
+          summary: "The backup is {{ $value | humanizeDuration }} old. `globalfs backup status` shows what holds it up."

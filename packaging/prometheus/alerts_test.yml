@@ -46,3 +46,15 @@ tests:
           - exp_labels: { instance: laptop, region: eu }
             exp_annotations:
               summary: "The mount laptop cannot use the bucket of eu. The mount's log shows the reason."
+
+  - name: the backup stands still
+    interval: 1m
+    input_series:
+      - { series: 'globalfs_backup_age_seconds{instance="eu-1"}', values: 5 7 5 65 125 }
+    alert_rule_test:
+      - { alertname: GlobalfsBackupBehind, eval_time: 2m }
+      - alertname: GlobalfsBackupBehind
+        eval_time: 4m
+        exp_alerts:
+          - exp_annotations:
+              summary: "The backup is 2m 5s old. `globalfs backup status` shows what holds it up."

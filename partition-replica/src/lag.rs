@@ -27,6 +27,13 @@ impl History {
         }
     }
 
+    /// An index that was applied at least `ms` ago; zero if the replica has started since.
+    pub fn applied_before(&self, now: Time, ms: u64) -> LogIndex {
+        // A sample also covers what was applied until the next one.
+        let older = self.samples.partition_point(|(at, _)| now.ms_since(*at) >= ms);
+        older.checked_sub(2).map_or(LogIndex::ZERO, |at| self.samples[at].1)
+    }
+
     /// The age of the first entry after `matched`, in ms. Entries from before this replica's start count from then.
     pub fn lag_ms(&self, now: Time, matched: LogIndex) -> u64 {
         let lacking = self.samples.partition_point(|(_, last)| *last <= matched);
@@ -44,6 +51,7 @@ mod tests {
         (1..=20_000).for_each(|second| history.note(at(second), LogIndex(second)));
         let lag = |matched| history.lag_ms(at(20_100), LogIndex(matched)) / 1000;
         assert_eq!([lag(20_000), lag(19_999), lag(19_000)], [0, 100, 1099]);
+        assert_eq!([600_000, 30_000_000].map(|ms| history.applied_before(at(20_100), ms).0), [19_499, 0]);
         assert!((10_099..11_000).contains(&lag(10_000)) && lag(0) == 20_099, "{}", lag(10_000));
     }
 }

@@ -7,6 +7,7 @@
 //! * `server`: peers' and clients' channels, sessions, reads, invalidation streams.
 //! * `request_log`: debug events that follow one request through the node.
 
+pub mod backup;
 pub mod config;
 mod copy;
 pub mod disk_inventory;
@@ -35,7 +36,7 @@ pub use disk_inventory::DiskInventory;
 pub use error::{Error, ErrorClass, NodeFailure, Result};
 pub use group::ROUNDS_MAX;
 pub use group::mailbox::{BATCH_DELAY, WAITING_MAX};
-pub use node::{LedGroup, Node};
+pub use node::{LedGroup, Node, Records};
 pub use recovery::SPARE_NEAR_MS;
 pub use replica::garbage::{CollectorTimes, Deleted};
 pub use replicas::APPLY_BATCH_MAX;

@@ -12,6 +12,7 @@ use replica::StateHeader;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::backup::Import;
 use crate::clock::Clock;
 use crate::config::{GroupInfo, NodeConfig};
 use crate::error::{Error, Result};
@@ -88,7 +89,7 @@ pub fn open_replica(
     let state = db.group(info.id)?;
     match state.charter()? {
         Some(charter) => check_charter(config, info, &state, &charter)?,
-        None => found_group(config, info, &state, wal)?,
+        None => found_group(config, info, incarnation, &state, wal)?,
     }
     let found = volume(&state).map_err(|error| state.damaged(error.to_string()))?;
     if found.group != info.id {
@@ -126,9 +127,25 @@ pub fn is_member(order: &OrderState, info: &GroupInfo, me: ReplicaId, incarnatio
 }
 
 /// Writes a group's initial rows and its permanent charter.
-fn found_group(config: &NodeConfig, info: &GroupInfo, state: &GroupState, wal: &Wal) -> Result<()> {
+fn found_group(
+    config: &NodeConfig,
+    info: &GroupInfo,
+    incarnation: Incarnation,
+    state: &GroupState,
+    wal: &Wal,
+) -> Result<()> {
     if state.applied_index()? > LogIndex::ZERO || wal.state(info.id).last.0 > LogIndex::ZERO {
         return Err(state.damaged("the group has a log, but its initial rows are missing"));
+    }
+    // Later members get a state transfer.
+    if let Some(seed) = &config.seed
+        && incarnation == Incarnation::GENESIS
+        && seed.groups.contains(&info.id)
+    {
+        let mut import = Import::begin(info.id, state)?;
+        (seed.load)(info.id, &mut import)
+            .map_err(|why| Error::Config(format!("cannot load the restored group {}: {why}", info.name)))?;
+        return import.finish(state, &Charter::new(config, info).encode()).map(drop);
     }
     let damaged = |error: metadata::Error| state.damaged(error.to_string());
     let mut overlay = Overlay::new(state).map_err(damaged)?;

@@ -59,6 +59,9 @@ pub struct NodeStatus {
     /// Compaction of the files of the groups whose primary is here.
     #[serde(default)]
     pub compactor: CompactorStatus,
+    /// The backups of the groups whose primary is here.
+    #[serde(default)]
+    pub backup: BackupStatus,
     /// Client requests since the node started, by kind.
     #[serde(default)]
     pub requests: BTreeMap<String, net::latency::Reading>,
@@ -116,6 +119,35 @@ pub struct SweptBucket {
     pub blobs: u64,
     /// Their bytes.
     pub stored_bytes: u64,
+}
+
+/// A node's part in the backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// The node knows that the backup is on.
+    pub is_on: bool,
+    /// The ids of the master keys in its key file.
+    pub keys: Vec<String>,
+    /// What keeps it from writing.
+    pub problems: Vec<String>,
+}
+
+/// How far the backup of all groups has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupAge {
+    /// All groups have a backup.
+    pub is_restorable: bool,
+    /// The age of the state that a restore reaches at least, or else the time since the backup was switched on.
+    pub seconds: u64,
+}
+
+impl BackupAge {
+    pub(crate) fn of(store: &impl metadata::Store, now: multicast::Time) -> Option<BackupAge> {
+        let backup = metadata::backup::status(store).ok()??;
+        let now = metadata::types::TimeNs(i64::try_from(now.0).ok()?);
+        let seconds = metadata::backup::age_seconds(store, &backup, now).ok()?;
+        Some(BackupAge { is_restorable: backup.time.is_some(), seconds })
+    }
 }
 
 /// The work of a node's compactor.
@@ -293,6 +325,9 @@ pub struct GroupStatus {
     /// The bytes of the group's files without their holes, as `df` counts them. Older versions omit it.
     #[serde(default)]
     pub used_bytes: Option<u64>,
+    /// Only in the global group, while the backup is on.
+    #[serde(default)]
+    pub backup: Option<BackupAge>,
     /// Why the replica serves nothing: its state has diverged from its group's, or it is halted.
     #[serde(default)]
     pub quarantine: Option<String>,

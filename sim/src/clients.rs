@@ -279,7 +279,7 @@ impl World {
                 });
                 self.answer(client, ask, Answer::Outcome(Some(outcome)));
             }
-            (Reply::Read { result, .. }, Ask::Read { op: op @ ReadOp::At { .. }, .. }, _) => {
+            (Reply::Read { result, .. }, Ask::Read { op: op @ (ReadOp::At { .. } | ReadOp::Names { .. }), .. }, _) => {
                 self.ledger.past_reads.push((group, op, result.clone()));
                 self.answer(client, ask, Answer::Read(result));
             }

@@ -46,6 +46,11 @@ impl Apply for RecordingApplier<'_> {
         let sessions = core.order().sessions().filter(|_| self.bug == Some(Bug::ReleaseForAll)).collect();
         let mut executor =
             Executor { namespace, own_time: now, bug: self.bug, odd: self.odd, sessions, moment: Moment::ZERO };
+        let closed = |core: &Core| match self.bug {
+            Some(Bug::CloseUnfinished) => core.order().moment().previous(),
+            _ => core.order().closed_moment(),
+        };
+        let closed_before = closed(core);
         let applied = core.apply_next(now, &mut executor)?;
         let moment = executor.moment;
         // The result of reading a corrupted row is neither stored nor sent.
@@ -57,6 +62,9 @@ impl Apply for RecordingApplier<'_> {
             self.ledger.has_lost_entries = true;
             return Some(applied);
         }
+        // Backups and feeds take a closed moment for final.
+        let stays_closed = closed(core) >= closed_before && (moment == Moment::ZERO || moment > closed_before);
+        self.ledger.expect(stays_closed, || format!("entry {index} of {group} reopens the moment {closed_before}"));
         let entry = Entry {
             group,
             index,

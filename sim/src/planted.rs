@@ -94,6 +94,8 @@ pub enum Bug {
     TakeUnissuedShare,
     /// A group does not learn the limits of a subvolume.
     IgnoreQuota,
+    /// A moment counts as closed although an unfinished command may execute at it.
+    CloseUnfinished,
 }
 
 impl Bug {

@@ -98,6 +98,7 @@ fn node_config(plan: &Plan) -> Result<NodeConfig> {
         groups: (0..point.groups).map(group).collect(),
         // Nothing is executed.
         genesis: Genesis { inline_bytes_max: 0, uid: 0, gid: 0, mode: 0o755, time: TimeNs(0) },
+        seed: None,
         founding_level: Level::NEWEST,
         identity: identity(&plan.dir).map_err(failed)?,
         wan,

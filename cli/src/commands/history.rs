@@ -85,7 +85,12 @@ impl Common {
         path: &Path,
         work: impl AsyncFnOnce(&Client, &Cluster) -> Result,
     ) -> Result<Exit> {
-        let Target { cluster, region, .. } = &Target::find(globals, path)?;
+        self.with_target(&Target::find(globals, path)?, work)
+    }
+
+    /// As [`Common::with_client`], for a path that is resolved already.
+    pub fn with_target(&self, target: &Target, work: impl AsyncFnOnce(&Client, &Cluster) -> Result) -> Result<Exit> {
+        let Target { cluster, region, .. } = target;
         let options = ClientOptions::tool(cluster, region.as_deref(), self.deadline.0)?;
         let work = async |client: &Client| work(client, cluster).await.map(|()| Exit::Done);
         process::runtime()?.block_on(tool::with_client(cluster, &options, work))
@@ -94,13 +99,11 @@ impl Common {
 
 /// If `path` is in a mount, commits that mount's writes and returns its token.
 pub fn commit_mount(path: &Path) -> Result<Option<ClockToken>> {
-    if fs_fuse::mounts::holding(path)?.is_none() {
-        return Ok(None);
-    }
+    let Some(mount) = fs_fuse::mounts::holding(path)? else { return Ok(None) };
     let warn = |failure: &Failure| {
         tell!("globalfs: writes that the mount has not committed are left out: {}", failure.message())
     };
-    Ok(daemons::mount::sync::clock_token(path).inspect_err(warn).ok())
+    Ok(daemons::mount::sync::clock_token(&mount.point).inspect_err(warn).ok())
 }
 
 /// Changes the settings if asked to, and shows them.

@@ -1,5 +1,6 @@
 //! One file per subcommand.
 
+pub mod backup;
 pub mod bench;
 pub mod bench_geo;
 pub mod bench_multicast;
@@ -35,9 +36,11 @@ pub mod status;
 pub mod subvolume;
 pub mod sync;
 pub mod top;
+pub mod trash;
 pub mod umount;
 pub mod up;
 pub mod upgrade;
 pub mod version;
 pub mod wan;
 pub mod warmup;
+pub mod watch;

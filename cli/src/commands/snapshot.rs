@@ -3,19 +3,22 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use admin::history::changes;
 use admin::history::snapshots::{self, Listed, Plan};
 use clap::{Args, Subcommand};
 use cluster::error::Result;
 use cluster::units::TimeSpan;
 use fs_client::bookmark::parse_time;
-use metadata::history::Schedule;
+use metadata::history::{Bookmark, Schedule};
 use serde_json::json;
 
 use super::history::{Common, commit_mount, describe_schedule};
+use super::watch;
 use crate::args::Globals;
 use crate::exit::Exit;
 use crate::output::{Table, say, say_all, tell};
 use crate::progress::on_terminal;
+use crate::target::Target;
 
 /// Command-line arguments.
 #[derive(Debug, Args)]
@@ -60,6 +63,20 @@ The first snapshot switches history on. Exit code 9 if the name is taken.")]
         /// A path in a mount, or with --config a path in the volume
         path: PathBuf,
     },
+    /// List what has changed below a path between two states
+    #[command(after_help = "Examples:
+  globalfs snapshot diff /mnt/globalfs/eu/app v1 v2
+  globalfs snapshot diff /mnt/globalfs/eu/app @2027-01-05T11:59:00Z      up to the present")]
+    Diff {
+        /// A path in a mount, or with --config a path in the volume
+        path: PathBuf,
+        /// The earlier state: a snapshot, or @ and a time in the history window
+        #[arg(value_parser = parse_state)]
+        from: Bookmark,
+        /// The later state [default: the present]
+        #[arg(value_parser = parse_state)]
+        to: Option<Bookmark>,
+    },
     /// Delete a snapshot, and free the space that only it holds
     #[command(after_help = "Examples:
   globalfs snapshot delete /mnt/globalfs v1")]
@@ -89,12 +106,14 @@ The first snapshot switches history on. Exit code 9 if the name is taken.")]
 pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
     let (Action::Create { path, .. }
     | Action::List { path }
+    | Action::Diff { path, .. }
     | Action::Delete { path, .. }
     | Action::Schedule { path, .. }) = &args.action;
-    let is_create = matches!(args.action, Action::Create { .. });
-    let is_in_mount = is_create && commit_mount(path)?.is_some();
+    let needs_present = matches!(args.action, Action::Create { .. } | Action::Diff { to: None, .. });
+    let is_in_mount = needs_present && commit_mount(path)?.is_some();
     let progress = on_terminal(!args.common.json);
-    args.common.with_client(globals, path, async |client, cluster| {
+    let target = Target::find(globals, path)?;
+    args.common.with_target(&target, async |client, cluster| {
         let (object, text) = match &args.action {
             Action::Create { name, at, expires, .. } => {
                 let plan = Plan { name, at: *at, lifetime: expires.map(|span| span.0) };
@@ -115,6 +134,11 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
                 let all = snapshots::list(client).await?;
                 (json!({ "schema": 1, "snapshots": all }), table(&all))
             }
+            Action::Diff { from, to, .. } => {
+                let all = changes::diff(client, cluster, &target.path, (from, to.as_ref()), &progress).await?;
+                let listed: Vec<_> = all.iter().map(watch::as_json).collect();
+                (json!({ "schema": 1, "changes": listed }), watch::lines(&all))
+            }
             Action::Delete { name, .. } => {
                 snapshots::delete(client, name).await?;
                 (json!({ "schema": 1, "name": name }), format!("deleted snapshot {name}\n"))
@@ -134,6 +158,10 @@ pub fn run(globals: &Globals, args: &SnapshotArgs) -> Result<Exit> {
         }
         Ok(())
     })
+}
+
+fn parse_state(text: &str) -> std::result::Result<Bookmark, String> {
+    text.strip_prefix('@').map_or(Ok(Bookmark::Snapshot(text.into())), |time| parse_time(time).map(Bookmark::Second))
 }
 
 fn table(all: &[Listed]) -> String {

@@ -124,7 +124,7 @@ pub fn run_at(
     let target = Target::find(globals, path)?;
     let mount = fs_fuse::mounts::holding(path)?.map(|entry| entry.point);
     let token = mount.as_deref().map(commit_mount).transpose()?.flatten();
-    common.with_client(globals, path, async |client, cluster| {
+    common.with_target(&target, async |client, cluster| {
         let is_caught_up = match &token {
             Some(token) => matches!(tokio::time::timeout(CATCH_UP, client.await_token(token)).await, Ok(Ok(()))),
             None => false,

@@ -15,8 +15,7 @@ const BLOB: usize = 200_000;
 /// The blobs in all buckets.
 pub fn blobs(cluster: &Cluster) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    let mut folders: Vec<PathBuf> =
-        REGIONS.iter().map(|region| cluster.data().join("buckets").join(region).join("blobs")).collect();
+    let mut folders: Vec<PathBuf> = REGIONS.iter().map(|region| cluster.bucket(region).join("blobs")).collect();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).into_iter().flatten().flatten() {
             if entry.path().is_dir() { folders.push(entry.path()) } else { found.push(entry.path()) }

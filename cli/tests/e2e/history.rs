@@ -189,6 +189,8 @@ fn each_snapshot_has_every_file_once_while_regions_move_them_under_kills_and_cut
         }
         for round in 0..12 {
             match round {
+                // The directory is busy, so the command may give up on some of its files.
+                1 => _ = cluster.globalfs(&["place", "set", "/ap/pool", "--group", "us"]),
                 3 => cluster.kill(&cluster.process(&Part::Node("eu-1".into()))),
                 4 => cluster.start_node("eu-1"),
                 6 => ["eu", "us"].into_iter().for_each(|other| cluster.cut("ap", other)),
@@ -328,4 +330,23 @@ fn clones_of_one_target_take_turns_and_remove_what_a_killed_one_has_left() {
     catch_up(&cluster, &home);
     assert_eq!(names(&home), ["app", "copy"]);
     assert_eq!(json(&cluster, &["snapshot", "list", "/"])["snapshots"], serde_json::json!([]));
+}
+
+#[test]
+fn new_group_keeps_history_and_cannot_be_deleted_with_it() {
+    let cluster = Cluster::up(Options::wan("none").separate().regions(&["us"]));
+    cluster.globalfs_ok(&["history", "on", "/"]);
+    cluster.globalfs_ok(&["group", "create", "late", "--on", "us-1"]);
+    let dir = cluster.path("us", "dir");
+    fs::create_dir(&dir).unwrap();
+    cluster.globalfs_ok(&["place", "set", "/dir", "--group", "late"]);
+    fs::write(dir.join("file"), "kept").unwrap();
+    cluster.globalfs_ok(&["snapshot", "create", "/", "v1"]);
+    fs::remove_dir_all(&dir).unwrap();
+    eventually(Duration::from_secs(60), "history to be all that the group has", || {
+        let (code, message) = failure(&cluster, &["group", "delete", "late"]);
+        assert_eq!(code, 9, "{message}");
+        message.contains("history").then_some(())
+    });
+    assert_eq!(text(&cluster.path("us", ".snapshots/v1/dir/file")), "kept");
 }

@@ -1,7 +1,9 @@
 //! End-to-end tests of the `globalfs` binary. They are one program, because each would compile and link `common` again.
 #![allow(clippy::unwrap_used, missing_docs)]
 
+mod backup;
 mod causal;
+mod changes;
 mod chaos;
 mod collect;
 mod commands;

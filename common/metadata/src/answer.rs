@@ -39,6 +39,7 @@ pub fn read<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result
 
 fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Result<ReadResult, Error> {
     let reader = Reader { store, group };
+    let refused = |errno| EarlyExit::errno(Rank::Gone, errno);
     let step = match op {
         ReadOp::Lookup { parent, name } => reader.lookup(*parent, name),
         ReadOp::GetAttr { ino } => reader.inode(*ino).map(|row| ReadAnswer::Attr(Box::new(row.attr))),
@@ -61,11 +62,16 @@ fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::At { .. } => Err(EarlyExit::errno(Rank::Malformed, Errno::Malformed)),
         ReadOp::History => Ok(ReadAnswer::History(Box::new(history::status(store)?))),
         ReadOp::Snapshots => Ok(ReadAnswer::Snapshots(history::snapshots(store)?)),
-        ReadOp::Resolve(bookmark) => history::resolve(store, bookmark)?
-            .map(ReadAnswer::Moment)
-            .map_err(|errno| EarlyExit::errno(Rank::Gone, errno)),
+        ReadOp::Resolve(bookmark) => history::resolve(store, bookmark)?.map(ReadAnswer::Moment).map_err(refused),
         ReadOp::Subvolume(label) => Ok(ReadAnswer::Subvolume(Box::new(subvolume::status(store, *label)?))),
         ReadOp::Accounts { from } => Ok(ReadAnswer::Accounts(subvolume::accounts(store, *from)?)),
+        ReadOp::Backup => Ok(ReadAnswer::Backup(crate::backup::status(store)?.map(Box::new))),
+        ReadOp::Touched { from, to, position } => history::index::touched(store, (*from, *to), position)?
+            .map(|page| ReadAnswer::Touched(Box::new(page)))
+            .map_err(refused),
+        ReadOp::Names { ino, moment } => {
+            history::index::names(store, *ino, *moment)?.map(ReadAnswer::Names).map_err(refused)
+        }
         ReadOp::Copies => Ok(ReadAnswer::Copies(copies::status(store)?)),
         ReadOp::PendingCopies { direction, queue } => {
             Ok(ReadAnswer::PendingCopies(copies::first_pending(store, *direction, *queue)?))

@@ -267,6 +267,9 @@ impl ReadOp {
             | ReadOp::Snapshots
             | ReadOp::Subvolume(_)
             | ReadOp::Accounts { .. }
+            | ReadOp::Backup
+            | ReadOp::Touched { .. }
+            | ReadOp::Names { .. }
             | ReadOp::Resolve(_)
             | ReadOp::Garbage { .. }
             | ReadOp::BlobsInUse { .. }

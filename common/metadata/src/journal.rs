@@ -239,6 +239,9 @@ impl ReadOp {
             | ReadOp::Snapshots
             | ReadOp::Subvolume(_)
             | ReadOp::Accounts { .. }
+            | ReadOp::Backup
+            | ReadOp::Touched { .. }
+            | ReadOp::Names { .. }
             | ReadOp::Resolve(_)
             | ReadOp::Copies
             | ReadOp::Places { .. }

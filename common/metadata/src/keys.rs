@@ -50,10 +50,15 @@
 //! | 2d | account | label | [`Account`](crate::subvolume::Account) |
 //! | 2e | ledger | label | [`Ledger`](crate::subvolume::Ledger); in the global group only |
 //! | 2f | correction | | [`Correction`](crate::file_time::Correction); present while timestamps are far ahead |
+//! | 30 | backup | | [`Backup`](crate::backup::Backup); in the global group only |
+//! | 31 | index | | [`Index`](crate::history::index::Index) |
+//! | 32 | name | ino, the complement of the entry's stamp, directory, cookie | |
+//! | 33 | touches | moment, log index | [`Touched`](crate::history::index::Touched) items, one after the other |
 //!
 //! Extents are keyed by their end: the one that covers an offset is the first that ends after it, and no backward scan
 //! is needed. Kinds from 40 on are free for other users of the store.
 
+use multicast::Moment;
 use multicast::ids::SessionId;
 
 use crate::copies::{Direction, Queue, Slot};
@@ -104,6 +109,8 @@ pub(crate) const CALENDAR: u8 = 0x2b;
 pub(crate) const PAST: u8 = 0x2c;
 pub(crate) const ACCOUNT: u8 = 0x2d;
 pub(crate) const LEDGER: u8 = 0x2e;
+pub(crate) const NAME: u8 = 0x32;
+pub(crate) const TOUCHES: u8 = 0x33;
 
 pub(crate) fn volume() -> Vec<u8> {
     vec![0x01]
@@ -281,6 +288,46 @@ pub(crate) fn snapshot(name: &str) -> Vec<u8> {
 
 pub(crate) fn correction() -> Vec<u8> {
     vec![0x2f]
+}
+
+pub(crate) fn backup() -> Vec<u8> {
+    vec![0x30]
+}
+
+pub(crate) fn index() -> Vec<u8> {
+    vec![0x31]
+}
+
+/// An inode's newest names come first.
+pub(crate) fn name(ino: InodeId, since: Moment, dir: InodeId, cookie: u64) -> Vec<u8> {
+    let mut key = Vec::with_capacity(33);
+    key.push(NAME);
+    key.extend([ino.0, !since.0, dir.0, cookie].into_iter().flat_map(u64::to_be_bytes));
+    key
+}
+
+/// The stamp, directory and cookie in the key of a name row.
+pub(crate) fn fields_of_name(key: &[u8]) -> Result<(Moment, InodeId, u64), Error> {
+    Ok((Moment(!field(key, 9)?), InodeId(field(key, 17)?), field(key, 25)?))
+}
+
+pub(crate) fn touches(moment: Moment, index: u64) -> Vec<u8> {
+    let mut key = numbered(TOUCHES, moment.0);
+    key.extend_from_slice(&index.to_be_bytes());
+    key
+}
+
+pub(crate) fn moment_of_touches(key: &[u8]) -> Result<Moment, Error> {
+    field(key, 1).map(Moment)
+}
+
+/// The inode to which a row belongs.
+pub(crate) fn inode_of(key: &[u8]) -> Result<InodeId, Error> {
+    field(key, 1).map(InodeId)
+}
+
+fn field(key: &[u8], at: usize) -> Result<u64, Error> {
+    number_at(key, at).ok_or_else(|| Error::CorruptRow { key: key.to_vec() })
 }
 
 pub(crate) fn account(label: Label) -> Vec<u8> {

@@ -5,6 +5,7 @@
 
 pub mod acl;
 pub mod answer;
+pub mod backup;
 pub mod birth;
 pub mod check;
 pub mod codec;
@@ -13,6 +14,7 @@ pub mod copies;
 pub mod error;
 pub mod file_time;
 pub mod footprint;
+mod genesis;
 pub mod history;
 pub mod holders;
 pub mod journal;

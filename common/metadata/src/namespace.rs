@@ -12,6 +12,8 @@ pub use crate::answer::read;
 use crate::error::Error;
 use crate::file_time::Correction;
 use crate::footprint::key_inode;
+pub use crate::genesis::{Genesis, genesis};
+use crate::history::index::{self, Touched};
 use crate::history::{self, past};
 use crate::holders::{self, Decision, HOLDERS_LEVEL};
 use crate::journal::JOURNAL_LEVEL;
@@ -85,6 +87,8 @@ pub struct Namespace<S> {
     group_moment: Moment,
     /// History is on.
     pub(crate) is_recording: bool,
+    /// What the executing command has changed, while history is on.
+    pub(crate) touched: Vec<Touched>,
     /// The executing update is a journal's entry.
     pub(crate) is_in_journal: bool,
     /// A copy of its row.
@@ -109,6 +113,7 @@ impl<S: StoreMut> Namespace<S> {
             changes: Changes::default(),
             failure: None,
             undo: None,
+            touched: Vec::new(),
             is_in_journal: false,
             is_time_corrected: false,
             step_rows: STEP_ROWS_MAX,
@@ -129,7 +134,7 @@ impl<S: StoreMut> Namespace<S> {
     /// Does the work of a beat at the current moment.
     pub fn beat_at(&mut self, now: TimeNs) {
         self.now = now;
-        let done = self.beat_catalog().and_then(|()| self.begin_pass_if_due());
+        let done = self.beat_catalog().and_then(|()| self.begin_pass_if_due()).and_then(|()| self.beat_index());
         self.record_failure(done);
     }
 
@@ -181,7 +186,10 @@ impl<S: StoreMut> Namespace<S> {
         contributions: &Contributions,
     ) -> Bytes {
         self.now = now;
-        let outcome = self.run(now, around, command, contributions);
+        // Deferred work has changed nothing that programs see.
+        self.touched.clear();
+        let outcome =
+            self.run(now, around, command, contributions).and_then(|done| self.record_touched().map(|()| done));
         let own = self.changes.keys.len();
         self.moment = self.group_moment;
         let drained = self.drain(around.locked);
@@ -249,7 +257,8 @@ impl<S: StoreMut> Namespace<S> {
 
     fn tick_beside(&mut self, locked: LockedKeys<'_>) {
         let drained = self.drain(locked).and_then(|()| self.scan_for_copies()).and_then(|()| self.prune());
-        self.record_failure(drained);
+        let indexed = drained.and_then(|()| self.step_index());
+        self.record_failure(indexed);
     }
 
     /// Makes every session a holder of every undecided inode, as a primary does that gets no holdings. For drivers
@@ -464,6 +473,7 @@ impl<S: StoreMut> Namespace<S> {
     /// Executes an update that has one destination by its nature. A refused one leaves nothing behind.
     pub(crate) fn run_alone(&mut self, now: TimeNs, session: SessionId, op: &FsOp) -> Result<Outcome, Error> {
         self.undo = Some(Undo::new());
+        let touched = self.touched.len();
         let step = match op {
             FsOp::SetAttr { node, set } => self.set_attr(now, *node, set),
             FsOp::Write { .. } => self.write(now, op),
@@ -510,6 +520,7 @@ impl<S: StoreMut> Namespace<S> {
                 Ok(Err(OpError::Stale(Vec::new())))
             }
             Err(EarlyExit::Refused(refusal)) => {
+                self.touched.truncate(touched);
                 for (key, value) in before {
                     match value {
                         Some(value) => self.store.put(key, value)?,
@@ -536,8 +547,9 @@ pub fn used_bytes(store: &(impl Store + ?Sized)) -> Result<u64, Error> {
 /// as long as a region is cut off.
 pub fn needs_ticks(store: &(impl Store + ?Sized), is_locked: impl Fn(InodeId) -> bool) -> Result<bool, Error> {
     let is_scanning = copies::policy(store)?.is_some_and(|policy| policy.unscanned.is_some());
-    let is_pruning = history::recorder(store)?.is_some_and(|recorder| recorder.position.is_some());
-    Ok(is_scanning || is_pruning || crate::ops::can_drain(store, is_locked)?)
+    let recorder = history::recorder(store)?.unwrap_or_default();
+    let is_indexing = index::state(store)?.is_some_and(|index| index.position.is_some() || recorder.since.is_none());
+    Ok(is_scanning || recorder.position.is_some() || is_indexing || crate::ops::can_drain(store, is_locked)?)
 }
 
 impl<S> Namespace<S> {
@@ -656,6 +668,7 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     pub(crate) fn put_inode(&mut self, row: &InodeRow) -> Result<(), Error> {
+        self.note_touched(|| Touched::Inode(row.attr.ino));
         self.put(keys::inode(row.attr.ino), rows::encode(row))
     }
 
@@ -713,58 +726,6 @@ fn admit(command: &Command) -> Result<FsOp, Errno> {
 fn received(command: &Command, contributions: &Contributions) -> Option<Vec<Contribution>> {
     let decode = |group| codec::decode_contribution(contributions.get(group)?).ok();
     command.groups().map(decode).collect()
-}
-
-/// The initial settings of a new volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Genesis {
-    /// Most bytes of one file that live in the metadata.
-    pub inline_bytes_max: u32,
-    /// The root directory's owner.
-    pub uid: u32,
-    /// The root directory's owning group.
-    pub gid: u32,
-    /// The root directory's permissions.
-    pub mode: u16,
-    /// The root directory's times. Equal on all replicas.
-    pub time: TimeNs,
-}
-
-/// Writes the first rows of `group` into an empty store: in the global group the root directory, elsewhere none but the
-/// volume's own.
-pub fn genesis<S: StoreMut>(store: &mut S, group: GroupId, genesis: &Genesis) -> Result<(), Error> {
-    let volume = Volume { group, inline_bytes_max: genesis.inline_bytes_max };
-    store.put(keys::volume(), rows::encode(&volume))?;
-    let mut counters = Counters::default();
-    if group == GroupId::GLOBAL {
-        let root = InodeRow::new(root(genesis));
-        store.put(keys::inode(InodeId::ROOT), rows::encode(&root))?;
-        counters = Counters { inode_last: 1, inodes: 1, ..counters };
-    }
-    store.put(keys::counters(), rows::encode(&counters))
-}
-
-fn root(genesis: &Genesis) -> Attr {
-    Attr {
-        ino: InodeId::ROOT,
-        kind: FileKind::Directory,
-        mode: genesis.mode & 0o7777,
-        nlink: 2,
-        uid: genesis.uid,
-        gid: genesis.gid,
-        rdev: 0,
-        size: 0,
-        allocated: 0,
-        atime: genesis.time,
-        mtime: genesis.time,
-        ctime: genesis.time,
-        btime: genesis.time,
-        home: GroupId::GLOBAL,
-        placement: GroupId::GLOBAL,
-        parent: Some(InodeId::ROOT),
-        data_version: 0,
-        xattrs: 0,
-    }
 }
 
 /// Reads the volume-wide settings.

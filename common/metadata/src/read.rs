@@ -6,10 +6,12 @@ use multicast::command::Key;
 use multicast::ids::SessionId;
 use serde::{Deserialize, Serialize};
 
+use crate::backup::Backup;
 use crate::codec;
 use crate::compaction::Layout;
 use crate::copies::{CopyStatus, Direction, PendingCopy, Places, Queue};
 use crate::footprint::key_inode;
+use crate::history::index::TouchedPage;
 use crate::history::{Bookmark, HistoryStatus, Snapshot};
 use crate::op::{LockKind, LockRange};
 use crate::outcome::OpError;
@@ -147,6 +149,25 @@ pub enum ReadOp {
         /// The first label of interest.
         from: Label,
     },
+    /// The progress of the backup, from the global group. Requires level 5, as do the next two.
+    Backup,
+    /// A page of what may have changed between two moments; `OutOfRange` unless both are kept.
+    Touched {
+        /// The earlier moment, which is left out.
+        from: Moment,
+        /// The later one.
+        to: Moment,
+        /// From the previous page; empty for the first.
+        position: Bytes,
+    },
+    /// An inode's names in this group's directories; `OutOfRange` if the moment is not kept, and `Busy` until the
+    /// group has indexed its older names.
+    Names {
+        /// The inode, which may live in another group.
+        ino: InodeId,
+        /// The moment.
+        moment: Moment,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -157,6 +178,15 @@ impl ReadOp {
     #[must_use]
     pub fn at(&self, moment: Moment) -> ReadOp {
         ReadOp::At { moment, op: codec::encode_versioned(self) }
+    }
+
+    /// For a read of the past that has no keys to wait for: the moment that its group must have closed.
+    #[must_use]
+    pub fn closed_moment(&self) -> Option<Moment> {
+        match self {
+            ReadOp::Touched { to: moment, .. } | ReadOp::Names { moment, .. } => Some(*moment),
+            _ => None,
+        }
     }
 
     /// The inverse of [`ReadOp::at`], for the reads whose rows have a history.
@@ -252,6 +282,12 @@ pub enum ReadAnswer {
     Subvolume(Box<SubvolumeStatus>),
     /// To `Accounts`, by label.
     Accounts(Vec<(Label, Account)>),
+    /// To `Backup`; `None` if it is off.
+    Backup(Option<Box<Backup>>),
+    /// To `Touched`.
+    Touched(Box<TouchedPage>),
+    /// To `Names`, each with its directory.
+    Names(Vec<(InodeId, Bytes)>),
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -287,6 +323,9 @@ impl ReadAnswer {
             | ReadAnswer::Moment(_)
             | ReadAnswer::Subvolume(_)
             | ReadAnswer::Accounts(_)
+            | ReadAnswer::Backup(_)
+            | ReadAnswer::Touched(_)
+            | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => Vec::new(),
         }
@@ -325,6 +364,9 @@ impl ReadAnswer {
             | ReadAnswer::Moment(_)
             | ReadAnswer::Subvolume(_)
             | ReadAnswer::Accounts(_)
+            | ReadAnswer::Backup(_)
+            | ReadAnswer::Touched(_)
+            | ReadAnswer::Names(_)
             | ReadAnswer::PendingCopies(_)
             | ReadAnswer::Topology(_) => {}
         }

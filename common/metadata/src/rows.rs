@@ -317,7 +317,12 @@ const ROOM: usize = 128;
 pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     let mut room = Vec::with_capacity(ROOM);
     room.push(ROW_VERSION);
-    postcard::to_extend(value, room).expect("encoding a row in memory cannot fail")
+    append(room, value)
+}
+
+/// Encodes a further item at the end of a row's value.
+pub(crate) fn append<T: Serialize>(row: Vec<u8>, item: &T) -> Vec<u8> {
+    postcard::to_extend(item, row).expect("encoding a row in memory cannot fail")
 }
 
 /// Adds a stamp to an encoded value that has none.

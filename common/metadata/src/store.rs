@@ -39,6 +39,18 @@ pub trait StoreMut: Store {
     fn delete(&mut self, key: &[u8]) -> Result<(), Error>;
 }
 
+/// A store that takes what an [`Overlay`] has collected.
+pub trait BatchStore: Store {
+    /// Applies the writes.
+    fn write(&mut self, writes: WriteSet) -> Result<(), Error>;
+}
+
+/// The smallest key after `key`.
+#[must_use]
+pub fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
 impl<S: Store + ?Sized> Store for &S {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         (**self).get(key)
@@ -87,6 +99,13 @@ impl Store for MemStore {
         let from = start.max(prefix).to_vec();
         let rows = self.rows.range(from..).take_while(|(key, _)| key.starts_with(prefix)).take(limit);
         Ok(rows.map(|(key, value)| (key.clone(), value.clone())).collect())
+    }
+}
+
+impl BatchStore for MemStore {
+    fn write(&mut self, writes: WriteSet) -> Result<(), Error> {
+        self.apply(writes);
+        Ok(())
     }
 }
 

@@ -142,6 +142,12 @@ const PROTECTED: u32 = 16;
 const LABEL_SHIFT: u32 = 8;
 
 impl Attr {
+    /// The number of directory entries that refer to the inode.
+    #[must_use]
+    pub fn name_count(&self) -> usize {
+        if self.kind == FileKind::Directory { self.nlink.min(1) as usize } else { self.nlink as usize }
+    }
+
     /// The inode's subvolume.
     #[must_use]
     pub fn label(&self) -> Label {

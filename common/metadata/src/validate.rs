@@ -118,6 +118,10 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             if fits { Ok(()) } else { Err(Errno::Malformed) }
         }
         FsOp::Catalog(CatalogChange::Snapshot { name, .. }) if !is_snapshot_name(name) => Err(Errno::Invalid),
+        FsOp::Catalog(CatalogChange::BackedUp { group, groups, .. }) => {
+            let fits = groups.is_sorted_by(|a, b| a < b) && groups.contains(group) && groups.contains(&GroupId::GLOBAL);
+            if fits { Ok(()) } else { Err(Errno::Malformed) }
+        }
         FsOp::Retain { home, retention } => {
             let fits = retention.snapshots.len() <= SNAPSHOTS_MAX && retention.snapshots.is_sorted();
             if fits && *home != GroupId::GLOBAL { Ok(()) } else { Err(Errno::Malformed) }

@@ -13,6 +13,7 @@ mod hedge;
 pub(crate) mod limiter;
 pub(crate) mod link;
 mod listing;
+mod named;
 mod objects;
 #[cfg(test)]
 mod s3_tests;
@@ -367,12 +368,16 @@ impl Bucket {
 
     /// An object beside the blobs' folder, if it exists.
     pub(crate) async fn read_small(&self, name: &str) -> Result<Option<Bytes>, Failure> {
+        self.read_up_to(name, STAMP_LEN_MAX).await
+    }
+
+    async fn read_up_to(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>, Failure> {
         let found = match self.answer(&Path::from(name), None).await.map_err(Failure::from) {
             Err(failure) if failure.kind == FailureKind::Missing => return Ok(None),
             found => found?,
         };
         // An oversized one is returned as empty, and so reported as damaged.
-        Ok(Some(if found.meta.size > STAMP_LEN_MAX { Bytes::new() } else { found.bytes().await? }))
+        Ok(Some(if found.meta.size > bytes_max { Bytes::new() } else { found.bytes().await? }))
     }
 
     /// Fails if the stamp names another owner. Sends no request once the owner is confirmed.

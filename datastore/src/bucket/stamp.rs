@@ -60,13 +60,21 @@ impl Owner {
             Ok(stamp) => stamp,
             Err(problem) => return Some(problem),
         };
-        let whose = format!("the bucket belongs to region {:?}", stamp.region_name);
         if (&stamp.cluster, &stamp.authority) != (&self.cluster, &self.authority) {
             let (theirs, ours) = (short(&stamp.authority), short(&self.authority));
-            let cluster = format!("{whose} of cluster {:?} (authority {theirs})", stamp.cluster);
+            let cluster = format!("{} of cluster {:?} (authority {theirs})", stamp.whose(), stamp.cluster);
             return Some(format!("{cluster}, not to cluster {:?} (authority {ours})", self.cluster));
         }
-        (!self.is_home_of(stamp.region)).then(|| format!("{whose}, not to region {:?}", self.region_name))
+        self.objection_to_region(bytes)
+    }
+
+    /// As [`Owner::objection`], whichever cluster the stamp names.
+    pub(crate) fn objection_to_region(&self, bytes: &[u8]) -> Option<String> {
+        match Stamp::decode(bytes) {
+            Ok(stamp) if self.is_home_of(stamp.region) => None,
+            Ok(stamp) => Some(format!("{}, not to region {:?}", stamp.whose(), self.region_name)),
+            Err(problem) => Some(problem),
+        }
     }
 }
 
@@ -87,6 +95,10 @@ impl Stamp {
             region_name: owner.region_name.clone(),
             id: format!("{:032x}", rand::random::<u128>()),
         }
+    }
+
+    fn whose(&self) -> String {
+        format!("the bucket belongs to region {:?}", self.region_name)
     }
 
     /// One line of JSON, then a line with its checksum.

@@ -5,10 +5,9 @@
 use futures::future::join_all;
 use object_store::path::Path;
 
-use crate::bucket::backend::Backend;
 use crate::bucket::failure::{Failure, FailureKind};
 use crate::store::bucket_error;
-use crate::{BlobId, BlobStore, Error, Region, Result};
+use crate::{BlobId, BlobStore, Bucket, Error, Region, Result};
 
 /// The object's name, beside the stamp. A bucket without it is at epoch zero.
 const EPOCH: &str = "globalfs-epoch";
@@ -22,10 +21,10 @@ impl BlobStore {
             if backend.bucket.is_bare() {
                 return Err(Failure::new(FailureKind::Foreign, "the directory has never been a bucket"));
             }
-            if read(backend).await? >= epoch {
+            if read_epoch(&backend.bucket).await? >= epoch {
                 return Ok(());
             }
-            backend.bucket.put_over(&Path::from(EPOCH), format!("{epoch}\n").into()).await
+            write_epoch(&backend.bucket, epoch).await
         };
         self.shared.ask_once(backend, "fence", 0, write).await
     }
@@ -36,14 +35,15 @@ impl BlobStore {
         let all_fail = |error: Error| ids.iter().map(|id| (*id, error.clone())).collect::<Vec<_>>();
         let mut backends = self.shared.backends.all();
         backends.retain(|backend| !ids.is_empty() && only.is_none_or(|only| only == backend.region));
-        let epochs =
-            join_all(backends.iter().map(|backend| self.shared.ask_once(backend, "delete", 0, read(backend)))).await;
+        let epochs = join_all(
+            backends.iter().map(|backend| self.shared.ask_once(backend, "delete", 0, read_epoch(&backend.bucket))),
+        )
+        .await;
         let (mut readable, mut unread) = (Vec::new(), None);
         for (backend, epoch) in backends.into_iter().zip(epochs) {
             match epoch {
                 Ok(epoch) if epoch > known => {
-                    let reason =
-                        "a failover has begun that this process does not know about: see `globalfs region list`";
+                    let reason = "a failover or restore has begun that this process does not know about: see `globalfs region list`";
                     return all_fail(bucket_error(&backend, "delete", Failure::new(FailureKind::Transient, reason)));
                 }
                 Ok(_) => readable.push(backend),
@@ -55,8 +55,12 @@ impl BlobStore {
     }
 }
 
-async fn read(backend: &Backend) -> Result<u64, Failure> {
-    let text = match backend.bucket.read_small(EPOCH).await {
+pub(crate) async fn write_epoch(bucket: &Bucket, epoch: u64) -> Result<(), Failure> {
+    bucket.put_over(&Path::from(EPOCH), format!("{epoch}\n").into()).await
+}
+
+pub(crate) async fn read_epoch(bucket: &Bucket) -> Result<u64, Failure> {
+    let text = match bucket.read_small(EPOCH).await {
         Ok(Some(text)) => text,
         Ok(None) => return Ok(0),
         // A denial may hide a later epoch: credentials that may delete need not be able to decrypt.

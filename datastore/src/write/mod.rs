@@ -4,5 +4,5 @@ mod copy;
 mod delete;
 mod discard;
 pub(crate) mod divert;
-mod fence;
+pub(crate) mod fence;
 pub(crate) mod uploader;

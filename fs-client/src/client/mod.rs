@@ -1,6 +1,7 @@
 //! [`Client`]: the file system by paths.
 
 mod config_file;
+pub(crate) mod feed;
 mod file;
 mod paths;
 mod placement;

@@ -17,12 +17,12 @@ use smallvec::SmallVec;
 use crate::by_command::ByCommand;
 use crate::by_group::ByGroup;
 use crate::command::{Command, Key};
-use crate::ids::{CommandId, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
+use crate::ids::{Ballot, CommandId, GroupId, Level, LogIndex, SessionId, Timestamp, VectorClock};
 use crate::machine::{CONTRIBUTION_BYTES_MAX, Context, Contributions, LockedKeys, Machine};
 use crate::membership::Membership;
 use crate::moment::Moment;
 use crate::output::{Applied, Change, Elsewhere, Reply};
-use crate::record::{Contribution, Record, Refusal, Rejection};
+use crate::record::{Contribution, Entry, Record, Refusal, Rejection};
 use crate::time::Time;
 use crate::transfer::{InstallRefused, TransferHeader};
 use locks::Locks;
@@ -148,6 +148,20 @@ impl OrderState {
             dirty: DirtyRows::default(),
             reply_rows: ReplyRows::default(),
         }
+    }
+
+    /// The first state of a group whose machine begins with rows from elsewhere. It looks like a state transfer, so a
+    /// member without those rows gets one too: the log lacks a first entry from which it could catch up.
+    #[must_use]
+    pub fn restored(group: GroupId, level: Level, moment: Moment) -> Self {
+        let entry = Entry { index: LogIndex(2), ballot: Ballot::default(), record: Record::Noop.encode() };
+        let mut order = OrderState { applied: entry.index, ..OrderState::new(group) };
+        order.copied = Some(Arc::new(TransferHeader { ballot: entry.ballot, entry }));
+        order.apply_level(level);
+        order.raise_moment(moment);
+        order.dirty.insert(RowKey::Meta);
+        order.dirty.insert(RowKey::Copied);
+        order
     }
 
     /// Like [`OrderState::new`], for a replica that keeps no rows: [`OrderState::drain_changes`] never returns any.
@@ -605,6 +619,12 @@ impl OrderState {
         self.prepared.unsorted().filter_map(|(_, prepared)| {
             Some((prepared.committed.as_ref()?.contribution.depends_on.moment(), prepared.index))
         })
+    }
+
+    /// The latest moment at which nothing can execute here any more.
+    #[must_use]
+    pub fn closed_moment(&self) -> Moment {
+        self.contributed().map(|(earliest, _)| earliest).fold(self.moment(), Moment::min).previous()
     }
 
     /// Every command that was prepared here up to this index has executed in this state, or never will.

@@ -91,6 +91,14 @@ impl<T> PendingRead<T> {
         if missing && before.blocks(&self.op.keys_if_missing(group), effects) {
             return Verdict::Wait;
         }
+        if let Some(moment) = self.op.closed_moment() {
+            let is_open = moment >= before.dependencies.moment()
+                || before.contributed.iter().any(|(earliest, _)| *earliest <= moment);
+            return match is_open && result.is_ok() {
+                true => Verdict::Wait,
+                false => Verdict::Answer(Reply::Read { result, position: before.position() }, None),
+            };
+        }
         if let ReadOp::At { moment, .. } = self.op {
             // Without history the group has no beats, so the moment might never end.
             if moment >= before.dependencies.moment() && result != Err(OpError::Errno(Errno::OutOfRange)) {
@@ -189,6 +197,22 @@ mod tests {
         let result = Err(OpError::Errno(errno));
         header.holds_back(&read, &keys)
             || matches!(read.conclude(GroupId::GLOBAL, header, header, |_| false, keys, result), Verdict::Wait)
+    }
+
+    #[test]
+    fn names_of_a_moment_wait_for_every_command_that_may_execute_at_it() {
+        let mut header = StateHeader { contributed: [(Moment(5), LogIndex(3))].into(), ..StateHeader::default() };
+        header.dependencies.advance_moment(Moment(9));
+        let waits = |header: &StateHeader, moment| {
+            let (op, zero) = (ReadOp::Names { ino: InodeId::ROOT, moment: Moment(moment) }, LogIndex::ZERO);
+            let read =
+                PendingRead { ticket: (), session: SessionId(1), index: zero, effects: zero, op, deadline: Time(0) };
+            let result = Ok(metadata::read::ReadAnswer::Names(Vec::new()));
+            matches!(read.conclude(GroupId::GLOBAL, header, header, |_| false, Vec::new(), result), Verdict::Wait)
+        };
+        assert_eq!([4, 5].map(|moment| waits(&header, moment)), [false, true]);
+        header.contributed = [].into();
+        assert_eq!([8, 9].map(|moment| waits(&header, moment)), [false, true]);
     }
 
     #[test]

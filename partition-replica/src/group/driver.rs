@@ -17,6 +17,7 @@ use replica::{Leases, LogEvent, Output, ReplicaCore};
 use self::halt::{Execution, Tokens};
 use super::mailbox::{Input, Mailbox};
 use super::view::{View, tell};
+use crate::backup::LogPosition;
 use crate::clock::Clock;
 use crate::config::GroupInfo;
 use crate::copy::{self, Copies, OutgoingCopy, ReceivedCopy};
@@ -27,7 +28,7 @@ use crate::recovery::is_member;
 use crate::request_log;
 use crate::server::client::Ticket;
 use crate::server::peers::{Outbox, Router};
-use crate::status::{GroupStatus, HaltStatus, MissingCopies, ReplicaRole};
+use crate::status::{BackupAge, GroupStatus, HaltStatus, MissingCopies, ReplicaRole};
 use crate::storage::state::GroupState;
 use crate::storage::wal::{Wal, WalRecord};
 
@@ -35,6 +36,8 @@ use crate::storage::wal::{Wal, WalRecord};
 pub const ROUNDS_MAX: usize = 8;
 /// The longest sleep between turns.
 const TURN_MAX: Duration = Duration::from_secs(1);
+/// For so long a bucket may be away without the backup needing a new checkpoint.
+const BACKUP_LOG_MS: u64 = 300_000;
 
 /// The resources of a replica's thread.
 pub struct DriverParts {
@@ -196,7 +199,8 @@ impl Driver {
                 request_log::dequeued(self.parts.group, &read.ticket);
                 core.handle_linearize(read);
             }
-            Input::Housekeep { is_log_scarce } => self.housekeep(now, is_log_scarce),
+            Input::Housekeep { is_log_scarce, backup_entries } => self.housekeep(now, is_log_scarce, backup_entries),
+            Input::Position(reply) => _ = reply.send(LogPosition::of(core.ordering(), &self.parts.state)),
             Input::Report(report) => report(self.status()),
             // The requester may be gone.
             Input::CopyOffered { index, reply } => _ = reply.send(core.ordering().check_transfer(index)),
@@ -530,11 +534,15 @@ impl Driver {
         }
     }
 
-    fn housekeep(&mut self, now: Time, is_log_scarce: bool) {
+    fn housekeep(&mut self, now: Time, is_log_scarce: bool, backup_entries: u64) {
         // The wait for other nodes' clocks may have ended.
         self.parts.core.correct_clock(now, self.parts.router.clock_correction_ns());
         self.parts.core.handle_housekeeping(now, &self.parts.leases.lock());
         let keep = self.parts.core.log_needed_from(self.parts.state.flushed_index(), is_log_scarce);
+        // Any replica may be the next primary, which continues the backup from its own log.
+        let recent = self.history.applied_before(now, BACKUP_LOG_MS).0;
+        let applied = self.parts.core.ordering().order().applied().0;
+        let keep = keep.min(LogIndex(recent.max(applied.saturating_sub(backup_entries))));
         let trimmed = self.parts.wal.state(self.parts.group).trimmed.0;
         if keep.0 <= trimmed.0 + 1 {
             return;
@@ -573,6 +581,7 @@ impl Driver {
         status.time_ahead_ms = Time(status.time_ns).ms_since(Time(corrected));
         status.removals_left = metadata::namespace::left_for_later(&self.parts.state).unwrap_or_default();
         status.used_bytes = metadata::namespace::used_bytes(&self.parts.state).ok();
+        status.backup = BackupAge::of(&self.parts.state, Time(corrected));
         status.missing_copies = MissingCopies::of(&self.parts.state).unwrap_or_default();
         status
     }

@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::sync::oneshot::Sender;
 
 use super::view::PendingRead;
+use crate::backup::LogPosition;
 use crate::copy::ReceivedCopy;
 use crate::server::client::Ticket;
 use crate::status::GroupStatus;
@@ -47,7 +48,11 @@ pub enum Input {
     Housekeep {
         /// The node's log is full, and this group retains it for an absent voter.
         is_log_scarce: bool,
+        /// The most entries that are kept for the backup.
+        backup_entries: u64,
     },
+    /// The backup asks where the state stands.
+    Position(Sender<Option<LogPosition>>),
     /// A request for the replica's status.
     Report(Box<dyn FnOnce(GroupStatus) + Send>),
     /// Asks whether an incoming state copy could be installed.
@@ -133,6 +138,7 @@ impl Input {
             | Input::Session { .. }
             | Input::Linearize(_)
             | Input::Housekeep { .. }
+            | Input::Position(_)
             | Input::Report(_)
             | Input::CopyOffered { .. }
             | Input::InstallCopy { .. }
@@ -444,7 +450,8 @@ mod tests {
             let many = |mailbox: &Mailbox| (0..WAITING_MAX + 1).for_each(|_| mailbox.push(appended(5)));
             assert!(is_woken(UNHURRIED, &many));
             assert!(is_woken(UNHURRIED, &|mailbox| mailbox.push(appended(6))));
-            assert!(is_woken(UNHURRIED, &|mailbox| mailbox.push(Input::Housekeep { is_log_scarce: false })));
+            assert!(is_woken(UNHURRIED, &|mailbox| mailbox
+                .push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 })));
             assert!(is_woken(DeferrableInputs::default(), &|mailbox| mailbox.push(Input::Persisted(1))));
             assert!(is_woken(DeferrableInputs::default(), &|mailbox| mailbox.push(appended(1))));
         }
@@ -491,7 +498,7 @@ mod tests {
         let mailbox = Mailbox::new(GroupId(1), 2, 1 << 20);
         mailbox.queue.lock().updates.expected = 40;
         mailbox.push(submission());
-        mailbox.push(Input::Housekeep { is_log_scarce: false });
+        mailbox.push(Input::Housekeep { is_log_scarce: false, backup_entries: 0 });
         let mut inputs = Vec::new();
         mailbox.take(&mut inputs, Duration::from_secs(60), UNHURRIED);
         assert!(matches!(inputs[..], [Input::Housekeep { .. }]));

@@ -85,9 +85,12 @@ impl NodeContext {
             // An absent voter may retain one group's allowance of log. Beyond that it would endanger the running
             // voters.
             let is_full = log.bytes > self.config.limits.group_log_bytes_max.max(self.config.limits.log_bytes_max);
+            // Beyond this a new checkpoint is the smaller evil, and the log raises no alarm.
+            let keeps_for_backup = self.backup.lock().is_on && log.bytes < self.config.limits.log_bytes_max / 2;
+            let backup_entries = if keeps_for_backup { self.config.limits.group_log_entries_max } else { 0 };
             for group in self.replicas.all() {
                 let is_log_scarce = is_full && log.kept_by.is_some_and(|kept| kept.group == group.id);
-                group.mailbox.push(Input::Housekeep { is_log_scarce });
+                group.mailbox.push(Input::Housekeep { is_log_scarce, backup_entries });
             }
         }
     }

@@ -22,7 +22,7 @@ use replica::Leases;
 use tokio::runtime::Runtime;
 
 use self::dialing::endpoint_config;
-pub use self::led::LedGroup;
+pub use self::led::{LedGroup, Records};
 use self::stop_signal::StopSignal;
 use crate::CollectorTimes;
 use crate::clock::Clock;
@@ -41,7 +41,9 @@ use crate::server::accept;
 use crate::server::client::Clients;
 use crate::server::peers::Router;
 use crate::server::session_labels::SessionLabels;
-use crate::status::{BucketStatus, CollectorStatus, CompactorStatus, NodeStatus, ScrubStatus, SweptBucket};
+use crate::status::{
+    BackupStatus, BucketStatus, CollectorStatus, CompactorStatus, NodeStatus, ScrubStatus, SweptBucket,
+};
 use crate::storage::folder::DataFolder;
 use crate::storage::hosting::Hosting;
 use crate::storage::state::StateDb;
@@ -107,6 +109,7 @@ pub(crate) struct NodeContext {
     scrubs: Mutex<Vec<ScrubStatus>>,
     swept: Mutex<Vec<SweptBucket>>,
     compactor: Mutex<CompactorStatus>,
+    backup: Mutex<BackupStatus>,
     pub mirrors: Arc<Mirrors>,
     /// Held as long as the node works on its data.
     pub folder: DataFolder,
@@ -181,6 +184,7 @@ impl Node {
             scrubs: Mutex::default(),
             swept: Mutex::default(),
             compactor: Mutex::default(),
+            backup: Mutex::default(),
             mirrors: Arc::default(),
             folder,
         });
@@ -242,6 +246,11 @@ impl Node {
         *self.shared.compactor.lock() = status;
     }
 
+    /// Records the state of this node's backups, for its status. While they are on, its replicas keep their recent log.
+    pub fn note_backup(&self, status: BackupStatus) {
+        *self.shared.backup.lock() = status;
+    }
+
     /// Names the certificates of read-only mirrors, each with its region's number.
     pub fn set_read_only(&self, certificates: BTreeMap<net::PeerName, u16>) {
         self.shared.mirrors.set_read_only(certificates);
@@ -296,11 +305,12 @@ impl Node {
         let own = Some(self.shared.config.number);
         let led = |group: Arc<ReplicaHandle>| {
             let header = group.view.header();
-            let view = Arc::downgrade(&group.view);
+            let (replica, wal) = (Arc::downgrade(&group), Arc::downgrade(&self.shared.wal));
             (header.primary == own && !header.is_quarantined).then_some(LedGroup {
                 id: group.id,
                 level: header.level,
-                view,
+                replica,
+                wal,
             })
         };
         self.shared.replicas.all().into_iter().filter_map(led).collect()

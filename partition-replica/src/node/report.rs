@@ -56,6 +56,7 @@ impl NodeContext {
             scrubs: self.scrubs.lock().clone(),
             swept: self.swept.lock().clone(),
             compactor: self.compactor.lock().clone(),
+            backup: self.backup.lock().clone(),
             requests: self.clients.readings(),
             sessions: self.labels.list(),
             clock: ClockStatus {

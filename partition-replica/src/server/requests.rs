@@ -111,7 +111,8 @@ fn reply_bytes(request: &Request) -> usize {
             entries * if *plus { ENTRY_BYTES + ATTR_BYTES } else { ENTRY_BYTES }
         }
         Request::Read { op: ReadOp::Content { .. } | ReadOp::Layout { .. }, .. } => CONTENT_BYTES,
-        Request::Read { op: ReadOp::At { .. } | ReadOp::Snapshots, .. } => CONTENT_BYTES,
+        Request::Read { op: ReadOp::At { .. } | ReadOp::Snapshots | ReadOp::Names { .. }, .. } => CONTENT_BYTES,
+        Request::Read { op: ReadOp::Touched { .. }, .. } => metadata::history::index::PAGE_ITEMS * ENTRY_BYTES,
         Request::Read { .. }
         | Request::OpenSession { .. }
         | Request::CloseSession { .. }

@@ -89,6 +89,7 @@ impl Cluster {
             nodes: self.infos.clone(),
             groups: self.groups.clone(),
             genesis: Genesis { inline_bytes_max: 4096, uid: 0, gid: 0, mode: 0o755, time: TimeNs(1) },
+            seed: None,
             founding_level: Level::NEWEST,
             identity: self.identities[&node].clone(),
             wan: None,

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::hash::BuildHasher;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -125,7 +125,9 @@ pub fn create(dir: &Path, plan: &Plan, starts_here: bool) -> Result<Cluster> {
     if new_tls.exists() {
         fs::remove_dir_all(&new_tls).with_context(|| new_tls.display().to_string())?;
     }
-    certificates(&new_tls, plan)?;
+    let nodes = plan.nodes().into_iter().map(|(name, _)| name).collect();
+    certificates(&new_tls, &plan.cluster, nodes, plan.regions.iter().map(|(name, _)| name.clone()).collect())?;
+    create_key_file(&new_tls)?;
     if starts_here {
         begin(plan.nodes().iter().map(|(name, _)| dir.join("nodes").join(name)))?;
     }
@@ -155,19 +157,34 @@ pub fn finish(dir: &Path) -> Result {
     Ok(())
 }
 
-fn certificates(tls: &Path, plan: &Plan) -> Result {
+/// Creates a directory with a new authority, and certificates for these nodes, these regions' mounts and the admin.
+pub(crate) fn certificates(tls: &Path, cluster: &str, nodes: Vec<String>, regions: Vec<String>) -> Result {
     let mut builder = fs::DirBuilder::new();
     builder.mode(0o700).create(tls).with_context(|| tls.display().to_string())?;
-    let ca = ClusterCa::create(&plan.cluster).or_kind(ErrorKind::InvalidInput)?;
+    let ca = ClusterCa::create(cluster).or_kind(ErrorKind::InvalidInput)?;
     ca.save(&tls.join("ca.crt"), &tls.join("ca.key")).or_kind(ErrorKind::Other)?;
-    let nodes = plan.nodes().into_iter().map(|(name, _)| (Role::Node, name));
-    let mounts = plan.regions.iter().map(|(region, _)| (Role::Client, region.clone()));
+    let nodes = nodes.into_iter().map(|name| (Role::Node, name));
+    let mounts = regions.into_iter().map(|region| (Role::Client, region));
     for (role, name) in nodes.chain(mounts).chain([(Role::Client, TOOL_CLIENT.to_owned())]) {
         let identity = ca.issue(role, &name).or_kind(ErrorKind::InvalidInput)?;
         let (certificate, key) = (tls.join(format!("{role}.{name}.crt")), tls.join(format!("{role}.{name}.key")));
         identity.save(&certificate, &key).or_kind(ErrorKind::Other)?;
     }
     Ok(())
+}
+
+/// Creates the file with the cluster's first master key.
+pub(crate) fn create_key_file(tls: &Path) -> Result {
+    write_secret(&tls.join(config::KEY_FILE), datastore::Keyring::generate().as_bytes())
+}
+
+pub(crate) fn write_secret(file: &Path, bytes: &[u8]) -> Result {
+    let unfinished = file.with_extension("unfinished");
+    // Created first, so that it is never readable by others.
+    let created = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished);
+    Ok(created
+        .and_then(|_| net::replace_file(file, &unfinished, bytes, None))
+        .with_context(|| file.display().to_string())?)
 }
 
 fn write(file: &Path, bytes: &[u8]) -> std::io::Result<()> {

@@ -3,6 +3,7 @@
 //! A procedure takes a plan and a [`Progress`](cluster::progress::Progress), usually inside an [`operator::Operator`],
 //! and returns a report. Nothing here parses arguments, prints or chooses an exit code.
 
+pub mod backup;
 pub mod compact;
 pub mod data;
 pub mod debug;

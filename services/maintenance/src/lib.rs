@@ -1,5 +1,7 @@
-//! The background work on blobs: collecting, compacting, copying and scrubbing them. Each part is a client of the cluster.
+//! The background work on buckets: collecting, compacting, copying and scrubbing blobs, and the backup.
+//! Each part is a client of the cluster.
 
+pub mod backup;
 pub mod bucket_watch;
 pub mod collect;
 pub mod compactor;

@@ -348,7 +348,8 @@ impl Ledger {
         self.last.get(&group).copied().unwrap_or_default()
     }
 
-    fn expect(&mut self, holds: bool, what: impl FnOnce() -> String) {
+    /// Records a violation unless a condition holds.
+    pub fn expect(&mut self, holds: bool, what: impl FnOnce() -> String) {
         if !holds {
             self.violations.push(what());
         }

@@ -1,6 +1,7 @@
 //! Checkers that watch from outside.
 
 mod causal;
+mod feed;
 mod footprint;
 pub mod fork;
 pub mod held;
@@ -11,6 +12,7 @@ mod model;
 mod moments;
 pub mod quorum;
 mod quotas;
+mod restores;
 #[cfg(test)]
 mod tests;
 mod tree;

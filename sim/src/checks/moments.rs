@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use metadata::history::{self, AsOf};
 use metadata::op::FsOp;
 use metadata::outcome::{Errno, OpError};
+use metadata::read::ReadResult;
 use metadata::{MemStore, answer};
 use multicast::Moment;
 use multicast::ids::{GroupId, SessionId};
@@ -12,7 +13,7 @@ use multicast::ids::{GroupId, SessionId};
 use super::history::History;
 use super::ledger::{Ledger, Observation};
 use super::model::Model;
-use super::tree;
+use super::{feed, restores, tree};
 
 /// Checks the moments of all commands, and the final states of the groups at those moments.
 pub fn check(
@@ -26,6 +27,7 @@ pub fn check(
     let is_readable = |moment: &Moment| stores.values().all(|store| history::is_readable(store, *moment) == Ok(true));
     let snapshots = stores.values().flat_map(|store| history::retention(store).unwrap_or_default().snapshots);
     let moments: BTreeSet<Moment> = executions().map(|execution| execution.moment).chain(snapshots).collect();
+    let mut models = Vec::new();
     for moment in moments.into_iter().filter(is_readable) {
         let mut model = Model::default();
         let earlier = executions().filter(|execution| execution.moment <= moment && execution.outcome.is_ok());
@@ -33,12 +35,15 @@ pub fn check(
         earlier.for_each(|execution| _ = model.play(&execution.op, &execution.outcome));
         let past = stores.iter().map(|(group, store)| (*group, AsOf::new(store, moment))).collect();
         tree::compare(&past, &model).map_err(|why| format!("at moment {moment}: {why}"))?;
+        models.push((moment, model));
     }
-    let expired = Err(OpError::Errno(Errno::OutOfRange));
-    for (group, op, told) in ledger.past_reads.iter().filter(|(.., told)| *told != expired) {
+    restores::check(stores, &models)?;
+    feed::check(stores, &models)?;
+    let is_answer = |result: &ReadResult| !matches!(result, Err(OpError::Errno(Errno::OutOfRange | Errno::Busy)));
+    for (group, op, told) in ledger.past_reads.iter().filter(|(.., told)| is_answer(told)) {
         let now = stores.get(group).and_then(|store| answer::read(store, *group, op).ok());
-        if let Some(now) = now.filter(|now| now != told && *now != expired) {
-            return Err(format!("{:?} in {group} has changed from {told:?} to {now:?}", op.past()));
+        if let Some(now) = now.filter(|now| now != told && is_answer(now)) {
+            return Err(format!("{op:?} ({:?}) in {group} has changed from {told:?} to {now:?}", op.past()));
         }
     }
     Ok(())

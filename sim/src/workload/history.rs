@@ -1,4 +1,4 @@
-//! Switches history on, takes and deletes snapshots, and reads past moments.
+//! Switches history on, takes and deletes snapshots, reads past moments, and reports the progress of a backup.
 
 use metadata::history::{CatalogChange, HISTORY_LEVEL, HistoryStatus};
 use metadata::op::FsOp;
@@ -22,12 +22,13 @@ impl Application {
             return;
         }
         let name = self.below(4).to_string();
-        match self.below(8) {
+        match self.below(10) {
             0..=2 => {
                 let (moment, lifetime_s) = (retention.horizon.next(), self.chance(200).then_some(3));
                 self.change(CatalogChange::Snapshot { name, moment, time: None, lifetime_s }).await;
             }
             3 => _ = self.change(CatalogChange::DropSnapshot { name }).await,
+            4 | 5 => self.back_up().await,
             _ => self.read_past().await,
         }
     }
@@ -52,6 +53,19 @@ impl Application {
             }
         }
         true
+    }
+
+    /// Reports a moment for some of the groups. The answer about its names shows that a group has closed it.
+    async fn back_up(&self) {
+        if !self.change(CatalogChange::SetBackup(true)).await || !self.distribute().await {
+            return;
+        }
+        let (moment, groups) = (self.context.moment().await.previous(), Vec::from_iter((0..self.groups).map(GroupId)));
+        for &group in groups.iter().filter(|_| self.chance(850)) {
+            if self.context.read(group, ReadOp::Names { ino: self.some_dir().ino, moment }, false).await.is_ok() {
+                self.change(CatalogChange::BackedUp { group, moment, groups: groups.clone() }).await;
+            }
+        }
     }
 
     /// Lists a directory at the newest moment that is certain to be over: commands may still be finishing there.

@@ -95,6 +95,7 @@ fn as_tables(
     text.push_str(&remarks::single_voters(cluster, groups));
     text.push_str(&remarks::following_regions(cluster, groups));
     text.push_str(&remarks::used_and_stored(nodes, groups));
+    text.push_str(&remarks::backup(cluster, nodes, groups));
     text.push_str(&remarks::lags(cluster, &lag::all(cluster, nodes, groups)));
     text.push_str(&remarks::missing_copies(cluster, nodes, groups, files));
     let unfinished: Vec<_> = groups

@@ -6,7 +6,9 @@ use std::time::Duration;
 use admin::names::{node_name, region_name};
 use admin::status::alarms::Alarm;
 use admin::status::lag::Lag;
-use admin::status::{GroupView, NodeReport, broken_buckets, copies, following, links, quarantined, space, voters};
+use admin::status::{
+    GroupView, NodeReport, backup, broken_buckets, copies, following, links, quarantined, space, voters,
+};
 use cluster::config::{Cluster, Region};
 use cluster::units::{ByteSize, TimeSpan};
 use indicatif::HumanBytes;
@@ -121,6 +123,18 @@ pub fn used_and_stored(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> St
     }
     let used = space::used(groups).fold(0_u64, |all, (_, bytes)| all.saturating_add(bytes));
     format!("\nfiles use {}; at their latest sweep the buckets stored {}\n", HumanBytes(used), stored.join(", "))
+}
+
+/// The age of the backup, and what keeps nodes from writing it.
+pub fn backup(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> String {
+    let mut text = match (backup::delay(cluster, groups), backup::age(groups)) {
+        (Some(delay), _) => format!("\n{}\n", red(&delay)),
+        (None, Some(age)) => format!("\n{}\n", backup::describe(age)),
+        (None, None) if cluster.backup_key.is_some() || cluster.is_topology_unknown => String::new(),
+        (None, None) => "\nthe backup is off: see `globalfs backup on`\n".to_owned(),
+    };
+    text.extend(backup::failures(nodes).map(|failure| yellow(&format!("{failure}\n"))));
+    text
 }
 
 /// One line for each region that lacks copies of a group, and for each scrub that has something to say.

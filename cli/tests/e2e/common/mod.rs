@@ -1,5 +1,6 @@
 //! What the end-to-end tests share.
 
+pub mod cloud;
 pub mod cluster;
 pub mod counters;
 pub mod disk;

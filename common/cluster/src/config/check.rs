@@ -71,6 +71,7 @@ pub(super) fn checked(source: &Source<'_>) -> Checked<Cluster> {
         is_topology_unknown: false,
         recorded_buckets: BTreeMap::new(),
         placements,
+        backup_key: None,
         volume: volume(source, raw.volume)?,
         tls: base.join(raw.tls.folder.unwrap_or_else(|| "tls".into())),
         limits: limits(source, raw.limits)?,
@@ -278,6 +279,7 @@ fn volume(source: &Source<'_>, raw: file::Volume) -> Checked<Volume> {
         uid: raw.uid.unwrap_or(default.uid),
         gid: raw.gid.unwrap_or(default.gid),
         mode,
+        restored: raw.restored,
     })
 }
 

@@ -77,6 +77,7 @@ pub(super) struct Volume {
     pub gid: Option<u32>,
     pub mode: Option<Spanned<String>>,
     pub level: Option<Spanned<u16>>,
+    pub restored: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]

@@ -13,6 +13,7 @@ pub mod watched;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::Read;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use datastore::{BucketConfig, Owner};
+use datastore::{BucketConfig, Keyring, Owner};
 use multicast::Founded;
 use multicast::ids::{GroupId, Level, ReplicaId};
 use net::wan::Wan;
@@ -39,6 +40,10 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 pub const REPLICATE_MIN: ByteSize = ByteSize(64 << 10);
 /// The client certificate that `status` and other tools use.
 pub const TOOL_CLIENT: &str = "admin";
+/// The file with the master keys, beside the certificates.
+pub const KEY_FILE: &str = "content.keys";
+/// Longest key file that is read.
+const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// A cluster, as its file describes it.
 #[derive(Clone, Debug)]
@@ -63,6 +68,8 @@ pub struct Cluster {
     pub caches: Vec<topology::CacheEntry>,
     /// The number of failovers so far.
     pub epoch: u64,
+    /// See [`topology::Topology::backup_key`].
+    pub backup_key: Option<String>,
     /// The cluster did not return its topology, so all of the above may be out of date.
     pub is_topology_unknown: bool,
     /// The topology's bucket of each region number, even where the file overrides it.
@@ -174,6 +181,8 @@ pub struct Volume {
     pub mode: u16,
     /// The level at which groups are founded.
     pub level: Level,
+    /// The number of the restore whose rows the groups are founded with, if any.
+    pub restored: Option<u64>,
 }
 
 /// Resource limits. The file that `globalfs init` writes explains them.
@@ -220,7 +229,7 @@ pub struct Timeouts {
 
 impl Default for Volume {
     fn default() -> Self {
-        Volume { created_unix_s: 0, uid: 0, gid: 0, mode: 0o755, level: Level::FIRST }
+        Volume { created_unix_s: 0, uid: 0, gid: 0, mode: 0o755, level: Level::FIRST, restored: None }
     }
 }
 
@@ -437,6 +446,11 @@ impl Cluster {
         self.tls.join("ca.crt")
     }
 
+    /// The file with the master keys.
+    pub fn key_file(&self) -> PathBuf {
+        self.tls.join(KEY_FILE)
+    }
+
     /// The paths of a member's certificate and key.
     pub fn identity_files(&self, role: Role, name: &str) -> (PathBuf, PathBuf) {
         (self.tls.join(format!("{role}.{name}.crt")), self.tls.join(format!("{role}.{name}.key")))
@@ -484,6 +498,16 @@ impl Node {
             None => self.resolve(),
         }
     }
+}
+
+/// Reads a file with master keys.
+pub fn load_keys(path: &Path) -> Result<Keyring> {
+    let (about, mut bytes) = (|| format!("key file {}", path.display()), Vec::new());
+    let read = fs::File::open(path).and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(&mut bytes));
+    read.or_kind_with(ErrorKind::Config, about)?;
+    let hint = if bytes.contains(&0) { "; it must be saved as UTF-8" } else { "" };
+    Keyring::parse(&String::from_utf8_lossy(&bytes))
+        .map_err(|problem| Failure::new(ErrorKind::Config, format!("{}: {problem}{hint}", about())))
 }
 
 /// Parses `--bucket`: a table as in `cluster.toml`, or only a URL or path.

@@ -14,7 +14,7 @@ use net::Serial;
 use serde::{Deserialize, Serialize};
 
 use super::check::{GROUPS_MAX, REGIONS_MAX};
-use super::{Access, Cluster, Group, Node, Placement, Region, located, place_of};
+use super::{Access, Cluster, Group, Node, Placement, Region, Volume, located, place_of};
 
 /// The copy in a node's data directory, which the node may need before it can ask the cluster.
 const FILE_NAME: &str = "topology";
@@ -46,6 +46,12 @@ pub struct Topology {
     /// The names of removed cache nodes, until they are added again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed_caches: BTreeSet<String>,
+    /// The id of the master key that encrypts the backup; `None` if that is off.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_key: Option<String>,
+    /// The number of the restore from which the cluster comes, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<u64>,
 }
 
 /// A cache node.
@@ -367,6 +373,8 @@ impl Cluster {
             caches,
             epoch,
             recorded_buckets,
+            backup_key: topology.backup_key.clone(),
+            volume: Volume { restored: topology.restored, ..self.volume },
             placements,
             ..self
         }
@@ -400,7 +408,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::config::template::Plan;
-    use crate::config::{Limits, Volume, template};
+    use crate::config::{Limits, template};
 
     fn file(regions: &[&str]) -> Cluster {
         let address = |at: usize| vec![format!("127.0.0.1:{}", 4400 + at)];

@@ -247,6 +247,10 @@ impl GroupRows {
             _ if key == keys::recorder() => self.recorder = rows::decode(key, value)?,
             _ if key == keys::retention() => drop(rows::decode::<history::Retention>(key, value)?),
             _ if key == keys::catalog() => _ = rows::decode::<history::Catalog>(key, value)?,
+            _ if key == keys::backup() => drop(rows::decode::<crate::backup::Backup>(key, value)?),
+            _ if key == keys::index() => drop(rows::decode::<history::index::Index>(key, value)?),
+            keys::NAME => _ = keys::fields_of_name(key)?,
+            keys::TOUCHES => drop(history::index::decode_touches(key, value)?),
             keys::SNAPSHOT => drop(rows::decode::<history::Snapshot>(key, value)?),
             keys::CALENDAR => drop(rows::decode::<history::Beat>(key, value)?),
             keys::PAST => {

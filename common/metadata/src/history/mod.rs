@@ -8,9 +8,11 @@
 //! of that, and drop no past row that their copy needs. A group that is cut off therefore keeps everything.
 
 mod as_of;
+pub mod index;
 pub(crate) mod past;
 
 use bytes::Bytes;
+use multicast::ids::GroupId;
 use multicast::{Level, Moment, Time};
 use serde::{Deserialize, Serialize};
 
@@ -133,6 +135,13 @@ pub struct Catalog {
     pub next_expiry: Option<u64>,
 }
 
+impl Catalog {
+    /// The number of the first beat of a window that ends after so many beats.
+    pub(crate) fn first_kept(&self, beats: u64) -> u64 {
+        beats.saturating_sub(u64::from(self.window_s.unwrap_or_default()) + 1)
+    }
+}
+
 /// A row of the calendar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Beat {
@@ -165,7 +174,7 @@ pub enum CatalogChange {
     },
     /// The client has seen all groups keep history.
     Complete,
-    /// Switches history off. `Busy` while there are snapshots or a schedule.
+    /// Switches history off. `Busy` while there are snapshots, a schedule or a backup.
     SwitchOff,
     /// Names a moment. `Exists` if the name is taken, `StaleHandle` if the moment is not kept, `OutOfRange` if it is not
     /// over, and `NoSpace` beyond [`SNAPSHOTS_MAX`].
@@ -186,6 +195,17 @@ pub enum CatalogChange {
     },
     /// Replaces the schedule.
     SetSchedule(Schedule),
+    /// Begins or ends keeping what the [backup](crate::backup) needs.
+    SetBackup(bool),
+    /// A group's backup has all of a moment.
+    BackedUp {
+        /// The group.
+        group: GroupId,
+        /// The moment, which the group has closed.
+        moment: Moment,
+        /// All groups of the cluster.
+        groups: Vec<GroupId>,
+    },
 }
 
 /// A way to name a moment.
@@ -247,10 +267,36 @@ pub(crate) fn beat(store: &(impl Store + ?Sized), number: u64) -> Result<Beat, E
     rows::read(store, &key)?.ok_or(Error::CorruptRow { key })
 }
 
+/// The number of the first beat in the calendar for which `is_before` is false.
+fn find_beat(store: &(impl Store + ?Sized), catalog: &Catalog, is_before: impl Fn(Beat) -> bool) -> Result<u64, Error> {
+    let (mut first, mut end) = (catalog.first_beat, catalog.beats);
+    while first < end {
+        let middle = first.midpoint(end);
+        if is_before(beat(store, middle)?) { first = middle + 1 } else { end = middle }
+    }
+    Ok(first)
+}
+
+/// The number of the first beat after a moment.
+pub(crate) fn beats_through(store: &(impl Store + ?Sized), catalog: &Catalog, moment: Moment) -> Result<u64, Error> {
+    find_beat(store, catalog, |beat| beat.moment <= moment)
+}
+
+/// A time up to which the state of a moment has everything; `None` if the calendar begins later.
+pub(crate) fn time_of(
+    store: &(impl Store + ?Sized),
+    catalog: &Catalog,
+    moment: Moment,
+) -> Result<Option<TimeNs>, Error> {
+    let end = beats_through(store, catalog, moment.next())?;
+    (end > catalog.first_beat).then(|| Ok(beat(store, end - 1)?.time)).transpose()
+}
+
 pub(crate) fn status(store: &(impl Store + ?Sized)) -> Result<HistoryStatus, Error> {
-    let catalog = catalog(store)?;
-    let oldest = (catalog.first_beat < catalog.beats).then(|| beat(store, catalog.first_beat)).transpose()?;
-    let (retention, recorder) = (retention(store)?, recorder(store)?.unwrap_or_default());
+    let (catalog, retention, recorder) = (catalog(store)?, retention(store)?, recorder(store)?.unwrap_or_default());
+    // The calendar may begin before history was last switched on.
+    let first = beats_through(store, &catalog, retention.horizon)?;
+    let oldest = (first < catalog.beats).then(|| beat(store, first)).transpose()?;
     Ok(HistoryStatus { retention, recorder, catalog, oldest: oldest.map(|beat| beat.time) })
 }
 
@@ -271,16 +317,12 @@ pub(crate) fn resolve(store: &(impl Store + ?Sized), bookmark: &Bookmark) -> Res
             return Ok(found.map(|snapshot| snapshot.moment).ok_or(Errno::NotFound));
         }
     };
-    let Catalog { is_complete, first_beat, beats, .. } = catalog(store)?;
+    let catalog @ Catalog { is_complete, first_beat, beats, .. } = catalog(store)?;
     if !is_complete {
         return Ok(Err(Errno::StaleHandle));
     }
     let time = i64::from(second) * 1_000_000_000;
-    let (mut first, mut end) = (first_beat, beats);
-    while first < end {
-        let middle = first.midpoint(end);
-        if beat(store, middle)?.time.0 < time { first = middle + 1 } else { end = middle }
-    }
+    let first = find_beat(store, &catalog, |beat| beat.time.0 < time)?;
     if first == beats {
         return Ok(Err(Errno::OutOfRange));
     }

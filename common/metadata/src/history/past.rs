@@ -93,6 +93,12 @@ impl Version {
         InodeId(keys::number_at(&self.key, 1).unwrap_or_default())
     }
 
+    /// If the row is a directory entry: the key of its name row.
+    pub(crate) fn name_key(&self) -> Result<Option<Vec<u8>>, Error> {
+        let entry = self.row.value.as_ref().filter(|_| self.key[0] == keys::DIRENT);
+        entry.map(|value| super::index::name_key(&self.key, value, self.row.since)).transpose()
+    }
+
     /// If the row is an extent in a blob: that blob, and the extent's length.
     pub(crate) fn blob(&self) -> Result<Option<(BlobRange, u64)>, Error> {
         let Some(value) = self.row.value.as_ref().filter(|_| self.key[0] == keys::EXTENT) else { return Ok(None) };

@@ -2,7 +2,9 @@
 
 use chrono::DateTime;
 use multicast::Moment;
+use multicast::ids::GroupId;
 
+use crate::backup::{self, Backup};
 use crate::error::Error;
 use crate::history::{self, Beat, Catalog, CatalogChange, Period, Retention, SNAPSHOTS_MAX, Snapshot};
 use crate::namespace::Namespace;
@@ -26,11 +28,13 @@ impl<S: StoreMut> Namespace<S> {
             CatalogChange::SwitchOff if !retention.snapshots.is_empty() || catalog.schedule != [0; 3] => {
                 return refuse(Errno::Busy);
             }
+            CatalogChange::SwitchOff if backup::status(&self.store)?.is_some() => return refuse(Errno::Busy),
             CatalogChange::SwitchOff => (catalog.window_s, catalog.is_complete, retention.is_on) = (None, false, false),
-            CatalogChange::DropSnapshot { name } if self.store.get(&keys::snapshot(name))?.is_none() => {
-                return refuse(Errno::NotFound);
-            }
-            CatalogChange::DropSnapshot { name } => self.remove(&keys::snapshot(name))?,
+            CatalogChange::DropSnapshot { name } => match self.read(&keys::snapshot(name))? {
+                Some(snapshot) => self.drop_snapshot(&snapshot)?,
+                None => return refuse(Errno::NotFound),
+            },
+            CatalogChange::SetBackup(false) => self.remove(&keys::backup())?,
             _ if !retention.is_on => return refuse(Errno::StaleHandle),
             CatalogChange::Complete if catalog.is_complete => {}
             CatalogChange::Complete => {
@@ -38,6 +42,17 @@ impl<S: StoreMut> Namespace<S> {
                 (catalog.is_complete, retention.horizon) = (true, retention.horizon.max(self.moment));
             }
             _ if !catalog.is_complete => return refuse(Errno::StaleHandle),
+            CatalogChange::SetBackup(true) => {
+                let backup =
+                    backup::status(&self.store)?.unwrap_or(Backup { beats: catalog.beats, ..Backup::default() });
+                self.put(keys::backup(), rows::encode(&backup))?;
+            }
+            CatalogChange::BackedUp { group, moment, groups } => {
+                let Some(mut backup) = backup::status(&self.store)? else { return refuse(Errno::StaleHandle) };
+                let known = backup.groups.entry(*group).or_default();
+                *known = (*moment).max(*known);
+                self.advance_backup(backup, groups, &catalog, retention.horizon)?;
+            }
             CatalogChange::SetSchedule(schedule) => catalog.schedule = *schedule,
             CatalogChange::Snapshot { name, moment, time, lifetime_s } => {
                 let expires = lifetime_s.map(|seconds| catalog.beats + u64::from(seconds));
@@ -50,6 +65,33 @@ impl<S: StoreMut> Namespace<S> {
         retention.snapshots = self.snapshot_moments()?;
         self.put_catalog(&catalog, retention)?;
         Ok(Done::Nothing)
+    }
+
+    fn advance_backup(
+        &mut self,
+        mut backup: Backup,
+        groups: &[GroupId],
+        catalog: &Catalog,
+        horizon: Moment,
+    ) -> Result<(), Error> {
+        backup.groups.retain(|group, _| groups.contains(group));
+        let point = groups.iter().map(|group| backup.groups.get(group).copied().unwrap_or_default()).min();
+        if let Some(point) = point.filter(|point| *point > backup.point.max(horizon)) {
+            backup.point = point;
+            backup.time = history::time_of(&self.store, catalog, point)?;
+            backup.beats = history::beats_through(&self.store, catalog, point)?;
+            backup.deleted.retain(|(_, deleted)| *deleted > point);
+        }
+        self.put(keys::backup(), rows::encode(&backup))
+    }
+
+    /// A restore would bring the snapshot back until the backup has its deletion, so its moment is kept until then.
+    fn drop_snapshot(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
+        if let Some(mut backup) = backup::status(&self.store)? {
+            backup.deleted.push((snapshot.moment, self.moment));
+            self.put(keys::backup(), rows::encode(&backup))?;
+        }
+        self.remove(&keys::snapshot(&snapshot.name))
     }
 
     fn add_snapshot(&mut self, snapshot: &Snapshot, retention: &Retention) -> Result<Result<(), Errno>, Error> {
@@ -70,7 +112,9 @@ impl<S: StoreMut> Namespace<S> {
     /// Notes a beat in the calendar, advances the horizon, and takes and deletes the snapshots that are due.
     pub(crate) fn beat_catalog(&mut self) -> Result<(), Error> {
         let mut catalog = history::catalog(&self.store)?;
-        let Some(window_s) = catalog.window_s else { return Ok(()) };
+        if catalog.window_s.is_none() {
+            return Ok(());
+        }
         let mut retention = history::retention(&self.store)?;
         let beat = Beat { moment: self.moment, time: self.now };
         self.put(keys::numbered(keys::CALENDAR, catalog.beats), rows::encode(&beat))?;
@@ -82,8 +126,9 @@ impl<S: StoreMut> Namespace<S> {
         for period in Period::ALL {
             self.take_scheduled(period, &mut catalog, &mut retention)?;
         }
-        let first_kept = catalog.beats.saturating_sub(u64::from(window_s) + 1);
-        for number in (catalog.first_beat..first_kept).take(self.step_rows) {
+        // A restored cluster gets a whole window too.
+        let window_end = backup::status(&self.store)?.map_or(catalog.beats, |backup| backup.beats);
+        for number in (catalog.first_beat..catalog.first_kept(window_end)).take(self.step_rows) {
             retention.horizon = retention.horizon.max(history::beat(&self.store, number)?.moment.previous());
             self.remove(&keys::numbered(keys::CALENDAR, number))?;
             catalog.first_beat = number + 1;
@@ -95,7 +140,7 @@ impl<S: StoreMut> Namespace<S> {
         catalog.next_expiry = None;
         for snapshot in history::snapshots(&self.store)? {
             match snapshot.expires {
-                Some(expiry) if expiry < catalog.beats => self.remove(&keys::snapshot(&snapshot.name))?,
+                Some(expiry) if expiry < catalog.beats => self.drop_snapshot(&snapshot)?,
                 expires => catalog.next_expiry = catalog.next_expiry.into_iter().chain(expires).min(),
             }
         }
@@ -126,7 +171,7 @@ impl<S: StoreMut> Namespace<S> {
         if self.add_snapshot(&snapshot, retention)?.is_ok() {
             let all = history::snapshots(&self.store)?;
             for old in all.iter().rev().filter(|snapshot| snapshot.period == Some(period)).skip(keep) {
-                self.remove(&keys::snapshot(&old.name))?;
+                self.drop_snapshot(old)?;
             }
             retention.snapshots = self.snapshot_moments()?;
         }
@@ -134,7 +179,10 @@ impl<S: StoreMut> Namespace<S> {
     }
 
     fn snapshot_moments(&self) -> Result<Vec<Moment>, Error> {
-        Ok(history::snapshots(&self.store)?.iter().map(|snapshot| snapshot.moment).collect())
+        let deleted = backup::status(&self.store)?.unwrap_or_default().deleted.into_iter().map(|(moment, _)| moment);
+        let mut all: Vec<_> = history::snapshots(&self.store)?.iter().map(|live| live.moment).chain(deleted).collect();
+        all.sort_unstable();
+        Ok(all)
     }
 
     fn put_catalog(&mut self, catalog: &Catalog, retention: Retention) -> Result<(), Error> {

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::file_time::Touch;
+use crate::history::index::Touched;
 use crate::namespace::Namespace;
 use crate::op::EntryChange;
 use crate::outcome::{Errno, Fact, OpError};
@@ -45,8 +46,9 @@ impl<S: StoreMut> Namespace<S> {
         now: TimeNs,
     ) -> Result<(), Error> {
         let mut dir = self.owned_inode(parent)?;
+        self.note_touched(|| Touched::Added(parent, Bytes::copy_from_slice(name)));
         EntryChange::Insert.make(&mut dir, links, self.touch(now));
-        self.put_inode(&dir)?;
+        self.put(keys::inode(parent), rows::encode(&dir))?;
         let row = DirentRow { node, cookie: dir.cookie_last };
         self.put_new(keys::listing(parent, row.cookie), listing_row(name, row))?;
         self.put(keys::dirent(parent, name), rows::encode(&row))
@@ -62,8 +64,9 @@ impl<S: StoreMut> Namespace<S> {
         now: TimeNs,
     ) -> Result<(), Error> {
         let mut dir = self.owned_inode(parent)?;
+        self.note_touched(|| Touched::Removed(parent, Bytes::copy_from_slice(name)));
         EntryChange::Replace.make(&mut dir, links, self.touch(now));
-        self.put_inode(&dir)?;
+        self.put(keys::inode(parent), rows::encode(&dir))?;
         self.repoint_entry(parent, name, node)
     }
 
@@ -78,8 +81,9 @@ impl<S: StoreMut> Namespace<S> {
 
     pub(super) fn remove_entry(&mut self, parent: InodeId, name: &[u8], links: i32, now: TimeNs) -> Result<(), Error> {
         let mut dir = self.owned_inode(parent)?;
+        self.note_touched(|| Touched::Removed(parent, Bytes::copy_from_slice(name)));
         EntryChange::Remove.make(&mut dir, links, self.touch(now));
-        self.put_inode(&dir)?;
+        self.put(keys::inode(parent), rows::encode(&dir))?;
         let key = keys::dirent(parent, name);
         let Some(row) = self.read::<DirentRow>(&key)? else { return Err(Error::CorruptRow { key }) };
         self.note_stale_copy(parent, row.cookie)?;

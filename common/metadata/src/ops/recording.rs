@@ -21,6 +21,10 @@ impl<S: StoreMut> Namespace<S> {
     pub(crate) fn save(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<Moment, Error> {
         let (old, is_xattr) = (self.store.get(key)?, key[0] == keys::XATTR);
         let since = old.as_ref().map_or(Moment::ZERO, |old| past::since(key, old));
+        if key[0] == keys::DIRENT {
+            let unsaved = old.as_deref().filter(|_| since >= self.moment);
+            self.index_entry(key, unsaved, value.map(|value| (value, since.max(self.moment))))?;
+        }
         if since < self.moment && (old.is_some() || (is_xattr && value.is_some())) {
             let value = old.map(|old| if is_xattr { old } else { rows::unstamped(old) }.into());
             self.add_version(Version { key: key.to_vec(), until: self.moment, row: PastRow { since, value } })?;
@@ -100,6 +104,9 @@ impl<S: StoreMut> Namespace<S> {
             return Ok(());
         }
         let mut recorder = self.recorder()?;
+        if retention.is_on && recorder.since.is_none() {
+            self.begin_index(self.moment)?;
+        }
         recorder.since = retention.is_on.then(|| recorder.since.unwrap_or(self.moment));
         let is_dropped = |moment: &Moment| retention.snapshots.binary_search(moment).is_err();
         if !retention.is_on || known.snapshots.iter().any(is_dropped) {
@@ -143,20 +150,14 @@ impl<S: StoreMut> Namespace<S> {
             let version = Version::decode(key, value)?;
             // An xattr has no stamp, but was not valid before its previous version ended.
             let ended = previous.filter(|previous| previous.key == version.key).map(|previous| previous.until);
-            let blob = version.blob()?;
             if !retention.keeps_any(version.row.since.max(ended.unwrap_or_default()), version.until) {
-                self.remove(key)?;
-                recorder.rows = recorder.rows.saturating_sub(1);
-                recorder.row_bytes = recorder.row_bytes.saturating_sub((key.len() + value.len()) as u64);
-                if let Some((range, len)) = blob {
-                    recorder.content_bytes = recorder.content_bytes.saturating_sub(len);
-                    self.add_references(range.blob, -1, false)?;
-                }
+                self.drop_version(&version, key, value, &mut recorder)?;
+                self.unindex(&version)?;
             } else {
                 if version.until.previous() > retention.horizon {
                     recorder.note_due(version.until.previous());
                 }
-                if let Some((range, _)) = blob.filter(|_| recorder.applies_policy) {
+                if let Some((range, _)) = version.blob()?.filter(|_| recorder.applies_policy) {
                     self.want_copies(range.into(), &InodePolicy::default(), Reference::Scanned)?;
                 }
             }
@@ -169,11 +170,29 @@ impl<S: StoreMut> Namespace<S> {
         self.put_recorder(&recorder)
     }
 
-    fn recorder(&self) -> Result<Recorder, Error> {
+    /// Removes a past row with its reference.
+    pub(super) fn drop_version(
+        &mut self,
+        version: &Version,
+        key: &[u8],
+        value: &[u8],
+        recorder: &mut Recorder,
+    ) -> Result<(), Error> {
+        self.remove(key)?;
+        recorder.rows = recorder.rows.saturating_sub(1);
+        recorder.row_bytes = recorder.row_bytes.saturating_sub((key.len() + value.len()) as u64);
+        if let Some((range, len)) = version.blob()? {
+            recorder.content_bytes = recorder.content_bytes.saturating_sub(len);
+            self.add_references(range.blob, -1, false)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn recorder(&self) -> Result<Recorder, Error> {
         Ok(history::recorder(&self.store)?.unwrap_or_default())
     }
 
-    fn put_recorder(&mut self, recorder: &Recorder) -> Result<(), Error> {
+    pub(super) fn put_recorder(&mut self, recorder: &Recorder) -> Result<(), Error> {
         match recorder.since.is_none() && recorder.rows == 0 {
             true => self.remove(&keys::recorder()),
             false => self.put(keys::recorder(), rows::encode(recorder)),
@@ -187,7 +206,7 @@ impl Recorder {
     }
 
     /// The pass finds out again when the next one is due.
-    fn begin_pass(&mut self) {
+    pub(super) fn begin_pass(&mut self) {
         (self.position, self.due) = (Some(Vec::new()), None);
     }
 }

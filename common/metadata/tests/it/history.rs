@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use metadata::backup::{self, Target};
+use metadata::history::index::Touched;
 use metadata::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot};
 use metadata::op::{Change, FsOp, NewNode};
 use metadata::outcome::{Done, Errno, OpError, Outcome};
@@ -53,7 +55,7 @@ fn prune(cluster: &mut Cluster) {
     distribute(cluster);
     beat_after(cluster, 1);
     for group in cluster.groups() {
-        while status(cluster, group).recorder.position.is_some() {
+        while metadata::namespace::needs_ticks(&cluster.stores[&group], |_| false).unwrap() {
             cluster.on(group, |namespace| namespace.tick());
         }
     }
@@ -106,6 +108,17 @@ fn answers(cluster: &Cluster, nodes: &[NodeRef], at: Option<Moment>) -> Vec<(Rea
         all.extend(ops.into_iter().map(|op| (op.clone(), ask(&op))));
     }
     all
+}
+
+/// The cluster that a restore makes, if the earliest of the groups' backups ends at `moment`.
+fn restore(cluster: &Cluster, moment: Moment) -> Cluster {
+    let states = cluster.stores.iter().map(|(group, store)| (*group, (store, moment))).collect();
+    let (target, mut restored) = (Target::choose(&states).unwrap().unwrap(), cluster.clone());
+    for (group, store) in &mut restored.stores {
+        backup::rewind(store, *group, &target, &mut |_| {}).unwrap();
+    }
+    restored.moment = target.founding_moment();
+    restored
 }
 
 fn dice() -> impl Strategy<Value = (Dice, u8)> {
@@ -167,6 +180,20 @@ proptest! {
                 prop_assert_eq!(gone, Err(OpError::Errno(Errno::OutOfRange)));
             }
         }
+        // This runs without ticks, so deletes and moves of any stage are among the states.
+        for (&moment, state) in states.iter().filter(|(moment, _)| **moment > retention.horizon).step_by(3) {
+            let restored = restore(&cluster, moment);
+            restored.check();
+            let is_named = |node: &NodeRef| {
+                let read = |group| state.read(group, &ReadOp::GetAttr { ino: node.ino });
+                state.groups().into_iter().any(|group| matches!(read(group), Ok(ReadAnswer::Attr(attr)) if attr.nlink > 0))
+            };
+            let mut drained = state.clone();
+            drained.drain();
+            let named: Vec<NodeRef> = nodes.iter().copied().filter(is_named).collect();
+            prop_assert_eq!(answers(&drained, &named, None), answers(&restored, &named, None), "restored {}", moment);
+            prop_assert_eq!(answers(state, &nodes, None), answers(&restored, &nodes, Some(moment)));
+        }
         for Snapshot { name, .. } in snapshots(&cluster) {
             change(&mut cluster, CatalogChange::DropSnapshot { name }).unwrap();
         }
@@ -177,6 +204,7 @@ proptest! {
         cluster.check();
         for store in cluster.stores.values() {
             prop_assert!(!metadata::history::needs_beats(store).unwrap());
+            prop_assert!(store.rows().all(|(key, _)| !(0x31..=0x33).contains(&key[0])), "the index is left");
         }
     }
 }
@@ -317,4 +345,77 @@ fn schedule_keeps_the_newest_of_each_period() {
     (0..3 * 3600).for_each(|_| beat_after(&mut cluster, 1));
     let names: Vec<String> = snapshots(&cluster).into_iter().map(|snapshot| snapshot.name).collect();
     assert_eq!(names, ["daily-1970-01-01T00:00Z", "hourly-1970-01-01T02:00Z", "hourly-1970-01-01T03:00Z"]);
+}
+
+#[test]
+fn backup_holds_the_window_and_deleted_snapshots_until_all_groups_have_passed_them() {
+    let mut cluster = with_history(2, 2);
+    let (file, blob) = (cluster.mkfile(S, ROOT, "f"), BlobId { origin: 0, writer: 1, sequence: 1 });
+    let source = BlobRange { blob, blob_len: 200, crc32c: 0, start: 0 };
+    cluster.write(S, file, vec![Change::Blob { offset: 0, len: 200, source, fresh: true }]).unwrap();
+    snapshot(&mut cluster, "v1", None).unwrap();
+    cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name("f"), target: file, keep_open: false }).unwrap();
+    (0..6).for_each(|_| prune(&mut cluster));
+    change(&mut cluster, CatalogChange::SetBackup(true)).unwrap();
+    let report = |cluster: &mut Cluster, group| {
+        let (moment, groups) = (cluster.moment.previous(), cluster.groups());
+        change(cluster, CatalogChange::BackedUp { group: GroupId(group), moment, groups }).unwrap();
+        (0..6).for_each(|_| prune(cluster));
+        (moment, cluster.read(ROOT.home, &ReadOp::Garbage { limit: 9 }) == Ok(ReadAnswer::Garbage(vec![blob])))
+    };
+    let (point, _) = report(&mut cluster, 1);
+    change(&mut cluster, CatalogChange::DropSnapshot { name: "v1".into() }).unwrap();
+    beat_after(&mut cluster, 1);
+    assert!(!report(&mut cluster, 0).1, "the other group's backup ends before the deletion");
+    let horizon = status(&cluster, ROOT.home).retention.horizon;
+    assert_eq!(point.second() - horizon.second(), 3, "the window ends at the backup");
+    restore(&cluster, point).check();
+    assert_eq!(change(&mut cluster, CatalogChange::SwitchOff), refused(Errno::Busy));
+    assert!(report(&mut cluster, 1).1);
+    let states = cluster.stores.iter().map(|(group, store)| (*group, (store, point))).collect();
+    assert_eq!(Target::choose(&states), Ok(None));
+}
+
+#[test]
+fn names_from_before_history_are_indexed_and_changes_outside_the_window_are_scanned_for() {
+    let mut cluster = Cluster::new(1);
+    cluster.step_rows = 3;
+    cluster.open_session(S);
+    let files: Vec<NodeRef> = (0..10).map(|number| cluster.mkfile(S, ROOT, &format!("f{number}"))).collect();
+    switch_on(&mut cluster, 5);
+    let before = cluster.moment;
+    snapshot(&mut cluster, "v1", None).unwrap();
+    let names =
+        |cluster: &Cluster, file: NodeRef, moment| cluster.read(ROOT.home, &ReadOp::Names { ino: file.ino, moment });
+    assert_eq!(names(&cluster, files[0], before), Err(OpError::Errno(Errno::Busy)));
+    // The index has passed the first name, and never sees the last one alive.
+    cluster.on(ROOT.home, |namespace| namespace.tick());
+    for (target, entry) in [(files[0], "f0"), (files[9], "f9")] {
+        cluster.submit(S, &FsOp::Unlink { parent: ROOT, name: name(entry), target, keep_open: false }).unwrap();
+    }
+    cluster.mkfile(S, ROOT, "new");
+    let after = cluster.moment;
+    snapshot(&mut cluster, "v2", None).unwrap();
+    for has_left_window in [false, true] {
+        (0..if has_left_window { 9 } else { 1 }).for_each(|_| prune(&mut cluster));
+        for (number, file) in files.iter().enumerate() {
+            assert_eq!(
+                names(&cluster, *file, before),
+                Ok(ReadAnswer::Names(vec![(ROOT.ino, name(&format!("f{number}")))]))
+            );
+        }
+        assert_eq!(names(&cluster, files[9], after), Ok(ReadAnswer::Names(Vec::new())));
+        let (mut touched, mut next, mut pages) = (Vec::new(), Some(Default::default()), 0);
+        while let Some(position) = next {
+            let op = ReadOp::Touched { from: before, to: after, position };
+            let Ok(ReadAnswer::Touched(page)) = cluster.read(ROOT.home, &op) else { panic!() };
+            touched
+                .extend(page.items.into_iter().map(|(_, item)| item).filter(|item| !matches!(item, Touched::Inode(_))));
+            (next, pages) = (page.next, pages + 1);
+        }
+        touched.sort();
+        let removed = |entry| Touched::Removed(ROOT.ino, name(entry));
+        assert_eq!(touched, [Touched::Added(ROOT.ino, name("new")), removed("f0"), removed("f9")]);
+        assert_eq!(pages > 1, has_left_window);
+    }
 }

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use bytes::Bytes;
+use metadata::backup::Backup;
 use metadata::codec::{
     decode_op, decode_outcome, decode_to_client, decode_to_node, encode_op, encode_outcome, encode_to_client,
     encode_to_node,
@@ -12,6 +13,7 @@ use metadata::copies::{
     Backlog, Claim, CopyReport, CopyStatus, CopyTask, Direction, InodePolicy, PendingCopy, Places, Policy, Queue,
     QueueHead, StoredBlob,
 };
+use metadata::history::index::{Touched, TouchedPage};
 use metadata::history::{Bookmark, CatalogChange, HistoryStatus, Period, Retention, Snapshot};
 use metadata::journal::{Batch, BatchOutcome, Entry, JournalEnd, LeaseRequest};
 use metadata::namespace::left_for_later;
@@ -220,6 +222,12 @@ fn ops() -> Vec<FsOp> {
             change: Box::new(ShareChange { terms: ACCOUNT.terms, totals: ACCOUNT.totals, keep: Some(Amount::INODE) }),
         },
         FsOp::Unprotect { dir: ROOT },
+        FsOp::Catalog(CatalogChange::SetBackup(true)),
+        FsOp::Catalog(CatalogChange::BackedUp {
+            group: GroupId(1),
+            moment: Moment(300),
+            groups: vec![GroupId(0), GroupId(1)],
+        }),
     ]
 }
 
@@ -312,6 +320,9 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::Resolve(Bookmark::Second(300)),
         ReadOp::Subvolume(LABEL),
         ReadOp::Accounts { from: LABEL },
+        ReadOp::Backup,
+        ReadOp::Touched { from: Moment(3), to: Moment(300), position: "p".into() },
+        ReadOp::Names { ino: InodeId(300), moment: Moment(3) },
     ]
 }
 
@@ -388,6 +399,23 @@ fn answers() -> Vec<ReadAnswer> {
             is_freeing: true,
         })),
         ReadAnswer::Accounts(vec![(LABEL, ACCOUNT)]),
+        ReadAnswer::Backup(Some(Box::new(Backup {
+            groups: [(GroupId(1), Moment(300))].into(),
+            point: Moment(3),
+            time: Some(TimeNs(4)),
+            beats: 5,
+            deleted: vec![(Moment(1), Moment(6))],
+        }))),
+        ReadAnswer::Touched(Box::new(TouchedPage {
+            since: Moment(1),
+            items: vec![
+                (Moment(2), Touched::Inode(InodeId(300))),
+                (Moment(3), Touched::Added(InodeId(1), "a".into())),
+                (Moment(4), Touched::Removed(InodeId(1), "b".into())),
+            ],
+            next: Some("p".into()),
+        })),
+        ReadAnswer::Names(vec![(InodeId(300), "a".into())]),
     ]
 }
 

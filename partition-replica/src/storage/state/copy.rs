@@ -28,6 +28,11 @@ impl GroupState {
         key.first() == Some(&META)
     }
 
+    /// The key under which a row of the ordering state is stored.
+    pub fn order_key(suffix: &[u8]) -> Vec<u8> {
+        [&[ORDER], suffix].concat()
+    }
+
     /// Creates an empty state beside this one to receive a copy, discarding any earlier attempt.
     pub fn stage(&self) -> Result<StagedState> {
         let live = self.family.read().clone();
@@ -142,7 +147,7 @@ impl StagedState {
     pub fn finish(&self, order: &[(Vec<u8>, Option<Vec<u8>>)], charter: &[u8], applied: LogIndex) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.put_cf(&self.state.family()?, CHARTER, charter);
-        let rows: Vec<_> = order.iter().map(|(suffix, value)| ([&[ORDER], &suffix[..]].concat(), value)).collect();
+        let rows: Vec<_> = order.iter().map(|(suffix, value)| (GroupState::order_key(suffix), value)).collect();
         let rows = rows.iter().map(|(key, value)| (key.as_slice(), value.as_deref()));
         self.state.write_batch(batch, rows, applied)?;
         self.state.flush_now()

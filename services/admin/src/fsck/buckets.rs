@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::config::Cluster;
+use cluster::config::{self, Cluster};
 use cluster::error::Result;
 use datastore::{BlobStore, ListedObject, Region};
 use fs_client::blob_ids;
@@ -22,28 +22,36 @@ pub async fn list(cluster: &Cluster, client_options: &ClientOptions, scan: &mut 
             // Its blobs may be read from their copies.
             let name = &region.name;
             missing.push(format!("the bucket of region {name}, which was given up: see `globalfs region risk {name}`"));
-        } else if let Err(why) = list_one(&store, region.number, &region.name, cluster.timeouts.stray, scan).await {
+        } else if let Err(why) = list_one(&store, region, Listed::Originals, cluster.timeouts.stray, scan).await {
             missing.push(format!("the bucket of region {}: {why}", region.name));
         }
     }
     Ok(missing)
 }
 
-async fn list_one(
+/// The objects of a bucket that count.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Listed {
+    Originals,
+    /// Also the copies of other regions' blobs.
+    All,
+}
+
+pub(super) async fn list_one(
     store: &BlobStore,
-    number: u16,
-    region: &str,
+    region: &config::Region,
+    wanted: Listed,
     stray: Duration,
     scan: &mut Scan<'_>,
 ) -> std::result::Result<(), String> {
-    let mut stored = BucketSummary { number, region: region.to_owned(), ..BucketSummary::default() };
+    let number = region.number;
+    let mut stored = BucketSummary { number, region: region.name.clone(), ..BucketSummary::default() };
     let mut listing = store.list(Region(number), None);
     while let Some(listed) = listing.next().await {
         let ListedObject::Blob { id, len_bytes, modified } = listed.map_err(|error| error.to_string())? else {
             continue;
         };
-        // Skip copies of other regions' blobs.
-        if id.origin != Region(number) {
+        if wanted == Listed::Originals && id.origin != Region(number) {
             continue;
         }
         stored.blobs += 1;

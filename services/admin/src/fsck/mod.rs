@@ -6,12 +6,14 @@ mod online;
 mod rebuild;
 mod report;
 mod scan;
+mod states;
 
 use cluster::error::{ErrorKind, Failure};
 
 pub use offline::check_offline;
 pub use online::{Plan, Repair, check_online};
 pub use report::{BucketSummary, Problem, Report};
+pub(crate) use states::check_states;
 
 fn failed(error: impl std::fmt::Display) -> Failure {
     Failure::new(ErrorKind::Other, error)

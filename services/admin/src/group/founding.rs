@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::operator::{Operator, TargetRole};
 use crate::subvolume::quota;
 use crate::usage::{self, Location};
-use crate::{data, follow, history};
+use crate::{backup, data, follow, history};
 
 /// Running nodes learn of a deleted group within this time.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -75,6 +75,7 @@ pub async fn create(
     }
     data::inherit(operator.client, &cluster, group).await?;
     history::inherit(operator.client, group).await?;
+    backup::await_first(operator.client, &cluster, operator.progress).await?;
     let completion = follow::complete(operator, waits).await;
     for (group, node) in &completion.added {
         operator.progress.step(format!("{} is a learner of group {}", node.name, group.name));

@@ -1,5 +1,6 @@
 //! Switches history on and off, and reports on it.
 
+pub mod changes;
 pub mod clone;
 pub mod snapshots;
 mod tree_copy;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use cluster::config::{Cluster, Group};
 use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
 use fs_client::bookmark::format_time;
 use fs_client::connect::client_failure;
 use fs_client::{Client, GroupId};
@@ -59,7 +61,7 @@ pub struct GroupReport {
 
 /// Reads the settings, and asks every group what it holds.
 pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
-    let HistoryStatus { catalog, retention, oldest, .. } = of_group(client, GroupId::GLOBAL).await?;
+    let HistoryStatus { catalog, oldest, .. } = of_group(client, GroupId::GLOBAL).await?;
     let report = async |group: &Group| {
         let recorder = briefly(of_group(client, group.id)).await.map(|status| status.recorder);
         let (reachable, recorder) = (recorder.is_some(), recorder.unwrap_or_default());
@@ -71,7 +73,7 @@ pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
         window_seconds: catalog.window_s,
         // The oldest beat's own second is at the horizon.
         oldest: oldest.filter(|_| catalog.is_complete).map(|time| format_time(time.0.saturating_add(1_000_000_000))),
-        snapshots: retention.snapshots.len(),
+        snapshots: snapshots::list(client).await?.len(),
         schedule: Period::ALL.map(Period::name).into_iter().zip(catalog.schedule).collect(),
         groups: join_all(cluster.groups.iter().map(report)).await,
     })
@@ -99,6 +101,18 @@ pub async fn switch_on(client: &Client, cluster: &Cluster, window: Duration) -> 
     change(client, CatalogChange::Complete).await?.map_err(refused)
 }
 
+/// Switches history on if it is off, and returns the global group's.
+pub(crate) async fn ensure_on(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<HistoryStatus> {
+    let status = of_group(client, GroupId::GLOBAL).await?;
+    if status.catalog.is_complete {
+        return Ok(status);
+    }
+    let window = status.catalog.window_s.map_or(WINDOW_MIN, |seconds| Duration::from_secs(seconds.into()));
+    switch_on(client, cluster, window).await?;
+    progress.notice("history is now on; `globalfs history status` shows its window and what it holds");
+    of_group(client, GroupId::GLOBAL).await
+}
+
 /// Switches history off. Each group frees its space when it hears of that.
 pub async fn switch_off(client: &Client) -> Result {
     if of_group(client, GroupId::GLOBAL).await?.catalog.window_s.is_none() {
@@ -107,7 +121,7 @@ pub async fn switch_off(client: &Client) -> Result {
     change(client, CatalogChange::SwitchOff).await?.map_err(|errno| match errno {
         Errno::Busy => Failure::new(
             ErrorKind::Conflict,
-            "history stays on while there are snapshots or a schedule: use `globalfs snapshot delete` and `globalfs snapshot schedule --off` first",
+            "history stays on while there are snapshots, a schedule or a backup: use `globalfs snapshot delete`, `globalfs snapshot schedule --off` and `globalfs backup off` first",
         ),
         errno => refused(errno),
     })
@@ -135,7 +149,7 @@ pub(crate) async fn check_unused(client: &Client, group: &Group) -> Result {
     }
 }
 
-async fn of_group(client: &Client, group: GroupId) -> Result<HistoryStatus> {
+pub(crate) async fn of_group(client: &Client, group: GroupId) -> Result<HistoryStatus> {
     client.history(group).await.map_err(client_failure)?.ok_or_else(|| {
         let problem = format!("history needs level {HISTORY_LEVEL}: run `globalfs upgrade finish` first");
         Failure::new(ErrorKind::Conflict, problem)
@@ -151,7 +165,7 @@ async fn send(client: &Client, group: &Group, retention: &Retention) -> Result {
 }
 
 /// The inner error is the catalog's refusal.
-async fn change(client: &Client, change: CatalogChange) -> Result<std::result::Result<(), Errno>> {
+pub(crate) async fn change(client: &Client, change: CatalogChange) -> Result<std::result::Result<(), Errno>> {
     Ok(match client.update(FsOp::Catalog(change)).await.map_err(client_failure)? {
         Ok(_) => Ok(()),
         Err(OpError::Errno(errno)) => Err(errno),
@@ -159,7 +173,7 @@ async fn change(client: &Client, change: CatalogChange) -> Result<std::result::R
     })
 }
 
-fn refused(errno: Errno) -> Failure {
+pub(crate) fn refused(errno: Errno) -> Failure {
     let problem = format!("the settings of history have changed meanwhile ({errno:?}): run the command again");
     Failure::new(ErrorKind::Conflict, problem)
 }

@@ -19,7 +19,7 @@ use metadata::types::TimeNs;
 use multicast::Moment;
 use serde::Serialize;
 
-use super::{WINDOW_MIN, briefly, change, of_group, refused, send, switch_on};
+use super::{briefly, change, ensure_on, of_group, refused, send};
 
 /// The snapshot to take.
 pub struct Plan<'a> {
@@ -86,8 +86,8 @@ pub async fn create(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progres
 }
 
 /// A moment that has all that the groups have acknowledged, and the groups that did not answer.
-async fn present(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<(Moment, Vec<String>)> {
-    let HistoryStatus { retention, .. } = with_history(client, cluster, progress).await?;
+pub(super) async fn present(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<(Moment, Vec<String>)> {
+    let HistoryStatus { retention, .. } = ensure_on(client, cluster, progress).await?;
     let catch_up = async |group: &Group| {
         // A group whose creation was interrupted may not keep history yet.
         let is_recording = of_group(client, group.id).await?.recorder.since.is_some();
@@ -98,19 +98,7 @@ async fn present(client: &Client, cluster: &Cluster, progress: &Progress) -> Res
     Ok((client.clock().moment().max(retention.horizon.next()), silent))
 }
 
-/// Switches history on if it is off, and returns the global group's.
-async fn with_history(client: &Client, cluster: &Cluster, progress: &Progress) -> Result<HistoryStatus> {
-    let status = of_group(client, GroupId::GLOBAL).await?;
-    if status.catalog.is_complete {
-        return Ok(status);
-    }
-    let window = status.catalog.window_s.map_or(WINDOW_MIN, |seconds| Duration::from_secs(seconds.into()));
-    switch_on(client, cluster, window).await?;
-    progress.notice("history is now on; `globalfs history status` shows its window and what it holds");
-    of_group(client, GroupId::GLOBAL).await
-}
-
-async fn resolve(client: &Client, second: u32) -> Result<Moment> {
+pub(super) async fn resolve(client: &Client, second: u32) -> Result<Moment> {
     let is_on = of_group(client, GroupId::GLOBAL).await?.catalog.is_complete;
     let time = format_time(i64::from(second) * 1_000_000_000);
     let problem = match client.query(GroupId::GLOBAL, ReadOp::Resolve(Bookmark::Second(second))).await {
@@ -172,6 +160,6 @@ pub async fn schedule(client: &Client, cluster: &Cluster, schedule: Schedule, pr
     if of_group(client, GroupId::GLOBAL).await?.catalog.schedule == schedule {
         return Ok(());
     }
-    with_history(client, cluster, progress).await?;
+    ensure_on(client, cluster, progress).await?;
     change(client, CatalogChange::SetSchedule(schedule)).await?.map_err(refused)
 }

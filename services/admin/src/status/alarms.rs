@@ -3,7 +3,7 @@
 use cluster::config::Cluster;
 use serde::Serialize;
 
-use super::{GroupView, NodeReport, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
+use super::{GroupView, NodeReport, backup, broken_buckets, clocks, copies, halts, lag, links, quarantined, voters};
 use crate::names::region_name;
 
 /// A multi-group command that has waited this long raises a warning.
@@ -78,6 +78,9 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
         let what = format!("{} is {} s behind group {}", lag.region, lag.time.as_secs(), lag.group);
         found.push((what, "Check the link between the regions, and the disks of the nodes there."));
     }
+    let action =
+        "The backup needs all groups and their buckets, and history grows meanwhile. See `globalfs backup status`.";
+    found.extend(backup::delay(cluster, groups).map(|what| (what, action)));
     for region in cluster.regions.iter().filter(|region| region.lost.is_some()) {
         let what = format!("{} was given up, so no blob is deleted", region.name);
         found.push((what, "Run `globalfs region return`, or remove the region."));
@@ -87,6 +90,7 @@ fn problems(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>
 
 fn warnings(nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> Vec<(String, &'static str)> {
     let mut found = clocks::warnings(nodes, groups);
+    found.extend(backup::failures(nodes).map(|what| (what, "Check the bucket, and the node's `content.keys`.")));
     for status in nodes.iter().flat_map(|node| &node.answer) {
         let name = &status.name;
         if status.storage.state_stalled {

@@ -91,6 +91,7 @@ pub(super) fn details(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[Gro
     put(&mut text, "group_lag_entries", "Log entries by which a member is behind its primary; absent if none", lags);
     waiting(&mut text, cluster, groups);
     space::put_metrics(&mut text, nodes, groups);
+    super::backup::put_metrics(&mut text, groups);
     connectivity(&mut text, nodes);
     halts::put_metrics(&mut text, nodes);
     clocks::put_metrics(&mut text, nodes, groups);

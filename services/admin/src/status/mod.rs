@@ -1,6 +1,7 @@
 //! Collects every node's status and derives the health of the groups.
 
 pub mod alarms;
+pub mod backup;
 pub mod clocks;
 pub mod copies;
 pub mod following;
@@ -169,6 +170,7 @@ fn digests_agree(replicas: &[&GroupStatus]) -> bool {
 
 /// The document that `status --json` prints.
 pub fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<'_>]) -> serde_json::Value {
+    let backup = backup::age(groups);
     let (unreachable, alarms) = (links::as_json(&links::broken(nodes)), alarms::all(cluster, nodes, groups));
     let (regions, lags) = (following::as_json(cluster, groups), lag::as_json(&lag::all(cluster, nodes, groups)));
     let reports: Vec<_> = nodes
@@ -203,7 +205,7 @@ pub fn as_json(cluster: &Cluster, nodes: &[NodeReport<'_>], groups: &[GroupView<
     json!({
         "schema": 1, "cluster": cluster.name, "regions": regions, "nodes": reports, "groups": groups,
         "unreachable": unreachable, "region_lag": lags, "alarms": alarms,
-        "topology_unknown": cluster.is_topology_unknown,
+        "topology_unknown": cluster.is_topology_unknown, "backup": backup,
     })
 }
 

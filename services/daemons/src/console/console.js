@@ -80,6 +80,13 @@ function map(chosen) {
   return svg('svg', { viewBox, 'aria-label': 'Regions with the round trips between them' }, lines, labels, places);
 }
 
+function backup() {
+  const age = status.backup;
+  if (age) return age.is_restorable ? `A restore would bring back the state of ${age.seconds < 2 ? 'a second' : span(age.seconds * 1000)} ago.` : mark('warn', 'It cannot be restored yet.');
+  const isOn = answers().some(node => node.backup?.is_on);
+  return mark('warn', isOn ? 'Its age is unknown.' : prose('It is off, so the buckets alone restore nothing: see `globalfs backup on`.'));
+}
+
 function overview(chosen) {
   const rows = status.nodes.filter(node => !chosen || node.region === chosen).map(node => {
     const { uptime_ms, clients, storage } = node.status ?? {};
@@ -89,6 +96,7 @@ function overview(chosen) {
   return [
     section('Regions', map(chosen)),
     section(chosen ? `Nodes in ${chosen}` : 'Nodes', table(['node', 'state', 'primary of', 'address', 'uptime', 'clients', 'memory', 'disk'], rows)),
+    section('Backup', html('p', {}, backup())),
   ];
 }
 

@@ -1,6 +1,7 @@
 //! A process that hosts replicas, with the background work that belongs to a node.
 
 mod rebuild;
+mod restored;
 mod settings;
 mod tasks;
 
@@ -20,6 +21,7 @@ use datastore::BucketConfig;
 use fs_client::connect::{ClientOptions, topology};
 use maintenance::collect::{self, Deleter, Sweep};
 use net::Role;
+use partition_replica::backup::Seed;
 use partition_replica::{Limits, Node, NodeConfig};
 use serde_json::json;
 use tokio::runtime::Runtime;
@@ -62,17 +64,21 @@ pub struct Plan {
 /// Runs a node of the cluster that `file` describes, until a signal arrives or the node fails.
 pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
     let name = plan.name.as_str();
-    let live = configuration(file, plan)?;
+    let runtime = process::runtime()?;
+    let (live, seed) = configuration(file, plan, &runtime)?;
     let cluster = live.cluster();
-    let (me, config) = (cluster.node(name)?, node_config(&cluster, plan)?);
+    let (me, config) = (cluster.node(name)?, NodeConfig { seed, ..node_config(&cluster, plan)? });
     denied::keep_in(&cluster, &config.data_dir);
     denied::learn(&cluster, live.topology());
     let listen = config.listen;
     let metrics = plan.metrics.map(|address| Server::bind(address, "--metrics")).transpose()?;
     let console = plan.console.map(|address| Server::bind(address, "--console")).transpose()?;
-    let runtime = process::runtime()?;
-    let data = config.data_dir.clone();
+    let (data, is_seeded) = (config.data_dir.clone(), config.seed.is_some());
     let RunningNode { mut node, rejoin } = rebuild::start(&cluster, me, config, &runtime, &program.progress)?;
+    if is_seeded {
+        // Only now: a start without it loads the groups that are still missing.
+        live.topology().save(&data).with_context(|| format!("saving the topology in {}", data.display()))?;
+    }
     // The node may have stopped before it had removed the replicas of deleted groups.
     node.learn_groups(Vec::new(), &cluster.deleted_groups).map_err(rebuild::start_failure)?;
     node.set_read_only(cluster.read_only_certificates());
@@ -121,16 +127,28 @@ pub fn run(file: Cluster, plan: &Plan, program: &Program) -> Result {
 }
 
 /// The file plus the node's saved topology. A new node that these do not fully describe asks the cluster.
-fn configuration(file: Cluster, plan: &Plan) -> Result<LiveConfig> {
+fn configuration(file: Cluster, plan: &Plan, runtime: &Runtime) -> Result<(LiveConfig, Option<Seed>)> {
     let name = plan.name.as_str();
     let data = plan.data.clone().or_else(|| Some(file.node(name).ok()?.data.clone()));
-    let kept = data.map(|data| Topology::load(&data)).unwrap_or_default();
+    let kept = data.as_ref().map(|data| Topology::load(data)).unwrap_or_default();
+    // The file of a restored cluster need not number its regions and groups as their rows do.
+    let is_unknown = file.volume.restored.is_some() && kept.version == 0;
+    if let (Some(number), Ok(me)) = (file.volume.restored, file.node(name))
+        && is_unknown
+        && plan.first_start != FirstStart::NewDisk
+    {
+        let is_marked = data.is_some_and(|data| data.join(partition_replica::INITIALISE_MARKER).exists());
+        match restored::fetch(&file, &me.region, number, runtime.handle()) {
+            Ok((topology, seed)) => return Ok((LiveConfig::new(file, topology), Some(seed))),
+            Err(failure) if is_marked || plan.first_start == FirstStart::Founding => return Err(failure),
+            Err(failure) => tracing::info!(problem = failure.message(), "asking the other nodes for the topology"),
+        }
+    }
     let known = file.clone().with_topology(&kept);
     let region = known.node(name).and_then(|node| known.region(&node.region));
-    if plan.first_start == FirstStart::Founding
-        || region.is_ok_and(|region| region.bucket.url != BucketConfig::UNCHOSEN)
-    {
-        return Ok(LiveConfig::new(file, kept));
+    let is_described = region.is_ok_and(|region| region.bucket.url != BucketConfig::UNCHOSEN);
+    if !is_unknown && (plan.first_start == FirstStart::Founding || is_described) {
+        return Ok((LiveConfig::new(file, kept), None));
     }
     let client_options = ClientOptions {
         identity: name.into(),
@@ -138,13 +156,14 @@ fn configuration(file: Cluster, plan: &Plan) -> Result<LiveConfig> {
         ..ClientOptions::tool(&file, None, QUESTION_TIMEOUT)?
     };
     match topology::fetch_blocking(&file, &client_options) {
-        Ok(topology) => Ok(LiveConfig::new(file, topology)),
+        Ok(topology) => Ok((LiveConfig::new(file, topology), None)),
+        Err(failure) if is_unknown => Err(failure),
         Err(failure) => {
             tracing::warn!(
                 problem = failure.message(),
                 "cannot fetch the topology; using the local configuration. Check that other nodes are reachable"
             );
-            Ok(LiveConfig::new(file, kept))
+            Ok((LiveConfig::new(file, kept), None))
         }
     }
 }

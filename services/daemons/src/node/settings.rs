@@ -20,6 +20,7 @@ pub fn config_of(cluster: &Cluster, node: &cluster::config::Node) -> Result<Node
         nodes: node_infos(cluster),
         groups: group_infos(cluster),
         genesis: genesis(cluster),
+        seed: None,
         founding_level: cluster.volume.level,
         identity: cluster.identity(Role::Node, &node.name)?,
         wan: cluster.watch_wan()?,

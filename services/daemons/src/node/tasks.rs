@@ -16,7 +16,7 @@ use fs_client::connect::{self, ClientOptions, topology};
 use maintenance::compactor::Compactor;
 use maintenance::replicator::Replicator;
 use maintenance::scrub_schedule::Schedule;
-use maintenance::{bucket_watch, mirror, retention};
+use maintenance::{backup, bucket_watch, mirror, retention};
 use net::{Endpoint, Role};
 use partition_replica::Node;
 use tokio::runtime::Runtime;
@@ -61,6 +61,7 @@ pub fn start(
     };
     let tasks = [
         Some(distribute_retention(setup, client.clone())),
+        Some(back_up(setup, client.clone())),
         Some(follow_topology(setup, live, client)),
         Some(feed_watchdog()),
         Some(hold_orphans(setup, node, endpoint.clone())),
@@ -167,6 +168,17 @@ fn distribute_retention(setup: &Setup<'_>, client: Client) -> Task {
     setup.runtime.spawn(retention::distribute(client, setup.present.subscribe(), groups));
     Box::new(move |node| {
         led.send_replace(node.led_groups());
+        Ok(())
+    })
+}
+
+/// Backs up the groups that the node leads, while the backup is on.
+fn back_up(setup: &Setup<'_>, client: Client) -> Task {
+    let ((led, groups), (sender, status)) = (watch::channel(Vec::new()), watch::channel(Default::default()));
+    setup.runtime.spawn(backup::run(client, setup.present.subscribe(), groups, sender));
+    Box::new(move |node| {
+        led.send_replace(node.led_groups());
+        node.note_backup(status.borrow().clone());
         Ok(())
     })
 }

@@ -4,7 +4,10 @@
 //! The proof that the decision is safe is in `metadata`, where `Collected` is executed: all groups first promise never
 //! to add a first reference to a blob, and are then queried twice. When a blob is due is decided earlier, by
 //! `replica::garbage`.
+//!
+//! [`backup`] makes the same decision for the objects of the backup.
 
+pub mod backup;
 mod decision;
 
 pub use decision::{Answer, ClusterView, Decision, Request, Step, Verdict};

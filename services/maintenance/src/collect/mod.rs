@@ -121,6 +121,13 @@ impl Deleter {
         };
         let (endpoint, wan) = connect::endpoint(cluster, &self.client_options)?;
         let store = self.store(cluster, wan)?;
+        // To a cluster that was founded anew after a loss, all blobs of the lost one look like strays.
+        let backup = maintenance_core::backup::folder_of(GroupId::GLOBAL);
+        if garbage_of.is_none() && cluster.backup_key.is_none() && store.has_named(&backup).await {
+            let problem = "the buckets hold a backup that this cluster has not written, so no stray is deleted: restore \
+                           it with `globalfs backup restore`, or delete it with `globalfs backup off --yes`";
+            return Ok(Deleted { gone: Vec::new(), problem: Some(problem.into()), again: true });
+        }
         let mut config = connect::client_config(cluster, &self.client_options);
         config.past = self.past.lock().ok().and_then(|mut past| past.take());
         let client = Client::connect(config, endpoint, None).map_err(connect::client_failure)?;

@@ -50,7 +50,9 @@ impl Cluster {
         if !folder.exists() {
             fs::create_dir_all(folder.join("tls")).unwrap();
             let own = certificates.iter().flat_map(|name| [format!("tls/{name}.crt"), format!("tls/{name}.key")]);
-            for file in own.chain(["cluster.toml".into(), "tls/ca.crt".into()]) {
+            let is_node = certificates.iter().any(|name| name.starts_with("node."));
+            let keys = Some("tls/content.keys".to_owned()).filter(|keys| is_node && self.data().join(keys).exists());
+            for file in own.chain(keys).chain(["cluster.toml".into(), "tls/ca.crt".into()]) {
                 fs::copy(self.data().join(&file), folder.join(&file)).unwrap();
             }
         }
@@ -100,7 +102,9 @@ impl Cluster {
         let mut init = Command::new(binary());
         init.arg("init").arg(&data).args(["--regions", &regions.join(",")]).args(&self.options.extra);
         init.args(["--nodes-per-region", &self.options.nodes_per_region.to_string()]);
-        init.arg("--bucket").arg(self.bucket("{region}"));
+        if !self.options.extra.iter().any(|argument| argument == "--bucket") {
+            init.arg("--bucket").arg(self.bucket("{region}"));
+        }
         super::run_ok(init, PATIENCE);
         let (file, wan) = (data.join("cluster.toml"), self.folder.join("net.wan"));
         set_keys(&file, &[&LIMITS, settings].concat());
@@ -115,6 +119,17 @@ impl Cluster {
         }
         fs::write(&file, text).unwrap();
         fs::create_dir(self.folder.join("log")).unwrap();
+        self.start_anew();
+    }
+
+    /// Kills all processes at once, and deletes every machine but the operator's.
+    pub fn lose_machines(&mut self) {
+        self.kill_all();
+        fs::remove_dir_all(self.folder.join("machines")).unwrap();
+    }
+
+    /// Founds the nodes on empty machines, and mounts.
+    pub fn start_anew(&self) {
         self.start_nodes(&["--found"]);
         eventually(PATIENCE, "the placements and learners", || {
             self.globalfs(&["place", "apply"]).status.success().then_some(())

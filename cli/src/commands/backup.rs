@@ -1,0 +1,207 @@
+//! `globalfs backup`.
+
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use admin::backup::{self, Findings, Plan, Report, Restored};
+use clap::{Args, Subcommand};
+use cluster::config::Cluster;
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::process;
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+
+use super::history::Common;
+use crate::args::Globals;
+use crate::exit::Exit;
+use crate::find;
+use crate::output::{Table, red, say, say_all, tell, yellow};
+use crate::progress::on_terminal;
+
+/// Command-line arguments.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  globalfs backup on /mnt/globalfs --key-saved
+  globalfs backup status /mnt/globalfs
+  globalfs backup verify --config cluster.toml
+  globalfs backup restore --config cluster.toml --keys content.keys --yes
+
+If all nodes are lost, the buckets and the key file bring the cluster back, without about its last 10 seconds.")]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten)]
+    common: Common,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Have the nodes write their metadata into the buckets, continuously and encrypted
+    #[command(after_help = "Examples:
+  globalfs backup on /mnt/globalfs                  says which file to save
+  globalfs backup on /mnt/globalfs --key-saved
+
+This switches history on too, and waits until the backup can be restored.")]
+    On {
+        /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
+        path: PathBuf,
+        /// Confirm that tls/content.keys has a copy away from the nodes and buckets
+        #[arg(long)]
+        key_saved: bool,
+    },
+    /// End the backup, and delete it from the buckets
+    #[command(after_help = "Examples:
+  globalfs backup off /mnt/globalfs --yes")]
+    Off {
+        /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
+        path: PathBuf,
+        /// Confirm that the backup is to be deleted
+        #[arg(long, required = true)]
+        yes: bool,
+    },
+    /// Show the backup's age, and what holds it up
+    #[command(after_help = "Examples:
+  globalfs backup status /mnt/globalfs --json | jq .age_seconds
+
+Exit code 5 if the backup is off, behind, or cannot be written somewhere.")]
+    Status {
+        /// A path in a mount, or with --config a path in the volume
+        #[arg(default_value = "/")]
+        path: PathBuf,
+    },
+    /// Build and check all that a restore would bring back, without changing anything
+    #[command(after_help = "Examples:
+  globalfs backup verify --config cluster.toml --keys /safe/content.keys
+
+It needs only the buckets and the key file. Exit code 5 if an object or a blob is missing or damaged.")]
+    Verify(Source),
+    /// Replace a lost cluster by the state of its backup
+    #[command(after_help = "Examples:
+  globalfs backup restore --config cluster.toml --keys /safe/content.keys --yes
+
+This gives the buckets to a new cluster with new certificates, and edits cluster.toml. Then found its nodes on empty \
+disks. Without --yes it only verifies. After an interruption, run it again. Exit code 9 if the old cluster still runs.")]
+    Restore {
+        #[command(flatten)]
+        source: Source,
+        /// Do it
+        #[arg(long)]
+        yes: bool,
+        /// Restore even if objects, blobs or whole buckets are missing
+        #[arg(long, requires = "yes")]
+        accept_loss: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Source {
+    /// The key file [default: content.keys beside the certificates]
+    #[arg(long, value_name = "FILE")]
+    keys: Option<PathBuf>,
+    /// A directory with room for the metadata of all groups [default: $TMPDIR or /tmp]
+    #[arg(long, value_name = "DIR")]
+    scratch: Option<PathBuf>,
+}
+
+/// Runs a subcommand, and prints its result.
+pub fn run(globals: &Globals, args: &BackupArgs) -> Result<Exit> {
+    let (json, progress) = (args.common.json, on_terminal(!args.common.json));
+    match &args.action {
+        Action::On { path, .. } | Action::Off { path, .. } | Action::Status { path } => {
+            let mut is_well = true;
+            args.common.with_client(globals, path, async |client, cluster| {
+                match args.action {
+                    Action::On { key_saved, .. } => backup::switch_on(client, cluster, key_saved, &progress).await?,
+                    Action::Off { .. } => backup::switch_off(client, cluster, &progress).await?,
+                    _ => {}
+                }
+                let report = backup::status(client, cluster).await?;
+                is_well = report.on && report.restorable_to.is_some() && report.problems.is_empty();
+                print(json, json!(report), &describe(&report));
+                Ok(())
+            })?;
+            Ok(if is_well || !matches!(args.action, Action::Status { .. }) { Exit::Done } else { Exit::Problems })
+        }
+        Action::Verify(source) | Action::Restore { source, yes: false, .. } => {
+            let findings = source.read(globals, async |file, plan| backup::verify(file, plan, &progress).await)?;
+            print(json, json!(findings), &table(&findings, "can be restored"));
+            if matches!(args.action, Action::Restore { .. }) {
+                tell!("nothing was changed; with --yes the buckets go to a new cluster that begins with this state");
+            }
+            Ok(if findings.losses.is_empty() && findings.damage.is_empty() { Exit::Done } else { Exit::Problems })
+        }
+        Action::Restore { source, accept_loss, .. } => {
+            let done =
+                source.read(globals, async |file, plan| backup::restore(file, plan, *accept_loss, &progress).await)?;
+            print(json, json!(done.findings), &(table(&done.findings, "was restored") + &next_steps(&done)));
+            Ok(Exit::Done)
+        }
+    }
+}
+
+impl Source {
+    /// Runs `work` on the backup. A signal ends it by a return, so that its temporary files are removed.
+    fn read<T>(&self, globals: &Globals, work: impl AsyncFnOnce(&Cluster, &Plan) -> Result<T>) -> Result<T> {
+        let file = find::cluster(globals.config.as_deref(), None)?;
+        let plan = Plan { keys: self.keys.clone(), scratch: self.scratch.clone(), is_cancelled: Default::default() };
+        let interrupted = || Failure::new(ErrorKind::Interrupted, "interrupted: run the command again");
+        let done = process::runtime()?.block_on(async {
+            let (mut signals, is_cancelled) = (process::signals()?, plan.is_cancelled.clone());
+            let signal = tokio::spawn(async move {
+                signals.recv().await;
+                is_cancelled.store(true, Ordering::Relaxed);
+            });
+            tokio::select! {
+                done = work(&file, &plan) => done,
+                _ = signal => Err(interrupted()),
+            }
+        });
+        done.map_err(|failure| if plan.is_cancelled.load(Ordering::Relaxed) { interrupted() } else { failure })
+    }
+}
+
+fn print(json: bool, mut object: Value, text: &str) {
+    object["schema"] = 1.into();
+    if json { say!("{object}") } else { say_all(text) }
+}
+
+fn describe(report: &Report) -> String {
+    let mut text = match (&report.restorable_to, report.age_seconds) {
+        _ if !report.on => "the backup is off: see `globalfs backup on`\n".to_owned(),
+        (Some(time), Some(age)) => format!("the backup is on: a restore reaches at least {time}, {age} s ago\n"),
+        (Some(time), None) => format!("the backup is on: a restore reaches at least {time}\n"),
+        (None, _) => "the backup is on, but cannot be restored yet\n".to_owned(),
+    };
+    text.extend(report.key.iter().map(|key| format!("key: {key}\n")));
+    text.extend(report.waiting_for.iter().map(|group| yellow(&format!("group {group} has no backup yet\n"))));
+    text.extend(report.problems.iter().map(|problem| red(&format!("{problem}\n"))));
+    text
+}
+
+fn table(findings: &Findings, verb: &str) -> String {
+    let mut table = Table::new(["GROUP", "INODES", "BYTES"]).right(&[1, 2]);
+    for group in &findings.groups {
+        table.row(vec![group.group.clone(), group.inodes.to_string(), HumanBytes(group.bytes).to_string()]);
+    }
+    let mut text = table.render();
+    text.extend(findings.damage.iter().map(|damage| yellow(&format!("{damage}\n"))));
+    text.extend(findings.losses.iter().map(|loss| red(&format!("{loss}\n"))));
+    let time = findings.time.as_deref().unwrap_or("an unknown time");
+    let losses = if findings.losses.is_empty() { "" } else { ", with these losses" };
+    text + &format!("snapshots: {}\nthe state of {time} {verb}{losses}\n", findings.snapshots)
+}
+
+fn next_steps(Restored { cluster, old_tls, .. }: &Restored) -> String {
+    let (file, name) = (cluster.file.display(), &cluster.nodes[0].name);
+    let old = old_tls.iter().map(|old| format!("; the old ones are in {}", old.display())).collect::<String>();
+    format!(
+        "the new certificates are in {}{old}\n\
+         next, give each machine its new certificate and the edited {file}, and the nodes content.keys too\n\
+         start each node on an empty data directory: globalfs node --config {file} --name {name} --found\n\
+         once the nodes run: globalfs place apply --config {file}\n\
+         and if there are subvolumes: globalfs quota repair / --config {file}\n",
+        cluster.tls.display()
+    )
+}

@@ -1,0 +1,98 @@
+//! Objects beside the blobs that have names of their own: those of the backup. Also the change of a bucket's owner, with
+//! which a restore begins.
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::future::join_all;
+use object_store::path::Path;
+use tokio::time::timeout;
+
+use super::failure::{Failure, FailureKind};
+use super::stamp::{STAMP, Stamp};
+use super::{Bucket, CHECK_STEP_TIMEOUT};
+use crate::write::fence;
+use crate::{BlobStore, Owner, Result};
+
+/// No named object is longer.
+const NAMED_BYTES_MAX: u64 = 64 << 20;
+/// Objects that are deleted by one attempt.
+const DELETED_AT_ONCE: usize = 256;
+
+impl BlobStore {
+    /// Whether any bucket that answers has an object below a folder.
+    pub async fn has_named(&self, folder: &str) -> bool {
+        let backends = self.shared.backends.all();
+        let ask = backends.iter().map(|one| self.shared.ask_once(one, "list", 0, one.bucket.has_below(folder)));
+        join_all(ask).await.into_iter().any(|found| found.unwrap_or(false))
+    }
+}
+
+impl Bucket {
+    /// Writes an object durably, over any other of its name. The bucket must have its owner's stamp.
+    pub async fn put_named(&self, name: &str, content: Bytes) -> Result<()> {
+        let (path, len) = (Path::from(name), content.len() as u64);
+        let put = async || {
+            self.confirm().await?;
+            self.put_over(&path, content.clone()).await?;
+            self.verify_put(&path, len).await
+        };
+        self.check_step("write to it", put).await
+    }
+
+    /// Reads an object; `None` if there is none. One that is too long comes back empty.
+    pub async fn get_named(&self, name: &str) -> Result<Option<Bytes>> {
+        self.check_step("read from it", async || self.read_up_to(name, NAMED_BYTES_MAX).await).await
+    }
+
+    /// The names and lengths of all objects below a folder, in no particular order.
+    pub async fn list_named(&self, folder: &str) -> Result<Vec<(String, u64)>> {
+        let (mut listing, mut all) = (self.store.list(Some(&Path::from(folder))), Vec::new());
+        loop {
+            let next = timeout(CHECK_STEP_TIMEOUT, listing.next()).await.map_err(|_| Failure::slow(CHECK_STEP_TIMEOUT));
+            match next.and_then(|next| Ok(next.transpose()?)) {
+                Ok(Some(object)) => all.push((object.location.to_string(), object.size)),
+                Ok(None) => return Ok(all),
+                Err(failure) => return Err(self.unusable("list it", failure)),
+            }
+        }
+    }
+
+    /// Whether there is any object below a folder.
+    pub async fn has_named(&self, folder: &str) -> Result<bool> {
+        self.check_step("list it", || self.has_below(folder)).await
+    }
+
+    async fn has_below(&self, folder: &str) -> Result<bool, Failure> {
+        Ok(self.store.list(Some(&Path::from(folder))).next().await.transpose()?.is_some())
+    }
+
+    /// Deletes objects. The bucket must have its owner's stamp.
+    pub async fn delete_named(&self, names: &[String]) -> Result<()> {
+        for some in names.chunks(DELETED_AT_ONCE) {
+            let delete = async || {
+                self.confirm().await?;
+                self.delete_all(some.iter().map(|name| Path::from(name.as_str())).collect()).await
+            };
+            self.check_step("delete from it", delete).await?;
+        }
+        Ok(())
+    }
+
+    /// The bucket's epoch. Fails if it has belonged to another region than `heir`, in whichever cluster.
+    pub async fn epoch_for(&self, heir: &Owner) -> Result<u64> {
+        if let Some(reason) = self.stamp().await?.and_then(|stamp| heir.objection_to_region(&stamp)) {
+            return Err(self.unusable("use it for this region", Failure::new(FailureKind::Foreign, reason)));
+        }
+        self.check_step("read from it", async || fence::read_epoch(self).await).await
+    }
+
+    /// Gives the bucket to a restored cluster. The new epoch keeps the previous one from deleting.
+    pub async fn hand_over(&self, heir: &Owner, epoch: u64) -> Result<()> {
+        let write = async || {
+            let stamp = Stamp::new(heir).encode().map_err(|error| Failure::corrupt(error.to_string()))?;
+            fence::write_epoch(self, epoch).await?;
+            self.put_over(&Path::from(STAMP), stamp.into()).await
+        };
+        self.check_step("write to it", write).await
+    }
+}

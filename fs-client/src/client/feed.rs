@@ -1,0 +1,237 @@
+//! The change feed, and the comparisons of past states that tools make.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client_core::changes::{self, Change, Failure, Removal, Source};
+use cluster::config::topology::Topology;
+use futures::future::BoxFuture;
+use metadata::read::{ReadOp, ReadResult};
+use multicast::Moment;
+use multicast::ids::GroupId;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Client;
+use super::paths::names_of;
+use crate::errno::Errno;
+use crate::error::{Error, Result};
+use crate::session::volume::Volume;
+use crate::token::{ClockToken, read_text, write_text};
+
+const CURSOR_PREFIX: &str = "gfc1-";
+/// The pause between looks for a new moment.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause while a group indexes its names.
+const INDEX_PAUSE: Duration = Duration::from_secs(1);
+/// A feed that is behind spans so many seconds with its next batch, and twice as many after each one without changes.
+const SPAN_SECONDS: u64 = 4;
+
+/// A place in a [`Feed`], from which it can be resumed. Its text consists of letters, digits and a hyphen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    /// A hash of the cluster's fingerprint and the path.
+    feed: u64,
+    /// All changes up to this moment are consumed.
+    moment: Moment,
+    /// The end of the next batch, and the number of its changes that are consumed, if there are any.
+    begun: Option<(Moment, usize)>,
+}
+
+/// A text is not a [`Cursor`], or was changed or cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a complete cursor of a change feed: pass one that `globalfs watch` has given")]
+pub struct InvalidCursor;
+
+/// The changes of a directory tree, in all regions. See [`Client::watch`].
+#[derive(Debug)]
+pub struct Feed {
+    client: Client,
+    path: Vec<Bytes>,
+    cursor: Cursor,
+    span_seconds: u64,
+}
+
+/// The net changes that lead from one consistent state to the next.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ChangeBatch {
+    /// Removals from the leaves up, renames, creations from the root down, and then changes of contents and attributes.
+    pub changes: Vec<Change>,
+    /// Resumes the feed after this batch.
+    pub cursor: Cursor,
+    /// A client that has waited for this token sees these changes, or later ones.
+    pub token: ClockToken,
+    before: Cursor,
+}
+
+impl ChangeBatch {
+    /// Resumes the feed after the first `count` of the changes.
+    #[must_use]
+    pub fn cursor_after(&self, count: usize) -> Cursor {
+        let consumed = self.before.begun.map_or(0, |(_, consumed)| consumed).saturating_add(count);
+        let begun = Some((self.cursor.moment, consumed));
+        if count < self.changes.len() { Cursor { begun, ..self.before } } else { self.cursor }
+    }
+}
+
+impl Feed {
+    /// The place that the feed has reached.
+    #[must_use]
+    pub fn cursor(&self) -> Cursor {
+        self.cursor
+    }
+
+    /// Waits for the next batch. There is about one per second, and it is empty if nothing has changed.
+    ///
+    /// Fails with `ESTALE` if the feed has fallen behind the window of history. After any other error, such as a timeout
+    /// while a region is cut off, or if the future is dropped, the next call continues without a gap.
+    pub async fn next(&mut self) -> Result<ChangeBatch> {
+        let (before, from) = (self.cursor, self.cursor.moment);
+        let (to, consumed) = match before.begun {
+            Some(begun) => begun,
+            None => (self.client.moment_after(from).await?.min(from.after_seconds(self.span_seconds)), 0),
+        };
+        let mut changes = self.client.compare(&self.path, from, to, &|| {}).await?;
+        changes.drain(..consumed.min(changes.len()));
+        self.span_seconds = if changes.is_empty() { self.span_seconds.saturating_mul(2) } else { SPAN_SECONDS };
+        if to.after_seconds(1) >= self.client.clock().moment() {
+            self.span_seconds = SPAN_SECONDS;
+        }
+        self.cursor = Cursor { moment: to, begun: None, ..before };
+        Ok(ChangeBatch { changes, cursor: self.cursor, token: self.client.engine.clock_token(), before })
+    }
+}
+
+impl Client {
+    /// Follows the changes of whatever has `path`, from a cursor or else from now on. It needs history, and no mount or
+    /// node keeps anything for it.
+    ///
+    /// Fails with `EOPNOTSUPP` if history is off, `ESTALE` if the cursor has left its window, `EINVAL` if the cursor is
+    /// from another path or cluster, and `EPERM` for other users than root, because the feed shows all names.
+    pub async fn watch(&self, path: &str, cursor: Option<Cursor>) -> Result<Feed> {
+        if !self.user.is_root() {
+            return Err(Errno::EPERM.into());
+        }
+        let names = names_of(path.as_bytes())?;
+        let status = self.history(GroupId::GLOBAL).await?.filter(|status| status.catalog.is_complete);
+        let horizon = status.ok_or(Errno::EOPNOTSUPP)?.retention.horizon;
+        let feed = xxh3_64(&[&self.engine.clock_token().cluster[..], &names.join(&b'/')].concat());
+        let cursor = match cursor {
+            Some(cursor) if cursor.feed != feed => return Err(Errno::EINVAL.into()),
+            Some(cursor) if cursor.moment <= horizon => return Err(Errno::ESTALE.into()),
+            Some(cursor) => cursor,
+            None => {
+                self.walk(path).await?;
+                let moment = self.moment_after(horizon).await?;
+                // Once all groups have closed the moment, no later change can fall into it.
+                self.compare(&names, moment, moment, &|| {}).await?;
+                Cursor { feed, moment, begun: None }
+            }
+        };
+        Ok(Feed { client: self.clone(), path: names, cursor, span_seconds: SPAN_SECONDS })
+    }
+
+    /// The net changes of a path between two moments; `ESTALE` unless both are kept. Calls `progress` for each read.
+    #[doc(hidden)]
+    pub async fn changes(
+        &self,
+        path: &str,
+        (from, to): (Moment, Moment),
+        progress: &(dyn Fn() + Sync),
+    ) -> Result<Vec<Change>> {
+        self.compare(&names_of(path.as_bytes())?, from, to, progress).await
+    }
+
+    /// As [`Client::changes`], for all removals at or below a path.
+    #[doc(hidden)]
+    pub async fn removals(
+        &self,
+        path: &str,
+        (from, to): (Moment, Moment),
+        progress: &(dyn Fn() + Sync),
+    ) -> Result<Vec<Removal>> {
+        let (source, path) = (Reader { client: self, progress }, names_of(path.as_bytes())?);
+        once_indexed(|| changes::removals(&source, &path, from, to)).await
+    }
+
+    async fn compare(
+        &self,
+        path: &[Bytes],
+        from: Moment,
+        to: Moment,
+        progress: &(dyn Fn() + Sync),
+    ) -> Result<Vec<Change>> {
+        let source = Reader { client: self, progress };
+        once_indexed(|| changes::between(&source, path, from, to)).await
+    }
+
+    /// Waits until a later moment than `known` is over in some group, and returns the latest.
+    async fn moment_after(&self, known: Moment) -> Result<Moment> {
+        loop {
+            // Without history there are no beats, so this also ends the wait.
+            let op = ReadOp::Touched { from: known, to: known, position: Bytes::new() };
+            let is_kept = self.query(GroupId::GLOBAL, op).await?.is_ok();
+            let latest = self.clock().moment().previous();
+            if latest > known {
+                return Ok(latest);
+            }
+            if !is_kept && self.history(GroupId::GLOBAL).await?.is_none_or(|status| !status.retention.is_on) {
+                return Err(Errno::ESTALE.into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+async fn once_indexed<T, F>(attempt: impl Fn() -> F) -> Result<T>
+where
+    F: Future<Output = std::result::Result<T, Failure<Error>>>,
+{
+    loop {
+        match attempt().await {
+            Ok(found) => return Ok(found),
+            Err(Failure::Indexing) => {}
+            Err(Failure::Source(error)) => return Err(error),
+            Err(Failure::NotKept) => return Err(Errno::ESTALE.into()),
+            Err(Failure::WrongAnswer) => return Err(Errno::EIO.into()),
+        }
+        tokio::time::sleep(INDEX_PAUSE).await;
+    }
+}
+
+struct Reader<'a> {
+    client: &'a Client,
+    progress: &'a (dyn Fn() + Sync),
+}
+
+impl Source<Error> for Reader<'_> {
+    fn read(&self, group: GroupId, op: ReadOp) -> BoxFuture<'_, Result<ReadResult>> {
+        (self.progress)();
+        Box::pin(self.client.query(group, op))
+    }
+
+    fn groups(&self) -> BoxFuture<'_, Result<Vec<GroupId>>> {
+        Box::pin(async {
+            let Some(row) = self.client.topology(0).await? else { return Ok(self.client.engine.groups()) };
+            let groups = (0..).zip(Topology::parse(&row).map_err(Error::Config)?.groups);
+            Ok(groups.filter(|(_, group)| !group.removed).map(|(id, _)| GroupId(id)).collect())
+        })
+    }
+}
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write_text(f, CURSOR_PREFIX, self)
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = InvalidCursor;
+
+    fn from_str(text: &str) -> std::result::Result<Cursor, InvalidCursor> {
+        read_text(text, CURSOR_PREFIX).ok_or(InvalidCursor)
+    }
+}

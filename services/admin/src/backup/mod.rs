@@ -1,0 +1,213 @@
+//! Switches the backup on and off, reports on it, verifies it, and restores a cluster from it.
+
+mod rebuild;
+mod replay;
+mod restore;
+mod sources;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cluster::config::{self, Cluster, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use cluster::progress::Progress;
+use datastore::Bucket;
+use fs_client::bookmark::format_time;
+use fs_client::connect::{self, client_failure, topology};
+use fs_client::{Client, GroupId};
+use futures::future::try_join_all;
+use maintenance::backup::archive::bucket_failure;
+use maintenance::backup::names;
+use metadata::backup::Backup;
+use metadata::history::CatalogChange;
+use metadata::read::{ReadAnswer, ReadOp};
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+
+pub use rebuild::{Findings, GroupFindings, Plan, verify};
+pub use restore::{Restored, restore};
+
+use crate::status::{self, NodeReport};
+use crate::{history, init};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A node that takes longer to report counts as down.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Nodes notice a change of their key file or of the topology within this time.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A problem with the first checkpoints that lasts longer ends the wait for them.
+const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The state of the backup.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    /// The nodes write a backup.
+    pub on: bool,
+    /// The id of its key.
+    pub key: Option<String>,
+    /// A restore reaches at least this time; `None` until all groups have a backup.
+    pub restorable_to: Option<String>,
+    /// The age of that state, or else the time since the backup was switched on.
+    pub age_seconds: Option<u64>,
+    /// The backup is on, but has fallen behind or cannot be written somewhere.
+    pub problems: Vec<String>,
+    /// The groups that have no backup yet.
+    pub waiting_for: Vec<String>,
+}
+
+/// Asks the global group for the progress, and all nodes for their problems.
+pub async fn status(client: &Client, cluster: &Cluster) -> Result<Report> {
+    let (progress, nodes) = (progress_of(client).await?, status::ask(client, cluster, STATUS_TIMEOUT).await);
+    let (views, key) = (status::views(cluster, &nodes), topology::fetch(client).await?.backup_key);
+    let lacks = |group: &&config::Group| progress.as_ref().is_some_and(|backup| !backup.groups.contains_key(&group.id));
+    let problems = status::backup::delay(cluster, &views).into_iter().chain(status::backup::failures(&nodes));
+    Ok(Report {
+        on: progress.is_some() && key.is_some(),
+        key,
+        age_seconds: status::backup::age(&views).map(|age| age.seconds),
+        problems: problems.collect(),
+        waiting_for: cluster.groups.iter().filter(lacks).map(|group| group.name.clone()).collect(),
+        restorable_to: progress.and_then(|backup| backup.time).map(|time| format_time(time.0)),
+    })
+}
+
+/// Switches the backup on, and history with it, and waits until it can be restored. It can be repeated.
+pub async fn switch_on(client: &Client, cluster: &Cluster, is_key_saved: bool, progress: &Progress) -> Result {
+    progress_of(client).await?;
+    let file = cluster.key_file();
+    let is_new = cluster.backup_key.is_none() && !file.exists();
+    if is_new {
+        init::create_key_file(&cluster.tls)?;
+    }
+    if cluster.backup_key.is_none() && (is_new || !is_key_saved) {
+        let problem = format!(
+            "the backup is encrypted with the key in {}{}, and nobody can restore it without that file. Copy it to a \
+             safe place away from the nodes and buckets, and into the `tls` directory of every node; then run this \
+             command with --key-saved",
+            file.display(),
+            if is_new { ", which was just created" } else { "" }
+        );
+        return Err(Failure::new(ErrorKind::InvalidInput, problem));
+    }
+    let key = match &cluster.backup_key {
+        Some(key) => key.clone(),
+        None => config::load_keys(&file)?.ids().last().map(|id| id.to_string()).unwrap_or_default(),
+    };
+    let lacking = await_nodes(client, cluster, |status| status.keys.contains(&key)).await;
+    if !lacking.is_empty() {
+        let problem = format!(
+            "these nodes are down, or lack the key {key}: {}. Start them, and copy {} into their `tls` directories; \
+             nothing was changed",
+            lacking.join(", "),
+            file.display()
+        );
+        return Err(Failure::new(ErrorKind::Config, problem));
+    }
+    for (region, bucket) in buckets(cluster).await? {
+        if cluster.backup_key.is_none()
+            && bucket.has_named(&names::folder_of(GroupId::GLOBAL)).await.map_err(bucket_failure)?
+        {
+            let problem = format!(
+                "the bucket of region {} holds a backup that this cluster has not written. If the nodes were founded \
+                 anew after a loss, stop them and run `globalfs backup restore`; else delete it with `globalfs backup \
+                 off --yes`",
+                region.name
+            );
+            return Err(Failure::new(ErrorKind::Conflict, problem));
+        }
+    }
+    history::ensure_on(client, cluster, progress).await?;
+    history::change(client, CatalogChange::SetBackup(true)).await?.map_err(history::refused)?;
+    set_key(client, cluster, Some(key)).await?;
+    await_first(client, cluster, progress).await
+}
+
+/// Waits until all groups have a backup, if that is on.
+pub(crate) async fn await_first(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
+    if cluster.backup_key.is_none() && client.history(GroupId::GLOBAL).await.map_err(client_failure)?.is_none() {
+        return Ok(());
+    }
+    let (mut counter, mut fine) = (None, Instant::now());
+    while let Some(backup) = progress_of(client).await? {
+        let done = cluster.groups.iter().filter(|group| backup.groups.contains_key(&group.id)).count();
+        if done == cluster.groups.len() && backup.time.is_some() {
+            break;
+        }
+        let counter = counter.get_or_insert_with(|| progress.count("groups"));
+        counter.set_total(cluster.groups.len() as u64);
+        counter.set_done(done as u64);
+        let nodes = status::ask(client, cluster, STATUS_TIMEOUT).await;
+        let leaderless = status::views(cluster, &nodes).into_iter().find(|view| !view.has_primary);
+        let leaderless = leaderless.map(|view| format!("group {} has no primary", view.group.name));
+        match status::backup::failures(&nodes).next().or(leaderless) {
+            None => fine = Instant::now(),
+            Some(_) if fine.elapsed() < PROBLEM_TIMEOUT => {}
+            Some(why) => {
+                let problem = format!("the backup is on, but not complete yet: {why}; see `globalfs backup status`");
+                return Err(Failure::new(ErrorKind::Incomplete, problem));
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Switches the backup off and deletes it: its blobs would soon be gone anyway. History stays on.
+pub async fn switch_off(client: &Client, cluster: &Cluster, progress: &Progress) -> Result {
+    progress_of(client).await?;
+    set_key(client, cluster, None).await?;
+    history::change(client, CatalogChange::SetBackup(false)).await?.map_err(history::refused)?;
+    let late = await_nodes(client, cluster, |status| !status.is_on).await;
+    if !late.is_empty() {
+        progress.warn(format!("run this command again once these nodes answer: {}", late.join(", ")));
+    }
+    for (_, bucket) in buckets(cluster).await? {
+        let names = bucket.list_named(names::FOLDER).await.map_err(bucket_failure)?.into_iter().map(|(name, _)| name);
+        let is_own = |name: &String| names::Name::parse(name).is_some() || names::restore_number(name).is_some();
+        bucket.delete_named(&names.filter(is_own).collect::<Vec<_>>()).await.map_err(bucket_failure)?;
+    }
+    Ok(())
+}
+
+async fn set_key(client: &Client, cluster: &Cluster, key: Option<String>) -> Result {
+    let set = |next: &mut config::topology::Topology, _| {
+        next.backup_key.clone_from(&key);
+        Ok(())
+    };
+    topology::change(client, &Cluster::load(&cluster.file)?, set).await.map(drop)
+}
+
+/// The buckets that nodes may write to, checked and stamped.
+async fn buckets(cluster: &Cluster) -> Result<Vec<(&Region, Bucket)>> {
+    let mut places = BTreeSet::new();
+    let is_wanted = |region: &&Region| region.is_in_use() && places.insert(config::place_of(&region.bucket));
+    let open = async |region| Ok((region, connect::open_bucket(cluster, region).await?));
+    try_join_all(cluster.regions.iter().filter(is_wanted).map(open)).await
+}
+
+/// Gives the nodes a moment to reach a state, and returns those that have not. A lost region's do not count.
+async fn await_nodes(
+    client: &Client,
+    cluster: &Cluster,
+    is_ready: impl Fn(&partition_replica::status::BackupStatus) -> bool,
+) -> Vec<String> {
+    let deadline = Instant::now() + NOTICE_TIMEOUT;
+    let counts = |node: &NodeReport<'_>| cluster.region(node.region).is_ok_and(Region::is_in_use);
+    loop {
+        let nodes = status::ask(client, cluster, STATUS_TIMEOUT).await.into_iter().filter(counts);
+        let late = nodes.filter(|node| !node.answer.as_ref().is_ok_and(|status| is_ready(&status.backup)));
+        let late: Vec<String> = late.map(|node| node.name.to_owned()).collect();
+        if late.is_empty() || Instant::now() >= deadline {
+            return late;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn progress_of(client: &Client) -> Result<Option<Backup>> {
+    history::of_group(client, GroupId::GLOBAL).await?;
+    match client.query(GroupId::GLOBAL, ReadOp::Backup).await.map_err(client_failure)? {
+        Ok(ReadAnswer::Backup(backup)) => Ok(backup.map(|backup| *backup)),
+        _ => Err(Failure::new(ErrorKind::Other, "the global group cannot report on the backup: upgrade all nodes")),
+    }
+}

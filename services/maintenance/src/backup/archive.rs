@@ -1,0 +1,186 @@
+//! The backup's objects in one bucket. Each is a version byte and a value in postcard, deflated and then encrypted.
+
+use std::io::{Read, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cluster::config::topology::Topology;
+use cluster::error::{ErrorKind, Failure, Result};
+use datastore::{Bucket, ErrorClass, KeyId, Keyring, OpenError};
+use flate2::Compression;
+use flate2::read::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use maintenance_core::backup::{self, Content, Lineage, Name};
+use multicast::ids::GroupId;
+use partition_replica::backup::{Rows, Sink};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+
+const VERSION: u8 = 1;
+/// No object holds more, whatever its compression.
+const CONTENT_BYTES_MAX: u64 = 256 << 20;
+/// Parts of a checkpoint that are uploaded at once. Each takes about 10 MiB of a node's memory.
+const PUTS_AT_ONCE: usize = 2;
+/// Parts that are fetched at once.
+const GETS_AT_ONCE: usize = 8;
+
+/// Consecutive records of a group's log.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Segment {
+    /// The encoded records.
+    pub records: Vec<Bytes>,
+    /// The digest of the namespace after the last one, where the writer knew it.
+    pub digest: Option<u128>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Manifest {
+    attempt: u64,
+    parts: u64,
+}
+
+/// A bucket with the keys for its backup.
+#[derive(Clone, Debug)]
+pub struct Archive {
+    bucket: Bucket,
+    keys: Arc<Keyring>,
+    /// The key for new objects.
+    key: Option<KeyId>,
+}
+
+impl Archive {
+    /// An archive that is only read.
+    pub fn new(bucket: Bucket, keys: Keyring) -> Archive {
+        Archive { bucket, keys: Arc::new(keys), key: None }
+    }
+
+    /// Chooses the key for new objects by its id.
+    pub fn sealed_with(self, key: &str) -> Result<Archive> {
+        let lacking = || Failure::new(ErrorKind::Config, format!("the key file lacks the key {key}"));
+        Ok(Archive { key: Some(self.keys.ids().find(|id| id.to_string() == key).ok_or_else(lacking)?), ..self.clone() })
+    }
+
+    /// The bucket.
+    pub fn bucket(&self) -> &Bucket {
+        &self.bucket
+    }
+
+    /// The objects of a group, with their lengths.
+    pub async fn list(&self, group: GroupId) -> Result<Vec<(Name, u64)>> {
+        let all = self.bucket.list_named(&backup::folder_of(group)).await.map_err(bucket_failure)?;
+        Ok(all.into_iter().filter_map(|(name, bytes)| Some((Name::parse(&name)?, bytes))).collect())
+    }
+
+    pub(super) async fn delete(&self, names: impl Iterator<Item = Name>) -> Result {
+        let names: Vec<String> = names.map(|name| name.to_string()).collect();
+        self.bucket.delete_named(&names).await.map_err(bucket_failure)
+    }
+
+    /// Writes an object, and returns its length.
+    pub(super) async fn put(&self, name: String, value: impl Serialize + Send + 'static) -> Result<u64> {
+        let (keys, key, path) = (self.keys.clone(), self.key, name.clone());
+        let object = blocking(move || {
+            let mut deflated = DeflateEncoder::new(vec![VERSION], Compression::fast());
+            deflated
+                .write_all(&postcard::to_allocvec(&value).map_err(anyhow::Error::from)?)
+                .map_err(anyhow::Error::from)?;
+            let content = deflated.finish().map_err(anyhow::Error::from)?;
+            let sealed = key.and_then(|key| keys.seal(key, &path, &content));
+            sealed.ok_or_else(|| Failure::new(ErrorKind::Other, "internal error: no key was chosen for the backup"))
+        });
+        let object = Bytes::from(object.await?);
+        self.bucket.put_named(&name, object.clone()).await.map_err(bucket_failure)?;
+        Ok(object.len() as u64)
+    }
+
+    /// Reads an object. A key that the file lacks is [`ErrorKind::Config`].
+    async fn get<T: DeserializeOwned + Send + 'static>(&self, name: String) -> Result<T> {
+        let object = self.bucket.get_named(&name).await.map_err(bucket_failure)?;
+        let (keys, url) = (self.keys.clone(), self.bucket.url().to_owned());
+        blocking(move || {
+            let failure = |kind, why: &dyn std::fmt::Display| {
+                Failure::new(kind, format!("cannot read the object {name} in bucket {url}: {why}"))
+            };
+            let object = object.ok_or_else(|| failure(ErrorKind::Damaged, &"it is missing"))?;
+            let content = keys.open(&name, &object).map_err(|error| match error {
+                OpenError::UnknownKey(_) => failure(ErrorKind::Config, &error),
+                OpenError::Damaged => failure(ErrorKind::Damaged, &error),
+            })?;
+            let (newer, mut encoded) =
+                (|| failure(ErrorKind::Config, &"it needs a newer version of globalfs"), Vec::new());
+            let deflated = content.strip_prefix(&[VERSION]).ok_or_else(newer)?;
+            DeflateDecoder::new(deflated).take(CONTENT_BYTES_MAX).read_to_end(&mut encoded).map_err(|_| newer())?;
+            postcard::from_bytes(&encoded).map_err(|_| newer())
+        })
+        .await
+    }
+
+    /// Reads a segment.
+    pub async fn segment(&self, name: Name) -> Result<Segment> {
+        self.get(name.to_string()).await
+    }
+
+    /// Writes a checkpoint, and returns its bytes. `export` runs on a thread: it sends the index, and then the rows.
+    pub async fn put_checkpoint(
+        &self,
+        (group, lineage): (GroupId, Lineage),
+        export: impl FnOnce(oneshot::Sender<u64>, Sink<'_>) -> std::result::Result<(), String> + Send + 'static,
+    ) -> Result<u64> {
+        let ((index_sender, index), (sender, mut receiver)) = (oneshot::channel(), mpsc::channel::<Rows>(1));
+        let exported = tokio::task::spawn_blocking(move || {
+            export(index_sender, &mut |rows| sender.blocking_send(rows).map_err(|_| "the upload has ended".into()))
+        });
+        let (index, attempt, mut parts) = (index.await.unwrap_or_default(), rand::random(), 0);
+        let part = |number| Name { group, lineage, content: Content::Part { index, attempt, number } };
+        let puts = stream::poll_fn(move |context| receiver.poll_recv(context)).map(|rows| {
+            parts += 1;
+            self.put(part(parts - 1).to_string(), rows)
+        });
+        let uploaded = puts.buffered(PUTS_AT_ONCE).try_fold(0, |all, bytes| std::future::ready(Ok(all + bytes))).await;
+        let exported = exported.await.map_err(anyhow::Error::from)?.map_err(|why| Failure::new(ErrorKind::Other, why));
+        match uploaded.and_then(|bytes| exported.map(|()| bytes)) {
+            Ok(bytes) => {
+                let manifest = Name { group, lineage, content: Content::Manifest { index } };
+                self.put(manifest.to_string(), Manifest { attempt, parts }).await.map(|_| bytes)
+            }
+            Err(failure) => {
+                // In a full bucket they would keep the next attempt from succeeding. Any that stay become obsolete.
+                let _ = self.delete((0..parts).map(part)).await;
+                Err(failure)
+            }
+        }
+    }
+
+    /// Reads the parts of the checkpoint that a manifest names, in order.
+    pub async fn checkpoint(&self, manifest: Name) -> Result<impl Stream<Item = Result<Rows>> + '_> {
+        let Manifest { attempt, parts } = self.get(manifest.to_string()).await?;
+        let index = manifest.checkpoint().unwrap_or_default();
+        let part = move |number| Name { content: Content::Part { index, attempt, number }, ..manifest };
+        Ok(stream::iter(0..parts).map(move |number| self.get(part(number).to_string())).buffered(GETS_AT_ONCE))
+    }
+
+    /// Completes a restore. Its nodes find the groups that they are to found in this topology.
+    pub async fn put_restore(&self, number: u64, topology: &Topology) -> Result {
+        let document = serde_json::to_vec(topology).map_err(anyhow::Error::from)?;
+        self.put(backup::restore_name(number), document).await.map(drop)
+    }
+
+    /// Reads the topology of a complete restore.
+    pub async fn restore(&self, number: u64) -> Result<Topology> {
+        let document: Vec<u8> = self.get(backup::restore_name(number)).await?;
+        Ok(serde_json::from_slice(&document).map_err(anyhow::Error::from)?)
+    }
+}
+
+/// Classifies the error of a bucket.
+pub fn bucket_failure(error: datastore::Error) -> Failure {
+    let kind = if error.class() == ErrorClass::Caller { ErrorKind::Config } else { ErrorKind::Unavailable };
+    Failure::new(kind, error)
+}
+
+/// Runs work that takes the processor or waits for a disk away from the runtime's workers.
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(anyhow::Error::from)?
+}

@@ -1,0 +1,115 @@
+//! The continuous backup. The node of each primary writes its group's log, and now and then a checkpoint, into the buckets
+//! of the group's voters and data policy. Each bucket has a writer of its own, so a slow one holds up no other.
+//!
+//! `metadata::backup` says how a restore uses them, and `maintenance_core::backup` what the objects are called.
+
+pub mod archive;
+mod writer;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cluster::config::{self, Cluster, Region};
+use cluster::error::{ErrorKind, Failure, Result};
+use datastore::{Bucket, BucketConfig, Keyring};
+use fs_client::Client;
+use multicast::ids::GroupId;
+use partition_replica::LedGroup;
+use partition_replica::status::BackupStatus;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use archive::Archive;
+pub use maintenance_core::backup as names;
+pub use writer::SEGMENT_INTERVAL;
+use writer::Writer;
+
+/// How often the node looks for groups that it has begun to lead.
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// A writer's task, which ends when this is dropped.
+struct Running {
+    settings: (BucketConfig, Keyring, String),
+    problem: watch::Receiver<Option<String>>,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Backs up the groups in `led` for ever, while the topology says so.
+pub async fn run(
+    client: Client,
+    present: watch::Receiver<Cluster>,
+    led: watch::Receiver<Vec<LedGroup>>,
+    status: watch::Sender<BackupStatus>,
+) {
+    let mut running: BTreeMap<(GroupId, String), Running> = BTreeMap::new();
+    loop {
+        let (key_file, key) = (present.borrow().key_file(), present.borrow().backup_key.clone());
+        let keys = config::load_keys(&key_file);
+        let ids: Vec<String> = keys.iter().flat_map(Keyring::ids).map(|id| id.to_string()).collect();
+        let (mut previous, mut problems) = (std::mem::take(&mut running), Vec::new());
+        match (&key, keys) {
+            (None, _) => {}
+            (Some(_), Err(failure)) => problems.push(failure.message()),
+            (Some(key), Ok(_)) if !ids.contains(key) => {
+                problems.push(format!("the key file {} lacks the key {key}", key_file.display()));
+            }
+            (Some(key), Ok(keys)) => {
+                let (cluster, groups) = (present.borrow().clone(), led.borrow().clone());
+                for group in groups {
+                    for region in targets(&cluster, &group).await {
+                        let place = (group.id, region.name.clone());
+                        let settings = (region.bucket.clone(), keys.clone(), key.clone());
+                        let kept =
+                            previous.remove(&place).filter(|one| one.settings == settings && !one.task.is_finished());
+                        let writer = kept.map_or_else(|| start(&client, &present, &group, region, settings), Ok);
+                        let problem = writer
+                            .as_ref()
+                            .map_or_else(|failure| Some(failure.message()), |one| one.problem.borrow().clone());
+                        let name = cluster.group_name(group.id);
+                        problems.extend(
+                            problem.map(|why| format!("group {name}, in the bucket of {}: {why}", region.name)),
+                        );
+                        running.extend(writer.ok().map(|writer| (place, writer)));
+                    }
+                }
+            }
+        }
+        drop(previous);
+        status.send_replace(BackupStatus { is_on: key.is_some(), keys: ids, problems });
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// The regions whose buckets get a group's backup, each bucket once.
+async fn targets<'c>(cluster: &'c Cluster, group: &LedGroup) -> Vec<&'c Region> {
+    let Some(position) = group.position().await else { return Vec::new() };
+    let policy =
+        group.read(|store| metadata::copies::status(store)).and_then(|status| status.policy).unwrap_or_default();
+    let voters = cluster.nodes.iter().filter(|node| position.voters.contains(&node.id));
+    let numbers: BTreeSet<u16> = voters.map(|node| cluster.region_number(&node.region)).chain(policy.regions).collect();
+    let mut places = BTreeSet::new();
+    let wanted = cluster.regions.iter().filter(|region| numbers.contains(&region.number) && region.is_in_use());
+    wanted.filter(|region| places.insert(config::place_of(&region.bucket))).collect()
+}
+
+fn start(
+    client: &Client,
+    present: &watch::Receiver<Cluster>,
+    group: &LedGroup,
+    region: &Region,
+    settings: (BucketConfig, Keyring, String),
+) -> Result<Running> {
+    let (bucket, keys, key) = &settings;
+    let owner = present.borrow().owner_of_bucket(region)?;
+    let bucket = Bucket::configure(bucket).map_err(|error| Failure::new(ErrorKind::Config, error))?.owned_by(owner);
+    let archive = Archive::new(bucket, keys.clone()).sealed_with(key)?;
+    let (sender, problem) = watch::channel(None);
+    let writer = Writer::new(group.clone(), archive, client.clone(), present.clone());
+    Ok(Running { settings, problem, task: tokio::spawn(writer.run(sender)) })
+}
