@@ -14,10 +14,8 @@ fn fresh_seeds_keep_the_promises_of_copies() {
         all += run(seed, None)
             .unwrap_or_else(|what| panic!("cargo run --release -p sim -- --buckets --seed {seed}  # {what}"));
     }
-    let Coverage { copied, failed, unreported, repairs, collected, moves, failovers, fenced, rewrites, discarded } =
-        all;
-    let counts = [copied, failed, unreported, repairs, collected, moves, failovers, fenced, rewrites, discarded];
-    assert!(counts.iter().all(|count| *count > 0), "{all:?}");
+    let counts = serde_json::to_value(all).unwrap();
+    assert!(counts.as_object().unwrap().values().all(|count| *count != 0), "{all:?}");
 }
 
 #[test]

@@ -3,10 +3,11 @@
 use metadata::MemStore;
 use metadata::compaction::{self, Wear};
 use metadata::copies::Places;
+use metadata::read::{ReadAnswer, ReadOp};
 use metadata::types::{BlobId, InodeId};
 use multicast::ids::GroupId;
 
-use super::groups::held;
+use super::groups::{held, live};
 use super::{BucketBug, Checked, GROUPS, REGIONS, World};
 
 impl World {
@@ -15,10 +16,16 @@ impl World {
         for group in GROUPS {
             let policy =
                 self.groups.status(group)?.policy.filter(|policy| policy.unscanned.is_none()).unwrap_or_default();
+            let present = live([self.groups.store(group)])?;
+            let history = self.groups.read(group, &ReadOp::History)?;
+            let covers_past = matches!(history, ReadAnswer::History(status) if !status.recorder.applies_policy);
             for (ino, blob, places) in held(self.groups.store(group))? {
-                let own = self.files.iter().filter(|file| file.node.ino == ino).flat_map(|file| &file.regions);
+                let is_present = present.contains(&(ino, blob.id));
+                let own =
+                    self.files.iter().filter(|file| is_present && file.node.ino == ino).flat_map(|file| &file.regions);
+                let of_group = policy.regions.iter().filter(|_| is_present || covers_past);
                 let is_wanted = |region: &&u16| places.wanted().any(|wanted| wanted == **region);
-                if let Some(region) = policy.regions.iter().chain(own).find(|region| !is_wanted(region)) {
+                if let Some(region) = of_group.chain(own).find(|region| !is_wanted(region)) {
                     return Err(format!(
                         "region {region} has no pending or stored copy of {} of group {group}",
                         blob.id
@@ -66,6 +73,9 @@ impl World {
         }
         let usage = [self.usage(GROUPS[0])?, self.usage(GROUPS[1])?];
         for (group, (_, garbage)) in GROUPS.into_iter().zip(&usage) {
+            if metadata::history::needs_beats(self.groups.store(group)) != Ok(false) {
+                return Err(format!("group {group} keeps past rows after history was switched off"));
+            }
             let status = self.groups.status(group)?;
             if status.backlogs.iter().any(|(_, backlog)| backlog.pending() + backlog.bytes > 0) {
                 return Err(format!("group {group} never completes its copies: {status:?}"));

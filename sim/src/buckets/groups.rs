@@ -1,5 +1,7 @@
 //! The shipped namespaces, with all updates in one order.
 
+use std::collections::BTreeSet;
+
 use metadata::check::ScanFact;
 use metadata::codec::{decode_outcome, encode_op};
 use metadata::copies::{CopyStatus, Places, StoredBlob};
@@ -7,12 +9,13 @@ use metadata::namespace::{Genesis, genesis, read};
 use metadata::op::FsOp;
 use metadata::outcome::Outcome;
 use metadata::read::{ReadAnswer, ReadOp};
+use metadata::rows::Source;
 use metadata::survey::{Survey, survey};
-use metadata::types::{InodeId, TimeNs};
+use metadata::types::{BlobId, InodeId, TimeNs};
 use metadata::{MemStore, Namespace, Overlay};
-use multicast::Contributions;
 use multicast::command::Command;
 use multicast::ids::{CommandId, GroupId, SessionId, VectorClock};
+use multicast::{Contributions, Moment};
 
 use super::{Checked, GROUPS};
 
@@ -22,15 +25,16 @@ const SESSION: SessionId = SessionId(1);
 pub struct Groups {
     pub stores: Vec<MemStore>,
     pub now: u64,
+    pub moment: Moment,
     step_rows: usize,
     sequence: u64,
 }
 
-fn text(error: impl ToString) -> String {
+pub fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Each piece of a file that is in a blob.
+/// Each present or past piece of a file that is in a blob.
 pub fn held(store: &MemStore) -> Checked<Vec<(InodeId, StoredBlob, Places)>> {
     let mut all = Vec::new();
     let mut see = |fact| {
@@ -43,9 +47,24 @@ pub fn held(store: &MemStore) -> Checked<Vec<(InodeId, StoredBlob, Places)>> {
     Ok(all)
 }
 
+/// The blobs that each file refers to now.
+pub fn live<'s>(stores: impl IntoIterator<Item = &'s MemStore>) -> Checked<BTreeSet<(InodeId, BlobId)>> {
+    let mut all = BTreeSet::new();
+    let mut see = |fact| {
+        if let ScanFact::Piece { ino, source: Source::Blob(range), .. } = fact {
+            all.insert((ino, range.blob));
+        }
+        Ok(())
+    };
+    for store in stores {
+        survey(store, Survey { changed_since: Some(TimeNs(0)), ..Survey::default() }, &mut see).map_err(text)?;
+    }
+    Ok(all)
+}
+
 impl Groups {
     pub fn new(step_rows: usize) -> Checked<Groups> {
-        let mut groups = Groups { stores: Vec::new(), now: 0, step_rows, sequence: 0 };
+        let mut groups = Groups { stores: Vec::new(), now: 0, moment: Moment::ZERO, step_rows, sequence: 0 };
         for group in GROUPS {
             let mut store = MemStore::new();
             let mut overlay = Overlay::new(&store).map_err(text)?;
@@ -70,6 +89,7 @@ impl Groups {
         let store = &mut self.stores[usize::from(group.0)];
         let mut namespace = Overlay::new(&*store).and_then(|overlay| Namespace::open(group, overlay)).map_err(text)?;
         namespace.set_step_rows(self.step_rows);
+        namespace.set_moment(self.moment);
         let result = act(&mut namespace);
         if let Some(error) = namespace.failure() {
             return Err(format!("group {group} has stopped: {error}"));

@@ -1,6 +1,6 @@
 //! Copies of blobs in virtual time: the shipped namespaces, collector and compactor, with a bucket per region, under
 //! changing policies, moves, replicators that die or come late, buckets that are unreachable or lose objects, a mirror that
-//! lags, and failovers to it.
+//! lags, failovers to it, and snapshots and backups that hold blobs.
 //!
 //! A group is one state here, without a log: [`crate::run`] tests those. That leaves the time for claims, pauses and
 //! grace periods, which take minutes to show.
@@ -10,6 +10,7 @@ mod collector;
 mod compactor;
 mod failover;
 mod groups;
+mod history;
 mod services;
 mod workload;
 
@@ -27,6 +28,7 @@ use crate::rng::Rnd;
 use collector::Collector;
 use failover::{Failover, Step};
 use groups::Groups;
+use history::History;
 
 const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
 const REGIONS: [u16; 3] = [0, 1, 2];
@@ -67,6 +69,12 @@ pub enum BucketBug {
     RewriteBeforeCopies,
     /// A compactor claims to have read the bytes that a range has when its update is sent.
     RewriteNewerBytes,
+    /// A group prunes by its own clock instead of the horizon that it has heard.
+    PrunePastHorizon,
+    /// A past extent does not keep its blob.
+    IgnoreSavedExtents,
+    /// History is freed as if a stalled backup were up to date.
+    IgnoreBackupAge,
 }
 
 /// What runs have covered.
@@ -92,6 +100,8 @@ pub struct Coverage {
     pub rewrites: u64,
     /// Rewrites that have only made garbage.
     pub discarded: u64,
+    /// States that were restored from a backup.
+    pub restores: u64,
 }
 
 impl std::ops::AddAssign for Coverage {
@@ -106,6 +116,7 @@ impl std::ops::AddAssign for Coverage {
         self.fenced += other.fenced;
         self.rewrites += other.rewrites;
         self.discarded += other.discarded;
+        self.restores += other.restores;
     }
 }
 
@@ -166,6 +177,7 @@ struct World {
     mirror_cut_until: u64,
     collector: Collector,
     failover: Failover,
+    history: Option<History>,
     coverage: Coverage,
 }
 
@@ -187,15 +199,18 @@ pub fn run(seed: u64, bug: Option<BucketBug>) -> Result<Coverage, String> {
         unnoticed: BTreeSet::new(),
         mirror: Mirror::default(),
         failover: Failover::default(),
+        history: None,
         mirror_cut_until: 0,
         collector: Collector::default(),
         coverage: Coverage::default(),
     };
     world.create_files()?;
     world.start_services();
-    let failovers = &mut Rnd::new(seed, 1);
-    if failovers.chance(300) {
-        world.queue.push(failovers.range(10, 60) * SECOND, Event::Failover(Step::Cut));
+    let kind = &mut Rnd::new(seed, 1);
+    if kind.chance(300) {
+        world.queue.push(kind.range(10, 60) * SECOND, Event::Failover(Step::Cut));
+    } else if kind.chance(500) {
+        world.start_history()?;
     }
     while let Some((at, event)) = world.queue.pop_until(QUIET_NS) {
         (world.now, world.groups.now) = (at, at.max(world.groups.now));

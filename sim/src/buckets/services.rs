@@ -16,6 +16,7 @@ const CLAIM_MS: u32 = 5000;
 impl World {
     pub(super) fn round(&mut self) -> Checked {
         self.within(if self.is_busy() { 2 * SECOND } else { 8 * SECOND }, Event::Round);
+        self.step_history()?;
         if self.now >= self.mirror_cut_until && !self.failover.is_cut {
             self.mirror = Mirror { stores: self.groups.stores.clone(), files: self.files.clone(), as_of: self.now };
         }
