@@ -30,6 +30,7 @@ usage() {
 ./x soak [MINUTES]   play simulated clusters from fresh seeds on all processors, for 10 minutes unless told otherwise
 ./x peers [OPTIONS]  install CephFS and GlusterFS, and measure GlobalFS beside them (options: ./x peers --help)
 ./x peers contents   measure reads and writes of file contents on a slow S3 server (options: ./x peers contents --help)
+./x peers history    measure history, snapshots, clones and the backup (options: ./x peers history --help)
 ./x copies [OPTIONS] measure copies of file contents to a far mirror (options: ./x copies --help)
 ./x package          build a Debian package in dist/
 ./x setup [tests]    only install what building (or testing) needs
@@ -195,7 +196,7 @@ soak() {
   exec "$CARGO_TARGET_DIR/release/sim" --fresh --minutes "$minutes" --keep-going --traces "$CARGO_TARGET_DIR/soak"
 }
 
-peers_contents() {
+peers_on_s3() { # script, options
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)
@@ -204,12 +205,12 @@ peers_contents() {
       cargo build --release --locked --workspace --bin globalfs --example delayed_s3
       ;;
   esac
-  exec python3 -B benches/peers/contents.py --globalfs "$binary" --server "${binary%/*}/examples/delayed_s3" "$@"
+  exec python3 -B "benches/peers/$1.py" --globalfs "$binary" --server "${binary%/*}/examples/delayed_s3" "${@:2}"
 }
 
 peers() {
   packages python3
-  if [ "${1:-}" = contents ]; then peers_contents "${@:2}"; fi
+  case ${1:-} in contents | history) peers_on_s3 "$@" ;; esac
   case " $* " in
     *" -h "* | *" --help "*) ;;
     *)

@@ -105,7 +105,10 @@ class GlobalFS(System):
         run(self.binary, "init", self.config.parent, "--regions", "near", "--bucket", bucket)
         for key, value in {"collect": '"10s"', "sweep_rate": "0"}.items():
             self.config.write_text(re.sub(rf"(?m)^{key} = .*", f"{key} = {value}", self.config.read_text()))
-        self.serve("node", "--name", "near-1", "--found")
+        self.found()
+
+    def found(self) -> None:
+        self.node = self.serve("node", "--name", "near-1", "--found")
         wait_for("the node", lambda: self.command("place", "apply") is not None)
 
     def command(self, *arguments: object) -> str:
@@ -137,7 +140,7 @@ class JuiceFS(System):
 
     def create(self) -> None:
         durable = ["--dir", self.directory, "--save", "", "--appendonly", "yes", "--appendfsync", "always"]
-        start(self.directory / "redis.log", "redis-server", *durable)
+        self.redis = int(start(self.directory / "redis.log", "redis-server", *durable).pid)
         wait_for("Redis", lambda: run("redis-cli", "ping"))
         keys = ["--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY]
         storage = ["--storage", "minio", "--bucket", f"{self.endpoint}/data", *keys]

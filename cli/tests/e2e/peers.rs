@@ -12,6 +12,11 @@ fn measure(script: &str, folder: &std::path::Path, options: &str) -> Output {
         .unwrap()
 }
 
+fn server_option() -> String {
+    let server = std::path::Path::new(env!("CARGO_BIN_EXE_globalfs")).with_file_name("examples/delayed_s3");
+    format!("--server {}", server.display())
+}
+
 #[test]
 fn both_tables_have_every_file_system_and_nothing_is_left() {
     let folder = tempfile::tempdir().unwrap();
@@ -54,8 +59,7 @@ fn a_blob_crosses_to_a_mirror_once_and_its_readers_notice_no_cut() {
 #[test]
 fn readers_of_columns_fetch_a_small_part_of_what_was_uploaded_once() {
     let folder = tempfile::tempdir().unwrap();
-    let server = std::path::Path::new(env!("CARGO_BIN_EXE_globalfs")).with_file_name("examples/delayed_s3");
-    let options = format!("--server {} --only shards --scale 0.1 --json", server.display());
+    let options = format!("{} --only shards --scale 0.1 --json", server_option());
     let output = measure("contents", folder.path(), &options);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -65,4 +69,14 @@ fn readers_of_columns_fetch_a_small_part_of_what_was_uploaded_once() {
         assert!((54.0..70.0).contains(&mib(row)), "{row}: {report}");
     }
     assert!((1.0..4.0).contains(&mib("read the footer and one column of each")), "{report}");
+}
+
+#[test]
+fn tree_of_clones_is_compared_backed_up_and_restored() {
+    let folder = tempfile::tempdir().unwrap();
+    let output = measure("history", folder.path(), &format!("{} --scale 0.1 --json", server_option()));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report["updates"]["unlinks per second"].as_object().unwrap().len(), 3, "{report}");
+    assert!(report["tree"]["restore 2,000 files, s"]["GlobalFS"].is_number(), "{report}");
 }
