@@ -330,7 +330,9 @@ fn files_that_are_created_late_are_there_for_their_mount_and_whole_for_others() 
         }
         file.write_all(content.as_bytes()).unwrap();
         drop(file);
-        assert_eq!(text(&there.join(&name)), content, "closed, so it is there");
+        // The other mount is causal, and has seen nothing that depends on the close.
+        eventually(SOON, "the name", || exists(&there.join(&name)).then_some(()));
+        assert_eq!(text(&there.join(&name)), content, "closed, so it is whole");
     }
     // One that stays open.
     let mut log = File::create(here.join("log")).unwrap();

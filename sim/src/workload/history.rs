@@ -57,10 +57,11 @@ impl Application {
 
     /// Reports a moment for some of the groups. The answer about its names shows that a group has closed it.
     async fn back_up(&self) {
+        // The updates below carry this moment to all groups. After a wrong clock, no beat would get there.
+        let (moment, groups) = (self.context.moment().await.previous(), Vec::from_iter((0..self.groups).map(GroupId)));
         if !self.change(CatalogChange::SetBackup(true)).await || !self.distribute().await {
             return;
         }
-        let (moment, groups) = (self.context.moment().await.previous(), Vec::from_iter((0..self.groups).map(GroupId)));
         for &group in groups.iter().filter(|_| self.chance(850)) {
             if self.context.read(group, ReadOp::Names { ino: self.some_dir().ino, moment }, false).await.is_ok() {
                 self.change(CatalogChange::BackedUp { group, moment, groups: groups.clone() }).await;

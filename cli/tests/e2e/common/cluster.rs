@@ -479,7 +479,8 @@ impl Cluster {
                 assert!(found.windows(2).all(|pair| pair[0] == pair[1]), "group {group} differs at {index}: {found:?}");
             }
             let members = |group: u64| status["groups"][group as usize]["members"].as_array().map(Vec::len);
-            let voters = |group: u64| if group == 0 { 3 } else { self.options.nodes_per_region as usize };
+            let of_global = self.options.regions.len().min(3);
+            let voters = |group: u64| if group == 0 { of_global } else { self.options.nodes_per_region as usize };
             let complete = newest.len() == 4
                 && newest.iter().all(|(group, applied)| {
                     applied.len() >= voters(*group)
