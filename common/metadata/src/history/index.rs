@@ -25,6 +25,8 @@ pub const PAGE_ITEMS: usize = 2048;
 const TOUCH_ROWS_AT_ONCE: usize = 4;
 /// The rows whose stamps tell what has changed where no touches are kept, in the order of the scan.
 const SCANNED: [&[u8]; 3] = [&[keys::DIRENT], &[keys::PAST, keys::INODE], &[keys::PAST, keys::DIRENT]];
+/// The position at which a scan begins, even in a group that has the touches.
+pub const SCAN: &[u8] = SCANNED[0];
 
 /// The state of a group's index. Present while there may be name rows or touches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +57,14 @@ pub struct TouchedPage {
     pub items: Vec<(Moment, Touched)>,
     /// The position of the next page.
     pub next: Option<Bytes>,
+}
+
+impl TouchedPage {
+    /// True if the next page comes from a scan. Every scan has several pages.
+    #[must_use]
+    pub fn continues_scan(&self) -> bool {
+        self.next.as_ref().is_some_and(|next| next.first() != Some(&keys::TOUCHES))
+    }
 }
 
 /// Reads the state of the index.

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt, TryStreamExt};
 use metadata::answer::ENTRIES_MAX;
-use metadata::history::index::Touched;
+use metadata::history::index::{SCAN, Touched};
 use metadata::outcome::{Errno, OpError};
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
@@ -212,8 +212,6 @@ impl<'s, E> Past<'s, E> {
     }
 }
 
-const SCAN: &[u8] = &[5];
-
 /// All pages of one group.
 struct GroupCandidates {
     group: GroupId,
@@ -238,7 +236,7 @@ async fn touched<E>(
             Ok(_) => return Err(Failure::WrongAnswer),
             Err(error) => return Err(Failure::of(error)),
         };
-        is_scanned |= page.next.as_ref().is_some_and(|next| next.first() != Some(&0x33));
+        is_scanned |= page.continues_scan();
         let wanted = page.items.into_iter().filter(|(_, item)| is_wanted(item));
         candidates.extend(wanted.map(|(moment, item)| (group, moment, item)));
         match page.next {
