@@ -12,6 +12,17 @@ use mimalloc::MiMalloc;
 /// Above the size of a blob, so that reads pay no system call.
 const SPARSE_BYTES_MIN: usize = 8 << 20;
 
+/// Keeps RocksDB, which uses glibc's allocator, near its budget. By default each thread's arena grows to the most that
+/// it has ever held of the shared caches, and large blocks stop being returned.
+pub fn limit_fragmentation() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: both settings only steer later allocations.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, 1);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 128 << 10);
+    }
+}
+
 /// mimalloc, except that a large zeroed allocation takes memory only where it is written.
 pub struct Allocator;
 

@@ -32,6 +32,7 @@ const MOUNT_HELPERS: [&str; 2] = ["mount.globalfs", "mount.fuse.globalfs"];
 const UMOUNT_HELPER: &str = "umount.fuse.globalfs";
 
 fn main() -> ExitCode {
+    allocator::limit_fragmentation();
     let arguments: Vec<OsString> = std::env::args_os().collect();
     // Children are started as /proc/self/exe, and `ps` would show them as "exe".
     if rustix::thread::name().is_ok_and(|name| name.as_c_str() == c"exe") {

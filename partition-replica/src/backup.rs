@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::storage::state::{GroupState, ReadView, StagedState, StateDb};
 
 /// A part of a checkpoint ends once it takes so much memory.
-const PART_BYTES: usize = 4 << 20;
+const PART_BYTES: usize = 1 << 20;
 /// What a row takes beside its key and value, which are often shorter.
 const ROW_OVERHEAD_BYTES: usize = 96;
 /// The memory of a restore's stores.

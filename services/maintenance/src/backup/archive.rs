@@ -22,7 +22,7 @@ const VERSION: u8 = 1;
 /// No object holds more, whatever its compression.
 const CONTENT_BYTES_MAX: u64 = 256 << 20;
 /// Parts of a checkpoint that are uploaded at once. Each takes about 10 MiB of a node's memory.
-const PUTS_AT_ONCE: usize = 2;
+const PUTS_AT_ONCE: usize = 4;
 /// Parts that are fetched at once.
 const GETS_AT_ONCE: usize = 8;
 
