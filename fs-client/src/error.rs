@@ -115,9 +115,15 @@ impl Error {
 impl From<Error> for io::Error {
     fn from(error: Error) -> Self {
         match error {
-            Error::Posix(errno) => io::Error::from_raw_os_error(errno.0),
+            Error::Posix(errno) => errno.into(),
             error => io::Error::new(io::Error::from_raw_os_error(Errno::from(&error).0).kind(), error),
         }
+    }
+}
+
+impl From<Errno> for io::Error {
+    fn from(errno: Errno) -> Self {
+        io::Error::from_raw_os_error(errno.0)
     }
 }
 

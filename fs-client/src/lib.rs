@@ -49,13 +49,14 @@ mod token;
 mod warmup;
 
 pub use client::feed::{ChangeBatch, Cursor, Feed, InvalidCursor};
-pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, OpenOptions, Placed, User};
+pub use client::{Client, ConnectOptions, Explanation, File, MoveProgress, NewFile, OpenOptions, Placed, Reader, User};
 #[doc(hidden)]
 pub use config::{
     ClientConfig, Consistency, Creation, Durability, GroupInfo, Limits, NodeInfo, OnCut, SessionResume, Timeouts,
 };
 pub use errno::Errno;
 pub use error::{Error, ErrorClass, Result};
+pub use fs::Condition;
 #[doc(hidden)]
 pub use fs::{Cause, UNMOUNT_WINDOW, Uncommitted};
 #[doc(hidden)]

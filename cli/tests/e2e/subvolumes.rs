@@ -161,8 +161,6 @@ fn bad_input_changes_nothing_and_a_deleted_group_leaves_its_share() {
     cluster.sync_all();
     run(&cluster, "place set /eu/team --group us");
     cluster.globalfs_ok(&words("group delete extra"));
-    // Until a mount has polled the topology, its `sync` would wait for the deleted group.
-    std::thread::sleep(std::time::Duration::from_secs(6));
     assert_eq!(fill(&team, MIB), 2 * MIB);
     run(&cluster, "quota repair /");
     run(&cluster, "subvolume delete /eu/team --recursive");

@@ -9,6 +9,7 @@ use crate::history::{self, AsOf};
 use crate::op::LockRange;
 use crate::ops::{Piece, conflict, layout, moves, open_locks, pieces_of};
 use crate::outcome::{Errno, OpError};
+use crate::publish::{PAGE_XATTR_BYTES, PageRequest, SortedEntry};
 use crate::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use crate::rows::{self, BlobRow, Counters, DirentRow, InodeRow, ListingRow, LockRow, Source, Topology};
 use crate::store::Store;
@@ -44,6 +45,7 @@ fn read_rows<S: Store + ?Sized>(store: &S, group: GroupId, op: &ReadOp) -> Resul
         ReadOp::Lookup { parent, name } => reader.lookup(*parent, name),
         ReadOp::GetAttr { ino } => reader.inode(*ino).map(|row| ReadAnswer::Attr(Box::new(row.attr))),
         ReadOp::ReadDir { dir, after, limit, plus } => reader.list(*dir, *after, *limit, *plus),
+        ReadOp::Sorted { dir, page } => reader.sorted(*dir, page),
         ReadOp::ReadLink { ino } => reader.target(*ino),
         ReadOp::Content { ino, offset, len } => reader.content(*ino, *offset, *len),
         ReadOp::GetXattr { ino, name } => reader.xattr(*ino, name),
@@ -206,6 +208,31 @@ impl<S: Store + ?Sized> Reader<'_, S> {
             entries.push(ListEntry { cookie, name: row.name, dirent: row.node, attr });
         }
         Ok(ReadAnswer::Entries { entries, end })
+    }
+
+    fn sorted(&self, dir: InodeId, PageRequest { prefix, from, limit, xattr }: &PageRequest) -> OpResult<ReadAnswer> {
+        self.of_kind(dir, FileKind::Directory, Errno::NotDirectory)?;
+        let (from, limit) = (from.max(prefix), usize::try_from(*limit).unwrap_or(usize::MAX).clamp(1, ENTRIES_MAX));
+        if !from.starts_with(prefix) {
+            return Ok(ReadAnswer::Sorted { entries: Vec::new(), end: true });
+        }
+        let all = keys::of_inode(keys::DIRENT, dir);
+        let (mut entries, mut xattr_bytes) = (Vec::new(), 0);
+        for (key, value) in self.store.scan(&all, &keys::dirent(dir, from), limit)? {
+            let name = &key[all.len()..];
+            if !name.starts_with(prefix) || xattr_bytes >= PAGE_XATTR_BYTES {
+                return Ok(ReadAnswer::Sorted { entries, end: !name.starts_with(prefix) });
+            }
+            let DirentRow { node, .. } = rows::decode(&key, &value)?;
+            let attr = self.attached(node)?;
+            let xattr = match !xattr.is_empty() && attr.as_ref().is_some_and(|attr| attr.xattrs > 0) {
+                true => self.store.get(&keys::xattr(node.ino, xattr))?.map(Bytes::from),
+                false => None,
+            };
+            xattr_bytes += xattr.as_ref().map_or(0, Bytes::len);
+            entries.push(SortedEntry { name: Bytes::copy_from_slice(name), dirent: node, attr, xattr });
+        }
+        Ok(ReadAnswer::Sorted { end: entries.len() < limit, entries })
     }
 
     fn target(&self, ino: InodeId) -> OpResult<ReadAnswer> {

@@ -159,6 +159,15 @@ impl FsOp {
                 footprint.removed(*target);
             }
             FsOp::Rename { .. } => self.touch_rename(&mut footprint),
+            FsOp::Publish(publish) => {
+                footprint.entry(publish.parent, &publish.name);
+                if let Some(node) = publish.nameless() {
+                    footprint.touch(node.home, key_inode(node.ino), Mode::Write);
+                }
+                if let Some(replaced) = publish.replaced {
+                    footprint.removed(replaced.node);
+                }
+            }
             FsOp::SetAttr { node, .. }
             | FsOp::Write { node, .. }
             | FsOp::WriteAndSet { node, .. }
@@ -253,6 +262,7 @@ impl ReadOp {
             ReadOp::Lookup { parent, name } => vec![key_dirent(*parent, name), key_home(*parent)],
             ReadOp::GetAttr { ino }
             | ReadOp::ReadDir { dir: ino, .. }
+            | ReadOp::Sorted { dir: ino, .. }
             | ReadOp::ReadLink { ino }
             | ReadOp::Content { ino, .. }
             | ReadOp::Layout { ino, .. }

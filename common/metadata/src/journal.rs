@@ -150,6 +150,7 @@ impl FsOp {
         match self {
             FsOp::Create { .. }
             | FsOp::CreateWritten { .. }
+            | FsOp::Publish(_)
             | FsOp::Link { .. }
             | FsOp::Unlink { .. }
             | FsOp::Rmdir { .. }
@@ -223,6 +224,7 @@ impl ReadOp {
             ReadOp::Lookup { parent: ino, .. }
             | ReadOp::GetAttr { ino }
             | ReadOp::ReadDir { dir: ino, .. }
+            | ReadOp::Sorted { dir: ino, .. }
             | ReadOp::ReadLink { ino }
             | ReadOp::Content { ino, .. }
             | ReadOp::Layout { ino, .. }

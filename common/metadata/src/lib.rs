@@ -27,6 +27,7 @@ mod ops;
 pub mod outcome;
 pub mod outline;
 pub mod protocol;
+pub mod publish;
 pub mod read;
 pub mod rows;
 pub mod store;

@@ -427,6 +427,7 @@ impl<S: StoreMut> Namespace<S> {
                 let holder = keep_open.then_some(session);
                 self.apply_remove(*parent, name, *target, session, holder, &agreement)?
             }
+            FsOp::Publish(publish) => self.apply_publish(publish, session, &agreement)?,
             FsOp::Rename { .. } => return self.apply_rename(op, session, &agreement),
             FsOp::MoveInode { parent, name, node, to } => {
                 return Ok((self.apply_move(*parent, name, *node, *to, &agreement)?, false));
@@ -458,6 +459,7 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::Link { node, parent, name } => self.check_link(*node, *parent, name, &mut part)?,
             FsOp::Unlink { parent, name, target, .. } => self.check_unlink(*parent, name, *target, &mut part)?,
             FsOp::Rmdir { parent, name, target, .. } => self.check_rmdir(*parent, name, *target, &mut part)?,
+            FsOp::Publish(publish) => self.check_publish(publish, &mut part)?,
             FsOp::Rename { .. } => self.check_rename(op, &mut part)?,
             FsOp::MoveInode { parent, name, node, to } => self.check_move(*parent, name, *node, *to, &mut part)?,
             FsOp::StageMove { .. } => self.check_stage(op, &mut part)?,
@@ -488,6 +490,7 @@ impl<S: StoreMut> Namespace<S> {
             FsOp::ReserveNumbers { .. } => self.reserve_numbers(session),
             FsOp::CreateWritten { .. } => self.create_written(now, session, op),
             FsOp::CreateNameless { .. } => self.create_nameless(now, session, op),
+            FsOp::Publish(publish) => self.publish_new(now, session, publish),
             FsOp::Accessed { files, .. } => self.accessed(now, files),
             FsOp::SetTopology { after, document } => self.set_topology(*after, document),
             FsOp::SetData { regions, .. } => self.set_data(regions),

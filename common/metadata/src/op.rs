@@ -8,6 +8,7 @@ use crate::compaction::{COMPACTION_LEVEL, Rewrite, Wear};
 use crate::copies::{COPIES_LEVEL, Claim, CopyReport, Direction, InodePolicy, StoredBlob};
 use crate::history::{CatalogChange, HISTORY_LEVEL, Retention};
 use crate::journal::{Batch, JOURNAL_LEVEL};
+use crate::publish::{PUBLISH_LEVEL, Publish};
 use crate::subvolume::{Label, LedgerChange, SUBVOLUME_LEVEL, ShareChange};
 use crate::types::{BlobRange, Extent, InodeId, NodeRef, TimeNs};
 
@@ -69,6 +70,15 @@ pub enum SetTime {
     At(TimeNs),
     /// The given time in the next era: 2^64 ns later. See [`crate::types::Attr::accessed_ns`].
     Next(TimeNs),
+}
+
+impl SetTime {
+    /// The nearest time that can be stored, from nanoseconds since 1970.
+    #[must_use]
+    pub fn from_ns(ns: i128) -> SetTime {
+        let nearest = |ns: i128| TimeNs(ns.clamp(i64::MIN.into(), i64::MAX.into()) as i64);
+        if ns > i64::MAX.into() { SetTime::Next(nearest(ns - (1 << 64))) } else { SetTime::At(nearest(ns)) }
+    }
 }
 
 /// The attributes that `setattr` changes; `None` leaves one unchanged.
@@ -543,6 +553,8 @@ pub enum FsOp {
         /// The root.
         dir: NodeRef,
     },
+    /// Gives a name to a finished file, or removes the name, under a condition.
+    Publish(Publish),
 }
 
 impl FsOp {
@@ -561,6 +573,7 @@ impl FsOp {
             | FsOp::Ledger { .. }
             | FsOp::Share { .. }
             | FsOp::Unprotect { .. } => SUBVOLUME_LEVEL,
+            FsOp::Publish(_) => PUBLISH_LEVEL,
             FsOp::Batch(_) => JOURNAL_LEVEL,
             FsOp::WriteAndSet { .. } => WRITE_AND_SET_LEVEL,
             FsOp::Rename { mode: RenameMode::Whiteout { .. }, .. }
@@ -593,11 +606,18 @@ impl FsOp {
     /// True for a write with a [`Change::Tail`].
     #[must_use]
     pub fn has_tail(&self) -> bool {
+        self.changes().iter().any(Change::is_tail)
+    }
+
+    /// The content that the update writes.
+    #[must_use]
+    pub fn changes(&self) -> &[Change] {
         match self {
             FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } | FsOp::CreateWritten { changes, .. } => {
-                changes.iter().any(Change::is_tail)
+                changes
             }
-            _ => false,
+            FsOp::Publish(publish) => publish.new_content().map_or(&[], |content| &content.changes),
+            _ => &[],
         }
     }
 }

@@ -70,6 +70,19 @@ impl FsOp {
                 ..joint()
             },
             FsOp::Rename { .. } => self.outline_of_rename(),
+            FsOp::Publish(publish) => {
+                let change = match (publish.replaced, &publish.file) {
+                    (None, _) => EntryChange::Insert,
+                    (Some(_), Some(_)) => EntryChange::Replace,
+                    (Some(_), None) => EntryChange::Remove,
+                };
+                Outline {
+                    names: smallvec![NamedEntry::new(publish.parent, &publish.name, change, 0)],
+                    nodes: publish.nodes().collect(),
+                    is_joint: publish.new_content().is_none(),
+                    ..alone
+                }
+            }
             FsOp::MoveInode { node, .. } | FsOp::StageMove { dir: node, .. } => {
                 Outline { nodes: smallvec![*node], ..joint() }
             }

@@ -15,6 +15,7 @@ use crate::history::index::TouchedPage;
 use crate::history::{Bookmark, HistoryStatus, Snapshot};
 use crate::op::{LockKind, LockRange};
 use crate::outcome::OpError;
+use crate::publish::{PageRequest, SortedEntry};
 use crate::subvolume::{Account, Label, SubvolumeStatus};
 use crate::types::{Attr, Content, Dirent, InodeId};
 
@@ -168,6 +169,13 @@ pub enum ReadOp {
         /// The moment.
         moment: Moment,
     },
+    /// A page of a directory, in the order of its names. The attributes in it must not be cached. Requires level 5.
+    Sorted {
+        /// The directory.
+        dir: InodeId,
+        /// The page.
+        page: Box<PageRequest>,
+    },
 }
 
 /// Longest read inside a [`ReadOp::At`].
@@ -288,6 +296,13 @@ pub enum ReadAnswer {
     Touched(Box<TouchedPage>),
     /// To `Names`, each with its directory.
     Names(Vec<(InodeId, Bytes)>),
+    /// To `Sorted`.
+    Sorted {
+        /// By name.
+        entries: Vec<SortedEntry>,
+        /// No further entries.
+        end: bool,
+    },
 }
 
 /// The result of a read. Of [`OpError`] only `Errno` and `Moved` occur.
@@ -305,6 +320,7 @@ impl ReadAnswer {
                 with_attr.map(|entry| key_inode(entry.dirent.ino)).collect()
             }
             ReadAnswer::Lookup(_)
+            | ReadAnswer::Sorted { .. }
             | ReadAnswer::Attr(_)
             | ReadAnswer::Target(_)
             | ReadAnswer::Content { .. }
@@ -341,6 +357,11 @@ impl ReadAnswer {
         match self {
             ReadAnswer::Lookup(Some((dirent, attr))) => hide(dirent, attr),
             ReadAnswer::Entries { entries, .. } => {
+                for entry in entries {
+                    hide(&entry.dirent, &mut entry.attr);
+                }
+            }
+            ReadAnswer::Sorted { entries, .. } => {
                 for entry in entries {
                     hide(&entry.dirent, &mut entry.attr);
                 }

@@ -142,6 +142,12 @@ const PROTECTED: u32 = 16;
 const LABEL_SHIFT: u32 = 8;
 
 impl Attr {
+    /// The reference for requests about this inode.
+    #[must_use]
+    pub fn node(&self) -> NodeRef {
+        NodeRef { ino: self.ino, kind: self.kind, home: self.home }
+    }
+
     /// The number of directory entries that refer to the inode.
     #[must_use]
     pub fn name_count(&self) -> usize {

@@ -11,6 +11,7 @@ use crate::history::{CatalogChange, SNAPSHOTS_MAX, is_snapshot_name};
 use crate::journal::{ENTRIES_MAX, REQUESTED_MAX, REQUESTS_MAX};
 use crate::op::{Ancestor, Change, FsOp, NewNode, RenameMode, SetAttr};
 use crate::outcome::Errno;
+use crate::publish::{FinalAttributes, Publish, STAMP_BYTES_MAX};
 use crate::types::{BLOB_BYTES_MAX, FILE_BYTES_MAX, FileKind, InodeId, NAME_BYTES_MAX, NodeRef, SYMLINK_BYTES_MAX};
 
 /// Most changes of one write.
@@ -63,16 +64,14 @@ pub(crate) fn validate(op: &FsOp) -> Result<(), Errno> {
             entry_name(to_name)?;
             rename_chains(op).map(|_| ()).ok_or(Errno::Malformed)
         }
+        FsOp::Publish(op) => publish(op),
         FsOp::SetAttr { set, .. } => match set.size {
             Some(size) if size > FILE_BYTES_MAX => Err(Errno::FileTooBig),
             _ => Ok(()),
         },
         FsOp::WriteAndSet { set: SetAttr { size: Some(_), .. }, .. } => Err(Errno::Malformed),
         FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } => content(changes),
-        FsOp::SetXattr { name, value, .. } => {
-            xattr_name(name)?;
-            if value.len() > XATTR_VALUE_BYTES_MAX { Err(Errno::TooBig) } else { Ok(()) }
-        }
+        FsOp::SetXattr { name, value, .. } => xattr(name, value.len()),
         FsOp::RemoveXattr { name, .. } => xattr_name(name),
         FsOp::Lock { range, .. } => {
             if range.start > range.end {
@@ -222,6 +221,35 @@ fn new_node(node: &NewNode) -> Result<(), Errno> {
         return Err(Errno::NameTooLong);
     }
     if target.contains(&0) { Err(Errno::Invalid) } else { Ok(()) }
+}
+
+fn publish(publish: &Publish) -> Result<(), Errno> {
+    directory(publish.parent)?;
+    entry_name(&publish.name)?;
+    if publish.nodes().any(|node| node.kind == FileKind::Directory) {
+        return Err(Errno::IsDirectory);
+    }
+    let replaced = publish.replaced.map(|replaced| replaced.node);
+    let Some(new) = publish.new_content() else {
+        let is_idle = publish.nameless().map(|node| node.ino) == replaced.map(|node| node.ino);
+        return if is_idle { Err(Errno::Malformed) } else { Ok(()) };
+    };
+    if replaced.is_some_and(|node| node.home != publish.parent.home) {
+        return Err(Errno::Malformed);
+    }
+    let FinalAttributes { set, xattrs, stamped } = &new.attributes;
+    if set.size.is_some_and(|size| size > FILE_BYTES_MAX) {
+        return Err(Errno::FileTooBig);
+    }
+    batch(xattrs.len())?;
+    xattrs.iter().try_for_each(|(name, value)| xattr(name, value.len()))?;
+    stamped.iter().try_for_each(|(name, value)| xattr(name, STAMP_BYTES_MAX + value.len()))?;
+    content(&new.changes)
+}
+
+fn xattr(name: &[u8], value_bytes: usize) -> Result<(), Errno> {
+    xattr_name(name)?;
+    if value_bytes > XATTR_VALUE_BYTES_MAX { Err(Errno::TooBig) } else { Ok(()) }
 }
 
 fn policy_regions(regions: &[u16]) -> Result<(), Errno> {

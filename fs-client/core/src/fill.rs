@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use metadata::op::{FsOp, NewNode, RenameMode};
 use metadata::outcome::{Done, OpError, Outcome};
+use metadata::publish::Publish;
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::types::{Attr, Dirent, FileKind, NodeRef};
 use multicast::Elsewhere;
@@ -187,7 +188,12 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             }
             fill.attr(attr);
         }
-        (FsOp::Unlink { parent, name, .. } | FsOp::Rmdir { parent, name, .. }, Done::Removed { attr, .. }) => {
+        (
+            FsOp::Unlink { parent, name, .. }
+            | FsOp::Rmdir { parent, name, .. }
+            | FsOp::Publish(Publish { parent, name, .. }),
+            Done::Removed { attr, .. },
+        ) => {
             if parent.home == group {
                 fill.dirent(parent.ino, name, None);
             }
@@ -218,6 +224,15 @@ fn apply_outcome(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, is_cou
             if let Some(target) = target
                 && !idle
             {
+                fill.forget_inode(target.ino);
+            }
+        }
+        (FsOp::Publish(Publish { parent, name, .. }), Done::Renamed { attr, target, .. }) => {
+            if parent.home == group {
+                fill.dirent(parent.ino, name, there(attr));
+            }
+            fill.replace(attr);
+            if let Some(target) = target {
                 fill.forget_inode(target.ino);
             }
         }
@@ -253,10 +268,16 @@ fn apply_name_changes(fill: &Fill<'_>, group: GroupId, op: &FsOp, done: &Done, i
             | FsOp::CreateWritten { parent, name, .. }
             | FsOp::Link { parent, name, .. },
             Done::Node { .. },
-        ) => {
+        )
+        | (FsOp::Publish(Publish { parent, name, .. }), Done::Renamed { target: None, .. }) => {
             changes.push((*parent, came(name)));
         }
-        (FsOp::Unlink { parent, name, .. } | FsOp::Rmdir { parent, name, .. }, Done::Removed { .. }) => {
+        (
+            FsOp::Unlink { parent, name, .. }
+            | FsOp::Rmdir { parent, name, .. }
+            | FsOp::Publish(Publish { parent, name, .. }),
+            Done::Removed { .. },
+        ) => {
             changes.push((*parent, went(name)));
         }
         (FsOp::Rename { from_parent, from_name, to_parent, to_name, mode, .. }, Done::Renamed { attr, target, .. })

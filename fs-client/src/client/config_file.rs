@@ -23,6 +23,8 @@ use crate::error::{Error, Result};
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
     region: String,
+    /// What operators see in the session's label.
+    program: &'static str,
     identity: Option<String>,
     deadline: Option<Duration>,
     memory: Option<u64>,
@@ -35,7 +37,15 @@ impl ConnectOptions {
     #[must_use]
     pub fn new(region: impl Into<String>) -> ConnectOptions {
         let (region, consistency) = (region.into(), Consistency::Causal);
-        ConnectOptions { region, identity: None, deadline: None, memory: None, disk_cache: None, consistency }
+        ConnectOptions {
+            region,
+            program: "library",
+            identity: None,
+            deadline: None,
+            memory: None,
+            disk_cache: None,
+            consistency,
+        }
     }
 
     /// Uses the certificate `client.NAME.crt` instead of the region's.
@@ -68,12 +78,19 @@ impl ConnectOptions {
         ConnectOptions { consistency: Consistency::Linearizable, ..self }
     }
 
+    /// For GlobalFS's own programs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_program(program: &'static str, region: String, identity: Option<String>) -> ConnectOptions {
+        ConnectOptions { program, identity, ..ConnectOptions::new(region) }
+    }
+
     fn for_cluster(self, file: &Cluster) -> cluster::error::Result<ClientOptions> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         Ok(ClientOptions {
             identity: self.identity.unwrap_or_else(|| self.region.clone()),
             region: self.region,
-            label: format!("{host}:library pid {}", std::process::id()),
+            label: format!("{host}:{} pid {}", self.program, std::process::id()),
             consistency: self.consistency,
             memory: self.memory.map_or(file.limits.client_memory, ByteSize),
             cache: self.disk_cache.map(|(directory, bytes)| (directory, ByteSize(bytes))),

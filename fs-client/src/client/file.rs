@@ -9,7 +9,6 @@ use metadata::types::{Attr, FILE_BYTES_MAX, FileKind, NodeRef};
 use tokio::runtime::Handle;
 
 use super::Client;
-use super::paths::node_of;
 use super::user::{READ, WRITE};
 use crate::errno::Errno;
 use crate::error::{Error, Result};
@@ -80,7 +79,7 @@ impl OpenOptions {
 /// the background, and a failure is only logged.
 #[derive(Debug)]
 pub struct File {
-    client: Client,
+    pub(super) client: Client,
     file: Arc<OpenFile>,
     access: u16,
     recipient: ErrorRecipient,
@@ -130,7 +129,7 @@ impl Client {
         if !is_new {
             self.check_access(&attr, options.access).await.map_err(gone_as_stale)?;
         }
-        Ok((self.hold(node_of(&attr), options.access).await.map_err(gone_as_stale)?, attr, is_new))
+        Ok((self.hold(attr.node(), options.access).await.map_err(gone_as_stale)?, attr, is_new))
     }
 
     async fn find_or_create(&self, path: &str, options: OpenOptions) -> Result<(Arc<Attr>, bool)> {
@@ -144,7 +143,7 @@ impl Client {
     }
 
     /// Registers a handle, so that the file outlives its names.
-    async fn hold(&self, node: NodeRef, access: u16) -> Result<File> {
+    pub(super) async fn hold(&self, node: NodeRef, access: u16) -> Result<File> {
         let fs = &self.fs;
         fs.table().open(node.ino, node.kind, node.home);
         let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
@@ -220,8 +219,12 @@ impl File {
     }
 
     /// Looked up each time, because the file may move to another group.
-    fn node(&self) -> NodeRef {
+    pub(super) fn node(&self) -> NodeRef {
         self.client.fs.node(self.file.ino)
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        self.file.is_dirty()
     }
 
     fn check_mode(&self, wanted: u16) -> Result<()> {
@@ -252,14 +255,14 @@ impl Drop for File {
 }
 
 /// An inode that a lookup has found is gone, but its name may stand for another one by now.
-fn gone_as_stale(error: impl Into<Error>) -> Error {
+pub(super) fn gone_as_stale(error: impl Into<Error>) -> Error {
     match error.into() {
         Error::Posix(Errno::ENOENT) => Errno::ESTALE.into(),
         error => error,
     }
 }
 
-fn check_is_file(attr: &Attr) -> Result<()> {
+pub(super) fn check_is_file(attr: &Attr) -> Result<()> {
     match attr.kind {
         FileKind::File => Ok(()),
         FileKind::Directory => Err(Errno::EISDIR.into()),

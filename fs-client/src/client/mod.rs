@@ -9,6 +9,7 @@ mod policies;
 mod relocation;
 mod requests;
 mod user;
+mod whole_files;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -31,6 +32,7 @@ pub(crate) use paths::names_of;
 pub use placement::{Explanation, Placed};
 pub use relocation::MoveProgress;
 pub use user::User;
+pub use whole_files::{NewFile, Reader};
 
 /// A connection to a cluster, with its session, caches and write buffers.
 ///
@@ -126,6 +128,13 @@ impl Client {
     /// into a message or a file, and `globalfs clock wait` accepts it too.
     pub async fn clock_token(&self) -> Result<ClockToken> {
         Ok(self.fs.clock_token().await?)
+    }
+
+    /// As [`Client::clock_token`], but commits nothing, and so never waits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn seen_token(&self) -> ClockToken {
+        self.engine.clock_token()
     }
 
     /// As [`Client::await_clock`]. Fails with `EINVAL` if the token is from another cluster.

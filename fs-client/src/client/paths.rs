@@ -24,7 +24,7 @@ impl Client {
     pub async fn stat_bytes(&self, path: &[u8]) -> Result<Attr> {
         let attr = self.walk(path).await?;
         if self.fs.table().is_open(attr.ino) {
-            return Ok(self.fs.attrs().seen_attr(node_of(&attr)).await?.1);
+            return Ok(self.fs.attrs().seen_attr(attr.node()).await?.1);
         }
         Ok(Arc::unwrap_or_clone(attr))
     }
@@ -43,7 +43,7 @@ impl Client {
         let dir = self.walk(path).await?;
         check_is_directory(&dir)?;
         self.check_access(&dir, READ).await?;
-        Ok(self.fs.names().list(node_of(&dir)).await?)
+        Ok(self.fs.names().list(dir.node()).await?)
     }
 
     /// Creates a file or replaces its content, which is durable when this returns.
@@ -63,7 +63,7 @@ impl Client {
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let (from, from_name) = self.parent_of(from).await?;
         let (to, to_name) = self.parent_of(to).await?;
-        let (from_node, to_node) = (node_of(&from), node_of(&to));
+        let (from_node, to_node) = (from.node(), to.node());
         if !self.user.is_root() {
             let moved = self.fs.names().lookup(from_node, &from_name).await?;
             self.check_removal(&from, &moved).await?;
@@ -83,18 +83,18 @@ impl Client {
     /// Removes a file, a symbolic link or an empty directory.
     pub async fn remove(&self, path: &str) -> Result<()> {
         let (parent, name) = self.parent_of(path).await?;
-        let attr = self.fs.names().lookup(node_of(&parent), &name).await?;
+        let attr = self.fs.names().lookup(parent.node(), &name).await?;
         self.check_removal(&parent, &attr).await?;
-        Ok(self.fs.names().remove(node_of(&parent), &name, attr.kind == FileKind::Directory).await?)
+        Ok(self.fs.names().remove(parent.node(), &name, attr.kind == FileKind::Directory).await?)
     }
 
     /// Creates an inode as this client's user. A name that is taken needs no permission to write.
     pub(super) async fn create(&self, parent: &Attr, name: &Bytes, node: NewNode, mode: u16) -> Result<CreateOutcome> {
         if let Err(refusal) = self.check_access(parent, WRITE | SEARCH).await {
-            let taken = self.fs.names().lookup(node_of(parent), name).await;
-            return taken.map(|attr| CreateOutcome::Taken(node_of(&attr))).map_err(|_| refusal);
+            let taken = self.fs.names().lookup(parent.node(), name).await;
+            return taken.map(|attr| CreateOutcome::Taken(attr.node())).map_err(|_| refusal);
         }
-        Ok(self.fs.names().create(node_of(parent), name, &self.user.new_entry(parent, node, mode)).await?)
+        Ok(self.fs.names().create(parent.node(), name, &self.user.new_entry(parent, node, mode)).await?)
     }
 
     pub(super) async fn walk(&self, path: impl AsRef<[u8]>) -> Result<Arc<Attr>> {
@@ -102,7 +102,7 @@ impl Client {
         for name in names_of(path.as_ref())? {
             check_is_directory(&attr)?;
             self.check_access(&attr, SEARCH).await?;
-            attr = self.fs.names().lookup(node_of(&attr), &name).await?;
+            attr = self.fs.names().lookup(attr.node(), &name).await?;
         }
         Ok(attr)
     }
@@ -120,16 +120,12 @@ impl Client {
     }
 }
 
-fn check_is_directory(attr: &Attr) -> Result<()> {
+pub(super) fn check_is_directory(attr: &Attr) -> Result<()> {
     if attr.kind == FileKind::Directory { Ok(()) } else { Err(Errno::ENOTDIR.into()) }
 }
 
 pub(super) fn root() -> NodeRef {
     NodeRef { ino: InodeId::ROOT, kind: FileKind::Directory, home: GroupId::GLOBAL }
-}
-
-pub(super) fn node_of(attr: &Attr) -> NodeRef {
-    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
 }
 
 /// The names of an absolute path.

@@ -8,7 +8,7 @@ use metadata::op::{FsOp, NewNode};
 use metadata::types::{Attr, BlobId, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
-use super::paths::{names_of, node_of, root};
+use super::paths::{names_of, root};
 use super::relocation::{self, MoveProgress};
 use super::user::SEARCH;
 use super::{Client, policies};
@@ -63,7 +63,7 @@ impl Client {
         let mut progress = MoveProgress::default();
         if ino != InodeId::ROOT {
             let (parent, name) = self.parent_of(path).await?;
-            progress.moved = u64::from(self.fs.names().move_inode(node_of(&parent), &name, group).await?);
+            progress.moved = u64::from(self.fs.names().move_inode(parent.node(), &name, group).await?);
         }
         let top = self.fs.table_or(ino, group);
         Ok(relocation::move_below(&self.fs, top, group, progress, report).await?)
@@ -71,7 +71,7 @@ impl Client {
 
     async fn place(&self, path: &str, group: GroupId) -> Result<NodeRef> {
         let attr = self.walk(path).await?;
-        let node = node_of(&attr);
+        let node = attr.node();
         if attr.kind != FileKind::Directory {
             return Err(Errno::ENOTDIR.into());
         }
@@ -106,7 +106,7 @@ impl Client {
                     if attr.placement != placement {
                         found.push(Placed { path: path.clone(), placement: attr.placement, home: attr.home });
                     }
-                    next.push((path, node_of(&attr), attr.placement));
+                    next.push((path, attr.node(), attr.placement));
                 }
             }
             level = next;
@@ -131,7 +131,7 @@ impl Client {
             name = next;
             self.check_access(&parent, SEARCH).await?;
             pass(parent.home);
-            found = match self.fs.names().lookup(node_of(&parent), &name).await {
+            found = match self.fs.names().lookup(parent.node(), &name).await {
                 Ok(attr) => Some(attr),
                 Err(Errno::ENOENT) if names.peek().is_none() => None,
                 Err(error) => return Err(error.into()),
@@ -141,9 +141,9 @@ impl Client {
             pass(attr.home);
         }
         let groups = |op: FsOp| op.destinations().into_iter().map(|destination| destination.group).collect();
-        let parent_node = node_of(&parent);
+        let parent_node = parent.node();
         let name_groups = groups(match &found {
-            Some(attr) => FsOp::Unlink { parent: parent_node, name, target: node_of(attr), keep_open: false },
+            Some(attr) => FsOp::Unlink { parent: parent_node, name, target: attr.node(), keep_open: false },
             None => FsOp::Create {
                 parent: parent_node,
                 name,
@@ -157,8 +157,7 @@ impl Client {
         let write_groups = vec![found.as_ref().map_or(parent.placement, |attr| attr.home)];
         let (mut content, mut pending) = (BTreeSet::new(), BTreeSet::new());
         if let Some(file) = found.as_ref().filter(|attr| attr.kind == FileKind::File && attr.size > 0) {
-            let blobs: Vec<BlobId> =
-                self.fs.reads().blobs_of(node_of(file)).await?.iter().map(|blob| blob.id).collect();
+            let blobs: Vec<BlobId> = self.fs.reads().blobs_of(file.node()).await?.iter().map(|blob| blob.id).collect();
             for places in self.places(file.home, &blobs).await?.into_iter().flatten() {
                 pending.extend(places.pending.iter().map(|(region, _)| *region));
                 content.insert(places.stored);
@@ -177,7 +176,7 @@ impl Client {
 
     /// The own data policy of a file or directory.
     pub async fn policy(&self, path: &str) -> Result<InodePolicy> {
-        Ok(self.fs.writes().inode_policy(node_of(&*self.walk(path).await?)).await?)
+        Ok(self.fs.writes().inode_policy(self.walk(path).await?.node()).await?)
     }
 
     /// Sets the own data policy of a file, or of a directory and all below it. Returns the number of inodes; `report`
@@ -195,7 +194,7 @@ impl Client {
     ) -> Result<u64> {
         let attr = self.walk(path).await?;
         self.user.check_owner(&attr)?;
-        Ok(policies::set_below(&self.fs, node_of(&attr), &change, report).await?)
+        Ok(policies::set_below(&self.fs, attr.node(), &change, report).await?)
     }
 
     /// The directories whose own data policy is not their parent's, at most `depth` levels below the root.

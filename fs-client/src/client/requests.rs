@@ -155,7 +155,7 @@ impl Client {
     }
 
     /// As [`Client::level`], but opens no session.
-    async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
+    pub(super) async fn has_reached(&self, group: GroupId, level: Level) -> Result<bool> {
         if self.engine.level(group) < level {
             // The known level may be outdated, or not reported yet.
             self.engine.ask_levels();

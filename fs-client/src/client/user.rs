@@ -6,7 +6,6 @@ use metadata::op::NewNode;
 use metadata::types::Attr;
 
 use super::Client;
-use super::paths::node_of;
 use crate::errno::Errno;
 use crate::error::Result;
 use crate::fs::NewEntry;
@@ -14,7 +13,7 @@ use crate::fs::NewEntry;
 pub(super) const READ: u16 = 0o4;
 pub(super) const WRITE: u16 = 0o2;
 pub(super) const SEARCH: u16 = 0o1;
-const STICKY: u16 = 0o1000;
+pub(super) const STICKY: u16 = 0o1000;
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_BITS: u16 = 0o070;
 
@@ -100,7 +99,7 @@ impl Client {
         }
         let list = match self.fs.attrs().xattr_cached(attr.ino, acl::ACCESS) {
             Some(cached) => cached,
-            None => self.fs.attrs().xattr(node_of(attr), Bytes::from_static(acl::ACCESS)).await,
+            None => self.fs.attrs().xattr(attr.node(), Bytes::from_static(acl::ACCESS)).await,
         };
         match list {
             Ok(list) => Ok(Some(list)),

@@ -43,11 +43,12 @@ pub use attrs::Attrs;
 pub use attrs::usage::Usage;
 pub use client_core::compaction::{Scope, is_due};
 pub use locks::{LockRequest, Locks};
-pub use names::{CreateOutcome, Directory, Names, NewEntry};
+pub use metadata::publish::PageRequest;
+pub use names::{Condition, CreateOutcome, Directory, Named, Names, NewEntry};
 pub use reads::Reads;
 pub use writes::{
-    Cause, Compacted, Compaction, Thread, UNMOUNT_WINDOW, Uncommitted, Write, WriteOutcome, Writes, asked_by,
-    known_asker,
+    Cause, Compacted, Compaction, SharedRange, Thread, UNMOUNT_WINDOW, Uncommitted, Unpublished, Write, WriteOutcome,
+    Writes, asked_by, known_asker,
 };
 
 /// Result of an operation, for an application.

@@ -85,7 +85,7 @@ fn reply_kind(expect: &Expect) -> usize {
         Expect::Update { .. } => 0,
         Expect::Read { op: ReadOp::Lookup { .. }, .. } => 1,
         Expect::Read { op: ReadOp::GetAttr { .. }, .. } => 2,
-        Expect::Read { op: ReadOp::ReadDir { .. }, .. } => 3,
+        Expect::Read { op: ReadOp::ReadDir { .. } | ReadOp::Sorted { .. }, .. } => 3,
         Expect::Read { op: ReadOp::Content { .. }, .. } => 4,
         _ => 5,
     }

@@ -110,6 +110,10 @@ fn reply_bytes(request: &Request) -> usize {
             let entries = usize::try_from(*limit).unwrap_or(usize::MAX).min(metadata::answer::ENTRIES_MAX);
             entries * if *plus { ENTRY_BYTES + ATTR_BYTES } else { ENTRY_BYTES }
         }
+        Request::Read { op: ReadOp::Sorted { page, .. }, .. } => {
+            let entries = usize::try_from(page.limit).unwrap_or(usize::MAX).min(metadata::answer::ENTRIES_MAX);
+            entries * (ENTRY_BYTES + ATTR_BYTES + metadata::publish::PAGE_XATTR_BYTES / metadata::answer::ENTRIES_MAX)
+        }
         Request::Read { op: ReadOp::Content { .. } | ReadOp::Layout { .. }, .. } => CONTENT_BYTES,
         Request::Read { op: ReadOp::At { .. } | ReadOp::Snapshots | ReadOp::Names { .. }, .. } => CONTENT_BYTES,
         Request::Read { op: ReadOp::Touched { .. }, .. } => metadata::history::index::PAGE_ITEMS * ENTRY_BYTES,

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use metadata::op::{Change, FsOp, RenameMode, WriteAt};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::publish::Publish;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 
 use super::ledger::batch_entry;
@@ -226,10 +227,7 @@ impl Operation {
             }
             FsOp::Link { node, parent, name } => {
                 self.name_appears(*parent, name, Value::Is(node.ino.0));
-                let either = [Register::Links(node.ino), Register::Nameless(node.ino)];
-                self.before.push(either.map(|register| Condition { register, test: Test::AtLeast(1) }).into());
-                self.does(Register::Nameless(node.ino), Effect::Set(Value::Nothing));
-                self.does(Register::Links(node.ino), Effect::Add(1));
+                self.gains_name(node.ino);
                 if let Some(attr) = told {
                     self.leaves(Register::Links(node.ino), u64::from(attr.nlink));
                 }
@@ -245,6 +243,7 @@ impl Operation {
                 }
             }
             FsOp::Rename { .. } => self.rename(op),
+            FsOp::Publish(publish) => self.publish(publish, told),
             FsOp::Write { node, at, changes, size_min, .. } => {
                 let appended_at = match done {
                     Some(Done::Node { appended_at, .. }) => *appended_at,
@@ -270,6 +269,35 @@ impl Operation {
             }
             _ => {}
         }
+    }
+
+    fn publish(&mut self, publish @ Publish { parent, name, .. }: &Publish, told: Option<&Attr>) {
+        let value = match (&publish.file, publish.nameless(), told) {
+            (None, ..) => {
+                self.does(Register::Entries(parent.ino), Effect::Add(-1));
+                Value::Nothing
+            }
+            (_, Some(node), _) => {
+                self.gains_name(node.ino);
+                Value::Is(node.ino.0)
+            }
+            (_, None, Some(attr)) => {
+                self.create(*parent, attr, u64::from(parent.home.0));
+                Value::Is(attr.ino.0)
+            }
+            (_, None, None) => Value::Something,
+        };
+        let Some(replaced) = publish.replaced else { return self.name_appears(*parent, name, value) };
+        self.needs(Register::Name(parent.ino, name.clone()), is(replaced.node.ino));
+        self.does(Register::Name(parent.ino, name.clone()), Effect::Set(value));
+        self.loses_name(&replaced.node);
+    }
+
+    fn gains_name(&mut self, ino: InodeId) {
+        let either = [Register::Links(ino), Register::Nameless(ino)];
+        self.before.push(either.map(|register| Condition { register, test: Test::AtLeast(1) }).into());
+        self.does(Register::Nameless(ino), Effect::Set(Value::Nothing));
+        self.does(Register::Links(ino), Effect::Add(1));
     }
 
     fn name_appears(&mut self, parent: NodeRef, name: &Bytes, value: Value) {
@@ -381,6 +409,8 @@ impl Operation {
                     self.needs(Register::Name(parent, name.clone()), is(dirent.ino));
                 }
             }
+            // These attributes are of a file that was never created, whose number the next one gets.
+            OpError::Stale(facts) if matches!((op, &facts[..]), (FsOp::Publish(_), [Fact::Attr(_)])) => {}
             OpError::Stale(facts) => {
                 for fact in facts.iter() {
                     self.fact(fact);

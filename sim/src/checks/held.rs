@@ -9,6 +9,7 @@ use metadata::holders::{HOLDERS_LEVEL, undecided};
 use metadata::namespace::left_for_later;
 use metadata::op::{FsOp, LockKind, LockRange};
 use metadata::outcome::{Done, Errno, OpError};
+use metadata::publish::Publish;
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::types::InodeId;
 use multicast::OrderState;
@@ -81,6 +82,7 @@ impl Held {
             (FsOp::Rename { target: Some(target), mode, keep_open, .. }, Ok(_)) if mode.replaces() => {
                 (target, *keep_open)
             }
+            (FsOp::Publish(Publish { replaced: Some(replaced), .. }), Ok(_)) => (&replaced.node, replaced.keep_open),
             (FsOp::CreateNameless { .. }, Ok(Done::Node { attr, .. })) => {
                 self.orphans.insert(attr.ino, BTreeSet::from([session]));
                 return;

@@ -212,6 +212,7 @@ fn born(execution: &Execution) -> Option<Key> {
         {
             Some(key_inode(attr.ino))
         }
+        (FsOp::Publish(publish), Ok(Done::Renamed { attr, .. })) => publish.new_content().map(|_| key_inode(attr.ino)),
         _ => None,
     }
 }

@@ -384,6 +384,10 @@ fn touched(op: &FsOp, outcome: &Outcome) -> Vec<ReadOp> {
         FsOp::Create { parent, name, .. } | FsOp::CreateWritten { parent, name, .. } => {
             names.push((parent.ino, name.clone()))
         }
+        FsOp::Publish(publish) => {
+            inodes.extend(outcome.iter().flat_map(Done::inodes).map(|attr| attr.ino));
+            names.push((publish.parent.ino, publish.name.clone()));
+        }
         FsOp::Link { node, parent, name } => {
             inodes.push(node.ino);
             names.push((parent.ino, name.clone()));

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use metadata::compaction::Rewrite;
 use metadata::op::{Change, FsOp, NewNode, RenameMode, WriteAt};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
+use metadata::publish::Publish;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
 use multicast::ids::GroupId;
 
@@ -154,6 +155,7 @@ impl Model {
                 self.change_names(target.ino, -1);
                 Ok(())
             }
+            (FsOp::Publish(publish), _) => self.publish(publish, done),
             (FsOp::Rename { .. }, Done::Renamed { attr, target, .. }) => self.rename(op, attr, target.as_deref()),
             (FsOp::Write { node, at, changes, size_min, .. }, Done::Node { attr, appended_at, .. }) => {
                 self.write(node.ino, *at, changes, *size_min, attr, *appended_at)
@@ -189,6 +191,28 @@ impl Model {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Plays the ordinary updates that have the same effect.
+    fn publish(&mut self, publish: &Publish, done: &Done) -> CheckResult {
+        let (parent, name, mut inodes) = (publish.parent, publish.name.clone(), done.inodes().cloned().map(Box::new));
+        let mut next_inode = || inodes.next().ok_or("a publication did not return its inodes");
+        let file = publish.file.as_ref().map(|_| next_inode()).transpose()?;
+        if let Some(replaced) = publish.replaced {
+            let attr = next_inode()?;
+            let is_unchanged = replaced.data_version.is_none_or(|version| version == attr.data_version)
+                && self.nodes.get(&attr.ino).is_some_and(|node| same_size(node, &attr));
+            expect(is_unchanged, "a file was replaced although its content had changed")?;
+            let unlink = FsOp::Unlink { parent, name: name.clone(), target: replaced.node, keep_open: false };
+            self.play_done(&unlink, &Done::Removed { attr, directories: Vec::new() })?;
+        }
+        let Some(attr) = file else { return Ok(()) };
+        let done = Done::Node { attr: attr.clone(), appended_at: None, directories: Vec::new() };
+        if let Some(content) = publish.new_content() {
+            self.play_done(&FsOp::CreateNameless { parent, mode: 0, uid: 0, gid: 0 }, &done)?;
+            self.write(attr.ino, WriteAt::Offsets, &content.changes, 0, &attr, None)?;
+        }
+        self.play_done(&FsOp::Link { node: publish.nameless().unwrap_or(attr.node()), parent, name }, &done)
     }
 
     fn change_names(&mut self, ino: InodeId, by: i32) {
@@ -346,10 +370,14 @@ impl Model {
 }
 
 fn is_too_much_for_new_file(op: &FsOp, facts: &[Fact]) -> bool {
-    let (FsOp::CreateWritten { ino, changes, .. }, [Fact::Attr(attr)]) = (op, facts) else { return false };
-    let inline = changes.iter().filter(|change| matches!(change, Change::Inline { .. }));
+    let is_about_new_file = match (op, facts) {
+        (FsOp::CreateWritten { ino, .. }, [Fact::Attr(attr)]) => attr.ino == *ino,
+        (FsOp::Publish(publish), [Fact::Attr(attr)]) => publish.nodes().all(|node| node.ino != attr.ino),
+        _ => false,
+    };
+    let inline = op.changes().iter().filter(|change| matches!(change, Change::Inline { .. }));
     let inline_bytes: u64 = inline.map(|change| change.range().1).sum();
-    attr.ino == *ino && (op.has_tail() || inline_bytes > u64::from(INLINE_BYTES_MAX))
+    is_about_new_file && (op.has_tail() || inline_bytes > u64::from(INLINE_BYTES_MAX))
 }
 
 fn same_size(node: &Node, attr: &Attr) -> bool {
@@ -372,6 +400,10 @@ impl Operands {
             FsOp::Create { parent, name, .. } | FsOp::CreateWritten { parent, name, .. } => {
                 named.dirs.push(*parent);
                 named.free.push((parent.ino, name.clone()));
+            }
+            FsOp::Publish(publish) => {
+                named.dirs.push(publish.parent);
+                named.nodes.extend(publish.nodes());
             }
             FsOp::Link { node, parent, name } => {
                 named.dirs.push(*parent);

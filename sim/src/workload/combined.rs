@@ -1,11 +1,14 @@
-//! The updates with which a mount saves round trips: deferred creates, writes with attributes, and journals.
+//! The updates with which a mount saves round trips: deferred creates, whole files, writes with attributes, and
+//! journals.
 
 use bytes::Bytes;
 use metadata::codec::encode_op;
 use metadata::journal::{Batch, Entry, LeaseRequest};
 use metadata::op::{Change, FsOp, SetAttr, WriteAt};
 use metadata::outcome::Done;
-use metadata::types::{FileKind, InodeId};
+use metadata::publish::{FinalAttributes, NewContent, Publish, Published, Replaced};
+use metadata::read::{ReadAnswer, ReadOp};
+use metadata::types::{FileKind, InodeId, NodeRef};
 
 use super::Application;
 
@@ -41,6 +44,35 @@ impl Application {
         let (ino, changes) = (InodeId(first.0 + self.below(count.into())), self.some_changes().await);
         let op = FsOp::CreateWritten { parent, name, ino, mode: 0o644, uid: 1, gid: 1, changes };
         self.update(&mut Default::default(), op).await;
+    }
+
+    /// Gives a name to this file or to new content, or removes the name. Often the old file must be as it was read.
+    pub(super) async fn publish(&self, nameless: Option<NodeRef>) {
+        let (dir, name) = (self.some_dir(), self.name());
+        let Some(target) = self.lookup(dir, &name).await else { return };
+        let mut data_version = None;
+        if let Some(node) = target.filter(|_| self.chance(600))
+            && let Ok(ReadAnswer::Attr(attr)) = self.read(node, ReadOp::GetAttr { ino: node.ino }).await
+        {
+            data_version = Some(attr.data_version);
+            if node.kind == FileKind::File && self.chance(300) {
+                self.write_to(node).await;
+            }
+        }
+        let parent = self.at_home(dir);
+        let file = match (nameless, target) {
+            (Some(node), Some(target)) if node.ino == target.ino => return,
+            (Some(node), _) => Some(Published::Nameless(node)),
+            (None, Some(target)) if target.home != parent.home || self.chance(200) => None,
+            (None, _) => {
+                let stamped = Some((Bytes::from_static(b"user.stamped"), Bytes::new()));
+                let (changes, attributes) =
+                    (self.some_changes().await, FinalAttributes { stamped, ..Default::default() });
+                Some(Published::New(Box::new(NewContent { mode: 0o644, changes, attributes, ..Default::default() })))
+            }
+        };
+        let replaced = target.map(|node| Replaced { node, data_version, keep_open: self.is_open(node.ino) });
+        self.update(&mut Default::default(), FsOp::Publish(Publish { parent, name, replaced, file })).await;
     }
 
     pub(super) async fn write_and_set(&self) {

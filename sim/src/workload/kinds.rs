@@ -45,6 +45,7 @@ pub enum OpKind {
     Ledger,
     Share,
     Unprotect,
+    Publish,
 }
 
 impl OpKind {
@@ -92,6 +93,7 @@ impl OpKind {
             FsOp::Ledger { .. } => OpKind::Ledger,
             FsOp::Share { .. } => OpKind::Share,
             FsOp::Unprotect { .. } => OpKind::Unprotect,
+            FsOp::Publish(_) => OpKind::Publish,
         }
     }
 }
@@ -128,6 +130,7 @@ impl Application {
             OpKind::Catalog | OpKind::Retain => self.use_history().await,
             OpKind::Ledger | OpKind::Share => self.use_subvolumes().await,
             OpKind::Unprotect => self.unprotect().await,
+            OpKind::Publish => self.publish(None).await,
         }
     }
 }

@@ -95,8 +95,10 @@ impl Application {
         if self.chance(400) {
             self.write_to(node).await;
         }
-        if self.chance(800) {
-            self.link_to(node).await;
+        match self.below(5) {
+            0 => {}
+            1 | 2 => self.publish(Some(node)).await,
+            _ => self.link_to(node).await,
         }
     }
 

@@ -11,6 +11,7 @@ use crate::error::Error;
 use crate::namespace::Namespace;
 use crate::op::{FsOp, NewNode, UNMASKED};
 use crate::outcome::{Done, Errno, Fact};
+use crate::publish::NewContent;
 use crate::rows::InodeRow;
 use crate::store::StoreMut;
 use crate::subvolume::{Amount, Label};
@@ -89,6 +90,25 @@ impl<S: StoreMut> Namespace<S> {
         self.put_new(keys::inode(ino), rows::encode(&row))?;
         self.put_new(keys::of_inode(keys::ORPHAN, ino), rows::encode(&vec![session]))?;
         Ok(Done::node(row.attr))
+    }
+
+    /// Creates a file with its content. The caller must give it its one name in `dir`.
+    pub(super) fn create_filled(&mut self, now: TimeNs, dir: &Attr, content: &NewContent) -> OpResult<NodeRef> {
+        let NewContent { mode, umask, uid, gid, .. } = *content;
+        self.check_room_for_inode(dir)?;
+        let inherited = self.inherited(dir)?;
+        let mode = if inherited.default_acl.is_some() { mode } else { mode & !umask };
+        let ino = InodeId::new(self.group, self.counters()?.inode_last + 1);
+        let as_if = FsOp::CreateNameless { parent: dir.node(), mode, uid, gid };
+        let mut attr = new_attr(&as_if, ino, &ParentFacts::of(dir), now)
+            .ok_or_else(|| EarlyExit::errno(Rank::Malformed, Errno::Malformed))?;
+        let xattrs = inherit(&mut attr, &inherited);
+        self.note_number(ino)?;
+        self.account(&attr, Amount::INODE)?;
+        let row = self.put_xattrs(InodeRow::new(attr), xattrs)?;
+        let row = self.put_content(now, row, 0, &content.changes, 0)?;
+        self.put_new(keys::inode(ino), rows::encode(&row))?;
+        Ok(row.attr.node())
     }
 
     /// Creates a character device 0/0, which overlayfs reads as a deleted name.

@@ -11,7 +11,7 @@ use crate::outcome::{Done, Errno};
 use crate::rows::{COOKIE_RESERVED_MAX, InodeRow};
 use crate::store::StoreMut;
 use crate::subvolume::{Amount, Label};
-use crate::types::{Attr, FileKind, LINKS_MAX, NodeRef};
+use crate::types::{Attr, FileKind, LINKS_MAX, NodeRef, TimeNs};
 use crate::verdict::{Agreement, Contribution, EarlyExit, OpResult, ParentFacts, Rank, note};
 
 impl<S: StoreMut> Namespace<S> {
@@ -35,7 +35,7 @@ impl<S: StoreMut> Namespace<S> {
         Ok(())
     }
 
-    fn check_linkable(&self, node: NodeRef) -> OpResult<Attr> {
+    pub(super) fn check_linkable(&self, node: NodeRef) -> OpResult<Attr> {
         let row = self.subject(node)?;
         if row.attr.nlink == 0 && !row.is_nameless() {
             return Err(EarlyExit::errno(Rank::NameMissing, Errno::NotFound));
@@ -56,9 +56,19 @@ impl<S: StoreMut> Namespace<S> {
         name: &[u8],
         agreement: &Agreement,
     ) -> Result<Option<Done>, Error> {
-        let Some(mut attr) = agreement.facts.node(node.ino).cloned() else { return Ok(None) };
+        let Some(attr) = agreement.facts.node(node.ino).cloned() else { return Ok(None) };
+        let attr = self.put_linked(attr, agreement.time)?;
+        if parent.home == self.group {
+            self.insert_entry(parent.ino, name, node, 0, agreement.time)?;
+        }
+        Ok(Some(Done::node(attr)))
+    }
+
+    /// Counts a further name of an inode, and writes the inode if it is here.
+    pub(super) fn put_linked(&mut self, mut attr: Attr, now: TimeNs) -> Result<Attr, Error> {
+        let node = attr.node();
         attr.nlink += 1;
-        self.touch(agreement.time).changed(&mut attr);
+        self.touch(now).changed(&mut attr);
         if node.home == self.group && attr.nlink == 1 && self.inode(node.ino)?.is_none() {
             self.restore_empty(&attr)?;
         } else if node.home == self.group {
@@ -73,10 +83,7 @@ impl<S: StoreMut> Namespace<S> {
             }
             self.put_inode(&row)?;
         }
-        if parent.home == self.group {
-            self.insert_entry(parent.ino, name, node, 0, agreement.time)?;
-        }
-        Ok(Some(Done::node(attr)))
+        Ok(attr)
     }
 
     /// Below [`crate::holders::HOLDERS_LEVEL`], the end of its session deletes a nameless file even under a prepared

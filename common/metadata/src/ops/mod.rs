@@ -19,6 +19,7 @@ mod lock;
 mod numbers;
 mod orphan;
 mod placement;
+mod publish;
 mod recording;
 mod rename;
 mod rewinding;

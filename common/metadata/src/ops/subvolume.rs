@@ -127,10 +127,10 @@ fn issue(ledger: &mut Ledger, reports: &[(GroupId, Account, Amount)]) {
 
 /// True if an update would give an inode a name in another subvolume.
 pub(crate) fn crosses_border(op: &FsOp, facts: &Facts) -> bool {
+    let is_foreign = |node: NodeRef, dir| facts.node(node.ino).is_some_and(|attr| attr.label() != facts.label_in(dir));
     match op {
-        FsOp::Link { node, parent, .. } => {
-            facts.node(node.ino).is_some_and(|attr| attr.label() != facts.label_in(*parent))
-        }
+        FsOp::Link { node, parent, .. } => is_foreign(*node, *parent),
+        FsOp::Publish(publish) => publish.nameless().is_some_and(|node| is_foreign(node, publish.parent)),
         FsOp::Rename { from_parent, to_parent, .. } => facts.label_in(*from_parent) != facts.label_in(*to_parent),
         _ => false,
     }

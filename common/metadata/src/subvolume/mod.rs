@@ -277,6 +277,9 @@ impl FsOp {
                 Some((*parent, Amount::INODE))
             }
             FsOp::CreateWritten { parent, changes, .. } => Some((*parent, Amount::INODE + growth_by(changes))),
+            FsOp::Publish(publish) => {
+                Some((publish.parent, Amount::INODE + growth_by(&publish.new_content()?.changes)))
+            }
             FsOp::Write { node, changes, .. } | FsOp::WriteAndSet { node, changes, .. } => {
                 Some((*node, growth_by(changes)))
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use metadata::backup::{self, Target};
 use metadata::history::index::Touched;
 use metadata::history::{Bookmark, CatalogChange, HistoryStatus, Snapshot};
-use metadata::op::{Change, FsOp, NewNode};
+use metadata::op::{Change, FsOp, NewNode, SetAttr};
 use metadata::outcome::{Done, Errno, OpError, Outcome};
 use metadata::read::{ReadAnswer, ReadOp, ReadResult};
 use metadata::types::{BlobId, BlobRange, NodeRef, TimeNs};
@@ -182,7 +182,7 @@ proptest! {
         }
         // This runs without ticks, so deletes and moves of any stage are among the states.
         for (&moment, state) in states.iter().filter(|(moment, _)| **moment > retention.horizon).step_by(3) {
-            let restored = restore(&cluster, moment);
+            let mut restored = restore(&cluster, moment);
             restored.check();
             let is_named = |node: &NodeRef| {
                 let read = |group| state.read(group, &ReadOp::GetAttr { ino: node.ino });
@@ -191,6 +191,20 @@ proptest! {
             let mut drained = state.clone();
             drained.drain();
             let named: Vec<NodeRef> = nodes.iter().copied().filter(is_named).collect();
+            // A restore cannot tell the preallocated space that an unfinished truncation has left from any other, and
+            // keeps it. The check above has refused data beyond a file's end.
+            for (group, node) in state.groups().into_iter().flat_map(|group| named.iter().map(move |node| (group, node))) {
+                if let Ok(ReadAnswer::Attr(then)) = state.read(group, &ReadOp::GetAttr { ino: node.ino })
+                    && then.allocated != drained.attr(then.node()).allocated
+                {
+                    let set = SetAttr { size: Some(then.size), ..SetAttr::default() };
+                    for each in [&mut drained, &mut restored] {
+                        each.now = cluster.now;
+                        each.submit(S, &FsOp::SetAttr { node: then.node(), set: set.clone() }).unwrap();
+                        each.drain();
+                    }
+                }
+            }
             prop_assert_eq!(answers(&drained, &named, None), answers(&restored, &named, None), "restored {}", moment);
             prop_assert_eq!(answers(state, &nodes, None), answers(&restored, &nodes, Some(moment)));
         }

@@ -9,6 +9,7 @@ mod history;
 mod holders;
 mod journal;
 mod model;
+mod publish;
 mod store;
 mod subvolumes;
 mod support;

@@ -23,6 +23,7 @@ use metadata::op::{
 use metadata::operate::{Directory, GroupMembers, NodeAddress, Operated, Operation, Refusal};
 use metadata::outcome::{Done, Errno, Fact, OpError, Outcome};
 use metadata::protocol::{Event, Executed, Position, Reply, Request, ToClient, ToNode};
+use metadata::publish::{FinalAttributes, NewContent, PageRequest, Publish, Published, Replaced, SortedEntry};
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::rows::Source;
 use metadata::store::stored_digest;
@@ -228,6 +229,29 @@ fn ops() -> Vec<FsOp> {
             moment: Moment(300),
             groups: vec![GroupId(0), GroupId(1)],
         }),
+        FsOp::Publish(Publish {
+            parent: ROOT,
+            name: "a".into(),
+            replaced: Some(Replaced { node: ROOT, data_version: Some(300), keep_open: true }),
+            file: Some(Published::Nameless(ROOT)),
+        }),
+        FsOp::Publish(Publish {
+            parent: ROOT,
+            name: "a".into(),
+            replaced: None,
+            file: Some(Published::New(Box::new(NewContent {
+                mode: 0o666,
+                umask: 0o022,
+                uid: 3,
+                gid: 4,
+                changes: vec![Change::Inline { offset: 0, bytes: "b".into() }],
+                attributes: FinalAttributes {
+                    set: SetAttr { size: Some(300), ..SetAttr::default() },
+                    xattrs: vec![("user.c".into(), "d".into())],
+                    stamped: Some(("user.e".into(), "f".into())),
+                },
+            }))),
+        }),
     ]
 }
 
@@ -323,6 +347,10 @@ fn reads() -> Vec<ReadOp> {
         ReadOp::Backup,
         ReadOp::Touched { from: Moment(3), to: Moment(300), position: "p".into() },
         ReadOp::Names { ino: InodeId(300), moment: Moment(3) },
+        ReadOp::Sorted {
+            dir: InodeId(300),
+            page: Box::new(PageRequest { prefix: "a".into(), from: "ab".into(), limit: 300, xattr: "user.c".into() }),
+        },
     ]
 }
 
@@ -416,6 +444,10 @@ fn answers() -> Vec<ReadAnswer> {
             next: Some("p".into()),
         })),
         ReadAnswer::Names(vec![(InodeId(300), "a".into())]),
+        ReadAnswer::Sorted {
+            entries: vec![SortedEntry { name: "a".into(), dirent: ROOT, attr: None, xattr: Some("b".into()) }],
+            end: true,
+        },
     ]
 }
 

@@ -370,7 +370,7 @@ impl Names<'_> {
         Ok(chain)
     }
 
-    fn track_orphan(self, attr: &Attr, keep_open: bool) {
+    pub(super) fn track_orphan(self, attr: &Attr, keep_open: bool) {
         if attr.nlink > 0 {
             return;
         }
@@ -470,7 +470,7 @@ pub(in crate::fs) fn gone(errno: Errno) -> Errno {
 }
 
 /// As [`gone`], for a link or rename. Groups check no permissions: their `EACCES` means a subvolume's border.
-fn gone_or_across(errno: Errno) -> Errno {
+pub(super) fn gone_or_across(errno: Errno) -> Errno {
     if errno == Errno::EACCES { Errno::EXDEV } else { gone(errno) }
 }
 

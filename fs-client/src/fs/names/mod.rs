@@ -8,7 +8,9 @@ mod nameless;
 mod newest;
 mod orphans;
 mod prefetch;
+pub(super) mod publish;
 mod removals;
+mod sorted;
 
 use std::sync::Arc;
 
@@ -22,6 +24,8 @@ use orphans::UnlinkedInodes;
 pub use dirs::Directory;
 pub(super) use dirs::PAGE_ENTRIES;
 pub use entries::{CreateOutcome, NewEntry};
+pub use publish::Condition;
+pub use sorted::Named;
 
 /// Lookups, listings and changes of names.
 #[derive(Clone, Copy)]
@@ -35,6 +39,7 @@ pub(super) struct State {
     unlinked: Arc<Mutex<UnlinkedInodes>>,
     removals: removals::Removals,
     walks: newest::Walks,
+    catch_ups: newest::CatchUps,
     prefetcher: prefetch::Prefetcher,
 }
 
@@ -44,6 +49,7 @@ impl State {
             unlinked: Arc::default(),
             removals: removals::Removals::default(),
             walks: newest::Walks::default(),
+            catch_ups: newest::CatchUps::default(),
             prefetcher: prefetch::Prefetcher::new(&config.limits, config.prefetch),
         }
     }

@@ -8,6 +8,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use metadata::outcome::OpError;
@@ -27,6 +28,17 @@ use crate::fs::{FsResult, MOVES_MAX, log_errno};
 const NAMES_MAX: usize = 64;
 /// Threads with remembered lookups. At the bound all are forgotten, and the paths of their next opens are not checked.
 const THREADS_MAX: usize = 4096;
+
+pub(super) type CatchUps = Mutex<HashMap<GroupId, Arc<CatchUp>>>;
+
+/// The linearizable reads of one group that callers share.
+#[derive(Default)]
+pub(super) struct CatchUp {
+    /// When the latest successful one was sent.
+    sent: Mutex<Option<Instant>>,
+    /// Held during the next one.
+    turn: tokio::sync::Mutex<()>,
+}
 
 /// Each thread's lookups since its last open.
 #[derive(Debug, Default)]
@@ -208,13 +220,40 @@ impl Names<'_> {
         Err(Errno::ESTALE)
     }
 
+    /// Makes later reads include all that an inode's group had acknowledged at `since`. Callers share requests.
+    pub async fn catch_up_with(self, node: NodeRef, since: Instant) -> FsResult<()> {
+        if crate::is_past(node.ino) {
+            return Ok(());
+        }
+        let group = self.state.catch_ups.lock().entry(node.home).or_default().clone();
+        let has_caught_up = || group.sent.lock().is_some_and(|sent| sent > since);
+        if has_caught_up() {
+            return Ok(());
+        }
+        let asking = async {
+            let (_turn, now) = (group.turn.lock().await, Instant::now());
+            if !has_caught_up() {
+                let _ =
+                    self.fs.volume.read_newest(node.home, ReadOp::Usage).await.map_err(|error| log_errno(&error))?;
+                *group.sent.lock() = Some(now);
+            }
+            Ok(())
+        };
+        // The time in the queue counts towards the deadline.
+        crate::waiting::awaited(Instant::now(), asking).await
+    }
+
     /// Flushes all files, and catches up with everything that any group has acknowledged. Returns the first error.
     pub async fn catch_up(self) -> FsResult<()> {
         let mut result = self.fs.writes().flush_all().await;
         let mut asking = tokio::task::JoinSet::new();
         for group in self.fs.volume.groups() {
             let volume = self.fs.volume.clone();
-            asking.spawn(async move { volume.read_newest(group, ReadOp::Usage).await.map(|_| ()) });
+            asking.spawn(async move {
+                let asked = volume.read_newest(group, ReadOp::Usage).await.map(drop);
+                // The client may learn only meanwhile that the group was deleted.
+                if volume.groups().contains(&group) { asked } else { Ok(()) }
+            });
         }
         while let Some(asked) = asking.join_next().await {
             let asked = asked.map_err(|_| Errno::EIO).and_then(|asked| asked.map_err(|error| log_errno(&error)));

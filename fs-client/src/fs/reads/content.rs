@@ -13,7 +13,7 @@ use futures::future::Either;
 use futures::{StreamExt, TryStreamExt};
 use metadata::copies::StoredBlob;
 use metadata::read::{ReadAnswer, ReadOp};
-use metadata::types::{BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
+use metadata::types::{Attr, BLOB_BYTES_MAX, BlobId, BlobRange, FILE_BYTES_MAX, NodeRef};
 use parking_lot::Mutex;
 
 use super::Reads;
@@ -31,6 +31,8 @@ use crate::{blob_ids, waiting};
 pub(in crate::fs) const STRETCH_BYTES: u64 = 1 << 30;
 /// Pieces of one read that are fetched at once.
 const PIECES_AT_ONCE: usize = 64;
+/// A piece of this length is worth a read of its own, which needs no copy.
+const LONG_PIECE_BYTES: u64 = 256 << 10;
 /// Attempts at one read, each with a fresh map, while the file keeps changing.
 const MAPS_MAX: u32 = 4;
 /// Extra time for the blob store, which gives up at the deadline itself, with a more precise error.
@@ -112,6 +114,24 @@ impl Reads<'_> {
             }
         }
         Err(refused)
+    }
+
+    /// How much of a range to read at once, so that long pieces are neither cut nor copied.
+    pub(crate) async fn cheapest_len(self, node: NodeRef, Range { start, end }: Range<u64>) -> FsResult<u32> {
+        let mut end = end.min(start + u64::from(BLOB_BYTES_MAX));
+        if end - start > LONG_PIECE_BYTES
+            && let Some(long) =
+                self.map(node, start, end, false).await?.pieces(start, end).find(|piece| piece.len >= LONG_PIECE_BYTES)
+        {
+            end = if long.offset == start { long.end() } else { long.offset };
+        }
+        Ok((end - start) as u32)
+    }
+
+    /// Fails with `ESTALE` if anything that this client has read of a file may be newer than these attributes.
+    pub async fn check_unchanged(self, file: &Attr) -> FsResult<()> {
+        let now = self.fs.attrs().attr(file.node()).await?;
+        if now.data_version == file.data_version { Ok(()) } else { Err(Errno::ESTALE) }
     }
 
     /// Flushes a file's appends. Returns those that are not committed and will not be soon.

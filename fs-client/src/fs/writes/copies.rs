@@ -25,7 +25,7 @@ use crate::errno::Errno;
 use crate::error::{Error, Result};
 use crate::fs::file::{ErrorRecipient, OpenFile};
 use crate::fs::names::facts::Facts;
-use crate::fs::{FsResult, MOVES_MAX, log_errno};
+use crate::fs::{Fs, FsResult, MOVES_MAX, log_errno};
 
 /// Copies under way per file and region.
 const COPIES_AT_ONCE: usize = 8;
@@ -78,12 +78,18 @@ impl Writes<'_> {
 
     /// The regions that may take a file's new blobs. Contents go nowhere that no policy names.
     pub(super) fn fallback(self, file: &OpenFile) -> Fallback {
-        let (this, ino, parent) = (Arc::downgrade(self.fs), file.ino, file.draft().map(|draft| draft.parent()));
+        let (ino, parent) = (file.ino, file.draft().map(|draft| draft.parent()));
+        self.fallback_of(move |fs| parent.unwrap_or_else(|| fs.node(ino)))
+    }
+
+    /// The same by the policy of the inode that `find` gives when the bucket has failed.
+    pub(super) fn fallback_of(self, find: impl Fn(&Fs) -> NodeRef + Copy + Send + Sync + 'static) -> Fallback {
+        let this = Arc::downgrade(self.fs);
         Arc::new(move || {
             let this = this.clone();
             Box::pin(async move {
                 let Some(fs) = this.upgrade() else { return Vec::new() };
-                let node = parent.unwrap_or_else(|| fs.node(ino));
+                let node = find(&fs);
                 if fs.volume.level(node.home) < COPIES_LEVEL {
                     return Vec::new();
                 }
@@ -218,14 +224,10 @@ impl Unsynced {
             return;
         }
         self.committed += 1;
-        if let FsOp::Write { changes, .. } | FsOp::WriteAndSet { changes, .. } | FsOp::CreateWritten { changes, .. } =
-            op
-        {
-            self.blobs.extend(changes.iter().filter_map(|change| match change {
-                Change::Blob { source, .. } => Some(StoredBlob::from(*source)),
-                _ => None,
-            }));
-        }
+        self.blobs.extend(op.changes().iter().filter_map(|change| match change {
+            Change::Blob { source, .. } => Some(StoredBlob::from(*source)),
+            _ => None,
+        }));
     }
 
     pub(in crate::fs) fn is_any(&self) -> bool {

@@ -15,11 +15,12 @@ mod ranges;
 pub(super) mod state;
 pub(super) mod tails;
 mod unmounting;
+mod unpublished;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize};
 
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{RwLock, Semaphore, watch};
 
 use super::Fs;
 use crate::config::{ClientConfig, Creation};
@@ -30,6 +31,7 @@ pub use causes::{Thread, asked_by, known_asker};
 pub use compaction::{Compacted, Compaction};
 pub use state::Write;
 pub use unmounting::{Cause, UNMOUNT_WINDOW, Uncommitted};
+pub use unpublished::{SharedRange, Unpublished};
 
 /// Writes of file contents, from the buffer to the commit.
 #[derive(Clone, Copy)]
@@ -49,6 +51,8 @@ pub(super) struct State {
     drafts: Arc<drafts::Drafts>,
     /// Shared by the tasks that fold tails.
     folds: RwLock<()>,
+    /// The bytes that [`Unpublished`] files may still keep to themselves.
+    small_files: Arc<Semaphore>,
 }
 
 impl State {
@@ -62,6 +66,7 @@ impl State {
             bucket_errno: AtomicI32::new(0),
             drafts,
             folds: RwLock::new(()),
+            small_files: Arc::new(Semaphore::new((config.limits.dirty_bytes_max / 4).min(Semaphore::MAX_PERMITS))),
         }
     }
 }

@@ -123,7 +123,7 @@ impl Writes<'_> {
     }
 
     /// Changes that share what `from..end` refers to; `None` if there are inline bytes, which cannot be shared.
-    fn shared_changes(
+    pub(super) fn shared_changes(
         self,
         map: &client_core::content::FileMap,
         from: u64,

@@ -67,6 +67,8 @@ impl Answers {
             (_, ReadAnswer::Lookup(Some((_, Some(attr))))) => {
                 self.insert(group, moment, &ReadOp::GetAttr { ino: attr.ino }, ReadAnswer::Attr(attr.clone()));
             }
+            // Such pages are large, and read once.
+            (ReadOp::Sorted { .. }, _) => return,
             _ => {}
         }
         self.insert(group, moment, op, answer.clone());

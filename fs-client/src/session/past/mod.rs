@@ -13,6 +13,7 @@ use futures::{StreamExt, TryStreamExt};
 use metadata::history::{Bookmark, HISTORY_LEVEL, Snapshot};
 use metadata::op::FsOp;
 use metadata::outcome::{self, Done, OpError, Outcome};
+use metadata::publish::SortedEntry;
 use metadata::read::{ListEntry, ReadAnswer, ReadOp, ReadResult};
 use metadata::rows::COOKIE_RESERVED_MAX;
 use metadata::types::{Attr, FileKind, InodeId, NodeRef};
@@ -70,10 +71,6 @@ fn directory(ino: InodeId, home: GroupId) -> NodeRef {
     NodeRef { ino, kind: FileKind::Directory, home }
 }
 
-fn node_of(attr: &Attr) -> NodeRef {
-    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
-}
-
 impl Engine {
     /// See [`Volume::snapshots_of`](super::Volume::snapshots_of).
     pub(super) async fn snapshots_directory(&self, dir: NodeRef) -> Result<Option<Attr>> {
@@ -94,6 +91,11 @@ impl Engine {
         is_past(ino) || (ino == InodeId::ROOT && self.config.root.is_some())
     }
 
+    /// The number that an inode has in its group. Those below `.snapshots` differ from client to client.
+    pub(crate) fn stored_number(&self, ino: InodeId) -> InodeId {
+        is_past(ino).then(|| self.past.numbers.lock().meaning(ino)).flatten().map_or(ino, |past| past.ino)
+    }
+
     /// Answers a read whose subject [is past](Engine::is_past_inode).
     pub(super) async fn read_past(&self, subject: InodeId, mut op: ReadOp) -> Result<ReadResult> {
         let found = match &self.config.root {
@@ -107,6 +109,7 @@ impl Engine {
             ReadOp::Lookup { parent: ino, .. }
             | ReadOp::GetAttr { ino }
             | ReadOp::ReadDir { dir: ino, .. }
+            | ReadOp::Sorted { dir: ino, .. }
             | ReadOp::ReadLink { ino }
             | ReadOp::Content { ino, .. }
             | ReadOp::GetXattr { ino, .. }
@@ -131,10 +134,17 @@ impl Engine {
                 let Some(bookmark) = bookmark::of_entry(name) else { return Ok(Ok(ReadAnswer::Lookup(None))) };
                 let Some(moment) = self.resolve(bookmark).await? else { return Ok(Ok(ReadAnswer::Lookup(None))) };
                 let top = self.top_of_view(dir, name, moment).await?;
-                ReadAnswer::Lookup(top.map(|attr| (node_of(&attr), Some(attr))))
+                ReadAnswer::Lookup(top.map(|attr| (attr.node(), Some(attr))))
             }
             ReadOp::ReadDir { after, .. } => {
                 ReadAnswer::Entries { entries: self.list_snapshots(dir, *after).await?, end: true }
+            }
+            ReadOp::Sorted { page, .. } => {
+                let mut all = self.list_snapshots(dir, 0).await?;
+                all.retain(|entry| entry.name >= page.from && entry.name.starts_with(&page.prefix));
+                all.sort_by(|one, other| one.name.cmp(&other.name));
+                let entry = |ListEntry { name, dirent, attr, .. }| SortedEntry { name, dirent, attr, xattr: None };
+                ReadAnswer::Sorted { entries: all.into_iter().map(entry).collect(), end: true }
             }
             ReadOp::ListXattr { .. } => ReadAnswer::Xattrs(Vec::new()),
             _ => return Ok(Err(OpError::Errno(outcome::Errno::NoXattr))),
@@ -154,7 +164,7 @@ impl Engine {
         let entry = |(cookie, snapshot): (u64, Snapshot)| async move {
             let name = Bytes::from(snapshot.name);
             let top = self.top_of_view(dir, &name, snapshot.moment).await?;
-            Ok::<_, Error>(top.map(|attr| ListEntry { cookie, name, dirent: node_of(&attr), attr: Some(attr) }))
+            Ok::<_, Error>(top.map(|attr| ListEntry { cookie, name, dirent: attr.node(), attr: Some(attr) }))
         };
         let wanted: Vec<_> = (COOKIE_RESERVED_MAX + 1..).zip(all).filter(|(cookie, _)| *cookie > after).collect();
         let entries: Vec<_> =
@@ -241,6 +251,9 @@ impl Engine {
             ReadAnswer::Entries { entries, .. } => {
                 entries.iter_mut().try_for_each(|one| entry(&mut one.dirent, &mut one.attr))
             }
+            ReadAnswer::Sorted { entries, .. } => {
+                entries.iter_mut().try_for_each(|one| entry(&mut one.dirent, &mut one.attr))
+            }
             ReadAnswer::Attr(attr) | ReadAnswer::Content { attr, .. } => self.renumber_attr(view, attr),
             _ => Ok(()),
         }
@@ -251,7 +264,7 @@ impl Engine {
         let parent =
             attr.parent.map(|parent| directory(if attr.ino == view.top { attr.ino } else { parent }, attr.home));
         attr.parent = parent.map(|parent| self.issue(Some(view), parent)).transpose()?.map(|parent| parent.ino);
-        NodeRef { ino: attr.ino, home: attr.home, .. } = self.issue(Some(view), node_of(attr))?;
+        NodeRef { ino: attr.ino, home: attr.home, .. } = self.issue(Some(view), attr.node())?;
         attr.placement = attr.home;
         Ok(())
     }

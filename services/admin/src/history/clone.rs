@@ -24,7 +24,7 @@ use serde::Serialize;
 
 use super::tree_copy::{Subvolumes, TreeCopy};
 use super::{of_group, snapshots};
-use crate::subvolume::{self, node_of, remove_tree};
+use crate::subvolume::{self, remove_tree};
 
 /// The snapshot that holds the source expires after this time if the command is killed.
 const PIN_LIFETIME: Duration = Duration::from_secs(86_400);
@@ -64,8 +64,7 @@ pub async fn run(client: &Client, cluster: &Cluster, plan: &Plan<'_>, progress: 
         subvolume::obstacle(client, plan.target).await?.map_or(Ok(()), Err)?;
     }
     let hash = metadata::footprint::key_dirent(dir.ino, &name).0;
-    let job =
-        Job { client, plan, progress, dir: node_of(&dir), is_in_subvolume: dir.label() != Label::NONE, name, hash };
+    let job = Job { client, plan, progress, dir: dir.node(), is_in_subvolume: dir.label() != Label::NONE, name, hash };
     if !job.lock(Some(LockKind::Write)).await? {
         progress.notice(format!(
             "waiting for another command that writes {}; if that was killed, until its session has expired",
@@ -102,7 +101,7 @@ impl Job<'_> {
         if replaced.is_some() && !self.plan.replaces {
             // A run may have been killed after its rename. One that was killed earlier still needs its snapshot.
             if let Some(workshop) = self.lookup(self.dir, &self.workshop()).await?
-                && self.lookup(node_of(&workshop), &COPY).await?.is_none()
+                && self.lookup(workshop.node(), &COPY).await?.is_none()
             {
                 self.clean_up().await;
             }

@@ -15,14 +15,15 @@ use metadata::answer::ENTRIES_MAX;
 use metadata::copies::POLICY_XATTR;
 use metadata::op::{Change, FsOp, NewNode, SetAttr, SetTime, WriteAt, XattrCondition};
 use metadata::outcome::{self, Fact, OpError};
+use metadata::publish::{FinalAttributes, NewContent, Publish, Published};
 use metadata::read::{ListEntry, ReadAnswer, ReadOp};
 use metadata::subvolume::{Label, Quota};
-use metadata::types::{Content, Extent, InodeId, NodeRef, TimeNs};
+use metadata::types::{Content, Extent, InodeId, NodeRef};
 use multicast::Moment;
 use tokio::sync::OnceCell;
 
 use super::clone::Report;
-use crate::subvolume::{node_of, quota, remove_tree, take_label};
+use crate::subvolume::{quota, remove_tree, take_label};
 
 /// Entries of one directory that are worked on together.
 const ENTRIES_AT_ONCE: usize = 256;
@@ -204,7 +205,7 @@ impl<'a> TreeCopy<'a> {
 
     async fn copy_inode(&self, source: &Attr, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
         let node = match source.kind {
-            FileKind::File | FileKind::Directory => NewNode::File,
+            FileKind::File | FileKind::Directory => return self.copy_file(source, parent, name).await,
             FileKind::Fifo => NewNode::Fifo,
             FileKind::Socket => NewNode::Socket,
             FileKind::CharDevice => NewNode::CharDevice { rdev: source.rdev },
@@ -215,47 +216,73 @@ impl<'a> TreeCopy<'a> {
             },
         };
         let copy = self.create(parent, name, node).await?;
-        match source.kind {
-            FileKind::File => self.copy_file(source, copy).await?,
-            _ => self.copy_attributes(source, copy).await?,
-        }
-        Ok(copy)
+        self.copy_attributes(source, copy).await.map(|()| copy)
     }
 
-    async fn copy_file(&self, source: &Attr, node: NodeRef) -> Result<()> {
-        let (size, mut offset) = (source.size, 0);
-        self.report.borrow_mut().bytes += size;
-        while offset < size {
-            let op = ReadOp::Content { ino: source.ino, offset, len: size - offset };
-            let ReadAnswer::Content { content, .. } = self.read(source.home, op).await? else {
-                return Err(Errno::EIO.into());
-            };
-            let (extents, inline, more) = match content {
-                Content::Inline(bytes) => (Vec::new(), vec![(0, bytes)], false),
-                Content::Extents { extents, more } => (extents, Vec::new(), more),
-                Content::Mixed { extents, inline, more } => (extents, inline, more),
-            };
-            // Preallocated space may reach beyond the end.
-            let shared =
-                extents.iter().map(|extent| Extent { len: extent.len.min(size - extent.offset), ..*extent }.into());
-            let held = inline.iter().map(|(offset, bytes)| Change::Inline { offset: *offset, bytes: bytes.clone() });
-            let changes: Vec<Change> = shared.clone().chain(held).collect();
-            let end = changes.iter().map(Change::range).map(|(at, len)| at + len).max();
-            // Most files need only this one update.
-            let finish =
-                || FsOp::WriteAndSet { node, at: WriteAt::Offsets, changes: changes.clone(), set: attributes(source) };
-            if end == Some(size) && self.update(finish()).await? {
-                return self.copy_xattrs(source, node).await;
-            }
-            if !self.write(node, changes, size).await? {
-                self.write(node, shared.collect(), size).await?;
-                for (offset, bytes) in inline {
-                    self.write_tails(node, offset, bytes).await?;
+    async fn copy_file(&self, source: &Attr, parent: NodeRef, name: &Bytes) -> Result<NodeRef> {
+        self.report.borrow_mut().bytes += source.size;
+        let (mut changes, mut next) = self.content(source, 0).await?;
+        // Most files need only this one update.
+        if next.is_none()
+            && let Some(copy) = self.publish(source, parent, name, changes.clone()).await?
+        {
+            return self.copy_xattrs(source, copy).await.map(|()| copy);
+        }
+        let copy = self.create(parent, name, NewNode::File).await?;
+        loop {
+            if !self.write(copy, changes.clone(), source.size).await? {
+                let (inline, shared) = changes.into_iter().partition(|change| matches!(change, Change::Inline { .. }));
+                self.write(copy, shared, source.size).await?;
+                for change in inline {
+                    let Change::Inline { offset, bytes } = change else { continue };
+                    self.write_tails(copy, offset, bytes).await?;
                 }
             }
-            offset = end.filter(|_| more).unwrap_or(size);
+            let Some(offset) = next else { return self.copy_attributes(source, copy).await.map(|()| copy) };
+            (changes, next) = self.content(source, offset).await?;
         }
-        self.copy_attributes(source, node).await
+    }
+
+    /// A file's pieces from an offset on, and the offset of those that did not fit into the answer.
+    async fn content(&self, &Attr { ino, home, size, .. }: &Attr, offset: u64) -> Result<(Vec<Change>, Option<u64>)> {
+        if offset >= size {
+            return Ok((Vec::new(), None));
+        }
+        let ReadAnswer::Content { content, .. } =
+            self.read(home, ReadOp::Content { ino, offset, len: size - offset }).await?
+        else {
+            return Err(Errno::EIO.into());
+        };
+        let (extents, inline, more) = match content {
+            Content::Inline(bytes) => (Vec::new(), vec![(0, bytes)], false),
+            Content::Extents { extents, more } => (extents, Vec::new(), more),
+            Content::Mixed { extents, inline, more } => (extents, inline, more),
+        };
+        // Preallocated space may reach beyond the end.
+        let shared =
+            extents.iter().map(|extent| Extent { len: extent.len.min(size - extent.offset), ..*extent }.into());
+        let changes: Vec<Change> =
+            shared.chain(inline.into_iter().map(|(offset, bytes)| Change::Inline { offset, bytes })).collect();
+        let next = more.then(|| end_of(&changes));
+        Ok((changes, next))
+    }
+
+    /// `None` if the file has too many inline bytes for one update.
+    async fn publish(
+        &self,
+        source: &Attr,
+        parent: NodeRef,
+        name: &Bytes,
+        changes: Vec<Change>,
+    ) -> Result<Option<NodeRef>> {
+        let is_written = |change: &Change| !matches!(change, Change::Allocate { .. });
+        let has_size = end_of(&changes) == source.size && changes.iter().all(is_written);
+        let set = SetAttr { size: (!has_size).then_some(source.size), ..attributes(source) };
+        let content =
+            NewContent { changes, attributes: FinalAttributes { set, ..Default::default() }, ..Default::default() };
+        let file = Some(Published::New(Box::new(content)));
+        let done = self.update(FsOp::Publish(Publish { parent, name: name.clone(), replaced: None, file })).await?;
+        Ok(done.and_then(|done| done.inodes().next().map(Attr::node)))
     }
 
     /// Writes more bytes than one update may have inline. The volume's limit for that is found by trial.
@@ -273,8 +300,8 @@ impl<'a> TreeCopy<'a> {
     }
 
     async fn write(&self, node: NodeRef, changes: Vec<Change>, size_min: u64) -> Result<bool> {
-        self.update(FsOp::Write { node, at: WriteAt::Offsets, changes, size_min, mtime: None, kill_privileges: false })
-            .await
+        let op = FsOp::Write { node, at: WriteAt::Offsets, changes, size_min, mtime: None, kill_privileges: false };
+        Ok(self.update(op).await?.is_some())
     }
 
     /// In this order, because a change of owner drops capabilities.
@@ -317,16 +344,16 @@ impl<'a> TreeCopy<'a> {
     async fn create(&self, parent: NodeRef, name: &Bytes, node: NewNode) -> Result<NodeRef> {
         let entry = NewEntry { node, mode: 0o700, umask: 0, uid: 0, gid: 0 };
         match self.client.fs().names().create(parent, name, &entry).await? {
-            CreateOutcome::New(attr) => Ok(node_of(&attr)),
+            CreateOutcome::New(attr) => Ok(attr.node()),
             CreateOutcome::Taken(_) => Err(Errno::EBUSY.into()),
         }
     }
 
-    /// False if the update has too many inline bytes.
-    async fn update(&self, op: FsOp) -> Result<bool> {
+    /// `None` if the update has too many inline bytes.
+    async fn update(&self, op: FsOp) -> Result<Option<outcome::Done>> {
         match self.client.update(op).await? {
-            Ok(_) => Ok(true),
-            Err(OpError::Stale(facts)) if matches!(facts[..], [Fact::Attr(_)]) => Ok(false),
+            Ok(done) => Ok(Some(done)),
+            Err(OpError::Stale(facts)) if matches!(facts[..], [Fact::Attr(_)]) => Ok(None),
             Err(OpError::Errno(errno)) => Err(Errno::from(errno).into()),
             Err(_) => Err(Errno::ESTALE.into()),
         }
@@ -340,12 +367,13 @@ impl<'a> TreeCopy<'a> {
     }
 }
 
+fn end_of(changes: &[Change]) -> u64 {
+    changes.iter().map(Change::range).map(|(offset, len)| offset + len).max().unwrap_or(0)
+}
+
 /// Gives an inode the owner, mode and times of `source`.
 fn attributes(source: &Attr) -> SetAttr {
-    let time = |time: TimeNs, exact: i128| {
-        Some(if i128::from(time.0) == exact { SetTime::At(time) } else { SetTime::Next(time) })
-    };
-    let (atime, mtime) = (time(source.atime, source.accessed_ns()), time(source.mtime, source.modified_ns()));
+    let [atime, mtime] = [source.accessed_ns(), source.modified_ns()].map(|ns| Some(SetTime::from_ns(ns)));
     let (mode, uid, gid) = (Some(source.mode), Some(source.uid), Some(source.gid));
     SetAttr { mode, uid, gid, atime, mtime, ..SetAttr::default() }
 }

@@ -60,10 +60,6 @@ impl Listed {
     }
 }
 
-pub(crate) fn node_of(attr: &Attr) -> NodeRef {
-    NodeRef { ino: attr.ino, kind: attr.kind, home: attr.home }
-}
-
 /// The directory of a path's last name, and that name.
 pub(crate) async fn split(client: &Client, path: &str) -> Result<(Attr, Bytes)> {
     let split = path.trim_end_matches('/').rsplit_once('/');
@@ -114,7 +110,7 @@ pub async fn create(client: &Client, path: &str, quota: Quota) -> Result<Listed>
         let node = NewNode::Subvolume { placement: None, label: take_label(client, quota).await? };
         let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let entry = NewEntry { node, mode: 0o777, umask: 0o022, uid, gid };
-        match client.fs().names().create(node_of(&parent), &name, &entry).await? {
+        match client.fs().names().create(parent.node(), &name, &entry).await? {
             CreateOutcome::New(root) => Ok(root.label()),
             CreateOutcome::Taken(_) => Err(Errno::EEXIST.into()),
         }
@@ -152,8 +148,8 @@ pub async fn delete(client: &Client, path: &str, is_recursive: bool, progress: &
     find(client, path).await?;
     let (parent, name) = split(client, path).await?;
     let removed = match is_recursive {
-        true => remove_tree(client, node_of(&parent), &name, &progress.count("entries")).await,
-        false => client.fs().names().remove_subvolume(node_of(&parent), &name).await,
+        true => remove_tree(client, parent.node(), &name, &progress.count("entries")).await,
+        false => client.fs().names().remove_subvolume(parent.node(), &name).await,
     };
     removed.map_err(|errno| match errno {
         Errno::ENOTEMPTY => {
@@ -178,7 +174,7 @@ pub(crate) async fn remove_tree(
     let names = client.fs().names();
     let top = match names.lookup(parent, name).await {
         Err(Errno::ENOENT) => return Ok(()),
-        found => node_of(&*found?),
+        found => found?.node(),
     };
     // Each directory is visited twice: to remove its files, and after its subdirectories to remove itself.
     let mut stack = vec![(parent, name.clone(), Some(top))];
@@ -260,7 +256,7 @@ async fn path_of(
         let parent = attr.parent.filter(|_| attr.nlink > 0).ok_or(Errno::ESTALE)?;
         let parent = fs.attrs().attr(fs.table_or(parent, parent.birth_group())).await.map_err(|_| Errno::EIO)?;
         if !names.contains_key(&attr.ino) {
-            let entries = fs.names().list(node_of(&parent)).await?.into_iter();
+            let entries = fs.names().list(parent.node()).await?.into_iter();
             names.extend(
                 entries
                     .filter(|entry| entry.dirent.kind == FileKind::Directory)

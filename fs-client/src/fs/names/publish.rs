@@ -1,0 +1,126 @@
+//! Replaces or removes the target of a name under a condition.
+
+use bytes::Bytes;
+use metadata::op::FsOp;
+use metadata::outcome::Done;
+use metadata::publish::{Publish, Published, Replaced};
+use metadata::types::{Attr, FileKind, InodeId, NodeRef};
+
+use super::Names;
+use super::entries::gone_or_across;
+use super::facts::Facts;
+use crate::errno::Errno;
+use crate::error::Error;
+use crate::fs::{FsResult, log_errno};
+
+/// When [`NewFile::publish`](crate::NewFile::publish) may take a name. Of callers in any regions whose conditions
+/// exclude each other, one wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    /// Whatever file has the name is replaced.
+    Always,
+    /// Fails with `EEXIST` if the name exists.
+    Absent,
+    /// Fails with `ESTALE` unless the name has this file with this content.
+    Unchanged {
+        /// The number in [`Attr::ino`].
+        ino: u64,
+        /// The file's [`Attr::data_version`].
+        data_version: u64,
+    },
+}
+
+impl Condition {
+    /// The name must still have the file with these attributes, and nobody may have written to it.
+    #[must_use]
+    pub fn unchanged(attr: &Attr) -> Condition {
+        Condition::Unchanged { ino: attr.ino.0, data_version: attr.data_version }
+    }
+
+    fn check(self, target: Option<NodeRef>) -> FsResult<()> {
+        match (self, target) {
+            (_, Some(node)) if node.kind == FileKind::Directory => Err(Errno::EISDIR),
+            (Condition::Absent, Some(_)) => Err(Errno::EEXIST),
+            (Condition::Unchanged { ino, .. }, _) if target.is_none_or(|node| node.ino.0 != ino) => Err(Errno::ESTALE),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The known outcomes of [`Names::publish`].
+pub(in crate::fs) enum Publication {
+    /// With the file that has got or lost the name.
+    Done(Attr),
+    /// Nothing has changed.
+    Refused(Errno),
+    /// Nothing has changed, and the content must go into a nameless file first.
+    NeedsNameless,
+}
+
+impl Names<'_> {
+    /// Removes a file's name. Fails with `ESTALE` if the name or the content has changed.
+    pub async fn remove_unchanged(self, parent: NodeRef, name: &Bytes, file: &Attr) -> FsResult<()> {
+        match self.publish(parent, name, Condition::unchanged(file), None).await? {
+            Publication::Done(_) => Ok(()),
+            Publication::Refused(errno) => Err(errno),
+            Publication::NeedsNameless => Err(Errno::EIO),
+        }
+    }
+
+    /// After an error, the update may still execute.
+    pub(in crate::fs) async fn publish(
+        self,
+        parent: NodeRef,
+        name: &Bytes,
+        condition: Condition,
+        file: Option<Published>,
+    ) -> FsResult<Publication> {
+        // A guess saves the lookup, and only the group may find that the condition fails.
+        let cached = self.fs.volume.cache().dirent(parent.home, parent.ino, name).flatten();
+        let cached = cached.filter(|node| condition.check(Some(*node)).is_ok());
+        let (guess, data_version) = match condition {
+            Condition::Always | Condition::Absent => (cached, None),
+            Condition::Unchanged { ino, data_version } => {
+                let beside = NodeRef { ino: InodeId(ino), kind: FileKind::File, home: parent.home };
+                (cached.or(Some(beside)), Some(data_version))
+            }
+        };
+        let mut facts = Facts::new(self.fs.timeouts.deadline);
+        loop {
+            let parent = facts.at_home(parent);
+            let target = facts.name(parent.ino, name).unwrap_or(guess).map(|node| facts.at_home(node));
+            if let Err(errno) = condition.check(target) {
+                return Ok(Publication::Refused(errno));
+            }
+            let is_apart = target.is_some_and(|node| node.home != parent.home);
+            if matches!(file, Some(Published::New(_))) && (is_apart || facts.attr_refused || facts.blob_gone.is_some())
+            {
+                return Ok(Publication::NeedsNameless);
+            }
+            let removal = target.map(|node| self.begin_removal(node.ino));
+            let keep_open = removal.as_ref().is_some_and(|removal| removal.keep_open);
+            let replaced = target.map(|node| Replaced { node, data_version, keep_open });
+            let op = FsOp::Publish(Publish { parent, name: name.clone(), replaced, file: file.clone() });
+            let (attr, old) = match self.fs.volume.update(op).await {
+                Ok(Ok(Done::Renamed { attr, target, .. })) => (attr, target),
+                Ok(Ok(Done::Removed { attr, .. })) => (attr.clone(), Some(attr)),
+                Ok(Ok(_)) => return Err(Errno::EIO),
+                Ok(Err(error)) => {
+                    // Opens of the old file need not wait for the pause.
+                    drop(removal);
+                    match facts.learn(&self.fs.table, error).await {
+                        Ok(()) => continue,
+                        Err(Errno::EBUSY) => return Ok(Publication::Refused(Errno::ESTALE)),
+                        Err(errno) => return Ok(Publication::Refused(gone_or_across(errno))),
+                    }
+                }
+                Err(Error::Posix(Errno::EDQUOT)) => return Ok(Publication::Refused(Errno::EDQUOT)),
+                Err(error) => return Err(log_errno(&error)),
+            };
+            if let Some(old) = old {
+                self.track_orphan(&old, keep_open);
+            }
+            return Ok(Publication::Done(*attr));
+        }
+    }
+}

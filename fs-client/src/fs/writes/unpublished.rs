@@ -1,0 +1,303 @@
+//! Files that get their name only when they are complete.
+//!
+//! A small one stays in memory, and takes one update. Any other goes into a nameless file by the ordinary flushes,
+//! which bound its memory and commit its blobs before the collector could retire them.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use metadata::op::{Change, SetAttr, XattrCondition};
+use metadata::publish::{FinalAttributes, NewContent, Published};
+use metadata::types::{Attr, BlobRange, FILE_BYTES_MAX, NodeRef};
+use tokio::runtime::Handle;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::{Write, Writes};
+use crate::errno::Errno;
+use crate::fs::blobs::blob_range;
+use crate::fs::file::OpenFile;
+use crate::fs::names::publish::{Condition, Publication};
+use crate::fs::{Fs, FsResult, NewEntry};
+
+/// The largest file that stays in memory, and the largest piece of a write to any other.
+const SMALL_BYTES_MAX: usize = 1 << 20;
+/// Sources whose extents are fetched together, and shared by as few updates as possible.
+const SOURCES_AT_ONCE: usize = 128;
+
+/// A file without a name. Dropping it leaves nothing behind.
+#[derive(Debug)]
+pub struct Unpublished {
+    fs: Arc<Fs>,
+    /// The directory from which a nameless file inherits.
+    near: NodeRef,
+    entry: NewEntry,
+    /// The whole content, until there is a nameless file.
+    small: Vec<u8>,
+    room: Option<OwnedSemaphorePermit>,
+    nameless: Option<Arc<OpenFile>>,
+    /// False during each call, and for ever if that fails or is cancelled: the content may then have a gap.
+    is_usable: bool,
+    runtime: Handle,
+}
+
+/// A range of an existing file, and its offset in a new one.
+#[derive(Clone, Debug)]
+pub struct SharedRange {
+    /// The source, which must keep this content.
+    pub file: Attr,
+    pub range: Range<u64>,
+    pub to: u64,
+}
+
+impl Writes<'_> {
+    /// Begins a file that will be published in `near`, or in a directory that is yet to be made below it.
+    pub fn unpublished(self, near: NodeRef, entry: NewEntry) -> FsResult<Unpublished> {
+        if self.fs.is_read_only() || crate::is_past(near.ino) {
+            return Err(Errno::EROFS);
+        }
+        let (fs, runtime) = (self.fs.clone(), Handle::current());
+        Ok(Unpublished { fs, near, entry, small: Vec::new(), room: None, nameless: None, is_usable: true, runtime })
+    }
+}
+
+impl Unpublished {
+    fn begin_call(&mut self) -> FsResult<()> {
+        if std::mem::take(&mut self.is_usable) { Ok(()) } else { Err(Errno::EBADF) }
+    }
+
+    /// Ranges that are never written become holes.
+    pub async fn write_at(&mut self, offset: u64, bytes: &[u8]) -> FsResult<()> {
+        self.begin_call()?;
+        if offset != self.small.len() as u64 || !self.keep_in_memory(bytes) {
+            let file = self.nameless().await?;
+            self.write_through(&file, offset, bytes).await?;
+        }
+        self.is_usable = true;
+        Ok(())
+    }
+
+    fn keep_in_memory(&mut self, bytes: &[u8]) -> bool {
+        if self.nameless.is_some() || self.small.len() + bytes.len() > SMALL_BYTES_MAX {
+            return false;
+        }
+        let Ok(mut room) = self.fs.writes.small_files.clone().try_acquire_many_owned(bytes.len() as u32) else {
+            return false;
+        };
+        if let Some(held) = self.room.take() {
+            room.merge(held);
+        }
+        self.room = Some(room);
+        self.small.extend_from_slice(bytes);
+        true
+    }
+
+    async fn write_through(&self, file: &Arc<OpenFile>, offset: u64, bytes: &[u8]) -> FsResult<()> {
+        for (offset, bytes) in (offset..).step_by(SMALL_BYTES_MAX).zip(bytes.chunks(SMALL_BYTES_MAX)) {
+            self.fs
+                .writes()
+                .write_settled(file, Write { offset, bytes, append: false, kill_privileges: false })
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn nameless(&mut self) -> FsResult<Arc<OpenFile>> {
+        if let Some(file) = &self.nameless {
+            return Ok(file.clone());
+        }
+        let attr = match self.fs.names().create_nameless(self.near, &self.entry).await {
+            Ok(nameless) => nameless.take(),
+            Err(errno) => {
+                self.is_usable = true;
+                return Err(errno);
+            }
+        };
+        let file = self.nameless.insert(self.fs.table.file(attr.ino).ok_or(Errno::EIO)?).clone();
+        let (small, _room) = (std::mem::take(&mut self.small), self.room.take());
+        self.write_through(&file, 0, &small).await?;
+        Ok(file)
+    }
+
+    /// Replaces a directory that was removed. The call that has failed with `ENOENT` can then be repeated.
+    pub fn set_near(&mut self, near: NodeRef) {
+        self.near = near;
+    }
+
+    /// Makes all further calls fail.
+    pub(crate) fn spoil(&mut self) {
+        self.is_usable = false;
+    }
+
+    /// Shares the blobs of sources in the same group, and copies the bytes of others. `ESTALE` if a source changes.
+    pub async fn share(&mut self, sources: &[SharedRange]) -> FsResult<()> {
+        let sources: Vec<_> = sources.iter().filter(|source| !source.range.is_empty()).cloned().collect();
+        match &sources[..] {
+            [] => return Ok(()),
+            _ if sources.iter().any(|one| one.to.saturating_add(one.range.end - one.range.start) > FILE_BYTES_MAX) => {
+                return Err(Errno::EFBIG);
+            }
+            // Inline bytes cannot be shared, and this way they take one update.
+            [SharedRange { file, range, to }] if file.size <= self.fs.limits.inline_bytes_max.into() => {
+                let bytes = self.fs.reads().read(file.node(), range.start, (range.end - range.start) as u32).await?;
+                self.fs.reads().check_unchanged(file).await?;
+                return self.write_at(*to, &bytes).await;
+            }
+            _ => self.begin_call()?,
+        }
+        let file = self.nameless().await?;
+        for sources in sources.chunks(SOURCES_AT_ONCE) {
+            let shared = self.share_first_extents(&file, sources).await?;
+            for (SharedRange { file: source, range, to }, mut done) in sources.iter().zip(shared) {
+                while range.start + done < range.end {
+                    let (from, left) = ((source.node(), range.start + done), range.end - range.start - done);
+                    match self.fs.writes().copy_range(from, (&file, to + done), left, false).await? {
+                        0 => return Err(Errno::ESTALE),
+                        copied => done += copied,
+                    }
+                }
+                self.fs.reads().check_unchanged(source).await?;
+            }
+        }
+        self.is_usable = true;
+        Ok(())
+    }
+
+    /// Returns the number of bytes for each source. Usually those are all.
+    async fn share_first_extents(&self, file: &Arc<OpenFile>, sources: &[SharedRange]) -> FsResult<Vec<u64>> {
+        let (reads, writes, home) = (self.fs.reads(), self.fs.writes(), self.fs.node(file.ino).home);
+        let maps =
+            sources.iter().map(|source| reads.map(source.file.node(), source.range.start, source.range.end, false));
+        let (mut changes, mut shared) = (Vec::new(), Vec::new());
+        for (SharedRange { range, to, .. }, map) in sources.iter().zip(futures::future::try_join_all(maps).await?) {
+            let end = range.end.min(map.known_to()).min(map.attr.size);
+            let is_sharable = map.attr.home == home && range.start < end;
+            let (more, len) =
+                is_sharable.then(|| writes.shared_changes(&map, range.start, end, *to)).flatten().unwrap_or_default();
+            changes.extend(more);
+            shared.push(len);
+        }
+        for batch in changes.chunks(self.fs.limits.changes_max.max(1)) {
+            let end = batch.iter().map(Change::range).map(|(offset, len)| offset + len).max().unwrap_or(0);
+            if writes.change(file, batch.to_vec(), end, false).await?.blob_gone.is_some() {
+                // A compactor has replaced a blob, so the extents are read again.
+                return Ok(vec![0; sources.len()]);
+            }
+        }
+        Ok(shared)
+    }
+
+    /// Gives the file its name, durably. After a failed condition or `ENOENT`, this can be tried again.
+    pub async fn publish(
+        &mut self,
+        (parent, name): (&Attr, &Bytes),
+        condition: Condition,
+        attributes: &FinalAttributes,
+    ) -> FsResult<Attr> {
+        self.begin_call()?;
+        self.near = parent.node();
+        let mut outcome = Publication::NeedsNameless;
+        if self.nameless.is_none() {
+            outcome = self.publish_small(name, condition, attributes).await?;
+        }
+        if let Publication::NeedsNameless = outcome {
+            // Boxed, because thousands of small files may be under way.
+            outcome = Box::pin(self.publish_nameless(name, condition, attributes)).await?;
+        }
+        match outcome {
+            Publication::Done(attr) => {
+                if attr.home != parent.placement {
+                    // A file that cannot move works where it is.
+                    let _ = Box::pin(self.fs.names().move_inode(parent.node(), name, parent.placement)).await;
+                }
+                Ok(attr)
+            }
+            Publication::Refused(errno) => {
+                self.is_usable = true;
+                Err(errno)
+            }
+            Publication::NeedsNameless => Err(Errno::EIO),
+        }
+    }
+
+    async fn publish_small(
+        &self,
+        name: &Bytes,
+        condition: Condition,
+        attributes: &FinalAttributes,
+    ) -> FsResult<Publication> {
+        let (bytes, len) = (Bytes::copy_from_slice(&self.small), self.small.len() as u64);
+        let (changes, blob) = match len {
+            0 => (Vec::new(), None),
+            _ if len <= self.fs.limits.inline_bytes_max.into() => (vec![Change::Inline { offset: 0, bytes }], None),
+            _ => {
+                let source = self.upload(bytes).await?;
+                (vec![Change::Blob { offset: 0, len, source, fresh: true }], Some(source))
+            }
+        };
+        let NewEntry { mode, umask, uid, gid, .. } = self.entry;
+        let content = Box::new(NewContent { mode, umask, uid, gid, changes, attributes: attributes.clone() });
+        // After an error, the sweep finds out whether the blob is in use.
+        let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::New(content))).await?;
+        match &outcome {
+            Publication::Done(attr) if attr.waits_for_copies() => {
+                Box::pin(self.fs.writes().await_copies(attr.node(), blob.map(Into::into).as_slice())).await?;
+            }
+            Publication::Done(_) => {}
+            _ => self.fs.writes().abandon(Vec::from_iter(blob.map(|range| range.blob))),
+        }
+        Ok(outcome)
+    }
+
+    async fn upload(&self, bytes: Bytes) -> FsResult<BlobRange> {
+        let (blobs, writes, near) = (self.fs.blobs.as_ref().ok_or(Errno::EIO)?, self.fs.writes(), self.near);
+        let (id, uploader) = (blobs.new_id(self.fs.session().0), &blobs.uploader);
+        let uploaded = async {
+            let mut blob = uploader.submit_with(id, bytes, Some(writes.fallback_of(move |_| near))).await?;
+            uploader.flush(&[id]).await.inspect_err(|_| uploader.abandon(&[id]))?;
+            blob.id = uploader.stored_as(id);
+            uploader.release(&[id]);
+            Ok(blob_range(&blob))
+        };
+        writes.note_bucket(uploaded.await)
+    }
+
+    async fn publish_nameless(
+        &mut self,
+        name: &Bytes,
+        condition: Condition,
+        attributes: &FinalAttributes,
+    ) -> FsResult<Publication> {
+        let file = self.nameless().await?;
+        let (attrs, node) = (self.fs.attrs(), self.fs.node(file.ino));
+        let finished = async {
+            self.fs.writes().flush(&file).await?;
+            if attributes.set != SetAttr::default() {
+                attrs.send_attr(node, &attributes.set).await?;
+            }
+            for (name, value) in attributes.xattrs_of(&*attrs.attr(node).await?) {
+                attrs.set_xattr(node, name, value, XattrCondition::Any).await?;
+            }
+            Ok(())
+        };
+        // The file has gone with its session, which must not look like a failed condition.
+        finished.await.map_err(|errno| if errno == Errno::ESTALE { Errno::EIO } else { errno })?;
+        let outcome = self.fs.names().publish(self.near, name, condition, Some(Published::Nameless(node))).await?;
+        if let Publication::Done(attr) = &outcome
+            && attr.waits_for_copies()
+        {
+            self.fs.writes().sync_copies(&file).await?;
+        }
+        Ok(outcome)
+    }
+}
+
+impl Drop for Unpublished {
+    fn drop(&mut self) {
+        if let Some(file) = self.nameless.take() {
+            let _context = self.runtime.enter();
+            // This releases the file even if it has got a name, because it may have lost that again already.
+            self.fs.close_handle(file.ino);
+        }
+    }
+}
