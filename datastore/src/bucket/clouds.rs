@@ -19,6 +19,8 @@ use crate::{BucketConfig, Credentials, Result};
 
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request that the library repeats may take. Many parts of 8 MiB may share a slow link.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Idle connections kept to one server: as many as there are requests at once.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 
@@ -36,6 +38,8 @@ pub(crate) struct CloudBucket {
     pub(crate) shown: String,
     /// The bucket's or container's own name.
     pub(crate) name: String,
+    /// The library times out and repeats requests. For blobs, this crate does that itself.
+    pub(crate) retries: bool,
     pub(crate) region_hint: RegionHint,
 }
 
@@ -84,12 +88,20 @@ impl CloudBucket {
         built.map_err(|error| self.refused(explain(&error.to_string())))
     }
 
+    fn retry(&self) -> RetryConfig {
+        if self.retries {
+            RetryConfig { retry_timeout: 2 * REQUEST_TIMEOUT, ..RetryConfig::default() }
+        } else {
+            no_retries()
+        }
+    }
+
     fn client_options(&self) -> ClientOptions {
-        ClientOptions::new()
+        let options = ClientOptions::new()
             .with_allow_http(self.config.allow_http)
             .with_connect_timeout(CONNECT_TIMEOUT)
-            .with_timeout_disabled()
-            .with_pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+            .with_pool_max_idle_per_host(IDLE_CONNECTIONS_MAX);
+        if self.retries { options.with_timeout(REQUEST_TIMEOUT) } else { options.with_timeout_disabled() }
     }
 }
 
@@ -150,7 +162,7 @@ pub(crate) fn s3(cloud: &CloudBucket, region: Option<&str>) -> Result<Clients> {
         .with_region(&region)
         .with_virtual_hosted_style_request(!path_style)
         .with_allow_http(config.allow_http)
-        .with_retry(no_retries())
+        .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous)
         .with_http_connector(connector.clone());
@@ -188,7 +200,7 @@ pub(crate) fn gs(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
     }
     builder = builder
         .with_bucket_name(&cloud.name)
-        .with_retry(no_retries())
+        .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous);
     Ok(Clients { store: Arc::new(cloud.built(builder.build())?), single: None, region: None })
@@ -225,7 +237,7 @@ pub(crate) fn az(cloud: &CloudBucket, _: Option<&str>) -> Result<Clients> {
     builder = builder
         .with_container_name(&cloud.name)
         .with_allow_http(config.allow_http)
-        .with_retry(no_retries())
+        .with_retry(cloud.retry())
         .with_client_options(cloud.client_options())
         .with_skip_signature(config.anonymous);
     Ok(Clients { store: Arc::new(cloud.built(builder.build())?), single: None, region: None })

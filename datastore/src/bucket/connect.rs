@@ -29,6 +29,23 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
     if !config.url.contains("://") {
         return folder(config, PathBuf::from(&config.url), &config.url);
     }
+    let (url, shown) = parse(config)?;
+    if url.scheme() == "file" {
+        let path = url.to_file_path().map_err(|()| invalid(&shown, "a file:// URL needs an absolute path"))?;
+        return folder(config, path, &shown);
+    }
+    let (store, verify_length) = cloud(config, &url, shown.clone(), false)?;
+    Ok(Bucket::from_store(&shown, store, verify_length).with_new_allowed(config.create))
+}
+
+/// The store behind a [`crate::ForeignBucket`].
+pub(super) fn foreign(config: &BucketConfig) -> Result<Arc<dyn ObjectStore>> {
+    let (url, shown) = parse(config)?;
+    Ok(cloud(config, &url, shown, true)?.0)
+}
+
+/// Also returns the URL for messages.
+fn parse(config: &BucketConfig) -> Result<(Url, String)> {
     let Ok(url) = Url::parse(&config.url) else {
         return Err(invalid("(unreadable URL)", "not a URL; specify a directory, s3://, gs:// or az://"));
     };
@@ -39,10 +56,11 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
             "the URL must not contain credentials or options; use the environment or `credentials_file`",
         ));
     }
-    if url.scheme() == "file" {
-        let path = url.to_file_path().map_err(|()| invalid(&shown, "a file:// URL needs an absolute path"))?;
-        return folder(config, path, &shown);
-    }
+    Ok((url, shown))
+}
+
+/// Also returns whether the server is of an unknown kind.
+fn cloud(config: &BucketConfig, url: &Url, shown: String, retries: bool) -> Result<(Arc<dyn ObjectStore>, bool)> {
     let Some(host) = url.host_str().filter(|host| !host.is_empty()) else {
         return Err(invalid(&shown, "the bucket's name is missing"));
     };
@@ -68,6 +86,7 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
         config: config.clone(),
         shown: shown.clone(),
         name: host.to_owned(),
+        retries,
         region_hint: region_hint.clone(),
     };
     let verify_length = cloud.is_unknown_server();
@@ -76,7 +95,7 @@ pub(crate) fn connect(config: &BucketConfig) -> Result<Bucket> {
     let store: Arc<dyn ObjectStore> = Arc::new(store);
     let prefix = Path::from_url_path(url.path()).map_err(|error| invalid(&shown, error.to_string()))?;
     let store = if prefix.as_ref().is_empty() { store } else { Arc::new(PrefixStore::new(store, prefix)) };
-    Ok(Bucket::from_store(&shown, store, verify_length).with_new_allowed(config.create))
+    Ok((store, verify_length))
 }
 
 fn folder(config: &BucketConfig, path: PathBuf, shown: &str) -> Result<Bucket> {

@@ -9,6 +9,7 @@ mod credentials;
 pub(crate) mod failure;
 mod folder;
 mod following;
+pub(crate) mod foreign;
 mod hedge;
 pub(crate) mod limiter;
 pub(crate) mod link;
